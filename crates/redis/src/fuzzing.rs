@@ -156,7 +156,8 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
         is_read_only: false,
         has_events: true,
         promised: &|_| 0,
-        before_scan: &|| Ok(()),
+        may_scan: true,
+        read_clock: &|| Ok(None),
     };
     let (mut db, mut replies) = (Db::new(settings, 0), Vec::new());
     for request in requests {

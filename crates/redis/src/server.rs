@@ -117,6 +117,21 @@ impl Server {
         };
         coracle_listener::serve(listener, &node.slots, admit, reject, stop).await;
     }
+
+    /// Runs the commands of other nodes' Redis clients whenever this node leads, without a port of its own.
+    ///
+    /// If the leader does neither this nor [`Server::serve`], each node runs its own clients' commands. That is safe,
+    /// but they conflict on busy keys. This runs until it is dropped, and must run within a tokio runtime.
+    pub async fn serve_peers(self) {
+        let node = Arc::new(Node::new(self.kv, self.setup));
+        let mut background = JoinSet::new();
+        background.spawn(node.procedures.run());
+        // A cluster without Redis clients needs neither of these.
+        node.procedures.wait_for_probe().await;
+        background.spawn(node.services.hub.clone().run());
+        background.spawn(sweeper::run(Arc::downgrade(&node)));
+        std::future::pending().await
+    }
 }
 
 impl fmt::Debug for Server {

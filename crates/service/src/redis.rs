@@ -103,6 +103,12 @@ async fn serve(
     server.serve(listener, stop).await;
 }
 
+/// Runs the commands of other nodes' Redis clients on a node without a Redis port.
+pub(crate) fn serve_peers(node: &Node, settings: &RedisSettings) -> impl Future<Output = ()> + use<> {
+    let (server, node) = (Server::new(node.kv()).scripting(!settings.disables_scripting), node.clone());
+    server.options(Options { status: Arc::new(move || status(&node)), ..Options::default() }).serve_peers()
+}
+
 /// Returns the address to give to clients. A port on all interfaces uses the host of the node's other addresses.
 fn default_address(node: &Node, bound: SocketAddr) -> (String, u16) {
     let own = node.status().members.into_iter().find(|member| member.is_self).filter(|_| bound.ip().is_unspecified());

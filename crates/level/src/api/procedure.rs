@@ -2,7 +2,7 @@
 //! format 7, and are available only in the process that runs the replica.
 //!
 //! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on what it has read.
-//! Safety therefore does not depend on which node runs it, or on how current that node's state is.
+//! Safety therefore does not depend on which node runs it, or on how current that node's state is (C33).
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -171,6 +171,11 @@ pub trait StateReader: Send + Sync {
 
     /// Returns a number that changes with the newest state. Reads show one state if it is the same before and after.
     fn generation(&self) -> u64;
+
+    /// Returns a revision up to which later reads of the newest state show all entries.
+    fn applied(&self) -> Revision {
+        Revision(0)
+    }
 
     /// Returns whether the next read will not block on a device.
     fn is_quick(&self) -> bool;

@@ -51,6 +51,8 @@ pub struct ProcedureFeed {
 struct Totals {
     /// Number of times that they were published.
     generation: u64,
+    /// The last entry in the store.
+    applied: Revision,
     /// Time of the last time entry.
     time: LogTime,
     /// See [`View::expired_at`].
@@ -95,6 +97,10 @@ impl StateReader for ProcedureFeed {
     fn generation(&self) -> u64 {
         let _between_batches = self.pins.lock_write();
         self.totals.lock().generation
+    }
+
+    fn applied(&self) -> Revision {
+        self.totals.lock().applied
     }
 
     fn is_quick(&self) -> bool {
@@ -169,6 +175,7 @@ impl ProcedurePublisher {
     pub(super) fn new(kv: &Arc<dyn KvStore>, pins: Arc<Pins>) -> ProcedurePublisher {
         let totals = Totals {
             generation: 0,
+            applied: Revision(0),
             time: LogTime::ZERO,
             expired_at: None,
             reading: (LogTime::ZERO, Instant::now()),
@@ -224,7 +231,7 @@ impl LevelMachine {
             totals.reading = (self.expiry.current.unwrap_or(time), Instant::now());
         }
         (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
-        totals.generation += 1;
+        (totals.generation, totals.applied) = (totals.generation + 1, Revision(self.applied.0));
         counts.unwrap_or_default().clone_into(&mut totals.key_counts);
     }
 

@@ -90,7 +90,7 @@ impl Target {
         }
     }
 
-    fn scan(&self, db: &Db<'_>, range: KeyRange) -> Result<Scan> {
+    fn scan(&self, db: &mut Db<'_>, range: KeyRange) -> Result<Scan> {
         match self.collection() {
             Some(collection) => Ok(collection.elements().scan(range, false)),
             None => db.keys(range, false),

@@ -5,10 +5,36 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use coracle_level::Expiry;
+use coracle_level::{
+    Error, Expiry, ReadAt,
+    store::{Kv, ReadRequest, ReadResponse, WriteRequest},
+};
 
+/// The longest TTL that the store permits.
+pub(crate) const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Drift between the two clocks, in milliseconds, above which their distance is measured again.
 const DRIFT_MILLIS_MAX: u64 = 500;
+/// Amount by which a correction of that distance goes further than necessary, so that jitter causes no further one.
+const MARGIN_MILLIS: i64 = 10;
+
+/// The log's time, at most one step before a moment in this node's Unix time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reading {
+    pub(super) log_time: Duration,
+    unix_millis: i64,
+}
+
+impl Reading {
+    /// Makes the leader record its time, which it does before any command, and waits until this node has applied that.
+    pub(crate) async fn take(kv: &dyn Kv) -> Result<Reading, Error> {
+        let unix_millis = unix_millis();
+        kv.update(WriteRequest::KeepAlive(Vec::new()), None).await.map_err(crate::error::without_effect)?;
+        match kv.lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {
+            ReadResponse::Deadlines { now, .. } => Ok(Reading { log_time: now, unix_millis }),
+            _ => Err(Error::Protocol("unexpected response type".to_owned())),
+        }
+    }
+}
 
 /// The distance between this node's Unix time and the log's time.
 #[derive(Debug, Default)]
@@ -23,25 +49,42 @@ impl Clock {
     /// A deadline keeps its Unix time as long as the clocks keep their distance, although the log's time advances in
     /// steps.
     pub(crate) fn unix_millis(&self, log_time: Duration) -> i64 {
-        let log_time = i64::try_from(log_time.as_millis()).unwrap_or(i64::MAX);
-        let start = unix_millis().saturating_sub(log_time);
+        self.log_start(log_time).saturating_add(millis(log_time))
+    }
+
+    fn log_start(&self, log_time: Duration) -> i64 {
+        let start = unix_millis().saturating_sub(millis(log_time));
         let known = self.log_start.load(Ordering::Relaxed);
         if known.abs_diff(start) <= DRIFT_MILLIS_MAX {
-            return known + log_time;
+            return known;
         }
         self.log_start.store(start, Ordering::Relaxed);
-        start + log_time
+        start
     }
+
+    /// Returns a Unix time for the log's start with which no deadline comes early, however far the replica lags.
+    pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<Reading>) -> i64 {
+        let start = self.log_start(log_time);
+        match reading.map(|reading| reading.unix_millis.saturating_sub(millis(reading.log_time))) {
+            Some(latest) if start > latest => {
+                self.log_start.store(latest - MARGIN_MILLIS, Ordering::Relaxed);
+                latest - MARGIN_MILLIS
+            }
+            _ => start,
+        }
+    }
+}
+
+fn millis(time: Duration) -> i64 {
+    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Returns this node's Unix time, in milliseconds.
 pub(crate) fn unix_millis() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
+    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// Returns the expiry for a TTL, capped at the ten years that the store permits.
+/// Returns the expiry for a TTL, capped at [`TTL_MAX`].
 pub(crate) fn after(ttl: Duration) -> Expiry {
-    const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
     Expiry::After(ttl.min(TTL_MAX))
 }

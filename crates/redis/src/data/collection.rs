@@ -8,7 +8,7 @@ use coracle_level::{
 };
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
-use super::{Db, Failure, Head, Kind, Layout, Result, Rows, keys};
+use super::{Db, Failure, Head, Kind, Layout, Result, Rows, keys, rows::Proof};
 use crate::{error, number};
 
 /// Maximum length of a name that its row's key contains in full. The store permits keys of 64 KiB.
@@ -63,7 +63,7 @@ impl Collection {
             db.discard(&prefix);
         }
         db.changes.created.push(prefix.clone());
-        let elements = Rows { prefix, is_new: true, is_tracked: false };
+        let elements = Rows { prefix, is_new: true, proof: Proof::Head };
         let name = name.clone();
         Ok(Collection { name, key, head, len: Some(0), has_marker, may_be_empty: false, is_created: true, elements })
     }
@@ -76,7 +76,7 @@ impl Collection {
         // A head's rows are read from the store at worst, which finds nothing. A marker's may be stale there.
         let recent = if has_marker { usize::MAX } else { 4 };
         let is_new = db.changes.created.iter().rev().take(recent).any(|created| *created == prefix);
-        let elements = Rows { prefix, is_new, is_tracked: has_marker };
+        let elements = Rows { prefix, is_new, proof: if has_marker { Proof::Marker } else { Proof::Head } };
         if has_marker && kind == Kind::List {
             let positions = ListPositions::decode(&elements.get(db, b"")?.unwrap_or_default());
             head.extra = Bytes::copy_from_slice(&positions.range().start.to_be_bytes());
@@ -131,7 +131,7 @@ impl Collection {
     /// Returns the index rows for reading. Suffixes that start with `#` are reserved.
     pub(crate) fn index(&self) -> Rows {
         let prefix = [&elements_prefix(&self.key, self.head.version)[..], b"i"].concat().into();
-        Rows { prefix, is_new: self.elements.is_new || !self.head.has_index, is_tracked: false }
+        Rows { prefix, is_new: self.elements.is_new || !self.head.has_index, proof: Proof::Head }
     }
 
     /// Returns the index rows for writing, or `None` before cluster format 7.

@@ -13,7 +13,7 @@ use coracle_level::{
     store::ScanPage,
 };
 
-use super::{Clock, Failure, Kind, Overlay, Result, Source};
+use super::{Clock, Failure, Kind, Overlay, Reading, Result, Source};
 use crate::{cpu, resp::Reply};
 
 /// Maximum memory for the data that one command collects.
@@ -50,8 +50,10 @@ pub(crate) struct Settings<'a> {
     pub(crate) has_events: bool,
     /// Returns how many of a key's elements are promised to clients that have been blocked for longer.
     pub(crate) promised: &'a dyn Fn(&[u8]) -> u64,
-    /// Called before a scan of keys, whose result is not validated afterwards.
-    pub(crate) before_scan: &'a dyn Fn() -> coracle_level::Result<()>,
+    /// Whether keys can be scanned and counted. If not, the attempt ends with a conflict and [`Changes::has_scan`].
+    pub(crate) may_scan: bool,
+    /// Returns a reading of the log's clock from after the procedure was requested, if it can commit a deadline.
+    pub(crate) read_clock: &'a dyn Fn() -> coracle_level::Result<Option<Reading>>,
 }
 
 /// A message published by a command.
@@ -78,6 +80,10 @@ pub(crate) struct Changes {
     pub(crate) expected: Vec<Expected>,
     /// The ranges read in collections of the first layout, whose markers do not change with their elements.
     pub(crate) ranges: Vec<KeyRange>,
+    /// Whether the procedure has tried to scan or count keys.
+    pub(crate) has_scan: bool,
+    /// The ranges of keys that it has scanned or counted.
+    pub(crate) scanned: Vec<KeyRange>,
     /// The writes, in key order.
     pub(crate) writes: Vec<(Bytes, Effect)>,
     /// Shorter forms of some writes to strings, in key order.
@@ -253,9 +259,14 @@ impl<'a> Db<'a> {
             return Ok(seen.value.clone());
         }
         let value = self.fetch(key)?;
+        self.depend_on(key, value.clone()).map(|()| value)
+    }
+
+    /// Records what the source has returned for a row, unless the procedure has read that row before.
+    pub(super) fn depend_on(&mut self, key: &Bytes, value: Option<Bytes>) -> Result<()> {
         self.count_write(key.len() + value.as_ref().map_or(0, Bytes::len))?;
-        self.seen.insert(key.clone(), Seen { value: value.clone(), expiry: None });
-        Ok(value)
+        self.seen.entry(key.clone()).or_insert(Seen { value, expiry: None });
+        Ok(())
     }
 
     /// Reads a row from the source, without depending on it.

@@ -9,8 +9,9 @@ use coracle_level::{
 };
 
 use super::{
-    Block, Collection, Db, Failure, Head, Kind, Result, Rows, Scan,
+    Block, Collection, Db, Failure, Head, Kind, Reading, Result, Rows, Scan,
     keys::{self, RESERVED},
+    rows::Proof,
 };
 use crate::{error, resp::Reply};
 
@@ -147,20 +148,41 @@ impl Db<'_> {
 
     /// Returns the deadline in log time for a TTL that starts now.
     pub(crate) fn deadline_after(&self, ttl: Duration) -> Result<Duration> {
-        Ok((self.probable_time()? + EXPIRY_DELAY).saturating_add(ttl))
+        Ok((self.current_time()?.0 + EXPIRY_DELAY).saturating_add(ttl))
     }
 
-    /// Scans the keys with a name in `range`, with their [values](Db::value). The procedure does not depend on them.
-    pub(crate) fn keys(&self, range: KeyRange, reverse: bool) -> Result<Scan> {
-        let rows = Rows::internal(keys::stored(self.database, &Bytes::new()));
+    /// Returns the deadline in log time for a Unix time in milliseconds.
+    pub(crate) fn deadline_at(&self, end: i64) -> Result<Duration> {
+        let (now, reading) = self.current_time()?;
+        let start = self.settings.clock.safe_log_start(now, reading);
+        Ok(Duration::from_millis(end.saturating_sub(start).max(0).unsigned_abs()) + EXPIRY_DELAY)
+    }
+
+    /// Returns the log's time for a new deadline. A replica's own estimate can be hours old after a restart.
+    fn current_time(&self) -> Result<(Duration, Option<Reading>)> {
+        let reading = (self.settings.read_clock)()?;
+        Ok((self.probable_time()?.max(reading.map(|reading| reading.log_time).unwrap_or_default()), reading))
+    }
+
+    /// Scans the keys with a name in `range`, with their [values](Db::value).
+    pub(crate) fn keys(&mut self, range: KeyRange, reverse: bool) -> Result<Scan> {
+        let rows = Rows { prefix: keys::stored(self.database, &Bytes::new()), is_new: false, proof: Proof::Ranges };
         let range = if self.database == 0 { range } else { rows.range(range) };
         self.settings.user.map_or(Ok(()), |user| user.check_range(&range))?;
-        (self.settings.before_scan)()?;
+        self.changes.has_scan = true;
+        if !self.settings.may_scan {
+            return Err(Error::Conflict.into());
+        }
         let mut ranges = if self.database == 0 { around_reserved(range) } else { vec![range] };
         if !reverse {
             ranges.reverse();
         }
         Ok(Scan::new(rows, ranges, reverse))
+    }
+
+    /// Lets the procedure commit although the keys that it has scanned have changed.
+    pub(crate) fn ignore_scans(&mut self) {
+        self.changes.scanned.clear();
     }
 
     /// Returns the number of keys in the selected database.
@@ -169,6 +191,7 @@ impl Db<'_> {
         let Some(KeyCount { mut keys, .. }) = self.settings.source.key_count(self.database)? else {
             return all.skip(self, u64::MAX);
         };
+        self.changes.scanned.extend(database_ranges(self.database));
         let is_counted = |key: &Bytes| keys::named(key).is_some_and(|(database, _)| database == self.database);
         let all = KeyRange::all();
         let written = self.writes.range(&all).filter(|(key, _)| is_counted(key));

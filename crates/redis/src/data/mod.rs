@@ -21,7 +21,7 @@ use coracle_level::Error;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
-    clock::{Clock, after, unix_millis},
+    clock::{Clock, Reading, TTL_MAX, after, unix_millis},
     collection::Collection,
     db::{Changes, Db, Event, Layout, Message, Settings},
     head::{Head, Kind},

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, Expiry, KeyRange, Result, Revision,
-    procedure::{Effect, KeyCount, is_client_key},
+    Expiry, KeyRange, Result, Revision,
+    procedure::{Effect, KeyCount},
     store::ScanPage,
 };
 
@@ -144,6 +144,13 @@ impl Source for Layered<'_> {
         })
     }
 
+    fn is_rewritten(&self, key: &Bytes) -> Result<bool> {
+        if self.pending.effect(key).is_none() {
+            return Ok(false);
+        }
+        Ok(self.get(key)?.map(|(value, _)| value) == self.below.get(key)?.map(|(value, _)| value))
+    }
+
     fn expiry(&self, key: &Bytes) -> Result<Option<Expiry>> {
         Ok(match self.pending.effect(key) {
             None => self.below.expiry(key)?,
@@ -161,13 +168,9 @@ impl Source for Layered<'_> {
         self.pending.page(range, reverse, limit, |range, limit| self.below.page(range, reverse, limit))
     }
 
-    /// The store's count may or may not include the pending writes, so the procedure runs again once they are applied.
-    fn key_count(&self, database: u32) -> Result<Option<KeyCount>> {
-        if self.pending.0.keys().any(|key| is_client_key(key)) {
-            Err(Error::Conflict)
-        } else {
-            self.below.key_count(database)
-        }
+    /// The store's count may or may not include the pending writes.
+    fn key_count(&self, _: u32) -> Result<Option<KeyCount>> {
+        Ok(None)
     }
 
     fn times(&self) -> Result<(Duration, Duration)> {

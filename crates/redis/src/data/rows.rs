@@ -10,23 +10,33 @@ use super::{Db, Result, db::ROW_BYTES};
 /// Number of rows in a scan's first page, and in its largest.
 const PAGE_LENS: (usize, usize) = (8, 1024);
 
+/// What proves that the rows that a procedure has read are unchanged when it commits (C33).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Proof {
+    /// The collection's head, which changes with each of its rows.
+    Head,
+    /// The ranges that were read, or from cluster format 7 on the marker, which the first change replaces.
+    Marker,
+    /// The rows themselves. After a scan, only another row can prove that none was added.
+    EachRow,
+    /// The ranges that were read, at a pinned revision.
+    Ranges,
+}
+
 /// An ordered map within the store, such as a collection's elements. Its methods take and return the part of each key
 /// that follows the prefix.
-///
-/// A procedure does not depend on these rows individually, but on the head that changes with them.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows {
     pub(super) prefix: Bytes,
     /// Whether the procedure has created the collection, so that the store has none of its rows.
     pub(super) is_new: bool,
-    /// Whether there is no head, so that the procedure depends on each read.
-    pub(super) is_tracked: bool,
+    pub(super) proof: Proof,
 }
 
 impl Rows {
-    /// Returns internal rows that belong to no collection. Read another row that changes with them to depend on them.
+    /// Returns internal rows that belong to no collection. Before a scan, read a row that counts them.
     pub(crate) fn internal(prefix: impl Into<Bytes>) -> Rows {
-        Rows { prefix: prefix.into(), is_new: false, is_tracked: false }
+        Rows { prefix: prefix.into(), is_new: false, proof: Proof::EachRow }
     }
 
     fn key(&self, suffix: &[u8]) -> Bytes {
@@ -40,7 +50,8 @@ impl Rows {
             Some(Effect::Put(value, _)) => return Ok(Some(value.clone())),
             Some(Effect::Delete | Effect::Release) => return Ok(None),
             _ if self.is_new => return Ok(None),
-            _ if self.is_tracked => db.changes.ranges.push(KeyRange::key(&key)),
+            _ if self.proof == Proof::EachRow => return db.read_stored(&key),
+            _ if self.proof == Proof::Marker => db.changes.ranges.push(KeyRange::key(&key)),
             _ => {}
         }
         db.fetch(&key)
@@ -98,6 +109,9 @@ impl Scan {
     pub(crate) fn next(&mut self, db: &mut Db<'_>) -> Result<Option<(Bytes, Bytes)>> {
         loop {
             if let Some((key, value)) = self.page.next() {
+                if self.rows.proof == Proof::EachRow && db.writes.effect(&key).is_none() {
+                    db.depend_on(&key, Some(value.clone()))?;
+                }
                 return Ok(Some((key.slice(self.rows.prefix.len()..), value)));
             }
             let Some(mut range) = self.ranges.pop() else { return Ok(None) };
@@ -111,8 +125,10 @@ impl Scan {
                 *(if self.reverse { &mut range.from } else { &mut range.to }) = Bound::Included(last.clone());
                 self.ranges.push(rest);
             }
-            if self.rows.is_tracked && !self.rows.is_new {
-                db.changes.ranges.push(range);
+            match self.rows.proof {
+                Proof::Marker if !self.rows.is_new => db.changes.ranges.push(range),
+                Proof::Ranges => db.changes.scanned.push(range),
+                _ => {}
             }
             (self.page, self.page_len) = (page.entries.into_iter(), PAGE_LENS.1.min(4 * self.page_len));
         }

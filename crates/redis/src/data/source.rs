@@ -16,6 +16,11 @@ pub(crate) trait Source {
     /// not committed yet.
     fn get(&self, key: &Bytes) -> Result<Option<(Bytes, Revision)>>;
 
+    /// Returns whether a key has an uncommitted write that its value does not show.
+    fn is_rewritten(&self, _key: &Bytes) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Returns a key's expiry, or `None` if the key is absent.
     fn expiry(&self, key: &Bytes) -> Result<Option<Expiry>>;
 
@@ -105,7 +110,9 @@ impl Source for LocalSource<'_> {
     }
 
     fn key_count(&self, database: u32) -> Result<Option<KeyCount>> {
-        Ok(self.state.key_count(database))
+        // Only the newest state is counted.
+        let count = self.state.key_count(database);
+        Ok(count.filter(|_| self.at.is_none_or(|at| at == self.state.applied())))
     }
 
     fn times(&self) -> Result<(Duration, Duration)> {

@@ -1,14 +1,15 @@
 //! Runs procedures one after the other on a dedicated thread, and proposes their effects.
 //!
-//! Each procedure sees the effects of its predecessors before they commit, so a group of them shares one sync. Its
-//! entry is conditional on what it has read. If an entry fails, the executor waits for those in flight, and runs the
-//! failed procedures again in their order.
+//! Each procedure sees the [effects of its predecessors](super::speculation) before they commit, so a group of them
+//! shares one sync. Its entry is conditional on what it has read (C33). If an entry fails, the executor waits for those
+//! in flight, and runs the failed procedures again in their order.
+//!
+//! No condition can describe a scan of uncommitted keys. A procedure that scans therefore waits until nothing is in
+//! flight, and reads a pinned revision.
 
 use std::{
-    cell::LazyCell,
     collections::{BTreeMap, HashSet, VecDeque},
     mem,
-    panic::{self, AssertUnwindSafe},
     sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant},
@@ -16,32 +17,28 @@ use std::{
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, ReadAt, Result,
-    auth::UserId,
-    procedure::{Effects, StateReader},
-    store::{Call, Kv, KvPipeline, WriteRequest, WriteResponse},
+    Condition, Error, Result,
+    procedure::{Effects, Expected},
+    store::{Call, KvPipeline, WriteRequest, WriteResponse},
 };
-use tokio::runtime;
 
 use super::{
-    Invocation, Outcome,
-    invocation::{Execution, Site},
+    Outcome,
+    invocation::Execution,
+    job::Job,
     link::{Event, ExecutorHandle, Link},
-    message::{self, Message, Order, TicketKey, ticket_key},
-    outbox::{self, Outbox},
+    message::{self, Message, TicketKey},
+    recent::Recent,
+    runner::{Runner, temporary},
+    speculation::Speculation,
     tickets::Tickets,
     turns::{PROMISE_TIME, Turns},
     waiting::Waiting,
 };
-use crate::{
-    command::Services,
-    data::{Changes, Layered, Layout, LocalSource, Overlay, RemoteSource},
-};
+use crate::data::{Changes, Layout, keys::RESERVED};
 
 /// Stack size of the thread, which also runs Lua.
 const STACK_BYTES: usize = 16 << 20;
-/// Maximum number and size of the entries in flight.
-const IN_FLIGHT_MAX: (usize, usize) = (1024, 8 << 20);
 /// Time after which the entries so far are submitted, although more procedures wait.
 const GROUP_TIME: Duration = Duration::from_millis(1);
 /// Maximum number of times that a procedure runs. The client's node then sends it again after a pause.
@@ -50,70 +47,47 @@ const ATTEMPTS_MAX: u32 = 32;
 const INLINE_BYTES_MAX: (usize, usize) = (200, 16 << 10);
 /// Number of completed procedures to remember, at least.
 const COMPLETED_KEPT: usize = 4096;
+/// Number of departed clients to remember, at least.
+const DEPARTED_KEPT: usize = 100_000;
 /// The pipeline number of signals, whose answers do not matter.
 const UNANSWERED: u64 = 0;
-
-/// A procedure in the executor.
-pub(super) struct Job {
-    order: Order,
-    /// The decoded invocation, once the executor has received the job.
-    invocation: Invocation,
-    author: UserId,
-    /// Whether the client is connected to this node.
-    is_local: bool,
-    attempts: u32,
-    /// The outcome to commit without running the procedure again.
-    verdict: Option<Result<Outcome>>,
-    /// Whether the job has already waited for blocked clients.
-    has_yielded: bool,
-}
-
-impl Job {
-    pub(super) fn new(order: Order, author: UserId, is_local: bool) -> Job {
-        let invocation = Invocation::default();
-        Job { order, invocation, author, is_local, attempts: 0, verdict: None, has_yielded: false }
-    }
-
-    pub(super) fn key(&self) -> TicketKey {
-        ticket_key(self.order.once)
-    }
-
-    fn predecessor(&self) -> Option<TicketKey> {
-        self.order.previous.map(|previous| (self.order.once.session.0, previous))
-    }
-}
 
 /// A job whose entry is in flight.
 struct Proposal {
     job: Job,
     attempt: u64,
-    written: Vec<Bytes>,
-    bytes: usize,
+}
+
+/// What a procedure has done, ready to be proposed.
+struct Draft {
+    outcome: Result<Outcome>,
+    changes: Changes,
+    /// The conditions for the keys that it has scanned.
+    conditions: Vec<Condition>,
 }
 
 pub(super) struct Executor {
-    kv: Arc<dyn Kv>,
-    state: Arc<dyn StateReader>,
-    services: Arc<Services>,
+    runner: Runner,
     tickets: Arc<Tickets>,
     waiting: Arc<Waiting>,
-    runtime: runtime::Handle,
     link: Arc<Link>,
     /// The start of the group whose entries have not been submitted.
     group: Option<Instant>,
+    /// Whether that group serves a blocked client.
+    has_pop: bool,
     queue: VecDeque<Job>,
     /// The entries in flight, by their number in the pipeline.
     proposals: BTreeMap<u64, Proposal>,
-    proposed_bytes: usize,
     next_number: u64,
-    /// The writes of the entries in flight.
-    pending: Overlay,
+    speculation: Speculation,
     /// Jobs whose entries were rejected, with the answers, by number.
     rejected: BTreeMap<u64, (Job, Result<WriteResponse>)>,
-    /// Whether no job runs until all entries in flight are answered.
+    /// Whether no job runs until all entries in flight are answered, and the speculation is discarded.
     is_draining: bool,
-    /// Recently completed procedures, in two generations. Their sessions may already have dropped their replies.
-    completed: [HashSet<TicketKey>; 2],
+    /// Completed procedures. Their sessions may already have dropped their replies.
+    completed: Recent<TicketKey>,
+    /// Blocked clients that have gone.
+    departed: Recent<u64>,
     turns: Turns,
     /// A key whose promised elements the first job would take, and how long that job waits at most.
     yielding: Option<(Bytes, Instant)>,
@@ -123,31 +97,24 @@ pub(super) struct Executor {
 
 impl Executor {
     /// Starts an executor. Must be called within a tokio runtime.
-    pub(super) fn spawn(
-        kv: Arc<dyn Kv>,
-        state: Arc<dyn StateReader>,
-        services: Arc<Services>,
-        tickets: Arc<Tickets>,
-        waiting: Arc<Waiting>,
-    ) -> Option<ExecutorHandle> {
+    pub(super) fn spawn(runner: Runner, tickets: Arc<Tickets>, waiting: Arc<Waiting>) -> Option<ExecutorHandle> {
+        let kv = runner.kv();
         let link = Arc::new(Link::new(kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())))));
         let executor = Executor {
-            link: link.clone(),
-            group: None,
-            kv,
-            state,
-            services,
+            runner,
             tickets: tickets.clone(),
             waiting,
-            runtime: runtime::Handle::current(),
+            link: link.clone(),
+            group: None,
+            has_pop: false,
             queue: VecDeque::new(),
             proposals: BTreeMap::new(),
-            proposed_bytes: 0,
             next_number: UNANSWERED + 1,
-            pending: Overlay::default(),
+            speculation: Speculation::default(),
             rejected: BTreeMap::new(),
             is_draining: false,
-            completed: Default::default(),
+            completed: Recent::new(COMPLETED_KEPT),
+            departed: Recent::new(DEPARTED_KEPT),
             turns: Turns::new(),
             yielding: None,
             expected: Vec::new(),
@@ -160,25 +127,29 @@ impl Executor {
     }
 
     fn run(mut self, events: &mpsc::Receiver<Event>) {
-        let runtime = self.runtime.clone();
+        let runtime = self.runner.runtime.clone();
         let _entered = runtime.enter();
         loop {
             loop {
                 match events.try_recv() {
                     Ok(Event::Job(job)) => self.accept(job),
-                    Ok(Event::Left(waiter)) => self.turns.leave(waiter),
+                    Ok(Event::Left(waiter)) => {
+                        self.turns.leave(waiter);
+                        self.departed.insert(waiter);
+                    }
                     Ok(Event::Answer(number, answer)) => self.settle(number, answer),
                     Err(mpsc::TryRecvError::Empty) => break,
                     Err(mpsc::TryRecvError::Disconnected) => return,
                 }
             }
-            if self.is_draining && self.proposals.is_empty() {
-                self.requeue();
+            self.speculation.retire(|| self.runner.applied());
+            if self.proposals.is_empty() && (self.is_draining || self.speculation.is_full()) {
+                self.start_over();
+                continue;
             }
             let remaining = self.group.map_or(GROUP_TIME, |started| GROUP_TIME.saturating_sub(started.elapsed()));
             if !remaining.is_zero() {
                 if let Some(job) = self.next_job() {
-                    self.group.get_or_insert_with(Instant::now);
                     self.execute(job);
                     continue;
                 }
@@ -188,15 +159,18 @@ impl Executor {
                     continue;
                 }
             }
-            match (self.group.take(), &self.yielding) {
-                (Some(_), _) => {
-                    self.expected.clear();
-                    self.link.submit();
-                }
+            match (self.group, &self.yielding) {
+                (Some(_), _) => self.submit(),
                 (None, Some((_, until))) => thread::park_timeout(until.saturating_duration_since(Instant::now())),
                 (None, None) => thread::park(),
             }
         }
+    }
+
+    fn submit(&mut self) {
+        (self.group, self.has_pop) = (None, false);
+        self.expected.clear();
+        self.link.submit();
     }
 
     fn accept(&mut self, mut job: Job) {
@@ -209,7 +183,7 @@ impl Executor {
     }
 
     fn next_job(&mut self) -> Option<Job> {
-        if self.is_draining || self.proposals.len() >= IN_FLIGHT_MAX.0 || self.proposed_bytes >= IN_FLIGHT_MAX.1 {
+        if self.is_draining || self.speculation.is_full() {
             // A timeout would wake the thread in vain.
             self.yielding.take_if(|(_, until)| Instant::now() >= *until);
             return None;
@@ -221,128 +195,160 @@ impl Executor {
     }
 
     fn execute(&mut self, mut job: Job) {
+        match job.invocation.waiter {
+            // After a leader change, the news that a client has gone may not reach this node.
+            Some(waiter) if self.departed.contains(&waiter) || self.runner.is_outdated(&job) => return,
+            // The popped element's client may give up while this job runs.
+            None if self.has_pop => self.submit(),
+            _ => {}
+        }
+        self.group.get_or_insert_with(Instant::now);
+        if job.needs_pin && job.verdict.is_none() {
+            if self.open_predecessor(&job).is_some() {
+                return self.await_predecessor(job);
+            } else if !self.proposals.is_empty() {
+                return self.postpone(job);
+            }
+        }
         job.attempts += 1;
-        let (outcome, changes) = match job.verdict.clone() {
-            Some(outcome) => (outcome, Changes::default()),
-            None => match self.run_procedure(&job) {
-                Err(error) if error == Error::Conflict && job.attempts < ATTEMPTS_MAX => {
-                    self.is_draining = true;
-                    return self.queue.push_front(job);
-                }
-                Err(error) => return self.fail(&job, error),
-                Ok(Execution { outcome, changes, .. }) => (outcome, changes),
-            },
+        let draft = match self.draft(&mut job) {
+            Ok(draft) => draft,
+            Err(Error::Conflict) if job.attempts < ATTEMPTS_MAX => return self.postpone(job),
+            Err(error) => return self.fail(&job, error),
         };
         if job.invocation.waiter.is_none()
             && !job.has_yielded
-            && let Some(key) = self.turns.broken_promise(&changes.writes)
+            && let Some(key) = self.turns.broken_promise(&draft.changes.writes)
         {
             (job.has_yielded, self.yielding) = (true, Some((key, Instant::now() + PROMISE_TIME)));
             return self.queue.push_front(job);
         }
-        match (job.invocation.waiter, &outcome) {
+        match (job.invocation.waiter, &draft.outcome) {
             (Some(waiter), Ok(Outcome::Blocked(block, _))) => {
-                self.turns.wait(waiter, job.is_local, block, &self.waiting)
+                self.turns.wait(waiter, job.is_local(), block, &self.waiting)
             }
-            (Some(waiter), _) => self.turns.leave(waiter),
+            (Some(waiter), _) => {
+                self.has_pop = true;
+                self.turns.leave(waiter);
+            }
             (None, _) => {}
         }
-        self.expected.extend(self.turns.promise(&changes.writes, &self.waiting));
-        self.propose(job, &outcome, changes);
+        self.expected.extend(self.turns.promise(&draft.changes.writes, &self.waiting));
+        self.propose(job, draft);
+    }
+
+    /// Runs a job next, once nothing is in flight.
+    fn postpone(&mut self, job: Job) {
+        self.is_draining = true;
+        self.queue.push_front(job);
+    }
+
+    /// Returns the sequence number of the job's predecessor, unless that is known to be applied.
+    fn open_predecessor(&self, job: &Job) -> Option<u64> {
+        job.predecessor().filter(|key| !self.completed.contains(key)).map(|key| key.1)
+    }
+
+    /// Proposes an entry whose expectations contradict each other. Its conflict proves that the predecessor, which may
+    /// have bypassed the executor, has been applied.
+    fn await_predecessor(&mut self, job: Job) {
+        let expect = |value| Expected { key: Bytes::from_static(RESERVED), value, expiry: None };
+        let changes = Changes { expected: vec![expect(Some(0)), expect(None)], ..Changes::default() };
+        self.is_draining = true;
+        self.propose(job, Draft { outcome: Err(Error::Conflict), changes, conditions: Vec::new() });
     }
 
     /// Runs a procedure. The error is one that another attempt may not have.
-    fn run_procedure(&self, job: &Job) -> Result<Execution> {
-        let replaced = || Error::Unavailable("the node is installing a snapshot".to_owned());
-        let epoch = self.state.epoch().ok_or_else(replaced)?;
-        let remote = RemoteSource { kv: &*self.kv, at: ReadAt::Stale, runtime: &self.runtime };
-        let below = LocalSource { state: &*self.state, at: None, remote: Some(remote) };
-        let source = Layered { pending: &self.pending, below: &below };
-        let promised = |key: &[u8]| self.turns.promised(key, job.invocation.waiter);
-        // Nothing else tells this node that it lags, or that it is no longer the leader.
-        let barrier = LazyCell::new(|| self.runtime.block_on(self.kv.contains_many(ReadAt::Linearizable, Vec::new())));
-        let before_scan = || barrier.as_ref().map(drop).map_err(Error::clone);
-        let site = Site {
-            promised: &promised,
-            before_scan: &before_scan,
-            ..Site::new(&self.services, &source, Layout::Versioned)
-        };
-        // One command's bug must not end the thread on which all others depend.
-        let execution = panic::catch_unwind(AssertUnwindSafe(|| job.invocation.execute(site))).unwrap_or_else(|_| {
-            let error = Error::Rejected("internal error while executing the command".to_owned());
-            Execution { outcome: Err(error), changes: Changes::default(), cost: 0 }
-        });
-        match &execution.outcome {
-            _ if self.state.epoch() != Some(epoch) => Err(replaced()),
-            Err(error) if error.is_retryable() || *error == Error::Closed => Err(error.clone()),
-            _ => Ok(execution),
+    fn draft(&mut self, job: &mut Job) -> Result<Draft> {
+        if let Some(outcome) = job.verdict.clone() {
+            return Ok(Draft { outcome, changes: Changes::default(), conditions: Vec::new() });
         }
+        let (Execution { outcome, mut changes, .. }, pinned) = if job.needs_pin {
+            self.speculation = Speculation::default();
+            self.runner.run_pinned(job, &self.turns).map(|(execution, revision)| (execution, Some(revision)))?
+        } else {
+            (self.runner.run(job, &self.speculation, &self.turns)?, None)
+        };
+        job.needs_pin |= changes.has_scan;
+        let conditions = match (&outcome, pinned) {
+            (Err(Error::SnapshotGone(_)), _) => return Err(Error::Conflict),
+            (Err(error), _) if error.is_retryable() || *error == Error::Closed => return Err(error.clone()),
+            (_, None) if changes.has_scan => return Err(Error::Conflict),
+            (_, None) => Vec::new(),
+            // A procedure without effects takes its place in the order of procedures at the revision that it has read.
+            (_, Some(_)) if changes.writes.is_empty() => {
+                changes.expected.clear();
+                Vec::new()
+            }
+            (_, Some(revision)) => {
+                changes.scanned.drain(..).map(|range| Condition::Unchanged(range, revision)).collect()
+            }
+        };
+        Ok(Draft { outcome, changes, conditions })
     }
 
-    fn propose(&mut self, mut job: Job, outcome: &Result<Outcome>, mut changes: Changes) {
-        let (attempt, reply) = (fastrand::u64(..), message::encode(outcome));
-        let is_inline = reply.len() <= if job.is_local { INLINE_BYTES_MAX.0 } else { INLINE_BYTES_MAX.1 };
-        let kept = [&attempt.to_le_bytes()[..], if is_inline { &reply } else { &[] }].concat().into();
-        let outbox = Outbox { kv: &*self.kv, runtime: &self.runtime };
-        let sent = outbox.stage(&mut changes).and_then(|()| match (is_inline, job.is_local) {
-            (true, _) => Ok(()),
-            (false, true) => {
-                self.tickets.hold(job.key(), attempt, reply);
-                Ok(())
+    fn propose(&mut self, mut job: Job, Draft { outcome, mut changes, mut conditions }: Draft) {
+        let (number, attempt) = (self.next_number, fastrand::u64(..));
+        self.next_number += 1;
+        self.speculation.add(number, &changes.writes);
+        let staged = self.runner.outbox().stage(&mut changes);
+        let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
+            Ok(reply) => reply,
+            Err(error) if is_final(&error) && job.verdict.is_none() => {
+                job.verdict = Some(Err(error));
+                return self.postpone(job);
             }
-            (false, false) => outbox.send_reply(job.key(), attempt, &reply),
-        });
-        if let Err(error) = sent {
-            if !is_final(&error) || job.verdict.is_some() {
+            Err(error) => {
+                self.is_draining = true;
                 return self.fail(&job, Error::Unavailable(error.to_string()));
             }
-            job.verdict = Some(Err(error));
-            return self.queue.push_front(job);
-        }
-        let is_aborted = matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_));
-        let watched = job.invocation.watched.iter().filter(|_| !is_aborted);
-        let conditions = watched.flat_map(|watched| watched.conditions(Layout::Versioned)).collect();
-        let Changes { expected, mut writes, patches, .. } = changes;
-        let (number, bytes) = (self.next_number, writes.iter().map(outbox::size).sum());
-        writes.iter().for_each(|(key, effect)| drop(self.pending.write(key.clone(), effect.clone(), number)));
-        let written = writes.iter().map(|(key, _)| key.clone()).collect();
-        writes.retain(|(key, _)| patches.binary_search_by(|patch| patch.key.cmp(key)).is_err());
-        let effects = Effects {
-            author: job.author,
-            expected,
-            conditions,
-            writes,
-            patches,
-            reply: kept,
-            is_announced: !job.is_local,
         };
+        if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) {
+            conditions.extend(job.invocation.watches(Layout::Versioned));
+        }
+        let Changes { expected, mut writes, patches, .. } = changes;
+        writes.retain(|(key, _)| patches.binary_search_by(|patch| patch.key.cmp(key)).is_err());
+        let effects =
+            Effects { author: job.author, expected, conditions, writes, patches, reply, is_announced: !job.is_local() };
         let mut call = Call::Update { update: WriteRequest::Effects(Box::new(effects)), once: Some(job.order.once) };
-        if let Some(key) = job.predecessor().filter(|key| !self.completed.iter().any(|keys| keys.contains(key))) {
-            call = Call::After { previous: key.1, write: Box::new(call) };
+        if let Some(previous) = self.open_predecessor(&job) {
+            call = Call::After { previous, write: Box::new(call) };
         }
         self.link.push(number, Some(job.key()), call);
-        (self.next_number, self.proposed_bytes) = (number + 1, self.proposed_bytes + bytes);
-        self.proposals.insert(number, Proposal { job, attempt, written, bytes });
+        self.proposals.insert(number, Proposal { job, attempt });
+    }
+
+    /// Sends a large reply ahead of its entry. Returns what the entry contains.
+    fn send_reply(&self, job: &Job, attempt: u64, outcome: &Result<Outcome>) -> Result<Bytes> {
+        let (reply, attempt_bytes) = (message::encode(outcome), attempt.to_le_bytes());
+        if reply.len() <= if job.is_local() { INLINE_BYTES_MAX.0 } else { INLINE_BYTES_MAX.1 } {
+            return Ok([&attempt_bytes[..], &reply].concat().into());
+        }
+        if job.is_local() {
+            self.tickets.hold(job.key(), attempt, reply);
+        } else {
+            self.runner.outbox().send_reply(job.key(), attempt, &reply)?;
+        }
+        Ok(Bytes::copy_from_slice(&attempt_bytes))
     }
 
     /// Handles the answer to an entry.
     fn settle(&mut self, number: u64, answer: Result<WriteResponse>) {
-        let Some(Proposal { job, attempt, written, bytes }) = self.proposals.remove(&number) else { return };
-        self.proposed_bytes -= bytes;
-        written.into_iter().for_each(|key| self.pending.retire(key, number));
+        let Some(Proposal { mut job, attempt }) = self.proposals.remove(&number) else { return };
         match answer {
-            Ok(WriteResponse::Completed(_, kept)) => {
-                // If an earlier attempt was applied, the successors have seen writes that never happened.
-                self.is_draining |= !kept.starts_with(&attempt.to_le_bytes());
-                if self.completed[0].len() >= COMPLETED_KEPT {
-                    self.completed.swap(0, 1);
-                    self.completed[0].clear();
+            Ok(WriteResponse::Completed(revision, kept)) => {
+                if kept.starts_with(&attempt.to_le_bytes()) {
+                    self.speculation.commit(number, revision);
+                } else {
+                    // An earlier attempt was applied, so the successors have seen writes that never happened.
+                    self.is_draining = true;
                 }
-                self.completed[0].insert(job.key());
+                self.completed.insert(job.key());
             }
             answer => {
                 if answer.is_ok() {
                     self.tickets.release(job.key(), attempt);
+                    // The entry was executed, so its predecessor has been too.
+                    job.order.previous = None;
                 }
                 self.is_draining = true;
                 self.rejected.insert(number, (job, answer));
@@ -350,42 +356,62 @@ impl Executor {
         }
     }
 
-    /// Queues the jobs whose entries were rejected again, or fails them. No entry is in flight.
-    fn requeue(&mut self) {
-        self.is_draining = false;
+    /// Discards the speculation, and queues the rejected jobs again or fails them. No entry is in flight.
+    fn start_over(&mut self) {
+        (self.is_draining, self.speculation) = (false, Speculation::default());
         let (mut again, mut keys) = (VecDeque::new(), HashSet::new());
         for (mut job, answer) in mem::take(&mut self.rejected).into_values() {
-            match answer {
-                Ok(_) if job.attempts >= ATTEMPTS_MAX => self.fail(&job, Error::Conflict),
-                Ok(WriteResponse::Conflict(None)) => job.verdict = Some(Ok(Outcome::Aborted { is_certain: false })),
-                Ok(_) => {}
-                Err(Error::Unavailable(_)) if job.predecessor().is_some_and(|key| keys.contains(&key)) => {
-                    job.attempts = 0
+            let follows_retry = job.predecessor().is_some_and(|key| keys.contains(&key));
+            match self.prepare_retry(&mut job, answer, follows_retry) {
+                Ok(()) => {
+                    keys.insert(job.key());
+                    again.push_back(job);
                 }
-                // The error goes through the session, which may hold the reply of an earlier attempt.
-                Err(error) if is_final(&error) && job.verdict.is_none() => {
-                    (job.verdict, job.attempts) = (Some(Err(error)), 0)
-                }
-                Err(error) => {
-                    self.fail(&job, error);
-                    continue;
-                }
-            }
-            if job.attempts < ATTEMPTS_MAX {
-                keys.insert(job.key());
-                again.push_back(job);
+                Err(error) => self.fail(&job, error),
             }
         }
         again.append(&mut self.queue);
         self.queue = again;
+        if self.queue.iter().any(|job| job.attempts > 0)
+            && let Err(error) = self.runner.catch_up()
+        {
+            tracing::debug!(%error, "failed to catch up before running Redis commands again");
+        }
+    }
+
+    /// Decides what a rejected job commits next. The error is the one to give back instead.
+    fn prepare_retry(&mut self, job: &mut Job, answer: Result<WriteResponse>, follows_retry: bool) -> Result<()> {
+        match answer {
+            Ok(_) if job.attempts >= ATTEMPTS_MAX => return Err(Error::Conflict),
+            Ok(WriteResponse::Conflict(None)) => {
+                if job.needs_pin && self.runner.holds_watches(job).map_err(temporary)? {
+                    self.signal(&Message::Contended);
+                } else {
+                    job.verdict = Some(Ok(Outcome::Aborted { is_certain: false }));
+                }
+            }
+            Ok(_) => {}
+            Err(Error::Unavailable(_)) if follows_retry => job.attempts = 0,
+            // The error goes through the session, which may hold the reply of an earlier attempt.
+            Err(error) if is_final(&error) && job.verdict.is_none() => {
+                (job.verdict, job.attempts) = (Some(Err(error)), 0)
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Gives a job back to its client's node, which may send it again.
     fn fail(&mut self, job: &Job, error: Error) {
-        if job.is_local {
-            return self.tickets.fail(job.key(), false, error);
+        if job.is_local() {
+            self.tickets.fail(job.key(), false, error);
+        } else {
+            self.signal(&Message::Failed(job.key(), error));
         }
-        let update = WriteRequest::Signal(message::encode(&Message::Failed(job.key(), error)));
+    }
+
+    fn signal(&mut self, message: &Message) {
+        let update = WriteRequest::Signal(message::encode(message));
         self.link.push(UNANSWERED, None, Call::Update { update, once: None });
         self.group.get_or_insert_with(Instant::now);
     }

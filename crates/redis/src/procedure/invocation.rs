@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{self, Services},
-    data::{Block, Changes, Db, Failure, Layout, Settings, Source},
+    data::{Block, Changes, Db, Failure, Layout, Reading, Settings, Source},
     resp::{Protocol, Reply, Request},
 };
 
@@ -50,7 +50,7 @@ pub(crate) struct Watched {
 
 impl Watched {
     /// Returns the conditions that hold until the key changes.
-    pub(super) fn conditions(&self, layout: Layout) -> impl Iterator<Item = Condition> + use<> {
+    fn conditions(&self, layout: Layout) -> impl Iterator<Item = Condition> + use<> {
         let key = match self.modified {
             Some(modified) => Condition::RevisionIs(self.key.clone(), modified),
             None => Condition::Unchanged(KeyRange::key(&self.key), self.revision),
@@ -101,7 +101,8 @@ pub(super) struct Site<'a> {
     pub(super) budget: usize,
     pub(super) is_read_only: bool,
     pub(super) promised: &'a dyn Fn(&[u8]) -> u64,
-    pub(super) before_scan: &'a dyn Fn() -> Result<(), Error>,
+    pub(super) may_scan: bool,
+    pub(super) read_clock: &'a dyn Fn() -> Result<Option<Reading>, Error>,
 }
 
 impl<'a> Site<'a> {
@@ -113,7 +114,8 @@ impl<'a> Site<'a> {
             budget: usize::MAX,
             is_read_only: false,
             promised: &|_| 0,
-            before_scan: &|| Ok(()),
+            may_scan: true,
+            read_clock: &|| Ok(None),
         }
     }
 }
@@ -133,13 +135,18 @@ impl Invocation {
         self.requests.iter().all(|request| request.first().is_some_and(is_short))
     }
 
+    /// Returns the conditions that hold until a watched key changes.
+    pub(super) fn watches(&self, layout: Layout) -> Vec<Condition> {
+        self.watched.iter().flat_map(|watched| watched.conditions(layout)).collect()
+    }
+
     /// Runs the procedure, without any effect on the store.
     pub(super) fn execute(&self, site: Site<'_>) -> Execution {
-        let Site { services, source, layout, budget, is_read_only, promised, before_scan } = site;
+        let Site { services, source, layout, budget, is_read_only, promised, may_scan, read_clock } = site;
         let user = self.roles.clone().map(|roles| User { roles, ..User::anyone() });
         let (clock, user, has_events) = (&services.clock, user.as_ref(), services.hub.has_events());
         let settings =
-            Settings { source, clock, layout, user, budget, is_read_only, has_events, promised, before_scan };
+            Settings { source, clock, layout, user, budget, is_read_only, has_events, promised, may_scan, read_clock };
         let mut db = Db::new(settings, self.database);
         let mut outcome = self.run(&mut db, services);
         let (cost, mut changes) = (db.spent(), db.finish());
@@ -156,7 +163,10 @@ impl Invocation {
     fn run(&self, db: &mut Db<'_>, services: &Services) -> Result<Outcome, Error> {
         for Watched { key, modified, .. } in &self.watched {
             if db.settings().source.get(key)?.map(|(_, revision)| revision) != *modified {
-                // The change may not have committed yet, so the outcome depends on it.
+                // The change may not have committed yet, so the outcome depends on it. Only a new value can be checked.
+                if db.settings().source.is_rewritten(key)? {
+                    return Err(Error::Conflict);
+                }
                 db.read_row(key).map_err(|_| Error::Conflict)?;
                 return Ok(Outcome::Aborted { is_certain: true });
             }

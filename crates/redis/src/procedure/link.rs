@@ -23,7 +23,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use super::{executor::Job, message::TicketKey, tickets::Tickets};
+use super::{job::Job, message::TicketKey, tickets::Tickets};
 
 /// An input to the executor.
 pub(super) enum Event {

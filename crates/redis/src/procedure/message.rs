@@ -41,6 +41,8 @@ pub(super) enum Message {
     Failed(TicketKey, Error),
     /// The blocked client with this number has gone.
     Left(u64),
+    /// A procedure that scans keys keeps conflicting with direct writes.
+    Contended,
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Bytes {

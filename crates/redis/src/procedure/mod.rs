@@ -5,15 +5,20 @@
 //! process, procedures run [optimistically](portable).
 
 mod blocking;
+mod contention;
 mod executor;
 mod flush;
 mod invocation;
+mod job;
 mod link;
 mod message;
 mod outbox;
 mod portable;
 mod query;
+mod recent;
 mod router;
+mod runner;
+mod speculation;
 mod tickets;
 mod turns;
 mod waiting;
@@ -79,6 +84,14 @@ impl Procedures {
         }
     }
 
+    /// Waits until another node looks for an executor.
+    pub(crate) async fn wait_for_probe(&self) {
+        match &self.router {
+            Some(router) => router.was_probed.notified().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Returns the number of clients that wait in a blocking command.
     pub(crate) fn blocked_clients(&self) -> usize {
         self.waiting.len()
@@ -127,7 +140,7 @@ impl Caller {
     /// Calls `find` with the context for direct requests.
     pub(crate) fn with_context<T>(&self, database: u32, find: impl FnOnce(&Context<'_>) -> T) -> T {
         let Procedures { services, router, .. } = &*self.procedures;
-        let is_contended = |key: &_| router.as_ref().is_some_and(|router| router.is_contended(key));
+        let is_contended = |key: &_| router.as_ref().is_some_and(|router| router.contention.includes(key));
         find(&Context { services, database, has_procedures: self.has_executor(), is_contended: &is_contended })
     }
 

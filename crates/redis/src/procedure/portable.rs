@@ -5,6 +5,7 @@
 //! again after a pause.
 
 use std::{
+    cell::LazyCell,
     future::poll_fn,
     sync::{
         Arc,
@@ -37,7 +38,7 @@ use crate::{
         direct::{Write, Written},
         first_layout,
     },
-    data::{Changes, Head, Kind, Layout, RemoteSource, keys},
+    data::{Changes, Head, Kind, Layout, Reading, RemoteSource, keys},
     error, pubsub,
 };
 
@@ -118,7 +119,10 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         let (_permit, (caller, invocation), runtime) = (permit, shared, Handle::current());
         let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), runtime: &runtime };
         let site = Site::new(&caller.procedures.services, &source, layout);
-        invocation.execute(Site { is_read_only: !caller.access.is_writer(), ..site })
+        let is_read_only = !caller.access.is_writer();
+        let reading = LazyCell::new(|| runtime.block_on(Reading::take(&*caller.procedures.kv)));
+        let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
+        invocation.execute(Site { is_read_only, read_clock: &read_clock, ..site })
     });
     let Execution { outcome, mut changes, .. } = running.await.map_err(|_| Error::Closed)?;
     if invocation.roles.is_some() {
@@ -135,7 +139,7 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
             return Err(Error::Conflict);
         }
     }
-    let watched: Vec<Condition> = invocation.watched.iter().flat_map(|watched| watched.conditions(layout)).collect();
+    let watched = invocation.watches(layout);
     if matches!(outcome, Outcome::Aborted { .. }) || changes.writes.is_empty() && watched.is_empty() {
         return Ok(outcome);
     }
@@ -171,8 +175,8 @@ async fn write_blindly(caller: &Caller, invocation: &Invocation, write: Write) -
 }
 
 fn transaction(changes: Changes, mut conditions: Vec<Condition>, revision: Revision, layout: Layout) -> Transaction {
-    let Changes { expected, ranges, writes, created, .. } = changes;
-    let read = expected.iter().map(|expected| KeyRange::key(&expected.key)).chain(ranges);
+    let Changes { expected, ranges, scanned, writes, created, .. } = changes;
+    let read = expected.iter().map(|expected| KeyRange::key(&expected.key)).chain(ranges).chain(scanned);
     conditions.extend(read.map(|range| Condition::Unchanged(range, revision)));
     // In the first layout, a new collection has the same rows as any earlier one with its key.
     let cleared =

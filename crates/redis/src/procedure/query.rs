@@ -1,7 +1,8 @@
 //! Runs procedures that only read, on this node's replica.
 //!
 //! Most are small, and run on the connection's thread while entries continue to be applied. Such a run counts only if
-//! the keys that it has read are unchanged afterwards. A larger one runs on a blocking thread at a pinned revision.
+//! the keys that it has read are unchanged afterwards, and after a scan only if no entry was applied at all. Otherwise, it
+//! runs on a blocking thread at a pinned revision.
 
 use std::sync::Arc;
 
@@ -100,20 +101,23 @@ fn attempt(
     mode: Mode,
 ) -> (Result<Outcome>, usize) {
     let epoch = source.state.epoch();
-    let (budget, is_checked) = match mode {
+    let (budget, is_stale) = match mode {
         Mode::Pinned => (usize::MAX, false),
-        Mode::Unpinned { budget, is_stale } => (budget, !is_stale),
+        Mode::Unpinned { budget, is_stale } => (budget, is_stale),
     };
-    // `SCAN` and `RANDOMKEY` do not promise to show one state, and `DBSIZE` reads one number.
-    let needs_one_state = |spec: &Spec| spec.name == "keys" || spec.has(Flags::SCRIPTING);
-    let before_scan = || {
-        let needs_pin = is_checked && (invocation.is_transaction || has_command(invocation, needs_one_state));
-        if needs_pin { Err(Error::Conflict) } else { Ok(()) }
-    };
-    let site = Site::new(services, source, Layout::Versioned);
-    let site = Site { budget, is_read_only: true, before_scan: &before_scan, ..site };
+    // A count on its own is one read, and a stale scan does not promise to show one state.
+    let is_count =
+        !invocation.is_transaction && has_command(invocation, |spec| matches!(spec.name, "dbsize" | "memory"));
+    let needs_one_state = mode != Mode::Pinned && !is_stale && !is_count;
+    let scans = |spec: &Spec| matches!(spec.name, "keys" | "scan" | "randomkey") || spec.has(Flags::SCRIPTING);
+    let may_scan = !needs_one_state || invocation.is_transaction || has_command(invocation, scans);
+    let generation = (needs_one_state && may_scan).then(|| source.state.generation());
+    let site = Site { budget, is_read_only: true, may_scan, ..Site::new(services, source, Layout::Versioned) };
     let Execution { outcome, changes, cost } = invocation.execute(site);
     let validate = |outcome| {
+        if changes.has_scan && generation.is_some_and(|before| before != source.state.generation()) {
+            return Err(Error::Conflict);
+        }
         if mode != Mode::Pinned {
             check_reads(source.state, &changes.expected)?;
         }

@@ -1,14 +1,14 @@
 //! Sends each procedure to an executor, beneath the [`OrderedWriter`](coracle_level::store::OrderedWriter) that retries
 //! it.
 //!
-//! A follower forwards its procedures through the log, so that one executor runs them all. If the leader has no
-//! executor, each node uses its own, which is just as safe but causes conflicts.
+//! A follower forwards its procedures through the log, so that one executor runs them all. Until the leader has
+//! confirmed that it has an executor, each node uses its own, which is just as safe (C33) but causes conflicts.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::VecDeque,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -29,9 +29,12 @@ use tokio::{
 };
 
 use super::{
-    executor::{Executor, Job},
+    contention::Contention,
+    executor::Executor,
+    job::{Job, Origin},
     link::{Event, ExecutorHandle},
     message::{self, Message, Order, TicketKey, ticket_key},
+    runner::Runner,
     tickets::{Inbox, Receiver, Tickets},
     waiting::Waiting,
 };
@@ -43,10 +46,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(6);
 /// Minimum time between two probes of the same leader.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after a conflict for which writes to the key go through the executor.
-const CONTENTION_TIME: Duration = Duration::from_secs(5);
-/// Maximum number of such keys.
-const CONTENDED_MAX: usize = 10_000;
 /// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs on its own node.
 const FORWARDED_BYTES_MAX: usize = 4 << 20;
 /// Marks the numbers of signals in a pipeline.
@@ -68,10 +67,9 @@ pub(super) struct Router {
     probed: Mutex<Option<(u64, Instant)>>,
     /// Notified when a procedure is forwarded.
     forwarded: Notify,
-    /// Keys on which procedures have recently conflicted, each with the time of its last conflict, and the latest
-    /// of these times.
-    contended: Mutex<(HashMap<Bytes, Instant>, Instant)>,
-    has_contention: AtomicBool,
+    /// Notified when any node looks for an executor.
+    pub(super) was_probed: Notify,
+    pub(super) contention: Contention,
 }
 
 impl Router {
@@ -92,22 +90,9 @@ impl Router {
             serving: AtomicU64::new(0),
             probed: Mutex::new(None),
             forwarded: Notify::new(),
-            contended: Mutex::new((HashMap::new(), Instant::now())),
-            has_contention: AtomicBool::new(false),
+            was_probed: Notify::new(),
+            contention: Contention::new(),
         }
-    }
-
-    /// Returns whether direct writes to a key would starve procedures. Every node learns of each conflict from the log.
-    pub(super) fn is_contended(&self, key: &Bytes) -> bool {
-        if !self.has_contention.load(Ordering::Relaxed) {
-            return false;
-        }
-        let mut contended = self.contended.lock();
-        if contended.1.elapsed() > CONTENTION_TIME {
-            contended.0 = HashMap::new();
-            self.has_contention.store(false, Ordering::Relaxed);
-        }
-        contended.0.get(key).is_some_and(|conflict| conflict.elapsed() <= CONTENTION_TIME)
     }
 
     /// Handles the log's notices, and the timeouts of forwarded procedures.
@@ -139,40 +124,45 @@ impl Router {
             Notice::Completed { once, revision, reply } => {
                 return self.tickets.complete(ticket_key(*once), *revision, reply);
             }
-            Notice::Conflict(key) => {
-                let mut contended = self.contended.lock();
-                if contended.0.len() == CONTENDED_MAX {
-                    contended.0.clear();
-                }
-                let now = Instant::now();
-                contended.0.insert(key.clone(), now);
-                contended.1 = now;
-                return self.has_contention.store(true, Ordering::Relaxed);
-            }
+            Notice::Conflict(key) => return self.contention.add(Some(key)),
         };
         let Leadership { term, is_leader } = self.replica.leadership();
         match message::decode(data) {
-            Ok(Message::Probe) if is_leader => self.send(&Message::Serving(term)),
+            Ok(Message::Probe) => self.answer_probe(is_leader.then_some(term)),
             Ok(Message::Serving(term)) => drop(self.serving.fetch_max(term, Ordering::Relaxed)),
             Ok(Message::Order(sent_in, order)) if is_leader && sent_in == term => {
-                self.execute(Job::new(order, author, false))
+                self.execute(Job::new(order, author, Origin::Forwarded { term }))
             }
             Ok(Message::Part(key, attempt, part)) => self.tickets.hold(key, attempt, part),
             Ok(Message::Failed(key, error)) => self.tickets.fail(key, true, error),
-            Ok(Message::Left(waiter)) => {
-                self.executor.get().and_then(Option::as_ref).map(|executor| executor.send(Event::Left(waiter)));
-            }
+            Ok(Message::Left(waiter)) => self.forget(waiter),
+            Ok(Message::Contended) => self.contention.add(None),
             _ => {}
         }
     }
 
-    /// Tells the leader that a blocked client has gone, so that it keeps no element for that client.
+    fn answer_probe(&self, led_term: Option<u64>) {
+        self.was_probed.notify_one();
+        let Some(term) = led_term else { return };
+        let (kv, hub) = (self.kv.clone(), self.services.hub.clone());
+        tokio::spawn(async move {
+            // Procedures need the settings, which a node without a port has only now begun to load.
+            hub.wait_until_loaded().await;
+            kv.update(WriteRequest::Signal(message::encode(&Message::Serving(term))), None).await
+        });
+    }
+
+    /// Tells the executors that a blocked client has gone, so that they neither take nor keep an element for it.
     pub(super) fn leave(&self, waiter: u64) {
-        let Leadership { term, is_leader } = self.replica.leadership();
+        self.forget(waiter);
         // A runtime that shuts down drops its tasks outside its context.
-        if !is_leader && self.serving.load(Ordering::Relaxed) == term && runtime::Handle::try_current().is_ok() {
+        if !self.replica.leadership().is_leader && self.state.is_supported() && runtime::Handle::try_current().is_ok() {
             self.send(&Message::Left(waiter));
         }
+    }
+
+    fn forget(&self, waiter: u64) {
+        self.executor.get().and_then(Option::as_ref).map(|executor| executor.send(Event::Left(waiter)));
     }
 
     /// Fails the forwarded procedures that their leader will probably not complete. Returns whether there were any.
@@ -212,8 +202,8 @@ impl Router {
 
     fn execute(&self, job: Job) {
         let executor = self.executor.get_or_init(|| {
-            let (kv, state, tickets) = (self.kv.clone(), self.state.clone(), self.tickets.clone());
-            Executor::spawn(kv, state, self.services.clone(), tickets, self.waiting.clone())
+            let runner = Runner::new(self.kv.clone(), self.replica.clone(), self.services.clone());
+            Executor::spawn(runner, self.tickets.clone(), self.waiting.clone())
         });
         let key = job.key();
         if !executor.as_ref().is_some_and(|executor| executor.send(Event::Job(job))) {
@@ -277,7 +267,7 @@ impl RoutedPipeline {
         let forwarded = term.map(|term| (term, Instant::now()));
         router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded });
         let order = Order { once, previous, invocation };
-        let Some((term, _)) = forwarded else { return router.execute(Job::new(order, self.user, true)) };
+        let Some((term, _)) = forwarded else { return router.execute(Job::new(order, self.user, Origin::Local)) };
         router.forwarded.notify_one();
         self.next_signal += 1;
         self.signals.push((SIGNAL | self.next_signal, key));

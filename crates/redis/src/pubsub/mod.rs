@@ -125,6 +125,11 @@ impl Hub {
         self.mirror.setting().is_some_and(Classes::needs_recording)
     }
 
+    /// Waits until [`Hub::run`] has read the settings, for at most a second.
+    pub(crate) async fn wait_until_loaded(&self) {
+        self.mirror.wait_for_setting(Revision(1)).await;
+    }
+
     /// Returns the value of `notify-keyspace-events`.
     pub(crate) fn event_classes(&self) -> String {
         self.mirror.setting().unwrap_or(Classes::DEFAULT).to_string()

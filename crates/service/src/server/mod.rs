@@ -18,7 +18,7 @@ use crate::{
     dashboard::HttpPort,
     grpc::{self, ApiLimits},
     listener::{PortSecurity, ServingTask, open_files},
-    redis::{RedisPort, RedisSettings},
+    redis::{self, RedisPort, RedisSettings},
 };
 
 /// Configures a [`Server`]. Created by [`Server::builder`].
@@ -175,6 +175,7 @@ impl Builder {
             grpc: grpc.transpose()?,
             redis: take(Port::Redis)
                 .map(|listener| RedisPort::open(listener, security, self.redis.clone(), connections_max)),
+            redis_settings: self.redis.clone(),
             http: take(Port::Http).map(|listener| HttpPort::open(listener, security, connections_max)),
             addresses,
             control,
@@ -248,6 +249,7 @@ pub struct Listeners {
     addresses: BTreeMap<Port, SocketAddr>,
     grpc: Option<GrpcPort>,
     redis: Option<RedisPort>,
+    redis_settings: RedisSettings,
     http: Option<HttpPort>,
     control: BootstrapControl,
     advertised: Option<String>,
@@ -306,6 +308,8 @@ impl Listeners {
         }
         if let Some(port) = self.redis {
             ports.push((Port::Redis, port.start(&local, &access)));
+        } else {
+            feed.spawn(redis::serve_peers(node, &self.redis_settings));
         }
         Ok(Server { addresses: self.addresses, ports, feed, _local: local })
     }
@@ -319,7 +323,7 @@ impl Listeners {
 pub struct Server {
     addresses: BTreeMap<Port, SocketAddr>,
     ports: Vec<(Port, ServingTask)>,
-    /// Tasks that update the dashboard and the audit log, and exchange notes with the leader.
+    /// Tasks that update the dashboard and the audit log, and serve other members.
     feed: JoinSet<()>,
     /// Answers other members for as long as it exists.
     _local: Arc<LocalNode>,

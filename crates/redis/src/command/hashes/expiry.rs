@@ -45,8 +45,8 @@ impl Change {
         if start + millis <= now {
             return Ok(Change::Delete);
         }
-        let ttl = if is_absolute { millis - db.probable_unix_millis()? } else { millis };
-        Ok(Change::Expire(db.deadline_after(Duration::from_millis(ttl.max(1).unsigned_abs()))?))
+        let ttl = Duration::from_millis(millis.unsigned_abs());
+        Ok(Change::Expire(if is_absolute { db.deadline_at(millis)? } else { db.deadline_after(ttl)? }))
     }
 
     /// Parses the time after an option such as `PXAT`. Returns `None` for any other option.

@@ -12,9 +12,6 @@ use crate::{
     resp::Reply,
 };
 
-/// Length of the steps in which the log's time advances.
-const STEP_MILLIS: i64 = 100;
-
 /// The time at which a client wants a key to expire, in milliseconds.
 #[derive(Clone, Copy)]
 pub(in crate::command) enum Deadline {
@@ -37,19 +34,17 @@ impl Deadline {
     fn ttl(self, db: &Db<'_>) -> Result<i64> {
         Ok(match self {
             Deadline::After(ttl) => ttl,
-            // The log's time gives a stable result. If it has run ahead, the key would expire too early.
-            Deadline::At(end) => end.saturating_sub(db.probable_unix_millis()?.min(data::unix_millis() + STEP_MILLIS)),
+            Deadline::At(end) if end <= data::unix_millis() => 0,
+            Deadline::At(end) => millis(db.time_until(db.deadline_at(end)?)?),
         })
     }
 
     /// Returns the expiry for the store, or `None` if the deadline is in the past.
     pub(in crate::command) fn expiry(self, db: &Db<'_>) -> Result<Option<Expiry>> {
-        let ttl = Duration::from_millis(self.ttl(db)?.max(0).unsigned_abs());
-        Ok(match (self, data::after(ttl)) {
-            (Deadline::After(_), expiry) => (!ttl.is_zero()).then_some(expiry),
-            (Deadline::At(end), _) if end <= data::unix_millis() => None,
-            (Deadline::At(_), Expiry::After(ttl)) => Some(Expiry::At(db.deadline_after(ttl)?)),
-            (Deadline::At(_), expiry) => Some(expiry),
+        Ok(match self {
+            Deadline::After(ttl) => (ttl > 0).then(|| data::after(Duration::from_millis(ttl.unsigned_abs()))),
+            Deadline::At(end) if end <= data::unix_millis() => None,
+            Deadline::At(end) => Some(Expiry::At(db.deadline_at(end)?.min(db.deadline_after(data::TTL_MAX)?))),
         })
     }
 

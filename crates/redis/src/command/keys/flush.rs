@@ -64,7 +64,12 @@ pub(super) fn resume(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 /// Deletes `range` in the first database, and everything in the others.
 fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: Step) -> Outcome {
     for database in databases.clone() {
-        let Some([next, last]) = in_database(db, database, |db| erase(db, range, &mut step))? else {
+        let rest = in_database(db, database, |db| erase(db, range, &mut step))?;
+        if !db.is_nested {
+            // A flush in steps is not atomic anyway, and must not wait for other clients to stop writing.
+            db.ignore_scans();
+        }
+        let Some([next, last]) = rest else {
             range = KeyRange::all();
             continue;
         };

@@ -95,7 +95,6 @@ fn totals(db: &mut Db<'_>) -> Result<Option<Totals>> {
     replicated(db, |db| read(db, TOTALS, b"").map(Option::unwrap_or_default))
 }
 
-/// Reads an entry without depending on it. A digest always stands for the same code, so the log need not check it.
 fn entry(db: &mut Db<'_>, digest: Digest) -> Result<Option<Entry>> {
     replicated(db, |db| rows(ENTRIES).get(db, &digest.0))?.flatten().as_deref().map(decode).transpose()
 }

@@ -25,7 +25,8 @@ fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
         is_read_only: false,
         has_events: false,
         promised: &|_| 0,
-        before_scan: &|| Ok(()),
+        may_scan: true,
+        read_clock: &|| Ok(None),
     };
     test(&mut Db::new(settings, 0));
 }

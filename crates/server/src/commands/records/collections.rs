@@ -8,7 +8,7 @@ use std::{ops::Bound, time::Duration};
 use bytes::Bytes;
 use coracle::level::{
     Error, Expiry, KeyRange, Level, ReadAt, Revision, StepResult, Transaction,
-    store::{ReadRequest, ReadResponse},
+    store::{ReadRequest, ReadResponse, WriteRequest},
 };
 use coracle_redis::copy::{Collection, Copier, Destination, with_prefix};
 
@@ -135,7 +135,11 @@ impl<'a> CollectionWriter<'a> {
             if destination.is_versioned && marker.collection.has_deadlines() {
                 destination.log_time = match now {
                     Some(now) => now,
-                    None => *now.insert(log_time(self.level).await?),
+                    None => {
+                        // An idle cluster records its time only before a command.
+                        self.level.kv().update(WriteRequest::KeepAlive(Vec::new()), None).await?;
+                        *now.insert(log_time(self.level).await?)
+                    }
                 };
             }
             let Some(mut transfer) = self.open(marker, destination)? else {

@@ -1,0 +1,65 @@
+//! A procedure in the executor.
+
+use std::time::Instant;
+
+use coracle_level::{Result, auth::UserId};
+
+use super::{
+    Invocation, Outcome,
+    message::{Order, TicketKey, ticket_key},
+};
+
+/// The node to which a job's client is connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Local,
+    /// Another node, which sends the job to the next leader once this term has ended.
+    Forwarded {
+        term: u64,
+    },
+}
+
+pub(super) struct Job {
+    pub(super) order: Order,
+    /// The decoded invocation, once the executor has received the job.
+    pub(super) invocation: Invocation,
+    pub(super) author: UserId,
+    pub(super) origin: Origin,
+    pub(super) received: Instant,
+    pub(super) attempts: u32,
+    /// The outcome to commit without running the procedure again.
+    pub(super) verdict: Option<Result<Outcome>>,
+    /// Whether the job has already waited for blocked clients.
+    pub(super) has_yielded: bool,
+    /// Whether the procedure scans or counts keys, and therefore runs alone at a pinned revision.
+    pub(super) needs_pin: bool,
+}
+
+impl Job {
+    pub(super) fn new(order: Order, author: UserId, origin: Origin) -> Job {
+        Job {
+            order,
+            invocation: Invocation::default(),
+            author,
+            origin,
+            received: Instant::now(),
+            attempts: 0,
+            verdict: None,
+            has_yielded: false,
+            needs_pin: false,
+        }
+    }
+
+    pub(super) fn key(&self) -> TicketKey {
+        ticket_key(self.order.once)
+    }
+
+    pub(super) fn is_local(&self) -> bool {
+        self.origin == Origin::Local
+    }
+
+    /// Returns the connection's write that must be applied first.
+    pub(super) fn predecessor(&self) -> Option<TicketKey> {
+        self.order.previous.map(|previous| (self.order.once.session.0, previous))
+    }
+}

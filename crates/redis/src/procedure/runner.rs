@@ -1,0 +1,141 @@
+//! Runs an executor's jobs on this node's replica.
+
+use std::{
+    cell::Cell,
+    panic::{self, AssertUnwindSafe},
+    sync::Arc,
+    time::Instant,
+};
+
+use coracle_level::{
+    Error, Level, ReadAt, Result, Revision,
+    procedure::{LocalReplica, StateReader},
+    store::Kv,
+};
+use tokio::runtime;
+
+use super::{
+    invocation::{Execution, Site},
+    job::{Job, Origin},
+    outbox::Outbox,
+    portable,
+    speculation::Speculation,
+    turns::Turns,
+};
+use crate::{
+    command::Services,
+    data::{Changes, Layered, Layout, LocalSource, Reading, RemoteSource},
+};
+
+/// Its methods block the thread.
+pub(super) struct Runner {
+    /// The store with all rights.
+    db: Level,
+    replica: Arc<dyn LocalReplica>,
+    state: Arc<dyn StateReader>,
+    services: Arc<Services>,
+    pub(super) runtime: runtime::Handle,
+    /// The last reading of the log's clock, and the moment before it. It serves all jobs that were received by then.
+    reading: Cell<Option<(Instant, Reading)>>,
+}
+
+impl Runner {
+    /// Must be called within a tokio runtime.
+    pub(super) fn new(kv: Arc<dyn Kv>, replica: Arc<dyn LocalReplica>, services: Arc<Services>) -> Runner {
+        let (state, runtime) = (replica.state(), runtime::Handle::current());
+        Runner { db: Level::new(kv), replica, state, services, runtime, reading: Cell::new(None) }
+    }
+
+    pub(super) fn kv(&self) -> &Arc<dyn Kv> {
+        self.db.kv()
+    }
+
+    pub(super) fn outbox(&self) -> Outbox<'_> {
+        Outbox { kv: &**self.kv(), runtime: &self.runtime }
+    }
+
+    pub(super) fn applied(&self) -> Revision {
+        self.state.applied()
+    }
+
+    /// Returns whether a job was sent to this node in a term that has ended.
+    pub(super) fn is_outdated(&self, job: &Job) -> bool {
+        matches!(job.origin, Origin::Forwarded { term } if term != self.replica.leadership().term)
+    }
+
+    /// Waits until a follower has applied everything that has committed, so that the next attempts have a chance.
+    pub(super) fn catch_up(&self) -> Result<()> {
+        if self.replica.leadership().is_leader {
+            return Ok(());
+        }
+        self.runtime.block_on(self.kv().contains_many(ReadAt::Linearizable, Vec::new())).map(drop)
+    }
+
+    /// Returns whether the keys that a job watches are unchanged.
+    pub(super) fn holds_watches(&self, job: &Job) -> Result<bool> {
+        let watches = job.invocation.watches(Layout::Versioned);
+        if watches.is_empty() { Ok(true) } else { self.runtime.block_on(portable::hold(&self.db, watches)) }
+    }
+
+    /// Runs a procedure on the newest state, with the executor's uncommitted writes. It cannot scan keys.
+    pub(super) fn run(&self, job: &Job, speculation: &Speculation, turns: &Turns) -> Result<Execution> {
+        self.on_one_replica(|| {
+            let (pending, below) = (speculation.over(self.applied()).ok_or(Error::Conflict)?, self.source(None));
+            let source = Layered { pending, below: &below };
+            Ok(self.execute(
+                job,
+                turns,
+                Site { may_scan: false, ..Site::new(&self.services, &source, Layout::Versioned) },
+            ))
+        })
+    }
+
+    /// Runs a procedure on the latest committed revision, and returns that too.
+    pub(super) fn run_pinned(&self, job: &Job, turns: &Turns) -> Result<(Execution, Revision)> {
+        let snapshot = self.runtime.block_on(self.db.snapshot()).map_err(temporary)?;
+        let source = self.source(Some(snapshot.revision()));
+        let site = Site::new(&self.services, &source, Layout::Versioned);
+        Ok((self.on_one_replica(|| Ok(self.execute(job, turns, site)))?, snapshot.revision()))
+    }
+
+    fn source(&self, at: Option<Revision>) -> LocalSource<'_> {
+        let remote =
+            RemoteSource { kv: &**self.kv(), at: at.map_or(ReadAt::Stale, ReadAt::Revision), runtime: &self.runtime };
+        LocalSource { state: &*self.state, at, remote: Some(remote) }
+    }
+
+    /// Fails if the state was replaced during `run`.
+    fn on_one_replica(&self, run: impl FnOnce() -> Result<Execution>) -> Result<Execution> {
+        let replaced = || Error::Unavailable("the node is installing a snapshot".to_owned());
+        let epoch = self.state.epoch().ok_or_else(replaced)?;
+        let execution = run()?;
+        if self.state.epoch() == Some(epoch) { Ok(execution) } else { Err(replaced()) }
+    }
+
+    fn execute(&self, job: &Job, turns: &Turns, site: Site<'_>) -> Execution {
+        let promised = |key: &[u8]| turns.promised(key, job.invocation.waiter);
+        let read_clock = || self.read_clock(job.received).map(Some);
+        let site = Site { promised: &promised, read_clock: &read_clock, ..site };
+        // One command's bug must not end the thread on which all others depend.
+        panic::catch_unwind(AssertUnwindSafe(|| job.invocation.execute(site))).unwrap_or_else(|_| {
+            let error = Error::Rejected("internal error while executing the command".to_owned());
+            Execution { outcome: Err(error), changes: Changes::default(), cost: 0 }
+        })
+    }
+
+    /// Returns a reading of the log's clock that began after `since`.
+    fn read_clock(&self, since: Instant) -> Result<Reading> {
+        if let Some((_, reading)) = self.reading.get().filter(|(began, _)| *began >= since) {
+            return Ok(reading);
+        }
+        let began = Instant::now();
+        let reading = self.runtime.block_on(Reading::take(&**self.kv())).map_err(temporary)?;
+        self.reading.set(Some((began, reading)));
+        Ok(reading)
+    }
+}
+
+/// Converts the error of an auxiliary request, which says nothing about the procedure.
+pub(super) fn temporary(error: Error) -> Error {
+    if error.is_retryable() || error == Error::Closed { error } else { Error::Unavailable(error.to_string()) }
+}

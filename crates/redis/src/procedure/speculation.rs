@@ -1,0 +1,78 @@
+//! The writes of an executor's entries that its own replica may not have yet.
+//!
+//! An entry names only the head of a collection that it has read, so its procedure must see exactly the rows that belong
+//! to that head (C33). Every entry that writes a row also writes the head, with a random stamp. Rows and heads therefore
+//! match as long as entries leave the overlay in only two ways:
+//!
+//! - In order, once this replica has applied them. The leader's answer is not enough, because it can arrive first.
+//! - All at once, when none is in flight. The next procedure then sees the replica alone. If that lags, its head is old
+//!   too, and the entry is rejected.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use coracle_level::{Revision, procedure::Effect};
+
+use super::outbox;
+use crate::data::Overlay;
+
+/// Maximum number and size of the entries.
+const ENTRIES_MAX: (usize, usize) = (1024, 8 << 20);
+
+struct Entry {
+    number: u64,
+    written: Vec<Bytes>,
+    bytes: usize,
+    /// Known once the entry has committed.
+    revision: Option<Revision>,
+}
+
+#[derive(Default)]
+pub(super) struct Speculation {
+    overlay: Overlay,
+    /// In the order of their numbers.
+    entries: VecDeque<Entry>,
+    bytes: usize,
+    /// The revision of the last entry that has left the overlay.
+    floor: Revision,
+}
+
+impl Speculation {
+    /// Returns the overlay for a replica that has applied this revision, or `None` if the replica has gone back.
+    pub(super) fn over(&self, applied: Revision) -> Option<&Overlay> {
+        (applied >= self.floor).then_some(&self.overlay)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.entries.len() >= ENTRIES_MAX.0 || self.bytes >= ENTRIES_MAX.1
+    }
+
+    /// Adds all writes of a procedure, including those that go ahead of its entry.
+    pub(super) fn add(&mut self, number: u64, writes: &[(Bytes, Effect)]) {
+        writes.iter().for_each(|(key, effect)| drop(self.overlay.write(key.clone(), effect.clone(), number)));
+        let (written, bytes) =
+            (writes.iter().map(|(key, _)| key.clone()).collect(), writes.iter().map(outbox::size).sum());
+        self.bytes += bytes;
+        self.entries.push_back(Entry { number, written, bytes, revision: None });
+    }
+
+    pub(super) fn commit(&mut self, number: u64, revision: Revision) {
+        if let Ok(at) = self.entries.binary_search_by_key(&number, |entry| entry.number) {
+            self.entries[at].revision = Some(revision);
+        }
+    }
+
+    /// Removes the oldest entries, as far as the replica has applied them.
+    pub(super) fn retire(&mut self, applied: impl FnOnce() -> Revision) {
+        if self.entries.front().is_none_or(|entry| entry.revision.is_none()) {
+            return;
+        }
+        let applied = applied();
+        while let Some(revision) = self.entries.front().and_then(|entry| entry.revision).filter(|it| *it <= applied)
+            && let Some(Entry { number, written, bytes, .. }) = self.entries.pop_front()
+        {
+            (self.bytes, self.floor) = (self.bytes - bytes, self.floor.max(revision));
+            written.into_iter().for_each(|key| self.overlay.retire(key, number));
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! What procedures see of each other while entries are in flight, and while their replica lags.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+        mpsc,
+    },
+    time::{Duration, SystemTime},
+};
+
+use coracle_level::Level;
+use tokio::{runtime::Handle, time};
+
+use crate::{
+    common::{Client, new_client, start, wait_for_clients},
+    follower::Follower,
+};
+
+async fn clients<const N: usize>(address: SocketAddr) -> [Client; N] {
+    let mut clients = Vec::new();
+    for _ in 0..N {
+        let mut client = Client::connect(address).await;
+        // The first write opens a session.
+        assert_eq!(client.ask("LPOP nothing").await, "nil");
+        clients.push(client);
+    }
+    clients.try_into().ok().unwrap()
+}
+
+#[tokio::test]
+async fn c33_write_is_kept_if_the_leader_answers_before_the_replica_applies() {
+    for (setup, first, second, replies) in [
+        ("HSET c a 1 b 1", "HINCRBY c a 1", "HINCRBY c b 1", [":2", ":2", ":3"]),
+        ("SADD c x", "SADD c a", "SADD c b", [":1", ":1", ":0"]),
+        ("ZADD c 1 a 2 b 3 c", "ZPOPMIN c", "ZADD c 4 d", ["[\"a\", \"1\"]", ":1", "[\"b\", \"2\"]"]),
+        ("RPUSH c a a b", "LREM c 0 b", "LSET c 0 z", [":1", "+OK", ":0"]),
+        ("XADD c 1-1 f v", "XDEL c 1-1", "XADD c 2-1 f v", [":1", "\"2-1\"", ":0"]),
+    ] {
+        let (follower, address) = Follower::start().await;
+        let [mut one, mut other] = clients(address).await;
+        one.ask(setup).await;
+        follower.fall_behind().await;
+        follower.hold_writes();
+        one.send(format!("{first}\r\n")).await;
+        follower.wait_for_writes(1).await;
+        other.send(format!("{second}\r\n")).await;
+        follower.wait_for_writes(2).await;
+        follower.leader.permits.add_permits(1);
+        let answered = one.reply().await;
+        // The head is now that of the second entry, and the first entry's rows are not in the replica.
+        follower.wait_for_run(one.send(format!("{first}\r\n"))).await;
+        follower.release_writes();
+        assert_eq!([answered, other.reply().await, one.reply().await], replies, "{first}");
+    }
+}
+
+#[tokio::test]
+async fn c33_successor_sees_all_rows_of_a_large_procedure() {
+    let (follower, address) = Follower::start().await;
+    let [mut writer, mut reader] = clients(address).await;
+    follower.fall_behind().await;
+    follower.hold_writes();
+    writer.send("EVAL \"for i = 1, 60 do redis.call('HSET', 'big', i, ('x'):rep(40000)) end\" 0\r\n").await;
+    // Two entries with rows precede the one with the head.
+    follower.leader.permits.add_permits(2);
+    follower.wait_for_writes(3).await;
+    let count = "EVAL \"return {#redis.call('HVALS', 'big'), redis.call('HLEN', 'big')}\" 0\r\n";
+    follower.wait_for_run(reader.send(count)).await;
+    follower.wait_for_writes(4).await;
+    follower.release_writes();
+    assert_eq!([writer.reply().await, reader.reply().await], ["nil", "[:60, :60]"]);
+}
+
+/// Proposes a transaction that is going to be aborted, and holds back its entry.
+async fn propose_in_vain(follower: &Follower, [doomed, rival]: &mut [Client; 2], command: &str) {
+    assert_eq!(doomed.ask("WATCH guard").await, "+OK");
+    assert_eq!([doomed.ask("MULTI").await, doomed.ask(command).await], ["+OK", "+QUEUED"]);
+    follower.hold_writes();
+    rival.send("SET guard 1\r\n").await;
+    follower.wait_for_writes(1).await;
+    doomed.send("EXEC\r\n").await;
+    follower.wait_for_writes(2).await;
+}
+
+#[tokio::test]
+async fn c33_script_does_not_see_the_key_of_an_aborted_transaction() {
+    for (call, expected) in [
+        ("'KEYS', 'order*'", "[]"),
+        ("'SCAN', 0, 'MATCH', 'order*'", "[\"0\", []]"),
+        ("'RANDOMKEY'", "nil"),
+        ("'DBSIZE'", ":0"),
+    ] {
+        let (follower, address) = Follower::start().await;
+        let (mut writers, [mut reader]) = (clients(address).await, clients(address).await);
+        // The guard is in another database than the order.
+        assert_eq!(reader.ask("SELECT 1").await, "+OK");
+        // A script's first run also writes its source.
+        let script = format!("EVAL \"return redis.call({call})\" 0");
+        assert_eq!(reader.ask(&script).await, expected);
+        propose_in_vain(&follower, &mut writers, "EVAL \"redis.call('SELECT', 1) redis.call('SET', 'order', 1)\" 0")
+            .await;
+        follower.wait_for_run(reader.send(format!("{script}\r\n"))).await;
+        follower.release_writes();
+        assert_eq!([writers[0].reply().await, reader.reply().await], ["nil array", expected]);
+    }
+}
+
+#[tokio::test]
+async fn c33_script_that_an_aborted_transaction_loads_cannot_be_run() {
+    let digest = new_client().await.ask("SCRIPT LOAD \"return 7\"").await;
+    let (follower, address) = Follower::start().await;
+    let (mut writers, [mut reader]) = (clients(address).await, clients(address).await);
+    propose_in_vain(&follower, &mut writers, "SCRIPT LOAD \"return 7\"").await;
+    follower.wait_for_run(reader.send(format!("EVALSHA {digest} 0\r\n"))).await;
+    follower.release_writes();
+    assert_eq!(writers[0].reply().await, "nil array");
+    assert!(reader.reply().await.starts_with("-NOSCRIPT"));
+}
+
+#[tokio::test]
+async fn c33_aborted_transaction_does_not_abort_another() {
+    let (follower, address) = Follower::start().await;
+    let (mut writers, [mut watcher]) = (clients(address).await, clients(address).await);
+    for request in ["SET watched same", "WATCH watched", "MULTI", "INCR n"] {
+        assert!(watcher.ask(request).await.starts_with('+'));
+    }
+    propose_in_vain(&follower, &mut writers, "SET watched same").await;
+    follower.wait_for_run(watcher.send("EXEC\r\n")).await;
+    follower.release_writes();
+    assert_eq!([writers[0].reply().await, watcher.reply().await], ["nil array", "[:1]"]);
+}
+
+#[tokio::test]
+async fn c33_only_one_of_two_scripts_finds_no_keys() {
+    for count in ["#redis.call('KEYS', 'lock:*')", "redis.call('DBSIZE')"] {
+        let (follower, address) = Follower::start().await;
+        let ([mut one], [mut other]) = (clients(address).await, clients(start(Arc::new(follower.clone())).await).await);
+        let script = format!("if {count} > 0 then return 0 end redis.call('SET', KEYS[1], 1) return 1");
+        let digest = one.ask(&format!("SCRIPT LOAD \"{script}\"")).await;
+        follower.hold_writes();
+        one.send(format!("EVALSHA {digest} 1 lock:one\r\n")).await;
+        follower.wait_for_writes(1).await;
+        other.send(format!("EVALSHA {digest} 1 lock:other\r\n")).await;
+        follower.wait_for_writes(2).await;
+        follower.release_writes();
+        assert_eq!([one.reply().await, other.reply().await], [":1", ":0"], "{count}");
+    }
+}
+
+#[tokio::test]
+async fn c33_scan_sees_the_write_that_precedes_it_in_its_pipeline() {
+    let (follower, address) = Follower::start().await;
+    let [mut client] = clients(address).await;
+    let digest = client.ask("SCRIPT LOAD \"return redis.call('KEYS', '*')\"").await;
+    follower.hold_writes();
+    client.send(format!("SET own 1\r\nEVALSHA {digest} 0\r\n")).await;
+    follower.wait_for_writes(2).await;
+    follower.release_writes();
+    assert_eq!([client.reply().await, client.reply().await], ["+OK", "[\"own\"]"]);
+}
+
+#[tokio::test]
+async fn c33_transaction_that_reads_counts_the_keys_that_it_lists() {
+    let (follower, address) = Follower::start().await;
+    let [mut client] = clients(address).await;
+    let (db, added) = (Level::new(Arc::new(follower.leader.clone())), AtomicUsize::new(0));
+    follower.on_read(move |_| {
+        let key = format!("key{}", added.fetch_add(1, Ordering::Relaxed));
+        Handle::current().block_on(db.put(key, "")).unwrap();
+    });
+    for request in ["MULTI", "KEYS *", "EXISTS other", "DBSIZE"] {
+        assert!(client.ask(request).await.starts_with('+'));
+    }
+    let reply = client.ask("EXEC").await;
+    assert!(reply.ends_with(&format!(":0, :{}]", reply.matches("key").count())), "{reply}");
+}
+
+#[tokio::test]
+async fn c27_deadlines_do_not_depend_on_the_replicas_estimate_of_the_time() {
+    for (request, ttl) in [
+        ("HEXPIRE hash 1000 FIELDS 1 field", "HTTL hash FIELDS 1 field"),
+        ("HEXPIREAT hash {end} FIELDS 1 field", "HTTL hash FIELDS 1 field"),
+        ("SET key value EXAT {end}", "TTL key"),
+        ("EXPIREAT hash {end}", "TTL hash"),
+    ] {
+        let (follower, address) = Follower::start().await;
+        let [mut client] = clients(address).await;
+        assert_eq!(client.ask("HSET hash field value").await, ":1");
+        follower.fall_behind().await;
+        time::pause();
+        time::advance(Duration::from_secs(500)).await;
+        time::resume();
+        let end = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1000;
+        assert!(!client.ask(&request.replace("{end}", &end.to_string())).await.starts_with('-'));
+        assert_eq!(client.ask("SET clock moves EX 1000").await, "+OK");
+        let seconds: u64 = client.ask(ttl).await.trim_matches(['[', ':', ']']).parse().unwrap();
+        assert!((900..=1001).contains(&seconds), "{request} leaves {seconds} s");
+    }
+}
+
+#[tokio::test]
+async fn pop_that_waits_behind_a_slow_procedure_is_dropped_with_its_client() {
+    let (follower, address) = Follower::start().await;
+    let [mut client, mut slow, mut worker] = clients(address).await;
+    assert_eq!(client.ask("RPUSH jobs job").await, ":1");
+    let (finish, finished) = mpsc::channel::<()>();
+    let finished = Mutex::new(finished);
+    follower.on_read(move |key| {
+        if key == b"slow" {
+            finished.lock().unwrap().recv().unwrap_err();
+        }
+    });
+    follower.wait_for_run(slow.send("LPOP slow\r\n")).await;
+    worker.send("BLPOP jobs 0\r\n").await;
+    wait_for_clients(&mut client, "blocked_clients", 1).await;
+    drop(worker);
+    wait_for_clients(&mut client, "connected_clients", 2).await;
+    drop(finish);
+    assert_eq!(slow.reply().await, "nil");
+    assert_eq!(client.ask("LPOP jobs").await, "\"job\"");
+}
+
+#[tokio::test]
+async fn c33_scan_beyond_what_an_entry_can_check_is_allowed_only_without_writes() {
+    let mut client = new_client().await;
+    let fill = client.ask("SCRIPT LOAD \"for i = 1, 10001 do redis.call('SET', ARGV[1] .. i, '') end\"").await;
+    for prefix in 'a'..='j' {
+        assert_eq!(client.ask(&format!("EVALSHA {fill} 0 {prefix}")).await, "nil");
+    }
+    let count = client.ask("SCRIPT LOAD \"return redis.call('DBSIZE')\"").await;
+    assert_eq!(client.ask(&format!("EVALSHA {count} 0")).await, ":100010");
+    let refusal = client.ask("EVAL \"redis.call('SET', 'size', redis.call('DBSIZE'))\" 0").await;
+    assert!(refusal.starts_with("-ERR") && refusal.contains("maximum 100000"), "{refusal}");
+    assert_eq!(client.ask("EXISTS size").await, ":0");
+    assert_eq!(client.ask("EVAL \"return redis.call('DEL', unpack(redis.call('KEYS', 'a99*')))\" 0").await, ":111");
+}
