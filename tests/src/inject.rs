@@ -1,9 +1,10 @@
-//! Makes syncs of a running process fail, with `strace`. The process runs the released binary without changes.
+//! Makes syncs of a running process fail or wait, with `strace`. The process runs the released binary without changes.
 
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Stdio},
+    process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use crate::{tools, trace::Trace, wait::eventually};
@@ -11,7 +12,7 @@ use crate::{tools, trace::Trace, wait::eventually};
 /// Process whose syncs are traced, and of which some fail.
 #[derive(Debug)]
 pub struct FailingSyncs {
-    strace: Child,
+    strace: Tracer,
     output: PathBuf,
 }
 
@@ -31,17 +32,7 @@ impl FailingSyncs {
         if let Some(path) = only {
             command.arg("-P").arg(path);
         }
-        command.arg("-o").arg(output).args(["-p", &pid.to_string()]);
-        let strace = command.stdin(Stdio::null()).spawn();
-        let mut strace = strace.map_err(|error| format!("could not run strace: {error}"))?;
-        eventually("the process is traced", || match strace.try_wait() {
-            Ok(None) if is_traced(pid) => Ok(Ok(())),
-            Ok(None) => Err("not all threads are traced".to_owned()),
-            // The sync has already failed, and the process has ended.
-            Ok(Some(status)) if status.success() => Ok(Ok(())),
-            status => Ok(Err(format!("strace cannot attach: {status:?}"))),
-        })?;
-        Ok(FailingSyncs { strace, output: output.to_owned() })
+        Ok(FailingSyncs { strace: Tracer::attach(command, pid, output)?, output: output.to_owned() })
     }
 
     /// Waits until the process has ended, and returns the trace.
@@ -49,16 +40,46 @@ impl FailingSyncs {
     /// # Errors
     /// Returns an error if the trace cannot be read.
     pub fn trace(mut self) -> Result<Trace, String> {
-        self.strace.wait().map_err(|error| format!("could not wait for strace: {error}"))?;
+        self.strace.0.wait().map_err(|error| format!("could not wait for strace: {error}"))?;
         Trace::read(&self.output)
     }
 }
 
-impl Drop for FailingSyncs {
+/// Delays each `fdatasync` of a process until the result is dropped.
+///
+/// # Errors
+/// Same as [`FailingSyncs::attach`].
+pub fn slow_syncs(pid: u32, delay: Duration) -> Result<Tracer, String> {
+    let mut command = tools::command("strace")?;
+    command.args(["-f", "-q", "-e", "trace=fdatasync", "-e", "signal=none"]);
+    command.args(["-e", &format!("inject=fdatasync:delay_enter={}", delay.as_micros())]);
+    Tracer::attach(command, pid, Path::new("/dev/null"))
+}
+
+/// `strace`, which is attached to a process until it is dropped.
+#[derive(Debug)]
+pub struct Tracer(Child);
+
+impl Tracer {
+    fn attach(mut strace: Command, pid: u32, output: &Path) -> Result<Tracer, String> {
+        let strace = strace.arg("-o").arg(output).args(["-p", &pid.to_string()]).stdin(Stdio::null()).spawn();
+        let mut tracer = Tracer(strace.map_err(|error| format!("could not run strace: {error}"))?);
+        eventually("the process is traced", || match tracer.0.try_wait() {
+            Ok(None) if is_traced(pid) => Ok(Ok(())),
+            Ok(None) => Err("not all threads are traced".to_owned()),
+            // A sync has already failed, and the process has ended.
+            Ok(Some(status)) if status.success() => Ok(Ok(())),
+            status => Ok(Err(format!("strace cannot attach: {status:?}"))),
+        })?;
+        Ok(tracer)
+    }
+}
+
+impl Drop for Tracer {
     fn drop(&mut self) {
         // The process may have ended already.
-        let _ = self.strace.kill();
-        let _ = self.strace.wait();
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 

@@ -34,6 +34,7 @@ mod presence;
 mod recovery;
 mod redis;
 mod redis_clients;
+mod redis_handovers;
 mod redis_histories;
 mod redis_queues;
 mod redis_upgrade;
