@@ -163,6 +163,12 @@ impl Node {
         Err(TypedError::WrongMachine { expected: std::any::type_name::<M>(), found })
     }
 
+    /// Returns whether the node started with a stored user table, rather than replaying it from a snapshot or the log.
+    #[doc(hidden)]
+    pub fn has_stored_users(&self) -> bool {
+        self.parts.local.as_ref().and_then(|local| local.users.as_ref()).is_some_and(|users| users.is_stored())
+    }
+
     /// Returns the store as the object-safe trait underlying [`Level`], for building your own servers and wrappers.
     pub fn kv(&self) -> Arc<dyn Kv> {
         self.parts.kv.clone()

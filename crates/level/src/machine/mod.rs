@@ -222,6 +222,7 @@ impl LevelMachine {
             is_any_pinned: false,
             kv,
         };
+        machine.users.feed().set_stored(flushed > Index::ZERO);
         machine.load_history()?;
         machine.sweep = Sweep::open(&*machine.kv, &machine.pins, flushed)?;
         machine.comparisons.load(&*machine.kv)?;
@@ -326,6 +327,10 @@ impl StateMachine for LevelMachine {
         self.trim_history(written)?;
         self.write()?;
         self.blocks.split(&*self.kv)?;
+        // After a crash, a node without a quorum authenticates clients with the stored table.
+        if self.users.is_changed() && self.kv.is_durable() {
+            self.flushed = self.kv.flush()?;
+        }
         // A watch checks the users before it returns changes.
         self.users.publish();
         self.publish_size();

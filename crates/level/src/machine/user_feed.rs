@@ -19,6 +19,8 @@ pub struct UserFeed(Arc<Published>);
 struct Published {
     /// Whether the state is being rebuilt. The last complete table and format stay published meanwhile.
     is_paused: AtomicBool,
+    /// Whether the table continues a stored state, rather than one that is replayed from a snapshot or the log.
+    is_stored: AtomicBool,
     format: AtomicU32,
     version: AtomicU64,
     table: Mutex<Arc<UserTable>>,
@@ -56,6 +58,16 @@ impl UserFeed {
     /// Returns the cluster format that the replica has applied, which is therefore committed.
     pub fn format(&self) -> u32 {
         self.0.format.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the replica started from a stored state, which has every change that it published before.
+    #[doc(hidden)]
+    pub fn is_stored(&self) -> bool {
+        self.0.is_stored.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_stored(&self, is_stored: bool) {
+        self.0.is_stored.store(is_stored, Ordering::Relaxed);
     }
 
     pub(crate) fn set_paused(&self, is_paused: bool) {

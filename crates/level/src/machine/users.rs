@@ -121,6 +121,10 @@ impl Users {
         self.is_changed = true;
     }
 
+    pub(super) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
     /// Publishes the users if they have changed.
     pub(super) fn publish(&mut self) {
         if std::mem::take(&mut self.is_changed) {
