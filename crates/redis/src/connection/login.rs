@@ -3,7 +3,7 @@
 use std::{future::poll_fn, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::Error;
+use coracle_level::{Error, auth::UserId};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, timeout_at},
@@ -23,6 +23,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.login.is_some() {
             self.denied = Some(Error::Unauthenticated("no credentials provided".to_owned()));
             self.client.details.lock().user = None;
+            self.unchecked = None;
             self.login_end = Instant::now() + LOGIN_TIMEOUT;
             self.decoder.set_limits(FIRST_REQUEST);
         }
@@ -49,6 +50,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
+    /// Returns whether users have appeared since the client sent its credentials, and it can log in again now.
+    pub(super) fn has_credentials_to_check(&self) -> bool {
+        self.unchecked.is_some() && self.flow.is_idle() && self.node.caller.access.user().is_err()
+    }
+
+    /// Logs the client in with its earlier credentials, because clients authenticate only when they connect. If they
+    /// are wrong, its commands fail with `NOAUTH`.
+    pub(super) async fn check_credentials(&mut self) {
+        let credentials = self.unchecked.take();
+        if self.log_in(credentials.as_ref()).await.is_err_and(|error| !matches!(error, Error::Unauthenticated(_))) {
+            self.unchecked = credentials;
+        }
+    }
+
     /// Logs the client in. Later commands have its rights. No command is in flight.
     async fn log_in(&mut self, credentials: Option<&Credentials>) -> Result<(), Error> {
         let Some(login) = &self.login else { return Ok(()) };
@@ -59,6 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.flow.set_node(self.node.clone());
         self.decoder.set_limits(REQUEST);
         self.denied = None;
+        self.unchecked = credentials.filter(|_| user == UserId::ANYONE).cloned();
         Ok(())
     }
 

@@ -72,6 +72,8 @@ pub(crate) struct Connection<S> {
     login: Option<Box<dyn Login>>,
     /// Reason why the client is not logged in. `None` if it is.
     denied: Option<Error>,
+    /// Credentials that were accepted unchecked, because there were no users.
+    unchecked: Option<crate::Credentials>,
     /// End of the time for the login.
     login_end: Instant,
     session: Session,
@@ -116,6 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             node,
             login,
             denied: None,
+            unchecked: None,
             login_end: Instant::now(),
             decoder: Decoder::new(REQUEST),
             input: BytesMut::new(),
@@ -259,6 +262,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             // A long pipeline must not delay the other connections of the thread.
             consume_budget().await;
             cpu::spend(0).await;
+            if self.has_credentials_to_check() {
+                self.check_credentials().await;
+            }
             if self.denied.is_some() && !self.input.is_empty() {
                 self.log_in_without_credentials().await;
             }
