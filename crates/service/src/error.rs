@@ -52,6 +52,9 @@ pub enum Error {
         /// Its listen address.
         address: SocketAddr,
     },
+    /// Client certificates are required, but the ports have no TLS.
+    #[error("client_cert_auth(true) requires TLS; call tls() on the builder")]
+    CertificatesWithoutTls,
     /// A port could not be bound.
     #[error("cannot listen for {port} clients on {address}: {source}")]
     Bind {

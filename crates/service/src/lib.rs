@@ -25,7 +25,8 @@
 //!
 //! Ports refuse to listen on non-loopback addresses without TLS, which needs the `tls` feature. Until the cluster has
 //! users, only local clients and clients with a certificate from the cluster's CA are let in. After `coracle user add`,
-//! every port requires authentication. [`Builder::insecure`] opts out of the first two rules.
+//! every port requires authentication. [`Builder::insecure`] opts out of the first two rules, and
+//! [`Builder::client_cert_auth`] requires a certificate from every client.
 
 // Imports point one way: `server`, then the protocols (`grpc`, `redis`, `dashboard`), then `admin` and `auth`, then
 // `listener`.

@@ -1,5 +1,10 @@
 //! Users and TLS for clients, with real processes and certificates.
 
+mod certificates;
+mod etcd_tokens;
+mod probes;
+mod user_table;
+
 use std::{fs, sync::Arc};
 
 use coracle::{

@@ -5,6 +5,10 @@ use coracle::{
     testing::TestCluster,
 };
 use coracle_etcd::pb::{self, request_op::Request};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
 use crate::common::{Etcd, Watch, all, bytes, compact, put, range, watch_all};
 
@@ -47,4 +51,39 @@ async fn token_has_its_users_roles_until_the_password_changes() {
 
     set_user(&cluster, "web", UserRole::Write(bytes("web/")), "sha256:01").await;
     assert_eq!(put(&client, "web/a", "").await.unwrap_err().message(), "etcdserver: invalid auth token");
+}
+
+/// A token that version 0.1.2 issued to `root` with the secret `secret`, and the stored hash of its credential.
+const OLD_TOKEN: &str = "ticket.cm9vdA.rCoKV74LAPiX127EVaGt2_Tuj8hI_HVjZduW6euYkOUuoURRvzUk5xR4ky1bbbP-znJzk0CDBmqjG-rRbuPDC_F4gzE_STRGSY2HrZJ6U8PfcI0oD96c3Glhjo78Ekeq8O7Kd2iRxj0";
+const OLD_HASH: &str = "sha256:b2a30cbc25de0d6c608a1179c26d7ac34e056ed6eb6c6efdf49c16d739c20160";
+
+/// Returns the HTTP status of a read with [`OLD_TOKEN`] on a new connection.
+async fn read_with_old_token(etcd: &Etcd) -> String {
+    let (mut stream, mut response) = (TcpStream::connect(etcd.address).await.unwrap(), String::new());
+    let head = "POST /v3/kv/range HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 14";
+    let request = format!("{head}\r\nauthorization: {OLD_TOKEN}\r\n\r\n{{\"key\":\"aw==\"}}");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.read_to_string(&mut response).await.unwrap();
+    response.split(' ').nth(1).unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn old_tokens_and_their_secret_last_until_all_members_are_upgraded() {
+    let cluster = TestCluster::start(2).await;
+    set_user(&cluster, "root", UserRole::Admin, OLD_HASH).await;
+    let db = cluster.node(0).db();
+    db.put("!etcd!secret", "secret").await.unwrap();
+    // Like a member of version 0.1.2, the node without a server publishes no token key.
+    let upgraded = Etcd::serve(&cluster.node(0)).await;
+    assert_eq!(read_with_old_token(&upgraded).await, "200");
+
+    let _last = Etcd::serve(&cluster.node(1)).await;
+    cluster.wait_until("the secret to be deleted", async || db.get("!etcd!secret").await.unwrap().is_none()).await;
+    // A writer who has kept the secret cannot revive a token.
+    cluster
+        .wait_until("the token to be rejected", async || {
+            db.put("!etcd!secret", "secret").await.unwrap();
+            read_with_old_token(&upgraded).await == "401" && db.get("!etcd!secret").await.unwrap().is_some()
+        })
+        .await;
 }

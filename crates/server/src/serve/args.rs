@@ -203,6 +203,10 @@ pub(crate) struct TlsArgs {
     /// --insecure, and authenticate as a user or with a certificate signed by the CA
     #[arg(long, requires = "tls_ca")]
     pub(crate) api_tls: bool,
+    /// With --api-tls: require a certificate signed by the CA from every client, even a local one or one with a
+    /// password or token. Health checks and `coracle user recover` need none
+    #[arg(long, requires = "api_tls")]
+    pub(crate) client_cert_auth: bool,
 }
 
 impl ServeArgs {

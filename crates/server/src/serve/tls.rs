@@ -36,7 +36,7 @@ pub(super) fn load(
         Failure::new(Code::Configuration, error.to_string()).steps(&text, commands)
     })?;
     if args.tls.api_tls {
-        server = server.tls(tls.clone());
+        server = server.tls(tls.clone()).client_cert_auth(args.tls.client_cert_auth);
     }
     Ok((builder.tls(tls), server))
 }

@@ -17,7 +17,9 @@ use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::{LocalNode, Monitor, NodeControl, NodeSettings, OperatorResult, ResourceMonitor, to_status};
+use super::{
+    LocalNode, Monitor, NodeControl, NodeSettings, OperatorResult, ResourceMonitor, monitor::LeaderNotes, to_status,
+};
 
 /// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -125,6 +127,15 @@ impl LocalNode {
             Ok(answer) => Some(decode_answer(&answer).unwrap_or_default()),
             Err(MemberRequestError::Unsupported { .. }) => Some(Description::default()),
             Err(_) => None,
+        }
+    }
+
+    /// Learns a member's notes, if it answers in time.
+    pub(super) async fn learn_from(&self, member: NodeId) {
+        if let Ok(answer) = self.node.ask_member(member, vec![NOTES], READ_TIMEOUT).await
+            && let Ok(LeaderNotes { notes, .. }) = decode_answer(&answer)
+        {
+            self.learn(notes);
         }
     }
 

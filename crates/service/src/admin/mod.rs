@@ -1,5 +1,6 @@
 //! The node of this process, as its ports for clients and operators use it.
 
+mod completeness;
 mod control;
 mod forward;
 mod monitor;
@@ -9,6 +10,7 @@ mod notes;
 pub mod rates;
 mod readiness;
 mod resources;
+mod token_keys;
 
 use std::{
     sync::Arc,
@@ -28,6 +30,7 @@ use coracle::{
 };
 
 pub(crate) use self::{
+    completeness::Completeness,
     control::{NodeControl, OperatorResult, to_status},
     monitor::ConnectionCount,
 };
@@ -48,6 +51,9 @@ pub(crate) type SetLogLevel = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sy
 pub(crate) struct NodeSettings {
     pub(crate) name: String,
     pub(crate) set_log_level: Option<SetLogLevel>,
+    pub(crate) completeness: Completeness,
+    /// The public key that verifies this process's etcd tokens.
+    pub(crate) token_key: Vec<u8>,
     /// The client ports' certificates.
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<coracle::transport::tls::Tls>,

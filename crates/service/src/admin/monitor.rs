@@ -8,10 +8,16 @@ use std::{
 use coracle::{Metric, Metrics, Samples, client::pb, core::NodeId};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::{sync::watch, task::JoinSet, time::sleep};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
 use super::{
-    LocalNode, NodeControl, forward,
+    LocalNode, NodeControl,
+    completeness::INCOMPLETE,
+    forward,
     notes::{self, Notes, unix_ms},
     readiness::{self, LeaderCommits},
 };
@@ -20,7 +26,9 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Monitor {
-    notes: watch::Sender<Notes>,
+    pub(super) notes: watch::Sender<Notes>,
+    /// Start of the last complete round of asking all members for their notes. Locked during a round.
+    pub(super) notes_collected: tokio::sync::Mutex<Option<Instant>>,
     leader_commits: Mutex<LeaderCommits>,
     pub(super) grpc_connections: ConnectionCount,
     pub(crate) redis_connections: ConnectionCount,
@@ -34,7 +42,7 @@ pub(crate) struct ConnectionCount(Arc<()>);
 #[derive(Message)]
 pub(super) struct LeaderNotes {
     #[prost(message, required, tag = "1")]
-    notes: Notes,
+    pub(super) notes: Notes,
     #[prost(uint64, tag = "2")]
     commit_index: u64,
 }
@@ -56,8 +64,8 @@ impl LocalNode {
                 sleep(EXCHANGE_INTERVAL / 100).await;
                 continue;
             }
-            let last_backup_ms = self.monitor.notes.borrow().last_backup_ms;
-            let own = Notes { names: [(self.node.id().0, self.settings.name.clone())].into(), last_backup_ms };
+            let names = [(self.node.id().0, self.settings.name.clone())].into();
+            let own = Notes { names, ..self.monitor.notes.borrow().clone() };
             if let Some(Ok(LeaderNotes { notes, commit_index })) = self.ask_leader(forward::NOTES, &own).await {
                 self.learn(notes);
                 self.monitor.leader_commits.lock().push(commit_index);
@@ -78,6 +86,7 @@ impl LocalNode {
             let before = notes.clone();
             notes.merge(other, |id| status.membership.node(NodeId(id)).is_some());
             notes.names.insert(status.id.0, self.settings.name.clone());
+            notes.set_newest_key(status.id.0, &self.settings.token_key);
             *notes != before
         });
     }
@@ -98,10 +107,11 @@ impl LocalNode {
 
     pub(super) fn own_details(&self) -> pb::NodeDetails {
         let (status, data, expiry) = (self.status(), self.node.data_size(), self.certificate_expiry());
-        let Notes { mut names, last_backup_ms } = self.monitor.notes.borrow().clone();
+        let Notes { mut names, last_backup_ms, .. } = self.monitor.notes.borrow().clone();
         let named = |it: &pb::Member| Some(pb::MemberName { node_id: it.node_id, name: names.remove(&it.node_id)? });
         let not_ready = if self.node.is_running() {
-            readiness::problem(&status, expiry, &self.monitor.leader_commits.lock())
+            let incomplete = (!self.settings.completeness.is_complete()).then_some(INCOMPLETE);
+            readiness::problem(&status, expiry, &self.monitor.leader_commits.lock()).or(incomplete)
         } else {
             Some("this node is shutting down")
         };

@@ -1,4 +1,4 @@
-//! Member names and the time of the last backup.
+//! Member names, their public token keys, and the time of the last backup.
 //!
 //! These are not in the Raft log, so they need neither a quorum nor a cluster format. Followers exchange them with the
 //! leader, and each node caches them in a file. That file is not synced: a lost copy is learned again.
@@ -16,7 +16,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
-use super::name;
+use super::{name, token_keys::TokenKey};
 
 const FILE: &str = "members.json";
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -32,6 +32,10 @@ pub(super) struct Notes {
     pub(super) names: BTreeMap<u64, String>,
     #[prost(uint64, optional, tag = "2")]
     pub(super) last_backup_ms: Option<u64>,
+    /// Ordered by member, with the newest key first.
+    #[prost(message, repeated, tag = "3")]
+    #[serde(default)]
+    pub(super) token_keys: Vec<TokenKey>,
 }
 
 impl Notes {
@@ -46,6 +50,7 @@ impl Notes {
     pub(super) fn merge(&mut self, other: Notes, is_member: impl Fn(u64) -> bool) {
         self.names.extend(other.names.into_iter().filter(|(_, name)| name::is_valid(name)));
         self.names.retain(|id, _| is_member(*id));
+        self.merge_keys(other.token_keys, is_member);
         let latest = unix_ms(SystemTime::now() + CLOCK_SKEW_MAX);
         self.last_backup_ms =
             self.last_backup_ms.into_iter().chain(other.last_backup_ms).filter(|time| *time <= latest).max();
@@ -80,7 +85,7 @@ mod tests {
 
     fn notes(names: &[(u64, &str)], last_backup_ms: u64) -> Notes {
         let names = names.iter().map(|(id, name)| (*id, (*name).to_owned())).collect();
-        Notes { names, last_backup_ms: Some(last_backup_ms) }
+        Notes { names, last_backup_ms: Some(last_backup_ms), ..Notes::default() }
     }
 
     #[test]

@@ -156,7 +156,6 @@ impl Caller {
     /// Like [`Caller::check_admin`], but `role` is sufficient.
     pub(crate) async fn check_latest(&self, role: &UserRole) -> Result<()> {
         let access = &self.0.access;
-        // A new node has no users until its state has arrived, although the cluster may have some.
         let time_max = if access.table().is_empty() { NEW_STATE_TIMEOUT } else { REFRESH_TIMEOUT };
         let is_latest = access.refresh(time_max).await;
         self.check_role(role)?;

@@ -5,6 +5,7 @@
 
 mod audit;
 mod caller;
+pub(crate) mod compat;
 mod passwords;
 pub(crate) mod recovery;
 pub(crate) mod secret;
@@ -17,6 +18,7 @@ use std::{io, path::Path, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use coracle::{
+    Node,
     client::Credentials,
     level::{
         Error, ReadAt, Result,
@@ -25,25 +27,26 @@ use coracle::{
     },
     storage::SnapshotSource,
 };
-use tokio::time::timeout;
+use tokio::{task::JoinSet, time::timeout};
 use tonic::codegen::http::HeaderValue;
 
 pub(crate) use self::{
     audit::{Action, Audit},
     caller::Caller,
+    ticket::{SigningKey, Tickets},
 };
 use self::{
     caller::{Login, Proof},
     passwords::PasswordChecks,
     secret::hash_token,
 };
-use crate::listener::Peer;
+use crate::{admin::Completeness, listener::Peer};
 
 /// Name that clients send if they only have a password, as in Redis.
 const NAMELESS: &str = "default";
 /// Maximum time to wait for the latest users, which only the leader knows.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a node without users, whose state may not have arrived yet.
+/// The same for a node without users, whose cluster may still be electing its first leader.
 const NEW_STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Access control of a node. Clones are cheap.
@@ -52,6 +55,9 @@ pub(crate) struct AccessControl {
     kv: Arc<dyn Kv>,
     /// `None` if the store does not support users.
     users: Option<Arc<dyn Users>>,
+    /// `None` until [`AccessControl::follow`] is called.
+    node: Option<Node>,
+    pub(crate) completeness: Completeness,
     passwords: Arc<PasswordChecks>,
     /// Directory of the node's data.
     directory: Option<Arc<Path>>,
@@ -65,18 +71,25 @@ impl AccessControl {
         Ok(AccessControl {
             kv,
             users,
+            node: None,
+            completeness: Completeness::default(),
             passwords: Arc::new(PasswordChecks::new()?),
             directory: directory.map(Arc::from),
             audit: Audit::new(),
         })
     }
 
+    /// Refuses logins until the user table of the store's node is complete. Spawns a task on `tasks`.
+    pub(crate) fn follow(self, node: &Node, tasks: &mut JoinSet<()>) -> AccessControl {
+        AccessControl { node: Some(node.clone()), completeness: Completeness::follow(node, tasks), ..self }
+    }
+
     /// Logs a client in: with its credentials, or otherwise with its certificate. Before there are users, every trusted
     /// client may do everything.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`] without valid credentials, and [`Error::Busy`] if too many passwords have to be
-    /// checked.
+    /// [`Error::Unauthenticated`] without valid credentials, [`Error::Unavailable`] while the user table is
+    /// incomplete, and [`Error::Busy`] if too many passwords have to be checked.
     pub(crate) async fn log_in(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Caller> {
         self.try_log_in(peer, credentials).await.inspect_err(|error| {
             let name = match credentials {
@@ -99,17 +112,43 @@ impl AccessControl {
     /// Like [`AccessControl::log_in`], but does not record a failure in the audit log.
     pub(crate) async fn try_log_in(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Caller> {
         peer.check_tls()?;
+        if let Err(error) = peer.check_certificate() {
+            // Access to the data directory proves more than a certificate, which may be what the operator has lost.
+            return match credentials {
+                Some(Credentials::Token(token)) if self.is_recovery_token(token) => {
+                    self.completeness.check().await.map(|()| self.caller(peer, Login::Operator))
+                }
+                _ => Err(error),
+            };
+        }
+        self.completeness.check().await?;
         let version = self.version();
         let mut login = self.authenticate(peer, credentials).await;
         // The state of this node may be older than the user.
         let names_user = credentials.is_some() || peer.certified_user().is_ok();
-        if names_user && matches!(login, Err(Error::Unauthenticated(_))) {
+        let has_leader = || self.node.as_ref().is_some_and(|node| node.raft_status().leader.is_some());
+        let is_unchecked = credentials.is_some() && matches!(login, Ok(Login::Anyone)) && has_leader();
+        if is_unchecked || names_user && matches!(login, Err(Error::Unauthenticated(_))) {
             self.refresh(REFRESH_TIMEOUT).await;
             if self.version() != version {
                 login = self.authenticate(peer, credentials).await;
             }
         }
-        login.map(|login| Caller::new(self.clone(), self.audit.of(peer, login.audit_name()), login))
+        login.map(|login| self.caller(peer, login))
+    }
+
+    /// Checks what a login needs besides credentials: a connection that the port accepts, and a complete user table.
+    pub(crate) async fn admit(&self, peer: &Peer) -> Result<()> {
+        peer.check_certificate().inspect_err(|error| self.audit.of(peer, None).check_login(error))?;
+        self.completeness.check().await
+    }
+
+    fn caller(&self, peer: &Peer, login: Login) -> Caller {
+        Caller::new(self.clone(), self.audit.of(peer, login.audit_name()), login)
+    }
+
+    fn is_recovery_token(&self, token: &str) -> bool {
+        self.directory.as_ref().is_some_and(|directory| recovery::is_valid(directory, token))
     }
 
     /// Returns a client without credentials.
@@ -176,7 +215,7 @@ impl AccessControl {
         if let Some((name, user)) = table.iter().find(|(_, user)| user.token.as_ref() == Some(&hash)) {
             return Ok(Login::new(name, user, Proof::Token(hash)));
         }
-        if self.directory.as_ref().is_some_and(|directory| recovery::is_valid(directory, token)) {
+        if self.is_recovery_token(token) {
             return Ok(Login::Operator);
         }
         Err(denied("invalid token"))

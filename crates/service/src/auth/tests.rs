@@ -190,20 +190,6 @@ async fn operator_with_the_directory_may_change_users_only() {
 }
 
 #[tokio::test]
-async fn ticket_cannot_be_computed_from_a_backup() {
-    let (access, peer) = (access(), Peer::with(true, None));
-    set(&access, "ada", &[UserRole::Admin], with_token(TOKEN)).await;
-    let issued = access.issue_ticket(&peer, "ada", TOKEN).await.unwrap();
-    access.log_in_with_ticket(&peer, issued.as_deref()).await.unwrap().check_admin().await.unwrap();
-    let (secret, hash) = (access.secret().await.unwrap(), hash_token(TOKEN));
-    let computed = ticket::seal(&secret, &hash, "ada", &hash).unwrap();
-    assert!(matches!(access.log_in_with_ticket(&peer, Some(&computed)).await, Err(Error::Unauthenticated(_))));
-
-    access.users().unwrap().administer(UserCommand::RemoveAll).await.unwrap();
-    put(&access.log_in_with_ticket(&peer, issued.as_deref()).await.unwrap(), "k").await.unwrap();
-}
-
-#[tokio::test]
 async fn backup_role_allows_nothing_else() {
     let access = access();
     set(&access, "ada", &[UserRole::Admin], with_token("other")).await;

@@ -1,130 +1,206 @@
 //! Tickets: short-lived tokens for protocols that exchange a password for one, and then use it on any node.
 //!
-//! A ticket is a user's name and their encrypted credential, which a node decrypts and checks like any other. A
-//! signature would not do: a backup contains everything that the nodes share, so its holder could sign tickets.
-//!
-//! The encryption key is derived from a cluster secret and the credential's stored hash. The secret is a key that
-//! expires, after which new connections need new tickets. A client that can read that key still lacks the hash.
+//! A ticket is a user's name and an expiry time, signed with a key that exists only in the issuing process's memory. A
+//! shared secret would not do, because a backup contains all replicated data. The signature also covers the user's ID
+//! and the credential's stored hash, which the ticket omits, so it no longer verifies once either has changed.
 
-use std::time::Duration;
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use coracle::{
     client::Credentials,
     level::{
-        Condition, Error, Expiry, HandleOptions, Outcome, ReadAt, Result, Step, StepResult, Transaction,
-        handle::Sessions, store::WriteRequest,
+        Result,
+        auth::{UserId, UserTable},
     },
 };
-use ring::{aead, hkdf};
+use prost::Message;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 use super::{
-    AccessControl, Caller,
+    AccessControl, Caller, REFRESH_TIMEOUT,
     caller::{Login, Proof},
-    denied,
-    secret::{new_token, random},
+    compat, denied,
+    secret::random,
 };
-use crate::listener::Peer;
+use crate::{admin::LocalNode, listener::Peer};
 
-const SECRET_KEY: &str = "!etcd!secret";
-const SECRET_TTL: Duration = Duration::from_secs(3600);
-const PREFIX: &str = "ticket.";
-const SALT_BYTES: usize = 16;
+const PREFIX: &str = "signed.";
+const TTL: Duration = Duration::from_secs(3600);
+const KEY_ID_BYTES: usize = 8;
 
-/// Derives a ticket's key. The random salt makes each key unique, so the nonce can be constant.
-fn cipher(secret: &[u8], credential_hash: &str, salt: &[u8]) -> Option<(aead::LessSafeKey, aead::Nonce)> {
-    let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, secret).extract(credential_hash.as_bytes());
-    let key = aead::UnboundKey::from(extracted.expand(&[salt], &aead::CHACHA20_POLY1305).ok()?);
-    Some((aead::LessSafeKey::new(key), aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN])))
-}
+/// A process's key for signing tickets.
+pub(crate) struct SigningKey(Ed25519KeyPair);
 
-pub(super) fn seal(secret: &[u8], credential_hash: &str, name: &str, password: &str) -> Option<String> {
-    let (salt, mut sealed) = (random::<SALT_BYTES>().ok()?, password.as_bytes().to_vec());
-    let (key, nonce) = cipher(secret, credential_hash, &salt)?;
-    key.seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut sealed).ok()?;
-    sealed.extend(salt);
-    let [name, sealed] = [name.as_bytes(), &sealed[..]].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part));
-    Some(format!("{PREFIX}{name}.{sealed}"))
-}
-
-fn open(secret: &[u8], credential_hash: &str, mut sealed: Vec<u8>) -> Option<String> {
-    let (encrypted, salt) = sealed.split_last_chunk_mut::<SALT_BYTES>()?;
-    let (key, nonce) = cipher(secret, credential_hash, &salt[..])?;
-    String::from_utf8(key.open_in_place(nonce, aead::Aad::empty(), encrypted).ok()?.to_vec()).ok()
-}
-
-impl AccessControl {
-    /// Checks a password, and returns a ticket. Returns `None` if the cluster has no users.
-    pub(crate) async fn issue_ticket(&self, peer: &Peer, name: &str, password: &str) -> Result<Option<String>> {
-        let credentials = Credentials::Password { user: name.to_owned(), password: password.to_owned() };
-        let caller = self.log_in(peer, Some(&credentials)).await?;
-        let Login::User { name, proof: Proof::Password(hash) | Proof::Token(hash), .. } = caller.login() else {
-            return Ok(None);
-        };
-        let ticket = seal(&self.secret().await?, hash, name, password);
-        ticket.map(Some).ok_or_else(|| Error::Unavailable("cannot create a token".to_owned()))
+impl SigningKey {
+    pub(crate) fn generate() -> io::Result<SigningKey> {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&random::<32>()?);
+        pair.map(SigningKey).map_err(|error| io::Error::other(format!("cannot create a signing key: {error}")))
     }
 
-    /// Returns the secret, and creates it if necessary.
-    pub(super) async fn secret(&self) -> Result<bytes::Bytes> {
-        let value = new_token("").map_err(|error| Error::Unavailable(error.to_string()))?.into();
-        let put = Step::Put { key: SECRET_KEY.into(), value, expiry: Expiry::After(SECRET_TTL) };
-        let (conditions, get) = (vec![Condition::Exists(SECRET_KEY.into())], Step::Get(SECRET_KEY.into()));
-        let update =
-            WriteRequest::Transaction(Transaction { conditions, then: vec![get.clone()], otherwise: vec![put, get] });
-        let response = Sessions::retry(&HandleOptions::default(), || self.kv.update(update.clone(), None)).await?;
-        match Outcome::try_from(response)?.results.pop() {
-            Some(StepResult::Value(Some(secret))) => Ok(secret.value),
-            _ => Err(Error::Protocol("unexpected response type".to_owned())),
-        }
+    pub(crate) fn public(&self) -> &[u8] {
+        self.0.public_key().as_ref()
+    }
+
+    fn sign(&self, name: &str, id: UserId, credential_hash: &str, now: SystemTime) -> Ticket {
+        let key_id = self.public()[..KEY_ID_BYTES].to_vec();
+        let mut ticket =
+            Ticket { name: name.to_owned(), expiry: unix_seconds(now + TTL), key_id, signature: Vec::new() };
+        ticket.signature = self.0.sign(&ticket.signed_bytes(id, credential_hash)).as_ref().to_vec();
+        ticket
+    }
+}
+
+#[derive(Clone, Message)]
+struct Ticket {
+    #[prost(string, tag = "1")]
+    name: String,
+    /// Unix time in seconds.
+    #[prost(uint64, tag = "2")]
+    expiry: u64,
+    /// The start of the public key. With the whole key, a holder could test guesses of the credential's hash.
+    #[prost(bytes = "vec", tag = "3")]
+    key_id: Vec<u8>,
+    #[prost(bytes = "vec", tag = "4")]
+    signature: Vec<u8>,
+}
+
+impl Ticket {
+    fn to_text(&self) -> String {
+        format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(self.encode_to_vec()))
+    }
+
+    /// Parses a ticket, unless it has expired.
+    fn parse(text: &str, now: SystemTime) -> Option<Ticket> {
+        let ticket = Ticket::decode(&BASE64_URL_SAFE_NO_PAD.decode(text.strip_prefix(PREFIX)?).ok()?[..]).ok()?;
+        (ticket.key_id.len() == KEY_ID_BYTES && unix_seconds(now) < ticket.expiry).then_some(ticket)
+    }
+
+    fn signed_bytes(&self, id: UserId, credential_hash: &str) -> Vec<u8> {
+        // User names cannot contain a colon.
+        format!("{PREFIX}{}:{}:{}:{credential_hash}", self.expiry, id.0, self.name).into_bytes()
+    }
+
+    /// Returns the login if the signature fits one of the user's current credentials.
+    fn verify(&self, public: &[u8], table: &UserTable) -> Option<Login> {
+        let (user, key) = (table.get(&self.name)?, UnparsedPublicKey::new(&ED25519, public));
+        let is_signed = |hash: &String| key.verify(&self.signed_bytes(user.id, hash), &self.signature).is_ok();
+        let password = user.password.clone().filter(is_signed).map(Proof::Password);
+        let proof = password.or_else(|| user.token.clone().filter(is_signed).map(Proof::Token))?;
+        Some(Login::new(&self.name, user, proof))
+    }
+}
+
+fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// Issues a node's tickets, and checks those of all members.
+pub(crate) struct Tickets {
+    pub(crate) access: AccessControl,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) key: SigningKey,
+}
+
+impl Tickets {
+    /// Checks a password, and returns a ticket. Returns `None` if the cluster has no users.
+    pub(crate) async fn issue(&self, peer: &Peer, name: &str, password: &str) -> Result<Option<String>> {
+        let credentials = Credentials::Password { user: name.to_owned(), password: password.to_owned() };
+        let caller = self.access.log_in(peer, Some(&credentials)).await?;
+        let Login::User { name, id, proof: Proof::Password(hash) | Proof::Token(hash) } = caller.login() else {
+            return Ok(None);
+        };
+        Ok(Some(self.key.sign(name, *id, hash, SystemTime::now()).to_text()))
     }
 
     /// Like [`AccessControl::log_in`], with a ticket or a user's own token.
-    pub(crate) async fn log_in_with_ticket(&self, peer: &Peer, token: Option<&str>) -> Result<Caller> {
-        let Some((name, sealed)) = token.and_then(|token| token.strip_prefix(PREFIX)?.split_once('.')) else {
-            return self.log_in(peer, token.map(|token| Credentials::Token(token.to_owned())).as_ref()).await;
+    pub(crate) async fn log_in(&self, peer: &Peer, token: Option<&str>) -> Result<Caller> {
+        let access = &self.access;
+        let Some(text) = token.filter(|token| token.starts_with(PREFIX) || token.starts_with(compat::PREFIX)) else {
+            return access.log_in(peer, token.map(|token| Credentials::Token(token.to_owned())).as_ref()).await;
         };
-        peer.check_tls()?;
-        let [name, sealed] = [name, sealed].map(|part| BASE64_URL_SAFE_NO_PAD.decode(part).unwrap_or_default());
-        let name = String::from_utf8(name).unwrap_or_default();
-        // This node may not have applied the secret or the user yet.
-        for at in [ReadAt::Stale, ReadAt::Linearizable] {
-            let read =
-                Sessions::retry(&HandleOptions::default(), || self.kv.get_many(at, vec![SECRET_KEY.into()])).await;
-            let (Some(secret), Some(user)) = (read?.value.pop().flatten(), self.table().get(&name).cloned()) else {
-                continue;
-            };
-            let mut hashes = user.password.iter().chain(&user.token);
-            if let Some(password) = hashes.find_map(|hash| open(&secret.value, hash, sealed.clone())) {
-                return self.log_in(peer, Some(&Credentials::Password { user: name, password })).await;
-            }
+        access.admit(peer).await?;
+        if let Some(sealed) = text.strip_prefix(compat::PREFIX).filter(|_| !self.local.all_members_sign_tokens())
+            && let Some(credentials) = compat::decrypt(access, sealed).await?
+        {
+            return access.log_in(peer, Some(&credentials)).await;
         }
-        if self.table().is_empty() {
+        let ticket = Ticket::parse(text, SystemTime::now());
+        if let Some(ticket) = &ticket
+            && let Some(login) = self.verify(ticket).await
+        {
+            return Ok(access.caller(peer, login));
+        }
+        let table = access.table();
+        if table.is_empty() {
             // Authentication was disabled after the ticket was issued.
-            return self.log_in(peer, None).await;
+            return access.log_in(peer, None).await;
         }
         let error = denied("invalid or expired token");
-        self.audit.of(peer, self.table().contains_key(&name).then_some(name.as_str())).check_login(&error);
+        let name = ticket.map(|ticket| ticket.name).filter(|name| table.contains_key(name));
+        access.audit.of(peer, name.as_deref()).check_login(&error);
         Err(error)
+    }
+
+    async fn verify(&self, ticket: &Ticket) -> Option<Login> {
+        let verify = async || ticket.verify(&self.local.token_key(&ticket.key_id).await?, &self.access.table());
+        if let Some(login) = verify().await {
+            return Some(login);
+        }
+        // This node may not have applied the credential, or the issuer's membership.
+        self.access.refresh(REFRESH_TIMEOUT).await;
+        verify().await
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle::level::auth::User;
     use proptest::prelude::*;
 
     use super::*;
 
+    const ID: UserId = UserId(7);
+
+    fn table(id: UserId, password: &str) -> UserTable {
+        let user = Arc::new(User { id, password: Some(password.to_owned()), ..User::anyone() });
+        [("ada".to_owned(), user.clone()), ("bob".to_owned(), user)].into()
+    }
+
+    #[test]
+    fn ticket_is_bound_to_its_key_user_credential_and_expiry() {
+        let (key, users) = (SigningKey::generate().unwrap(), table(ID, "hash"));
+        let ticket = key.sign("ada", ID, "hash", UNIX_EPOCH);
+        assert!(ticket.verify(key.public(), &users).is_some());
+        for changed in [table(ID, "new hash"), table(UserId(8), "hash"), UserTable::new()] {
+            assert!(ticket.verify(key.public(), &changed).is_none());
+        }
+        // A backup holds the user's ID and hash, but no signing key.
+        let signature = SigningKey::generate().unwrap().sign("ada", ID, "hash", UNIX_EPOCH).signature;
+        for forged in [
+            Ticket { signature, ..ticket.clone() },
+            Ticket { expiry: ticket.expiry + 1, ..ticket.clone() },
+            Ticket { name: "bob".to_owned(), ..ticket.clone() },
+        ] {
+            assert!(forged.verify(key.public(), &users).is_none());
+        }
+        let is_valid_at = |age| Ticket::parse(&ticket.to_text(), UNIX_EPOCH + age).is_some();
+        assert!(is_valid_at(TTL - Duration::from_secs(1)) && !is_valid_at(TTL));
+    }
+
     proptest! {
         #[test]
-        fn only_an_intact_ticket_opens(password in ".*", garbage in any::<Vec<u8>>(), at in any::<prop::sample::Index>()) {
-            let ticket = seal(b"secret", "hash", "ada", &password).unwrap();
-            let mut sealed = BASE64_URL_SAFE_NO_PAD.decode(ticket.rsplit('.').next().unwrap()).unwrap();
-            prop_assert_eq!(open(b"secret", "hash", sealed.clone()), Some(password));
-            prop_assert_eq!(open(b"later", "hash", sealed.clone()), None);
-            prop_assert_eq!(open(b"secret", "guess", sealed.clone()), None);
-            *at.get_mut(&mut sealed) ^= 1;
-            prop_assert_eq!((open(b"secret", "hash", sealed), open(b"secret", "hash", garbage)), (None, None));
+        fn altered_ticket_is_rejected(at in any::<prop::sample::Index>(), flipped in 1..=u8::MAX) {
+            let key = SigningKey::generate().unwrap();
+            let mut bytes = key.sign("ada", ID, "hash", UNIX_EPOCH).encode_to_vec();
+            *at.get_mut(&mut bytes) ^= flipped;
+            let ticket = Ticket::parse(&format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes)), UNIX_EPOCH);
+            let ticket = ticket.filter(|ticket| key.public().starts_with(&ticket.key_id));
+            prop_assert!(ticket.and_then(|ticket| ticket.verify(key.public(), &table(ID, "hash"))).is_none());
         }
     }
 }

@@ -4,7 +4,7 @@ use std::{pin::Pin, sync::Arc};
 
 use coracle::{
     core::MemberRole,
-    level::{Result, auth::UserId, store::Kv},
+    level::{Error, Result, auth::UserId, store::Kv},
 };
 use coracle_etcd::{Cluster, Identity, Login, Member, NodeState, Server, refuse};
 use futures_util::stream;
@@ -20,14 +20,23 @@ use super::{
 };
 use crate::{
     admin::LocalNode,
-    auth::{AccessControl, Caller},
+    auth::{Caller, Tickets},
     listener::Peer,
 };
 
-/// Creates the etcd server of a node whose clients use `scheme`.
-pub(crate) fn server(local: Arc<LocalNode>, scheme: &'static str) -> Arc<Server> {
-    let cluster = local.node.status().cluster.map_or(0, |cluster| cluster.0);
-    Arc::new(Server::new(local.node.kv(), Arc::new(Members { local, cluster, scheme })))
+/// A node's etcd server, and the tokens of its clients.
+pub(crate) struct EtcdApi {
+    pub(super) server: Server,
+    tickets: Tickets,
+}
+
+impl EtcdApi {
+    /// Creates the API of a node whose clients use `scheme`.
+    pub(crate) fn new(tickets: Tickets, scheme: &'static str) -> EtcdApi {
+        let local = Arc::clone(&tickets.local);
+        let cluster = local.node.status().cluster.map_or(0, |cluster| cluster.0);
+        EtcdApi { server: Server::new(local.node.kv(), Arc::new(Members { local, cluster, scheme })), tickets }
+    }
 }
 
 struct Members {
@@ -70,8 +79,7 @@ impl Cluster for Members {
 
 /// The etcd client on one connection.
 pub(super) struct EtcdClient {
-    server: Arc<Server>,
-    access: AccessControl,
+    etcd: Arc<EtcdApi>,
     peer: Peer,
     latest: Mutex<Option<LoggedIn>>,
 }
@@ -83,8 +91,8 @@ struct LoggedIn {
 }
 
 impl EtcdClient {
-    pub(super) fn new(server: Arc<Server>, access: AccessControl, peer: Peer) -> EtcdClient {
-        EtcdClient { server, access, peer, latest: Mutex::default() }
+    pub(super) fn new(etcd: Arc<EtcdApi>, peer: Peer) -> EtcdClient {
+        EtcdClient { etcd, peer, latest: Mutex::default() }
     }
 
     /// Responds to a request within the port's limits.
@@ -94,11 +102,11 @@ impl EtcdClient {
         let reservation = Reservation::new(&api.kv.budget, Some(&activity));
         let response = async {
             if uri.path() != "/health" {
-                let secured = self
-                    .peer
-                    .check_tls()
-                    .inspect_err(|error| self.access.audit.of(&self.peer, None).check_login(error));
-                secured.map_err(|error| Status::unauthenticated(error.to_string()))?;
+                // This includes the calls without a login: `AuthStatus` would report that there are no users.
+                api.access.admit(&self.peer).await.map_err(|error| match error {
+                    Error::Unauthenticated(_) => Status::unauthenticated(error.to_string()),
+                    _ => Status::unavailable(error.to_string()),
+                })?;
             }
             request.extensions_mut().insert(activity);
             let slot = if is_stream { StreamSlot::open(request.extensions(), limits.streams_max) } else { Ok(None) };
@@ -110,7 +118,7 @@ impl EtcdClient {
                     Body::new(body.arriving_within(Some(limits.request_time_max)))
                 }
             });
-            let response = self.server.respond(request, Some(self)).await;
+            let response = self.etcd.server.respond(request, Some(self)).await;
             Ok(if is_stream { response.map(|body| streamed(body, slot, reservation.clone())) } else { response })
         };
         let response = response.await.unwrap_or_else(|status: Status| refuse(uri.path(), status));
@@ -139,13 +147,13 @@ impl Login for EtcdClient {
         {
             return Ok((user.id, kv.clone()));
         }
-        let caller = self.access.log_in_with_ticket(&self.peer, token).await?;
+        let caller = self.etcd.tickets.log_in(&self.peer, token).await?;
         let (user, kv) = (caller.user()?.id, caller.kv());
         *self.latest.lock() = Some(LoggedIn { token: token.map(str::to_owned), caller, kv: kv.clone() });
         Ok((user, kv))
     }
 
     async fn authenticate(&self, name: &str, password: &str) -> Result<Option<String>> {
-        self.access.issue_ticket(&self.peer, name, password).await
+        self.etcd.tickets.issue(&self.peer, name, password).await
     }
 }

@@ -19,6 +19,15 @@ use crate::{auth::Caller, listener::Peer};
 /// Beginning of the paths of all calls that need a login.
 const OWN_SERVICES: &str = "/coracle.";
 
+/// Calls that describe only the node, and that trusted clients may make while its user table is incomplete.
+const STATUS_CALLS: [&str; 5] = [
+    "/coracle.v1.Cluster/Status",
+    "/coracle.v1.Cluster/Members",
+    "/coracle.v1.Inspection/Inspect",
+    "/coracle.v1.Monitoring/Measure",
+    "/coracle.v1.Maintenance/LogEnd",
+];
+
 /// Right that a call needs. The store checks the roles for keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Right {
@@ -107,6 +116,10 @@ impl Gate {
     /// Logs the client in if necessary, and checks that it has the right. Returns the API for the request, to which it
     /// attaches the [`caller`].
     pub(super) async fn admit<B>(&self, claim: Claim, request: &mut Request<B>) -> Result<Arc<Api>> {
+        let is_status = STATUS_CALLS.contains(&request.uri().path());
+        if is_status && !self.open.access.completeness.is_complete() && self.peer.check_trusted().is_ok() {
+            return Ok(Arc::clone(&self.open));
+        }
         let client = self.log_in(claim.authorization).await?;
         let checked = match claim.right {
             Right::Anyone | Right::User => Ok(()),

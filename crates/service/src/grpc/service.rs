@@ -24,7 +24,7 @@ use super::{
     NodeControl,
     cluster::ClusterService,
     connections,
-    etcd::EtcdClient,
+    etcd::{EtcdApi, EtcdClient},
     gate::{Claim, Gate},
     health::{self, StandardServices},
     kv::KvService,
@@ -103,7 +103,7 @@ pub(crate) async fn serve(
     security: &PortSecurity,
     access: AccessControl,
     node: Arc<dyn NodeControl>,
-    etcd: Option<Arc<coracle_etcd::Server>>,
+    etcd: Option<Arc<EtcdApi>>,
     limits: ApiLimits,
     stop: impl Future<Output = ()>,
 ) {
@@ -111,7 +111,7 @@ pub(crate) async fn serve(
     let (stop_sender, stopping) = watch::channel(false);
     let stop = async {
         stop.await;
-        etcd.iter().for_each(|etcd| etcd.stop());
+        etcd.iter().for_each(|etcd| etcd.server.stop());
         stop_sender.send_replace(true);
     };
     let watches = Watches::new(limits.watches_max);
@@ -125,7 +125,7 @@ pub(crate) async fn serve(
         node,
     });
     let new_service = |activity, peer: Peer| {
-        let etcd = etcd.clone().map(|server| Arc::new(EtcdClient::new(server, api.access.clone(), peer.clone())));
+        let etcd = etcd.clone().map(|etcd| Arc::new(EtcdClient::new(etcd, peer.clone())));
         Connection {
             gate: Arc::new(Gate::new(Arc::clone(&api), peer)),
             etcd,
@@ -135,7 +135,7 @@ pub(crate) async fn serve(
     };
     let maintain = async {
         if let Some(etcd) = &etcd {
-            etcd.maintain().await;
+            etcd.server.maintain().await;
         }
         pending().await
     };

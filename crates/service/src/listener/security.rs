@@ -34,6 +34,8 @@ pub(crate) struct PortSecurity {
     pub(crate) tls: Option<Tls>,
     /// Whether clients on other machines need no certificate while the cluster has no users.
     pub(crate) trusts_network: bool,
+    /// Whether every client needs a certificate, wherever it is and whatever other credentials it has.
+    pub(crate) requires_certificate: bool,
 }
 
 impl PortSecurity {
@@ -43,6 +45,7 @@ impl PortSecurity {
             #[cfg(feature = "tls")]
             tls: None,
             trusts_network,
+            requires_certificate: false,
         }
     }
 
@@ -50,7 +53,7 @@ impl PortSecurity {
     #[cfg(feature = "tls")]
     pub(crate) fn with_protocols(&self, protocols: &[&[u8]]) -> PortSecurity {
         let tls = self.tls.as_ref().map(|tls| tls.speaking_any(protocols));
-        PortSecurity { tls, trusts_network: self.trusts_network }
+        PortSecurity { tls, ..*self }
     }
 
     /// Returns the same, since there is no TLS.
@@ -80,7 +83,8 @@ impl PortSecurity {
             _ => false,
         };
         let port = local.map(|local| local.port());
-        let peer = Peer { address, port, is_trusted: is_local || self.trusts_network, handshake: Arc::default() };
+        let (is_trusted, requires_certificate) = (is_local || self.trusts_network, self.requires_certificate);
+        let peer = Peer { address, port, is_trusted, requires_certificate, handshake: Arc::default() };
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             let securing = secure(tls.clone(), stream, peer.clone());
@@ -134,6 +138,7 @@ pub(crate) struct Peer {
     pub(crate) port: Option<u16>,
     /// Whether the client is on this machine, or in a network that the operator trusts.
     is_trusted: bool,
+    requires_certificate: bool,
     handshake: Arc<OnceLock<Handshake>>,
 }
 
@@ -172,9 +177,22 @@ impl Peer {
         }
     }
 
+    /// Like [`Peer::check_tls`], and checks that the client has a valid certificate if the port requires one.
+    pub(crate) fn check_certificate(&self) -> Result<()> {
+        self.check_tls()?;
+        match self.handshake.get() {
+            Some(Handshake::Certified(_)) => Ok(()),
+            _ if !self.requires_certificate => Ok(()),
+            Some(Handshake::Invalid(fault)) => denied(fault),
+            _ => denied(
+                "client certificate required: this node accepts only clients with a certificate signed by its CA",
+            ),
+        }
+    }
+
     /// Checks that the client may do everything in a cluster without users.
     pub(crate) fn check_trusted(&self) -> Result<()> {
-        self.check_tls()?;
+        self.check_certificate()?;
         match self.handshake.get() {
             Some(Handshake::Certified(_)) => Ok(()),
             _ if self.is_trusted => Ok(()),
@@ -201,7 +219,13 @@ impl Peer {
     /// Returns a client with these properties. `certificate` is the name in its certificate.
     pub(crate) fn with(is_trusted: bool, certificate: Option<&str>) -> Peer {
         let handshake = certificate.map_or(Handshake::Plaintext, |name| Handshake::Certified(Some(name.to_owned())));
-        Peer { address: None, port: None, is_trusted, handshake: Arc::new(handshake.into()) }
+        Peer {
+            address: None,
+            port: None,
+            is_trusted,
+            requires_certificate: false,
+            handshake: Arc::new(handshake.into()),
+        }
     }
 }
 

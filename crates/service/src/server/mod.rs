@@ -14,7 +14,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 use crate::{
     Error, Port,
     admin::{LocalNode, NodeSettings, SetLogLevel, name},
-    auth::AccessControl,
+    auth::{self, AccessControl, SigningKey, Tickets},
     dashboard::HttpPort,
     grpc::{self, ApiLimits},
     listener::{PortSecurity, ServingTask, open_files},
@@ -79,6 +79,16 @@ impl Builder {
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Builder {
         self.security.tls = Some(tls);
+        self
+    }
+
+    /// Requires a certificate signed by the CA from every client, like `coracle serve --client-cert-auth`. Off by
+    /// default, and needs TLS.
+    ///
+    /// This includes local clients and those with a password or token, and overrides [`insecure`](Self::insecure).
+    /// Health checks and `coracle user recover` need no certificate.
+    pub fn client_cert_auth(mut self, is_required: bool) -> Builder {
+        self.security.requires_certificate = is_required;
         self
     }
 
@@ -154,11 +164,15 @@ impl Builder {
     /// Binds the ports before the node has started.
     ///
     /// # Errors
-    /// Fails if no port is configured, the name is invalid, an address is invalid or in use, or a port would accept
-    /// plaintext from other hosts without [`insecure`](Self::insecure).
+    /// Fails if no port is configured, the name is invalid, an address is invalid or in use, a port would accept
+    /// plaintext from other hosts without [`insecure`](Self::insecure), or client certificates are required without
+    /// TLS.
     pub async fn bind(self) -> Result<Listeners, Error> {
         if !name::is_valid(&self.name) {
             return Err(Error::InvalidName(self.name));
+        }
+        if self.security.requires_certificate && !self.security.has_tls() {
+            return Err(Error::CertificatesWithoutTls);
         }
         let (mut addresses, mut listeners) = (BTreeMap::new(), BTreeMap::new());
         for (port, address) in self.checked_addresses()? {
@@ -185,6 +199,7 @@ impl Builder {
                 set_log_level: self.set_log_level,
                 #[cfg(feature = "tls")]
                 tls: self.security.tls.clone(),
+                ..NodeSettings::default()
             },
         })
     }
@@ -229,11 +244,12 @@ impl GrpcPort {
         Ok(GrpcPort { not_ready, listener, security: builder.security.clone(), limits })
     }
 
-    async fn start(self, local: Arc<LocalNode>, access: AccessControl) -> ServingTask {
+    async fn start(self, local: Arc<LocalNode>, access: AccessControl, key: SigningKey) -> ServingTask {
         let GrpcPort { not_ready, listener, security, limits } = self;
         not_ready.stop().await;
         let scheme = if security.has_tls() { "https" } else { "http" };
-        let etcd = limits.serves_etcd.then(|| grpc::etcd::server(Arc::clone(&local), scheme));
+        let tickets = Tickets { access: access.clone(), local: Arc::clone(&local), key };
+        let etcd = limits.serves_etcd.then(|| Arc::new(grpc::etcd::EtcdApi::new(tickets, scheme)));
         ServingTask::start(move |stop| async move {
             grpc::serve(listener, &security, access, local, etcd, limits, stop).await;
         })
@@ -289,9 +305,11 @@ impl Listeners {
     /// # Errors
     /// Fails if the system's random number generator does.
     pub async fn serve(self, node: &Node) -> Result<Server, Error> {
-        let access = AccessControl::new(node.kv(), node.data_dir())?;
-        let local = LocalNode::start(node.clone(), self.settings);
         let (mut ports, mut feed) = (Vec::new(), JoinSet::new());
+        let access = AccessControl::new(node.kv(), node.data_dir())?.follow(node, &mut feed);
+        let (completeness, key) = (access.completeness.clone(), SigningKey::generate()?);
+        let settings = NodeSettings { completeness, token_key: key.public().to_vec(), ..self.settings };
+        let local = LocalNode::start(node.clone(), settings);
         feed.spawn(access.audit.clone().follow_members(node.observe(coracle::Detail::Changes)));
         local.start_monitor(&mut feed);
         // gRPC starts first, because the HTTP port reports the node as ready.
@@ -301,7 +319,10 @@ impl Listeners {
                     "this node joined its cluster without a client address, so clients cannot discover it; list it in their endpoints"
                 );
             }
-            ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone()).await));
+            if port.limits.serves_etcd {
+                feed.spawn(auth::compat::delete_secret(Arc::clone(&local)));
+            }
+            ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone(), key).await));
         }
         if let Some(port) = self.http {
             ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));

@@ -30,6 +30,8 @@ fn plaintext_beyond_loopback_needs_insecure() {
 #[tokio::test]
 async fn configuration_errors_name_the_port() {
     assert!(matches!(Server::builder().bind().await, Err(Error::NoPorts)));
+    let plaintext = Server::builder().grpc(ANY_PORT).client_cert_auth(true).bind().await;
+    assert!(matches!(plaintext, Err(Error::CertificatesWithoutTls)), "{plaintext:?}");
     let error = Server::builder().redis("localhost").bind().await.unwrap_err();
     assert!(error.to_string().starts_with("invalid Redis listen address \"localhost\""), "{error}");
     let first = Server::builder().http(ANY_PORT).bind().await.unwrap();
