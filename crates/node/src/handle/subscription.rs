@@ -82,15 +82,37 @@ impl Node {
     /// ```
     pub fn subscribe(&self, from: Index) -> Subscription {
         let next = from.max(Index(1));
-        let reader = Reader {
+        Subscription { next, buffered: Vec::new().into_iter(), reading: Some(self.reader(next).start()) }
+    }
+
+    /// Returns whether the durable log holds a matching command that is not applied yet, and may not be committed.
+    /// Returns `true` if that part of the log cannot be read.
+    #[doc(hidden)]
+    pub async fn has_unapplied(&self, matches: fn(&[u8]) -> bool) -> bool {
+        let status = self.raft_status();
+        let mut reader = self.reader(status.applied_index.next());
+        while reader.next <= status.durable_index {
+            let Ok(LogRead::Entries(batches)) = reader.read_store(status.durable_index).await else { return true };
+            let Some(last) = batches.last() else { return true };
+            let mut entries = batches.iter().flat_map(EntryBatch::iter);
+            if entries.any(|(_, entry)| entry.kind == EntryKind::Command && matches(&entry.data)) {
+                return true;
+            }
+            reader.next = last.last().next();
+        }
+        // Damage lowers the durable index (C19).
+        status.damaged_entries > 0
+    }
+
+    fn reader(&self, next: Index) -> Reader {
+        Reader {
             group: self.shared.state.group(),
             store: self.shared.store.clone(),
             runtime: self.shared.runtime.clone(),
             status: self.shared.status.clone(),
             applied: self.shared.state.applied.subscribe(),
             next,
-        };
-        Subscription { next, buffered: Vec::new().into_iter(), reading: Some(reader.start()) }
+        }
     }
 }
 

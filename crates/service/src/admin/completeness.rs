@@ -7,66 +7,68 @@ use std::time::Duration;
 
 use coracle::{
     Node, NodeRole,
-    level::{Error, ReadAt, Result},
+    core::Index,
+    level::{Error, ReadAt, Result, wire::is_user_command},
 };
 use tokio::{
     sync::watch,
     task::JoinSet,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep},
 };
 
-/// Time after the start for which a node without users looks for a leader, whose cluster may have added some.
+/// Time after the start for which a node looks for a leader before it relies on its own log.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after the start until which clients wait for the table instead of being rejected.
+/// Time after the start until which clients wait for the table, unless the node is cut off.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const WAITING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Longer, because each check may read the end of the log.
+const INCOMPLETE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) const INCOMPLETE: &str =
     "this node has not caught up with its cluster, so it cannot authenticate clients yet";
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Table {
+    /// Incomplete, but expected so soon that clients wait for it.
+    Awaited,
+    Incomplete,
+    Complete,
+}
+
 /// Tells whether the node's user table is complete. The default is complete.
 #[derive(Clone)]
-pub(crate) struct Completeness {
-    is_complete: watch::Receiver<bool>,
-    started: Instant,
-}
+pub(crate) struct Completeness(watch::Receiver<Table>);
 
 impl Default for Completeness {
     fn default() -> Completeness {
-        Completeness { is_complete: watch::channel(true).1, started: Instant::now() }
+        Completeness(watch::channel(Table::Complete).1)
     }
 }
 
 impl Completeness {
     /// Follows a node with a task on `tasks`, until its table is complete.
     pub(crate) fn follow(node: &Node, tasks: &mut JoinSet<()>) -> Completeness {
-        let (node, started) = (node.clone(), Instant::now());
-        if is_complete_locally(&node, started) {
+        if node.kv().users().is_none() || has_replayed(node) && continues_stored_users(node) {
             return Completeness::default();
         }
-        let (complete, is_complete) = watch::channel(false);
+        let (node, (table, receiver)) = (node.clone(), watch::channel(Table::Awaited));
         tasks.spawn(async move {
             let confirmed = async {
                 while node.kv().get_many(ReadAt::Linearizable, Vec::new()).await.is_err() {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            let replayed = async {
-                while !is_complete_locally(&node, started) {
-                    sleep(POLL_INTERVAL).await;
+                    sleep(WAITING_POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
                 () = confirmed => {}
-                () = replayed => {}
+                () = complete_without_quorum(&node, &table) => {}
             }
-            complete.send_replace(true);
+            table.send_replace(Table::Complete);
         });
-        Completeness { is_complete, started }
+        Completeness(receiver)
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        *self.is_complete.borrow()
+        *self.0.borrow() == Table::Complete
     }
 
     /// Checks that the table is complete. Waits for it if the node has only just started.
@@ -74,30 +76,49 @@ impl Completeness {
     /// # Errors
     /// [`Error::Unavailable`], so that the client tries another node instead of doubting its credentials.
     pub(crate) async fn check(&self) -> Result<()> {
-        if !self.is_complete() {
-            let mut is_complete = self.is_complete.clone();
-            let _ = timeout_at(self.started + WAIT_TIMEOUT, is_complete.wait_for(|it| *it)).await;
+        if self.is_complete() {
+            return Ok(());
         }
+        let _ = self.0.clone().wait_for(|table| *table != Table::Awaited).await;
         if self.is_complete() { Ok(()) } else { Err(Error::Unavailable(INCOMPLETE.to_owned())) }
     }
 }
 
-/// Returns whether the node's own data shows that its table is complete, which needs no quorum.
-fn is_complete_locally(node: &Node, started: Instant) -> bool {
-    let Some(users) = node.kv().users() else { return true };
+/// Returns once the node's own data shows that its table is complete. Meanwhile, ends the wait of clients in time.
+async fn complete_without_quorum(node: &Node, table: &watch::Sender<Table>) {
+    let started = Instant::now();
+    loop {
+        // A node with a full disk cannot catch up with its leader.
+        let status = node.raft_status();
+        let is_cut_off = started.elapsed() >= LEADER_TIMEOUT && (status.leader.is_none() || status.is_full);
+        // The stored commit index lags (C6), so a lost state may have applied any entry in the log.
+        if has_replayed(node)
+            && (continues_stored_users(node) || is_cut_off && !node.has_unapplied(is_user_command).await)
+        {
+            return;
+        }
+        if is_cut_off || started.elapsed() >= WAIT_TIMEOUT {
+            table.send_replace(Table::Incomplete);
+            sleep(INCOMPLETE_POLL_INTERVAL).await;
+        } else {
+            sleep(WAITING_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns whether the node has users, and started from a stored state. That has every user that it ever published.
+fn continues_stored_users(node: &Node) -> bool {
+    node.has_stored_users() && node.kv().users().is_some_and(|users| !users.table().is_empty())
+}
+
+/// Returns whether the node is a member, and has applied everything that it knows to be committed.
+fn has_replayed(node: &Node) -> bool {
     let is_member = !matches!(node.status().role(), Some(NodeRole::Joining | NodeRole::Removed));
     let status = node.raft_status();
     // The role can change before the status that commits the membership is published.
     let has_joined = is_member
         && status.membership.node(status.id).is_some()
         && (status.leader.is_none() || status.membership_index <= status.commit_index);
-    // A stored state has every user that it ever published. A lost one may have applied any entry in the log, because
-    // the stored commit index lags (C6).
-    let required = if node.has_stored_users() { status.commit_index } else { status.last_index };
-    if !has_joined || status.is_state_behind || status.applied_index < required {
-        return false;
-    }
-    // The first user may have been added while this node was down. A node with a full disk cannot find out.
-    let is_cut_off = started.elapsed() >= LEADER_TIMEOUT && (status.leader.is_none() || status.is_full);
-    is_cut_off || !users.table().is_empty()
+    // A founder writes the first entry itself, so that entry says nothing about what the cluster has done since.
+    has_joined && !status.is_state_behind && status.applied_index >= status.commit_index.max(Index(2))
 }

@@ -5,7 +5,11 @@ use std::{
     net::TcpStream,
 };
 
-use coracle_tests::{http, node::Node, wait::TIMEOUT};
+use coracle_tests::{
+    http,
+    node::Node,
+    wait::{TIMEOUT, eventually},
+};
 use serde_json::Value;
 use ureq::Agent;
 
@@ -21,10 +25,19 @@ impl Redis {
         Redis(BufReader::new(stream))
     }
 
-    /// Sends an inline command. Returns the reply's line, or the content of a one-line bulk string.
+    /// Like [`Redis::ask`], on a new connection. Retries if a node that is cut off closes the connection.
+    pub(super) fn ask_once(node: &Node, command: &str) -> String {
+        eventually("the node replies", || match Redis::connect(node).ask(command) {
+            reply if reply.is_empty() => Err("the connection was closed".to_owned()),
+            reply => Ok(reply),
+        })
+    }
+
+    /// Sends an inline command. Returns the reply's line, the content of a one-line bulk string, or nothing if the
+    /// connection was closed.
     pub(super) fn ask(&mut self, command: &str) -> String {
-        self.0.get_mut().write_all(format!("{command}\r\n").as_bytes()).unwrap();
-        let mut lines = (&mut self.0).lines().map(Result::unwrap);
+        let _ = self.0.get_mut().write_all(format!("{command}\r\n").as_bytes());
+        let mut lines = (&mut self.0).lines().map_while(Result::ok);
         let line = lines.next().unwrap_or_default();
         if line.starts_with('$') && line != "$-1" { lines.next().unwrap() } else { line }
     }

@@ -36,18 +36,20 @@ fn auth_command(cluster: &Cluster) -> String {
 
 /// Waits until a node accepts the admin, who must then keep the access.
 fn expect_login(cluster: &Cluster, node: usize, auth: &str) {
-    let mut client = Redis::connect(&cluster.nodes[node]);
-    eventually("the admin is authenticated", || match client.ask(auth) {
-        reply if reply.starts_with(UNAVAILABLE) => Err(reply),
-        reply => Ok(assert_eq!(reply, "+OK")),
+    let replies = eventually("the admin is authenticated", || {
+        let mut client = Redis::connect(&cluster.nodes[node]);
+        match [client.ask(auth), client.get_stale("k")] {
+            [login, value] if login.starts_with(UNAVAILABLE) || value.is_empty() => Err(login),
+            replies => Ok(replies),
+        }
     });
-    assert_eq!(client.get_stale("k"), SECRET);
+    assert_eq!(replies, ["+OK", SECRET]);
 }
 
 #[track_caller]
 fn expect_no_anonymous_access(cluster: &Cluster, node: usize) {
-    let mut client = Redis::connect(&cluster.nodes[node]);
-    for reply in [client.get_stale("k"), client.ask("AUTH ada wrong")] {
+    for command in ["READONLY", "AUTH ada wrong"] {
+        let reply = Redis::ask_once(&cluster.nodes[node], command);
         assert!([UNAVAILABLE, "-NOAUTH", "-WRONGPASS"].iter().any(|code| reply.starts_with(code)), "{reply}");
     }
 }
@@ -69,7 +71,7 @@ fn node_that_waits_for_a_snapshot_serves_only_health_checks_and_status() {
 
     let (node, web) = (&cluster.nodes[0], http::address_of(&cluster.nodes[0]));
     for command in ["PING", "AUTH ada wrong", &auth] {
-        let reply = Redis::connect(node).ask(command);
+        let reply = Redis::ask_once(node, command);
         assert!(reply.starts_with(UNAVAILABLE), "{command}: {reply}");
     }
     for path in ["auth/status", "auth/authenticate", "cluster/member/list", "maintenance/status"] {
@@ -151,14 +153,29 @@ fn node_that_lost_its_users_with_its_memory_admits_nobody() {
 }
 
 #[test]
-fn restarted_node_without_users_serves_stale_reads_without_a_quorum() {
-    let mut cluster = Cluster::start(&ALL_PORTS[1..]);
-    cluster.cli(&["put", "k", SECRET]).expect(0);
-    write_values(&cluster, 2, 1);
-    wait_until("the node has the key", || Redis::connect(&cluster.nodes[0]).get_stale("k") == SECRET);
+fn node_that_stored_a_partial_replay_admits_nobody() {
+    let (mut cluster, auth) = crash_after_the_first_user("");
+    cluster.kill_all();
+    fs::remove_file(cluster.nodes[0].data.join("state.redb")).unwrap();
+    // Without a quorum, the replay stops short of the last entry, which adds the user. A clean stop stores that state.
+    start(&mut cluster, 0);
+    expect_no_anonymous_access(&cluster, 0);
     cluster.nodes[0].signal("TERM");
     cluster.nodes[0].wait();
-    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    start(&mut cluster, 0);
+    expect_no_anonymous_access(&cluster, 0);
+    start(&mut cluster, 1);
+    expect_login(&cluster, 0, &auth);
+}
+
+#[test]
+fn crashed_node_without_users_serves_stale_reads_without_a_quorum() {
+    let mut cluster = Cluster::start(&ALL_PORTS[1..]);
+    cluster.cli(&["put", "k", SECRET]).expect(0);
+    // The next entry stores the commit index of the first.
+    cluster.cli(&["put", "next", SECRET]).expect(0);
+    wait_until("the node has both keys", || Redis::connect(&cluster.nodes[0]).get_stale("next") == SECRET);
+    cluster.kill_all();
     start(&mut cluster, 0);
     wait_until("the node serves the key", || Redis::connect(&cluster.nodes[0]).get_stale("k") == SECRET);
 }

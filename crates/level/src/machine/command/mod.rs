@@ -30,10 +30,9 @@ pub use update::{
     decode_found, decode_lookup, decode_update, decode_updated, encode_found, encode_lookup, encode_update,
     encode_update_of, encode_updated,
 };
-pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_user_command};
+pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_user_command, is_user_command};
 pub(crate) use user::{
-    decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, is_user_command,
-    split_user,
+    decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, split_user,
 };
 
 /// Maximum size of an encoded command, query, reply or answer. Messages at the ceilings of all limits fit.

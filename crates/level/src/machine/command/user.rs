@@ -27,7 +27,9 @@ pub fn encode_user_command(command: &UserCommand) -> Bytes {
     encode(VERSION, command, BUFFER_BYTES)
 }
 
-pub(crate) fn is_user_command(bytes: &[u8]) -> bool {
+/// Returns whether a log entry's command changes users.
+#[doc(hidden)]
+pub fn is_user_command(bytes: &[u8]) -> bool {
     bytes.first() == Some(&VERSION)
 }
 
