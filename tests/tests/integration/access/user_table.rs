@@ -155,7 +155,8 @@ fn node_that_lost_its_users_with_its_memory_admits_nobody() {
 #[test]
 fn node_that_stored_a_partial_replay_admits_nobody() {
     let (mut cluster, auth) = crash_after_the_first_user("");
-    cluster.kill_all();
+    cluster.nodes[0].kill();
+    cluster.nodes[0].wait();
     fs::remove_file(cluster.nodes[0].data.join("state.redb")).unwrap();
     // Without a quorum, the replay stops short of the last entry, which adds the user. A clean stop stores that state.
     start(&mut cluster, 0);
