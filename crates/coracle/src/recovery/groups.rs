@@ -37,6 +37,7 @@ pub struct Recovery {
     /// The store's location, if this value opens and closes it.
     url: Option<(StorageUrl, StoreOptions)>,
     cluster_name: String,
+    accepts_data_loss: bool,
 }
 
 /// A stopped group in a store, as listed by [`Recovery::groups`].
@@ -71,6 +72,7 @@ pub struct RestoredGroup {
     /// revisions are not reused.
     pub index: Index,
     /// The number of unapplied entries that a recovery had to discard because the first of them was corrupt.
+    /// Always 0 without [`Recovery::accept_data_loss`].
     pub entries_lost: u64,
 }
 
@@ -97,7 +99,7 @@ impl Recovery {
     /// Fails if the node is running, or if the store cannot be read.
     pub fn open(url: &StorageUrl, options: &StoreOptions) -> Result<Recovery, RecoveryError> {
         let url = Some((url.clone(), *options));
-        let mut recovery = Recovery { target: None, url, cluster_name: "coracle".to_owned() };
+        let mut recovery = Recovery { target: None, url, cluster_name: "coracle".to_owned(), accepts_data_loss: false };
         recovery.open_store()?;
         Ok(recovery)
     }
@@ -108,7 +110,8 @@ impl Recovery {
     /// Fails if the store cannot be read.
     pub fn from_store(store: Arc<dyn Store>) -> Result<Recovery, RecoveryError> {
         let place = format!("the {} store", store.engine());
-        Ok(Recovery { target: Some(target(store, place)?), url: None, cluster_name: "coracle".to_owned() })
+        let target = Some(target(store, place)?);
+        Ok(Recovery { target, url: None, cluster_name: "coracle".to_owned(), accepts_data_loss: false })
     }
 
     /// Sets the [cluster name](crate::Builder::cluster) for a new store. An existing store keeps its name.
@@ -116,6 +119,14 @@ impl Recovery {
     #[must_use]
     pub fn cluster(mut self, name: impl Into<String>) -> Recovery {
         self.cluster_name = name.into();
+        self
+    }
+
+    /// Lets a recovery discard a corrupt log entry and all later entries, including acknowledged writes. By default, it
+    /// fails with [`RecoveryError::DamagedLog`] and keeps them.
+    #[must_use]
+    pub fn accept_data_loss(mut self) -> Recovery {
+        self.accepts_data_loss = true;
         self
     }
 
@@ -172,8 +183,9 @@ impl Recovery {
     /// [`log_end`](StoredGroup::log_end). Never let a majority of the old members run again.
     ///
     /// # Errors
-    /// Fails if the group is running, has no complete state or belongs to a custom state machine, or if the store
-    /// cannot be read or written. If the group refuses to start after an error, recover it again.
+    /// Fails if the group is running, has no complete state, has a [damaged log](Recovery::accept_data_loss) or belongs
+    /// to a custom state machine, or if the store cannot be read or written. If the group refuses to start after an
+    /// error, recover it again.
     pub fn recover(&mut self, group: u64) -> Result<RestoredGroup, RecoveryError> {
         self.recover_one(group, None)
     }
@@ -208,10 +220,12 @@ impl Recovery {
         group: u64,
         machine: Option<Box<dyn StateMachine>>,
     ) -> Result<RestoredGroup, RecoveryError> {
+        let accepts_data_loss = self.accepts_data_loss;
         let (target, group) = (self.existing()?, group_id(group)?);
         let _stopped = reserve(target, group)?;
         // An external state blocks on its futures, which would panic on a thread that runs async code.
-        let recovered = thread::scope(|scope| scope.spawn(|| recover_group(target, group, machine)).join());
+        let recovered =
+            thread::scope(|scope| scope.spawn(|| recover_group(target, group, machine, accepts_data_loss)).join());
         recovered.unwrap_or_else(|payload| panic::resume_unwind(payload))
     }
 

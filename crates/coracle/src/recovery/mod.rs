@@ -13,7 +13,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use coracle_core::{FORMAT_MAX, GroupId};
+use coracle_core::{FORMAT_MAX, GroupId, Index};
 use coracle_level::Revision;
 use coracle_storage::StorageError;
 
@@ -57,6 +57,19 @@ pub enum RecoveryError {
     Incomplete {
         /// Location of the data.
         place: String,
+    },
+    /// A log entry that the state does not include yet is corrupt, so neither it nor any later entry can be applied.
+    /// See [`StoppedNode::accept_data_loss`] and [`Recovery::accept_data_loss`].
+    #[error(
+        "log entry {first} in {place} is damaged: all writes in entries {first} to {last} would be lost, even if they were acknowledged"
+    )]
+    DamagedLog {
+        /// Location of the data.
+        place: String,
+        /// The corrupt entry.
+        first: Index,
+        /// The last entry in the log.
+        last: Index,
     },
     /// A restore needs an empty location.
     #[error("{place} already contains node data")]

@@ -27,6 +27,7 @@ pub(super) fn recover_group(
     target: &mut Target,
     group: GroupId,
     mut custom: Option<Box<dyn StateMachine>>,
+    accepts_data_loss: bool,
 ) -> Result<RestoredGroup, RecoveryError> {
     let (store, log) = (target.store.clone(), target.store.log());
     if log.recover(group, 0)?.last_index == Index::ZERO {
@@ -42,6 +43,10 @@ pub(super) fn recover_group(
     let end = readable_end(&found.damaged, machine.applied().applied, found.last_index);
     let entries_lost = found.last_index.0 - end.0;
     if entries_lost > 0 {
+        if !accepts_data_loss {
+            let place = target.place_of(group);
+            return Err(RecoveryError::DamagedLog { place, first: end.next(), last: found.last_index });
+        }
         tracing::warn!(%group, index = %end.next(), entries_lost, "discarding the log from its first damaged entry");
     }
 

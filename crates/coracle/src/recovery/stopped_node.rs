@@ -30,6 +30,8 @@ pub struct StoppedNode {
     machine: LevelMachine,
     log: Arc<dyn LogStore>,
     damaged_state: Option<String>,
+    place: String,
+    accepts_data_loss: bool,
 }
 
 impl StoppedNode {
@@ -57,7 +59,7 @@ impl StoppedNode {
         if start.recovered.applied < start.recovered.base.index {
             return Err(RecoveryError::Incomplete { place: place() });
         }
-        Ok(StoppedNode { identity, start, machine, log, damaged_state })
+        Ok(StoppedNode { identity, start, machine, log, damaged_state, place: place(), accepts_data_loss: false })
     }
 
     /// Returns the node's identity.
@@ -96,14 +98,37 @@ impl StoppedNode {
         (term, end)
     }
 
+    /// Checks that a backup would include the whole log.
+    ///
+    /// # Errors
+    /// [`RecoveryError::DamagedLog`] if the log continues after [`end`](StoppedNode::end).
+    pub fn check_log(&self) -> Result<(), RecoveryError> {
+        let ((_, end), last) = (self.end(), self.log().last_index);
+        if end < last {
+            return Err(RecoveryError::DamagedLog { place: self.place.clone(), first: end.next(), last });
+        }
+        Ok(())
+    }
+
+    /// Lets [`backup`](StoppedNode::backup) omit a corrupt log entry and all later entries, including acknowledged
+    /// writes.
+    #[must_use]
+    pub fn accept_data_loss(self) -> StoppedNode {
+        StoppedNode { accepts_data_loss: true, ..self }
+    }
+
     /// Returns a backup that includes every entry up to [`end`](StoppedNode::end).
     ///
     /// The last few entries may be uncommitted, so their clients saw an unknown outcome. They are included because
     /// omitting them could lose acknowledged writes.
     ///
     /// # Errors
-    /// Fails if the store cannot be read.
+    /// Fails if the store cannot be read, or if the [log is damaged](StoppedNode::check_log) and the loss was not
+    /// [accepted](StoppedNode::accept_data_loss).
     pub fn backup(&mut self) -> Result<BackupReader, RecoveryError> {
+        if !self.accepts_data_loss {
+            self.check_log()?;
+        }
         let (_, end) = self.end();
         apply_log(&*self.log, GROUP, &mut self.machine, end)?;
         Ok(BackupReader::new(self.machine.snapshot()?))

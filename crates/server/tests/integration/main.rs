@@ -3,6 +3,7 @@
 
 mod cli;
 mod collections;
+mod damage;
 mod embedded;
 mod following;
 mod open_files;

@@ -16,7 +16,7 @@ use coracle::{
 use tokio::sync::mpsc;
 
 use super::{
-    as_json, blocking, describe,
+    LossArgs, as_json, blocking, describe,
     source::{Source, read, unreadable},
 };
 use crate::{
@@ -34,6 +34,7 @@ It contains password hashes, so a new FILE is readable only by its owner.
 FILE appears only once it is complete and verified. Restore it with `coracle restore`.
 
 Without a quorum, --stale backs up the most up-to-date node in --endpoints. That backup may lack acknowledged writes.
+--from fails with exit code 65 if the node's data is damaged and writes would be missing, unless you add --accept-data-loss.
 
 Examples:
   coracle backup monday.backup
@@ -56,6 +57,8 @@ pub(crate) struct BackupArgs {
     /// Back up one running node without a quorum; recent writes may be missing
     #[arg(long, conflicts_with_all = ["verify", "from"])]
     pub(crate) stale: bool,
+    #[command(flatten)]
+    pub(crate) loss: LossArgs,
 }
 
 /// Permissions of a new file. It has the hashes of passwords.
@@ -64,11 +67,11 @@ const MODE: u32 = 0o600;
 const PIECES_WAITING: usize = 4;
 
 pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
-    let BackupArgs { file, verify, from, stale } = args;
+    let BackupArgs { file, verify, from, stale, loss } = args;
     if let (true, Some(file)) = (verify, &file) {
         let name = file.display().to_string();
         let place = name.clone();
-        let checked = blocking(move || Source::open(&place)?.read(|_| Ok(()))).await?;
+        let checked = blocking(move || Source::open(&place, loss)?.read(|_| Ok(()))).await?;
         return out::result(cluster, as_json(&checked), format_args!("{name} is complete: {}", describe(&checked)));
     }
     let file = file.filter(|file| file != Path::new("-"));
@@ -80,7 +83,7 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
         Some(place) => {
             let file = file.clone();
             blocking(move || {
-                let mut source = Source::open(&place)?;
+                let mut source = Source::open(&place, loss)?;
                 write(&mut source.input.reader, Output::open(file.as_deref(), 0, MODE)?)
             })
             .await?

@@ -62,12 +62,14 @@ struct Problem {
 pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let path = &args.directory;
     let url = directory(path).map_err(|failure| with_steps(failure, path))?;
-    let mut node = open(&url).map_err(|error| match error {
+    let node = open(&url).map_err(|error| match error {
         // This error already has its next step.
         RecoveryError::Incomplete { .. } => Failure::from(error),
         error => with_steps(Failure::from(error), path),
     })?;
     warn_of_other_groups(&node);
+    // A damaged log is reported below, along with the data that precedes the damage.
+    let mut node = node.accept_data_loss();
     let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())).map_err(RecoveryError::from));
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
     let known = Known { node: &node, url: &url, path };
@@ -182,7 +184,7 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Proble
         let text = format!("{damaged} damaged, starting at index {first}");
         let is_needed = known.node.end().1 < log.last_index;
         problems.push(if is_alone && is_needed {
-            let step = "No other node has a copy. To recover everything before the damage:";
+            let step = "No other node has a copy. To recover everything before the damage, and lose all later writes:";
             Problem { text, step, commands: vec![format!("coracle recover {place}")] }
         } else {
             let step = "Start the node with its usual options, and it will repair its log. For example:";

@@ -16,7 +16,7 @@ use coracle::{
 use coracle_etcd::{Client, Code as StatusCode, Status, pb};
 use tempfile::NamedTempFile;
 
-use super::{RestoreArgs, RevisionArgs, restore};
+use super::{LossArgs, RestoreArgs, RevisionArgs, restore};
 use crate::{
     commands::{
         progress,
@@ -79,7 +79,8 @@ pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
             Ok((client, first)) => {
                 let backup = copy(&client, first).await?;
                 let (backup, start) = (backup.path().display().to_string(), RevisionArgs::default());
-                restore(args, RestoreArgs { backup, storage, cluster, start, prefix: None }).await?;
+                restore(args, RestoreArgs { backup, storage, cluster, start, prefix: None, loss: LossArgs::default() })
+                    .await?;
                 out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
                 return Ok(());
             }

@@ -13,7 +13,7 @@ use coracle_redis::copy::{Row, with_prefix};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::{blocking, source::Source};
+use super::{LossArgs, blocking, source::Source};
 use crate::{
     commands::records::{CollectionWriter, Record, Spool, Written},
     common::{
@@ -28,7 +28,7 @@ use crate::{
 const BATCH_KEYS: u64 = 1000;
 const BATCH_BYTES: usize = 1 << 20;
 
-pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String) -> Outcome {
+pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String, loss: LossArgs) -> Outcome {
     if backup == "-" {
         let text = "--prefix cannot be used with standard input, because the backup is read twice";
         return Err(Failure::new(Code::Usage, text).hint("Write the backup to a file first."));
@@ -37,7 +37,7 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String) 
     let (sender, batches) = mpsc::channel(1);
     let read = {
         let (backup, prefix) = (backup.clone(), prefix.clone());
-        blocking(move || read_keys(&backup, prefix.as_bytes(), sender))
+        blocking(move || read_keys(&backup, prefix.as_bytes(), loss, sender))
     };
     let (spool, stored) = tokio::join!(read, store(&level, batches));
     let stored = match (stored, spool) {
@@ -90,17 +90,17 @@ struct Batch {
 }
 
 /// Reads the keys of a backup, and sends them in batches. Returns the Redis collections and the backup's log time.
-fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outcome<(Spool, Duration)> {
+fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<Batch>) -> Outcome<(Spool, Duration)> {
     // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines
     // refer.
-    let summary = Source::open(backup)?.read(|_| Ok(()))?;
+    let summary = Source::open(backup, loss)?.read(|_| Ok(()))?;
     let send = |batch: Batch| -> Result<()> {
         batches
             .blocking_send(batch)
             .map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
     };
     let (mut batch, mut spool, mut failure) = (Batch::default(), Spool::default(), None);
-    let read = Source::open(backup)?.read(|key| {
+    let read = Source::open(backup, loss)?.read(|key| {
         let ttl = time_to_live(&key, &summary);
         if ttl == Some(Duration::ZERO) {
             return Ok(());

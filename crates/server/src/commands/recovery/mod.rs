@@ -74,6 +74,40 @@ impl RevisionArgs {
     }
 }
 
+/// Consent to use a stopped node's data although it lacks writes.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct LossArgs {
+    /// Use a stopped node's data even if it is damaged and acknowledged writes will be missing
+    #[arg(long)]
+    accept_data_loss: bool,
+}
+
+impl LossArgs {
+    /// Fails if the node's data lacks writes, or only warns if the operator has accepted that.
+    fn check(self, node: StoppedNode, url: &StorageUrl) -> Outcome<StoppedNode> {
+        let mut losses = Vec::from_iter(node.check_log().err().map(|error| error.to_string()));
+        if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
+            && lost_writes::recorded(path)?.is_some()
+        {
+            let (marker, last) = (path.join(lost_writes::FILE), node.log().last_index);
+            losses.push(format!(
+                "this node has lost writes that it acknowledged after entry {last}, as recorded in {}",
+                marker.display()
+            ));
+        }
+        if losses.is_empty() {
+            return Ok(node);
+        }
+        if !self.accept_data_loss {
+            return Err(Failure::new(Code::Damaged, losses.join("; ")).hint(
+                "Use another node's data or a backup if you can; `coracle doctor` shows how to repair this node. To continue without those writes, add --accept-data-loss.",
+            ));
+        }
+        out::message(format_args!("warning: {}", losses.join("; ")));
+        Ok(node.accept_data_loss())
+    }
+}
+
 /// Runs work that blocks its thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Outcome<T> + Send + 'static) -> Outcome<T> {
     let done = task::spawn_blocking(work).await;
@@ -169,6 +203,7 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Incomplete { .. } => Failure::new(Code::Damaged, text).hint(
                 "If the cluster has a leader, start this node as usual so that it receives a complete copy, then run `coracle backup` against the running cluster. Otherwise, retry with another node's data.",
             ),
+            RecoveryError::DamagedLog { .. } => Failure::new(Code::Damaged, text),
             RecoveryError::RevisionTooLow { .. } => {
                 Failure::new(Code::Usage, text).hint("Omit --revision, or pass one higher than any that clients have seen.")
             }

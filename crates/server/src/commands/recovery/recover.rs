@@ -18,7 +18,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::sleep;
 
 use super::{
-    RevisionArgs, as_json, blocking, describe,
+    LossArgs, RevisionArgs, as_json, blocking, describe,
     exchange::{finish, names, replace},
     has_other_groups,
     interrupted::{check_not_split, half_recovered},
@@ -38,6 +38,7 @@ A cluster that has lost a majority of its voters cannot accept writes. If the lo
 
 Otherwise, stop one surviving node and run this command on its machine, with the other survivors in --endpoints.
 The command shows where each survivor's log ends, explains what may be lost, and asks for confirmation.
+If the node's own data is damaged and writes would be missing, --yes also requires --accept-data-loss.
 The node then becomes the only member of a new cluster. Its old data is kept in DIRECTORY.old, or in DIRECTORY/recovery.old if DIRECTORY is a mount point.
 Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 If the command is interrupted, run it again.
@@ -57,6 +58,8 @@ pub(crate) struct RecoverArgs {
     pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) start: RevisionArgs,
+    #[command(flatten)]
+    pub(crate) loss: LossArgs,
 }
 
 /// Time after which no member names a leader that was lost before this command.
@@ -97,6 +100,8 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     // The credentials are read once: they may come from a pipe.
     let options = connect::survey_options(cluster)?;
     let others = check_others(cluster, &options, &survey).await?;
+    // Without --yes, the operator reads the warning before confirming.
+    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || !args.yes }.check(node, &url)?;
     if !cluster.json {
         out::line(survey.table(&others))?;
         out::line(survey.explain(&others))?;

@@ -7,7 +7,7 @@ use coracle::{BuildError, RecoveryError, RestoredCluster, StorageUrl, StoreOptio
 use serde_json::json;
 
 use super::{
-    RevisionArgs, as_json, blocking, describe, give_to_owner, load, origin,
+    LossArgs, RevisionArgs, as_json, blocking, describe, give_to_owner, load, origin,
     source::{Source, unreadable},
 };
 use crate::{
@@ -23,6 +23,7 @@ use crate::{
 
 const RESTORE_HELP: &str = "\
 BACKUP is a file written by `coracle backup`, - for standard input, or a stopped node's data directory (or a copy of it).
+If that directory is damaged and writes would be missing, the command fails with exit code 65, unless you add --accept-data-loss.
 
 By default, the command creates the data directory for the first node of a new cluster. Start that node, then add the others.
 The new cluster has its own ID, so it rejects the old cluster's nodes and clients.
@@ -54,12 +55,14 @@ pub(crate) struct RestoreArgs {
     /// Load the keys into a running cluster, under this prefix
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
     pub(crate) prefix: Option<String>,
+    #[command(flatten)]
+    pub(crate) loss: LossArgs,
 }
 
 pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome {
-    let RestoreArgs { backup, storage, cluster: name, start: revision, prefix } = args;
+    let RestoreArgs { backup, storage, cluster: name, start: revision, prefix, loss } = args;
     if let Some(prefix) = prefix {
-        return load::load(cluster, backup, prefix).await;
+        return load::load(cluster, backup, prefix, loss).await;
     }
     if storage == Some(StorageUrl::Memory) {
         return Err(Failure::new(
@@ -74,7 +77,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
     if name != "coracle" {
         start.push_str(&format!(" --cluster {}", quote(&name)));
     }
-    let restored = blocking(move || create(&backup, storage, &name, revision)).await?;
+    let restored = blocking(move || create(&backup, storage, &name, revision, loss)).await?;
     revision.warn_if_repeatable(restored.revision);
     let (new, node) = (id(restored.cluster.0), id(restored.node.0));
     let text = format!(
@@ -90,8 +93,14 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
     )
 }
 
-fn create(backup: &str, storage: Option<StorageUrl>, name: &str, start: RevisionArgs) -> Outcome<RestoredCluster> {
-    let mut source = Source::open(backup)?;
+fn create(
+    backup: &str,
+    storage: Option<StorageUrl>,
+    name: &str,
+    start: RevisionArgs,
+    loss: LossArgs,
+) -> Outcome<RestoredCluster> {
+    let mut source = Source::open(backup, loss)?;
     let storage = match storage {
         Some(storage) => storage,
         None => StorageUrl::found_or_default().map_err(RecoveryError::from)?,

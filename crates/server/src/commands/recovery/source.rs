@@ -11,7 +11,7 @@ use coracle::{
     storage::{Result, StorageError},
 };
 
-use super::{PIECE_BYTES, open, warn_of_other_groups};
+use super::{LossArgs, PIECE_BYTES, open, warn_of_other_groups};
 use crate::{
     commands::progress,
     common::{
@@ -28,17 +28,17 @@ pub(super) struct Source {
 
 impl Source {
     /// Opens a file, `-` for standard input, or the data of a stopped node, which is a directory or a storage URL.
-    pub(super) fn open(place: &str) -> Outcome<Source> {
+    pub(super) fn open(place: &str, loss: LossArgs) -> Outcome<Source> {
         let path = Path::new(place);
         match place.parse::<StorageUrl>() {
-            _ if path.is_dir() => Source::of_node(place, &directory(path)?),
-            Ok(url) if !path.exists() => Source::of_node(place, &url),
+            _ if path.is_dir() => Source::of_node(place, &directory(path)?, loss),
+            Ok(url) if !path.exists() => Source::of_node(place, &url, loss),
             _ => Ok(Source { input: Input::open(path)?, _node: None }),
         }
     }
 
-    fn of_node(name: &str, url: &StorageUrl) -> Outcome<Source> {
-        let mut node = open(url).map_err(|error| match &error {
+    fn of_node(name: &str, url: &StorageUrl, loss: LossArgs) -> Outcome<Source> {
+        let node = open(url).map_err(|error| match &error {
             RecoveryError::Store(BuildError::Storage(StorageError::Locked { .. })) => {
                 let failure = Failure::new(Code::Configuration, error.to_string());
                 let text = "If this node is running, back up the cluster instead; there is no need to stop it:";
@@ -47,6 +47,7 @@ impl Source {
             _ => error.into(),
         })?;
         warn_of_other_groups(&node);
+        let mut node = loss.check(node, url)?;
         let input = Input { name: name.to_owned(), reader: Box::new(node.backup()?), bytes: None };
         Ok(Source { input, _node: Some(node) })
     }
