@@ -1,10 +1,14 @@
 //! Translates a transaction to the store's steps, and their results back.
 
-use std::{collections::BTreeSet, ops::Bound, vec};
+use std::{
+    collections::{BTreeSet, HashSet},
+    ops::Bound,
+    vec,
+};
 
 use bytes::Bytes;
 use coracle_level::{
-    Expiry, KeyRange, Outcome, Step, StepResult, Transaction,
+    Condition, Expiry, KeyRange, Outcome, Revision, Step, StepResult, Transaction,
     history::{RangePage, RangeQuery},
     store::WriteRequest,
 };
@@ -35,12 +39,46 @@ pub(crate) async fn txn(store: &Store, request: pb::TxnRequest) -> Result<pb::Tx
     for steps in [&mut transaction.then, &mut transaction.otherwise] {
         steps.push(Step::Range(Box::new(latest_query())));
     }
-    let update = WriteRequest::Transaction(transaction);
     let is_read = writes.puts.is_empty() && writes.deletes.is_empty();
-    let Outcome { held, mut results, .. } =
-        if is_read { store.retry(update).await? } else { store.write(update).await? };
+    let run = async |transaction| -> Result<Outcome> {
+        let update = WriteRequest::Transaction(transaction);
+        if is_read { store.retry(update).await } else { store.write(update).await }
+    };
+    let conditions = no_due_keys(&transaction);
+    let (held, mut results) = if conditions.is_empty() {
+        run(transaction).await.map(|outcome| (outcome.held, outcome.results))?
+    } else {
+        let guarded = Transaction { conditions, then: transaction.into_steps().collect(), otherwise: Vec::new() };
+        loop {
+            let Outcome { held, mut results, .. } = run(guarded.clone()).await?;
+            if held {
+                break (results.drain(..results.len().min(1)).eq([StepResult::Branch(true)]), results);
+            }
+        }
+    };
     let Some(StepResult::Range(RangePage { latest, .. })) = results.pop() else { return Err(unexpected()) };
     Results { rest: results.into_iter(), header: store.header(latest) }.txn(&request, held)
+}
+
+/// Returns conditions that fail while a range that the transaction reads contains an expired key that is not deleted
+/// yet. The transaction would omit that key, although its revision includes it. Each failure deletes some such keys.
+fn no_due_keys(transaction: &Transaction) -> Vec<Condition> {
+    let (mut conditions, mut ranges) = (Vec::from_iter(&transaction.conditions), Vec::new());
+    for step in transaction.then.iter().chain(&transaction.otherwise) {
+        match step {
+            Step::Range(query) if query.revision.is_none() => ranges.push(&query.range),
+            Step::If { conditions: nested, .. } => conditions.extend(nested),
+            _ => {}
+        }
+    }
+    for condition in conditions {
+        if let Condition::Compare(range, ..) = condition {
+            ranges.push(range);
+        }
+    }
+    let mut seen = HashSet::new();
+    ranges.retain(|range| !range.is_empty() && seen.insert((range.from.clone(), range.to.clone())));
+    ranges.into_iter().map(|range| Condition::Unchanged(range.clone(), Revision(u64::MAX))).collect()
 }
 
 /// The keys that some operations may write.

@@ -3,6 +3,7 @@
 
 mod common;
 mod differential;
+mod expiry;
 mod faults;
 mod gateway;
 mod locks;

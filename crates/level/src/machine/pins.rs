@@ -39,7 +39,7 @@ struct PinTable {
     /// Pins of each user's clients, which may send more releases than they have pins.
     by_user: BTreeMap<UserId, BTreeMap<u64, u32>>,
     /// Time up to which keys had expired without being deleted, for those revisions in `clients` that have such keys.
-    expired_at: BTreeMap<u64, LogTime>,
+    expired_at: BTreeMap<u64, Backlog>,
     /// Pins of snapshot readers and long reads, separate from `clients` so that no client can release them.
     snapshots: BTreeMap<u64, u32>,
     /// The history's floor, and a revision after which the store has no changes, while history is enabled.
@@ -54,6 +54,14 @@ struct PinTable {
     generation: u64,
     /// Whether a revision lost its last pin since the last [`Pins::take_released`].
     released: bool,
+}
+
+/// The keys that were due at a pinned revision, but not deleted yet.
+#[derive(Clone, Copy, Debug)]
+struct Backlog {
+    time: LogTime,
+    /// Whether the history included the revision, and so has shown those keys.
+    is_in_history: bool,
 }
 
 impl PinTable {
@@ -152,9 +160,15 @@ impl Pins {
         }
     }
 
-    /// Returns the time up to which keys count as expired at a pinned revision.
+    /// Returns the time up to which procedures treat keys as expired at a pinned revision.
     pub(super) fn expired_at(&self, revision: u64) -> Option<LogTime> {
-        self.table().expired_at.get(&revision).copied()
+        self.table().expired_at.get(&revision).map(|backlog| backlog.time)
+    }
+
+    /// Returns the time up to which clients' reads omit due keys at a pinned revision. They omit none at a revision
+    /// from the history, which shows each key until its deletion.
+    pub(super) fn hidden_until(&self, revision: u64) -> Option<LogTime> {
+        self.table().expired_at.get(&revision).filter(|backlog| !backlog.is_in_history).map(|backlog| backlog.time)
     }
 
     /// Returns whether any revision is pinned.
@@ -355,7 +369,8 @@ impl SnapshotPin {
         table.pin_for_client(self.revision, user, actor, max)?;
         // A replicated pin must show the same keys on every replica.
         if let Some(time) = expired_at.filter(|_| !table.replicated.contains_key(&self.revision)) {
-            table.expired_at.insert(self.revision, time);
+            let is_in_history = table.history.is_some();
+            table.expired_at.insert(self.revision, Backlog { time, is_in_history });
         }
         Ok(())
     }

@@ -116,8 +116,15 @@ impl LevelMachine {
     /// Returns the state that a read at `at` shows.
     pub(super) fn view(&self, at: Option<Revision>) -> View<'_> {
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
-        let expired_at = at.map_or_else(|| self.expiry.expired_at(), |revision| self.pins.expired_at(revision.0));
+        let expired_at = at.map_or_else(|| self.expiry.expired_at(), |revision| self.pins.hidden_until(revision.0));
         View { kv: &*self.kv, pinned, expired_at }
+    }
+
+    /// Returns the current revision if it has due keys, and the history or a replicated pin shows them. A listing must
+    /// then show them too, because it may continue at that revision, or be repeated there.
+    fn revision_with_due_keys(&self) -> Option<Revision> {
+        let is_kept = || self.history.is_enabled() || self.pins.is_replicated(self.applied.0);
+        (self.expiry.expired_at().is_some() && is_kept()).then_some(Revision(self.applied.0))
     }
 
     fn pager(&self, scan: ScanSpec) -> Pager {
@@ -144,7 +151,7 @@ impl LevelMachine {
             ReadRequest::Count(range) => return Ok(self.begin_read(at, Task::count(range))?),
             ReadRequest::Range(mut query) => {
                 query.revision.map_or(Ok(()), |revision| self.history.check(revision, self.applied.0))?;
-                query.revision = query.revision.or(at);
+                query.revision = query.revision.or(at).or_else(|| self.revision_with_due_keys());
                 let (at, read) = (query.revision, Box::new(self.range_read(*query)?));
                 return Ok(self.begin_read(at, Task::Range(read, ReadResponse::Range))?);
             }
@@ -169,6 +176,7 @@ impl LevelMachine {
             },
             ReadRequest::Lease(lease) => ReadResponse::Lease(self.lease(lease)?),
             ReadRequest::Open { scan, hold: _ } => {
+                let at = at.or_else(|| self.revision_with_due_keys());
                 let (pager, actor, holds_max) = (self.pager(scan), self.users.actor(user), self.options.holds_max);
                 return Ok(self.begin_read(at, Task::Open { pager, user, actor, holds_max })?);
             }

@@ -11,8 +11,9 @@ use super::{
 };
 use crate::{
     api::{
-        Condition, Expiry, KeyRange, LeaseId, ReadRequest, ReadResponse, Step, StepResult, Transaction, WriteRequest,
-        WriteResponse,
+        Condition, Expiry, KeyRange, LeaseId, ReadRequest, ReadResponse, ScanSpec, Step, StepResult, Transaction,
+        WriteRequest, WriteResponse,
+        history::{HistoryCommand, RangeQuery, Retention},
     },
     machine::command::{decode_found, encode_lookup},
 };
@@ -171,6 +172,52 @@ fn due_keys_are_absent_before_they_are_deleted() {
     assert_eq!(get(&mut machine, None, "k002000").unwrap().map(|value| value.version), Some(1));
     let counts = [Some(before), Some(during), None].map(|at| count(&mut machine, at));
     assert_eq!((counts, machine.expiry.keys), ([2501, 1, 3].map(ReadResponse::Count), 1));
+}
+
+/// Returns the number of keys that a range query and the first page of a scan find.
+fn listed(machine: &mut LevelMachine, at: Option<Revision>) -> [usize; 2] {
+    let range = ReadRequest::Range(Box::new(RangeQuery::new(KeyRange::all())));
+    let scan = ScanSpec { from: Bound::Unbounded, to: Bound::Unbounded, reverse: false, limit: 9999, values: false };
+    [range, ReadRequest::Open { scan, hold: SECOND }].map(|lookup| {
+        match decode_found(&machine.query(&encode_lookup(at, &lookup)).unwrap()).unwrap().value {
+            ReadResponse::Range(page) => page.records.len(),
+            ReadResponse::Opened(page) => page.entries.len(),
+            other => panic!("unexpected {other:?}"),
+        }
+    })
+}
+
+#[test]
+fn revision_in_the_history_has_one_content_during_a_backlog() {
+    let mut machine = open(&Observed::new(), 8);
+    update(&mut machine, WriteRequest::History(HistoryCommand::Enable(Retention::default()))).unwrap();
+    transact(&mut machine, puts("k", 2500, TTL)).unwrap();
+    pass(&mut machine, DUE);
+    let at = Some(Revision(machine.applied.0));
+    let expect_all = |machine: &mut LevelMachine, when: &str| {
+        assert_eq!((listed(machine, at), count(machine, at)), ([1500; 2], ReadResponse::Count(1500)), "{when}");
+        assert!(get(machine, at, "k002000").unwrap().is_some(), "{when}");
+    };
+    expect_all(&mut machine, "while it is current");
+    assert_eq!((listed(&mut machine, None), get(&mut machine, None, "k002000")), ([1500; 2], Ok(None)));
+    pin(&mut machine);
+    expect_all(&mut machine, "while a snapshot holds it");
+    (1..=2).for_each(|later| pass(&mut machine, DUE + later));
+    let newest = Revision(machine.applied.0);
+    update(&mut machine, WriteRequest::History(HistoryCommand::Compact(newest))).unwrap();
+    expect_all(&mut machine, "when only the snapshot remains");
+}
+
+#[test]
+fn replicated_pin_has_one_content_during_a_backlog() {
+    let mut machine = open(&Observed::new(), 8);
+    transact(&mut machine, puts("k", 2500, TTL)).unwrap();
+    pass(&mut machine, DUE);
+    assert_eq!(listed(&mut machine, None), [0; 2]);
+    update(&mut machine, WriteRequest::Pin { hold: SECOND, revision: None }).unwrap();
+    // The scan would continue at the pinned revision.
+    let pinned = Some(Revision(machine.applied.0));
+    assert_eq!([None, pinned].map(|at| listed(&mut machine, at)), [[1500; 2]; 2]);
 }
 
 #[test]

@@ -1,0 +1,58 @@
+//! Reads while more keys are due than one log entry deletes.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use coracle_etcd::{
+    Client,
+    pb::{self, request_op::Request, response_op::Response},
+};
+use coracle_level::{Expiry, Level, Step, Transaction};
+
+use crate::common::{Etcd, bytes, range, revision};
+
+fn count() -> pb::RangeRequest {
+    pb::RangeRequest { key: bytes("e/"), range_end: bytes("e0"), count_only: true, ..Default::default() }
+}
+
+/// Counts the keys in a transaction, which may also write another key.
+async fn count_in_txn(client: &Client, writes: bool) -> pb::RangeResponse {
+    let put = Request::RequestPut(pb::PutRequest { key: bytes("other"), ..Default::default() });
+    let requests = writes.then_some(put).into_iter().chain([Request::RequestRange(count())]);
+    let success = requests.map(|request| pb::RequestOp { request: Some(request) }).collect();
+    let request = pb::TxnRequest { success, ..Default::default() };
+    match client.call::<pb::TxnResponse>("kv/txn", request).await.unwrap().responses.pop().and_then(|it| it.response) {
+        Some(Response::ResponseRange(response)) => response,
+        other => panic!("unexpected {other:?}"),
+    }
+}
+
+/// Lets many keys expire at once, and reads each revision again that `read` has returned meanwhile.
+async fn expect_one_content(read: impl AsyncFn(&Client) -> pb::RangeResponse) {
+    let (cluster, etcd) = Etcd::start().await;
+    // The first request waits until history is enabled.
+    range(&etcd.client, count()).await.unwrap();
+    let put = |number| Step::put_with(format!("e/{number}"), "", Expiry::After(Duration::from_millis(1)));
+    let transaction = Transaction { then: (0..8000).map(put).collect(), ..Transaction::default() };
+    Level::new(cluster.node(0).kv()).transact(transaction).await.unwrap();
+    let mut seen = BTreeSet::new();
+    while seen.last().is_none_or(|(_, keys)| *keys > 0) {
+        let response = read(&etcd.client).await;
+        seen.insert((revision(response.header), response.count));
+    }
+    for (revision, keys) in seen {
+        let again = range(&etcd.client, pb::RangeRequest { revision, ..count() }).await.unwrap();
+        assert_eq!(again.count, keys, "revision {revision}");
+    }
+}
+
+#[tokio::test]
+async fn range_shows_the_content_of_its_revision() {
+    expect_one_content(async |client| range(client, count()).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn transaction_shows_the_content_of_its_revision() {
+    for writes in [false, true] {
+        expect_one_content(async |client| count_in_txn(client, writes).await).await;
+    }
+}
