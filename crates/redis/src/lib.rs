@@ -31,6 +31,7 @@
 //! ```
 
 mod access;
+pub mod check;
 mod command;
 mod connection;
 pub mod copy;

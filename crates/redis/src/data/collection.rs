@@ -14,7 +14,7 @@ use crate::{error, number};
 /// Maximum length of a name that its row's key contains in full. The store permits keys of 64 KiB.
 const NAME_BYTES_MAX: usize = 48 << 10;
 /// Prefix of the index rows that hold longer names, by hash.
-const LONG_NAMES: &[u8] = b"#";
+pub(crate) const LONG_NAMES: &[u8] = b"#";
 
 /// An open collection. Changes to its length and metadata take effect with [`Collection::save`], so a command that
 /// uses the same key twice must save it before it opens it again.
@@ -251,7 +251,7 @@ impl Collection {
     }
 }
 
-fn new_head(kind: Kind, is_in_place: bool) -> Head {
+pub(crate) fn new_head(kind: Kind, is_in_place: bool) -> Head {
     // Keyspace events need the type of an element row whose head is gone.
     let version = fastrand::u64(..) << 8 | u64::from(kind.letter());
     Head { kind, version, stamp: 0, len: 0, is_in_place, has_index: false, extra: Bytes::new() }
@@ -268,7 +268,7 @@ fn prefix(key: &[u8], head: &Head) -> Bytes {
 }
 
 /// Returns the suffix of the index row with the full name, if the encoded form is cut.
-fn long_name_row(encoded: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn long_name_row(encoded: &[u8]) -> Option<Vec<u8>> {
     let hash = encoded.get(NAME_BYTES_MAX..).filter(|hash| hash.len() == SHA256_OUTPUT_LEN)?;
     Some([LONG_NAMES, hash].concat())
 }

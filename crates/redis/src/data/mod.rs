@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
     clock::{Clock, Reading, TTL_MAX, after, unix_millis},
-    collection::Collection,
+    collection::{Collection, LONG_NAMES, long_name_row, new_head},
     db::{Changes, Db, Event, Layout, Message, Settings},
     head::{Head, Kind},
     keyspace::{Object, database_ranges},

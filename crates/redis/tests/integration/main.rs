@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 mod blocking;
+mod check;
 mod collections;
 mod commands;
 mod common;

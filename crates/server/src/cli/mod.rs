@@ -170,8 +170,9 @@ pub(crate) enum Command {
     /// Check that all replicas hold the same data
     ///
     /// Compares the replicas at a single revision, without blocking writes. A replica that disagrees with a majority of
-    /// the voters is rebuilt automatically, except in the cluster's first comparison. Exits with 0 if all replicas
-    /// agree, 65 if any have diverged, and 69 if any could not be compared.
+    /// the voters is rebuilt automatically, except in the cluster's first comparison. Then checks that each Redis
+    /// collection's head, rows and index agree. Exits with 0 if all is well, 65 if a replica has diverged or a
+    /// collection is damaged, and 69 if a replica could not be compared.
     Verify(VerifyArgs),
     /// Show which nodes a new cluster is waiting for, or skip them
     Bootstrap(BootstrapArgs),

@@ -16,36 +16,36 @@ use super::{SCORES_END, SCORES_START, Span};
 use crate::data::{Collection, Db, Failure, Result, Rows};
 
 /// Maximum number of members in a bucket, and in a set that needs no index. Unit tests need deep trees.
-pub(super) const BUCKET_MAX: u64 = if cfg!(test) { 4 } else { 128 };
+pub(crate) const BUCKET_MAX: u64 = if cfg!(test) { 4 } else { 128 };
 /// Maximum number of children in a node.
-const CHILDREN_MAX: usize = if cfg!(test) { 4 } else { 64 };
+pub(crate) const CHILDREN_MAX: usize = if cfg!(test) { 4 } else { 64 };
 /// Total size of the bounds above which a node is split early. Only names with long common prefixes reach it.
-const BOUND_BYTES_MAX: usize = 8 << 10;
+pub(crate) const BOUND_BYTES_MAX: usize = 8 << 10;
 const HEIGHT_MAX: u8 = 64;
-const ROOT: &[u8] = b"n";
+pub(crate) const ROOT: &[u8] = b"n";
 
 /// A score row that was added (1) or deleted (-1).
 type Change = (Bytes, i64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Child {
+pub(crate) struct Child {
     /// The inclusive lower bound. It is empty for a first child, which starts where its node does.
-    start: Bytes,
+    pub(crate) start: Bytes,
     /// The number of members below.
-    count: u64,
+    pub(crate) count: u64,
     /// The node's ID, or 0 for a bucket.
-    id: u64,
+    pub(crate) id: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Node {
+pub(crate) struct Node {
     /// The number of node levels below. At 0, the children are buckets.
-    height: u8,
-    children: Vec<Child>,
+    pub(crate) height: u8,
+    pub(crate) children: Vec<Child>,
 }
 
 impl Node {
-    pub(super) fn decode(mut value: Bytes) -> Option<Node> {
+    pub(crate) fn decode(mut value: Bytes) -> Option<Node> {
         let height = value.try_get_u8().ok().filter(|height| *height < HEIGHT_MAX)?;
         let mut children = Vec::with_capacity(CHILDREN_MAX);
         while !value.is_empty() && children.len() < CHILDREN_MAX {
@@ -60,7 +60,7 @@ impl Node {
         (value.is_empty() && !children.is_empty()).then_some(Node { height, children })
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(1 + 24 * self.children.len());
         value.put_u8(self.height);
         for Child { start, count, id } in &self.children {
@@ -77,12 +77,12 @@ impl Node {
         value
     }
 
-    fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.children.iter().map(|child| child.count).sum()
     }
 
     /// Returns a child's rows, given the node's own.
-    fn rows_of(&self, child: usize, rows: &Range<Bytes>) -> Range<Bytes> {
+    pub(crate) fn rows_of(&self, child: usize, rows: &Range<Bytes>) -> Range<Bytes> {
         let start = if child == 0 { &rows.start } else { &self.children[child].start };
         start.clone()..self.children.get(child + 1).map_or(&rows.end, |next| &next.start).clone()
     }
@@ -273,7 +273,7 @@ impl Index {
     }
 }
 
-fn node_row(id: u64) -> Vec<u8> {
+pub(crate) fn node_row(id: u64) -> Vec<u8> {
     [ROOT, &id.to_be_bytes()].concat()
 }
 

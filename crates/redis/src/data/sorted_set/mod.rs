@@ -5,7 +5,7 @@
 //! | `m`, name | Score |
 //! | `s`, score, name | Empty |
 
-mod index;
+pub(crate) mod index;
 #[cfg(test)]
 mod tests;
 
@@ -17,13 +17,13 @@ use coracle_level::collections::{RankingKeys, Score};
 use self::index::{BUCKET_MAX, Index};
 use super::{Collection, Db, Failure, Kind, Result, Scan, db::ROW_BYTES};
 
-const KEYS: RankingKeys<'static> = RankingKeys(b"");
+pub(crate) const KEYS: RankingKeys<'static> = RankingKeys(b"");
 /// The bounds of the rows that are ordered by name.
-const NAMES_START: Bytes = Bytes::from_static(b"m");
+pub(crate) const NAMES_START: Bytes = Bytes::from_static(b"m");
 const NAMES_END: Bytes = Bytes::from_static(b"n");
 /// The bounds of the rows that are ordered by score.
-const SCORES_START: Bytes = Bytes::from_static(b"s");
-const SCORES_END: Bytes = Bytes::from_static(b"t");
+pub(crate) const SCORES_START: Bytes = Bytes::from_static(b"s");
+pub(crate) const SCORES_END: Bytes = Bytes::from_static(b"t");
 /// Number of rows that are cheaper to skip than to pass with the index.
 const SKIP_MAX: u64 = BUCKET_MAX / 2;
 

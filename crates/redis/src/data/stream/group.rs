@@ -34,7 +34,7 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(super) fn decode(mut value: Bytes) -> Option<State> {
+    pub(crate) fn decode(mut value: Bytes) -> Option<State> {
         Some(State {
             last_id: Id::read(&mut value)?,
             entries_read: Some(value.try_get_u64().ok()?).filter(|read| *read != u64::MAX),
@@ -43,7 +43,7 @@ impl State {
         })
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let counts = [self.entries_read.unwrap_or(u64::MAX), self.pending, self.consumers].map(u64::to_be_bytes);
         [&self.last_id.encode(), counts.as_flattened()].concat()
     }
@@ -56,11 +56,11 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    pub(super) fn decode(mut value: Bytes) -> Option<Consumer> {
+    pub(crate) fn decode(mut value: Bytes) -> Option<Consumer> {
         Some(Consumer { seen_at: value.try_get_i64().ok()?, pending: value.try_get_u64().ok()? })
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         [self.seen_at.to_be_bytes(), self.pending.to_be_bytes()].concat()
     }
 }
@@ -79,12 +79,12 @@ impl Pending {
         now.saturating_sub(self.delivered_at).max(0)
     }
 
-    pub(super) fn decode(id: Id, mut value: Bytes) -> Option<Pending> {
+    pub(crate) fn decode(id: Id, mut value: Bytes) -> Option<Pending> {
         let (delivered_at, deliveries) = (value.try_get_i64().ok()?, value.try_get_u64().ok()?);
         Some(Pending { id, consumer: value, delivered_at, deliveries })
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         [&self.delivered_at.to_be_bytes(), &self.deliveries.to_be_bytes(), &self.consumer[..]].concat()
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! An entry's suffix is its ID (u128). Its value holds the fields and values in turn, each after its length (u32).
 
-mod group;
+pub(crate) mod group;
 mod id;
 
 use std::ops::RangeInclusive;
@@ -40,7 +40,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    fn decode(mut extra: Bytes) -> Option<Meta> {
+    pub(crate) fn decode(mut extra: Bytes) -> Option<Meta> {
         Some(Meta {
             last_id: Id::read(&mut extra)?,
             max_deleted_id: Id::read(&mut extra)?,
@@ -50,7 +50,7 @@ impl Meta {
         })
     }
 
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut extra = Vec::with_capacity(64);
         [self.last_id, self.max_deleted_id, self.batch_end].iter().for_each(|id| extra.put_slice(&id.encode()));
         extra.put_u64(self.entries_added);

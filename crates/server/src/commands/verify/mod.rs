@@ -1,4 +1,6 @@
-//! `coracle verify`: compares the state of all replicas.
+//! `coracle verify`: compares the state of all replicas, and checks the Redis collections.
+
+mod collections;
 
 use clap::Args;
 use coracle::{
@@ -21,6 +23,12 @@ pub(crate) struct VerifyArgs {
     /// rebuilds
     #[arg(long)]
     trust_majority: bool,
+    /// Rebuild the head and index of each damaged Redis collection from its rows, without deleting any element
+    #[arg(long)]
+    repair: bool,
+    /// Skip the Redis collections, whose check reads every key and value
+    #[arg(long, conflicts_with = "repair")]
+    replicas_only: bool,
 }
 
 /// The next step after each verdict with an alarm.
@@ -49,8 +57,20 @@ const NEXT_STEPS: [(Verdict, &str); 5] = [
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
     let comparison = connect::client(cluster)?.verify(args.trust_majority).await?;
-    out::result(cluster, as_json(&comparison), table(&comparison))?;
-    if let Some(alarm) = alarm(&comparison) {
+    let (mut json, alarm) = (as_json(&comparison), alarm(&comparison));
+    if !cluster.json {
+        out::line(table(&comparison))?;
+    }
+    // A diverged replica's rows prove nothing, and a repair from them would spread its damage.
+    let mut checked = Ok(());
+    if alarm.is_none() && !args.replicas_only {
+        checked = collections::verify(cluster, args.repair, &mut json).await;
+    }
+    if cluster.json {
+        out::line(json)?;
+    }
+    checked?;
+    if let Some(alarm) = alarm {
         let step = NEXT_STEPS.iter().find(|(verdict, _)| verdict.name() == comparison.verdict);
         let unchecked =
             "The alarm clears once these nodes agree with a majority in a comparison, or have been removed.";

@@ -1,0 +1,171 @@
+//! Writes a [`Plan`] in conditional transactions.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_level::{
+    Condition, Error, Expiry, KeyRange, Level, ReadAt, Result, Snapshot, Step, Transaction, internal::Backoff,
+};
+use tokio::{
+    time::{Instant, sleep},
+    try_join,
+};
+
+use super::{
+    Located, Name, Problem, Size,
+    plan::{Change, Plan},
+};
+use crate::{
+    copy::Destination,
+    data::{
+        Head, Kind,
+        hash::{ALARMS, TIMERS},
+        keys, list, new_head,
+    },
+};
+
+/// Maximum number of changes in a transaction, and the size after which it takes no more.
+const PART_MAX: (usize, usize) = (2000, 1 << 20);
+/// Time after which a repair stops retrying, if writers keep interrupting it.
+const RETRY_TIME: Duration = Duration::from_secs(10);
+/// First and longest pause between attempts.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(20));
+/// The shortest TTL that the store accepts.
+const TTL_MIN: Duration = Duration::from_millis(1);
+
+/// The result of [`repair`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Repair {
+    /// The problems whose remedies were applied. There are none if a client has replaced the collection meanwhile.
+    pub repaired: Vec<Problem>,
+    /// The problems that remain, because they have no remedy or because clients kept modifying the collection.
+    pub remaining: Vec<Problem>,
+    /// The number of rows that were written, moved or deleted, besides the head.
+    pub changed_rows: u64,
+}
+
+/// Checks a collection again, and rebuilds its head and index from its rows. This deletes no element.
+///
+/// Clients may keep writing. A write to the collection makes the repair start over, for up to ten seconds. A large
+/// repair takes several transactions, and can be repeated if it is interrupted.
+///
+/// # Errors
+/// Any error of the store. The user must be allowed to write all keys.
+pub async fn repair(db: &Level, name: &Name) -> Result<Repair> {
+    let (key, mut repair) = (keys::stored(name.database, &name.key), Repair::default());
+    let (deadline, mut backoff) = (Instant::now() + RETRY_TIME, Backoff::new(PAUSES.0, PAUSES.1));
+    loop {
+        let snapshot = db.snapshot().await?;
+        let located = snapshot.get(&key).await?.and_then(|value| Located::new(key.clone(), value));
+        let Some(located) = located else { return Ok(repair) };
+        let plan = located.plan(&snapshot, true).await?;
+        if plan.problems.iter().all(|problem| problem.remedy.is_none()) {
+            return Ok(Repair { remaining: plan.problems, ..repair });
+        }
+        if write(db, &located, &plan, &snapshot, &mut repair.changed_rows).await? {
+            return Ok(Repair { repaired: plan.problems, ..repair });
+        }
+        if Instant::now() >= deadline {
+            return Ok(Repair { remaining: plan.problems, ..repair });
+        }
+        drop(snapshot);
+        sleep(backoff.next_pause()).await;
+    }
+}
+
+/// Writes a plan that was read from `snapshot`. Returns `false` if the collection has changed since.
+async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, changed: &mut u64) -> Result<bool> {
+    let (key, elements, mut revision) = (&located.key, located.element_prefix(), snapshot.revision());
+    let (mut read, mut ttls) =
+        try_join!(db.kv().get_many(ReadAt::Revision(revision), vec![key.clone()]), snapshot.times_to_live([key]))?;
+    let Some(mut modified) = read.value.pop().flatten().map(|found| found.modified) else { return Ok(false) };
+    // The gRPC API cannot keep a deadline. The remaining TTL ends a little later, and never earlier.
+    let expiry = ttls.pop().flatten().flatten().map_or(Expiry::Never, |ttl| Expiry::After(ttl.max(TTL_MIN)));
+    let mut head = located.head.clone();
+    // From cluster format 7 on, any change replaces a marker with a head.
+    if head.is_none() && Destination::probe(db, key).await?.is_versioned {
+        head = Some(new_head(located.kind, true));
+    }
+    let mut rest = &plan.changes[..];
+    loop {
+        // Every change to a collection rewrites its head, but not its marker.
+        let mut conditions = vec![Condition::RevisionIs(key.clone(), modified)];
+        conditions.extend(head.is_none().then(|| Condition::Unchanged(KeyRange::prefix(&elements), revision)));
+        let (mut then, count) = steps(located, rest);
+        rest = &rest[count..];
+        let size = plan.interim.as_ref().filter(|_| !rest.is_empty()).unwrap_or(&plan.size);
+        let value = head.as_ref().map_or_else(
+            || located.kind.marker(),
+            |head| {
+                let (Size { len, extra }, has_index) = (size.clone(), plan.has_index);
+                Head { stamp: fastrand::u64(..), len, has_index, extra, ..head.clone() }.encode()
+            },
+        );
+        if size.len == 0 && located.kind != Kind::Stream {
+            then.push(Step::Delete(key.clone()));
+        } else {
+            then.push(Step::Put { key: key.clone(), value, expiry });
+            if located.head.is_none() && located.has_summary() {
+                then.push(step(&elements, b"", head.is_none().then(|| summary(located.kind, size))));
+            }
+        }
+        if plan.needs_timer {
+            // The leader sets the real alarm when this one expires.
+            let (alarm, expiry) = ([ALARMS, key].concat().into(), Expiry::After(TTL_MIN));
+            then.extend([step(TIMERS, key, Some(Bytes::new())), Step::Put { key: alarm, value: Bytes::new(), expiry }]);
+        }
+        match db.transact(Transaction { conditions, then, otherwise: Vec::new() }).await {
+            Ok(outcome) if outcome.succeeded() => (revision, modified) = (outcome.revision, outcome.revision),
+            Ok(_) => return Ok(false),
+            // The cluster has switched to format 7.
+            Err(Error::Rejected(_)) if head.is_none() => return Ok(false),
+            Err(error) => return Err(error),
+        }
+        *changed += count as u64;
+        if rest.is_empty() {
+            return Ok(true);
+        }
+    }
+}
+
+/// Returns the steps for as many changes as fit in a transaction, and the number of those changes.
+fn steps(located: &Located, changes: &[Change]) -> (Vec<Step>, usize) {
+    // A collection with a marker has no index, and its plan adds none.
+    let (elements, index) = (located.element_prefix(), located.index_prefix().unwrap_or_default());
+    let (mut steps, mut count, mut bytes) = (Vec::new(), 0, 0);
+    for change in changes.iter().take(PART_MAX.0) {
+        let (prefix, row, value) = match change {
+            Change::Element(row, value) => (&elements, row, value.clone()),
+            Change::Index(row, value) => (&index, row, value.clone()),
+            Change::Move { from, to, value } => {
+                steps.push(step(&elements, from, None));
+                (&elements, to, Some(value.clone()))
+            }
+        };
+        bytes += prefix.len() + row.len() + value.as_ref().map_or(0, Bytes::len);
+        steps.push(step(prefix, row, value));
+        count += 1;
+        if bytes >= PART_MAX.1 {
+            break;
+        }
+    }
+    (steps, count)
+}
+
+fn step(prefix: &[u8], suffix: &[u8], value: Option<Bytes>) -> Step {
+    let key = [prefix, suffix].concat().into();
+    match value {
+        Some(value) => Step::Put { key, value, expiry: Expiry::Never },
+        None => Step::Delete(key),
+    }
+}
+
+/// Returns the row in which the first layout keeps a list's positions or a sorted set's size.
+fn summary(kind: Kind, size: &Size) -> Bytes {
+    let first = list::first_position(&size.extra);
+    match kind {
+        Kind::List => [first, first.saturating_add_unsigned(size.len)].map(list::suffix).concat().into(),
+        _ => size.len.to_string().into(),
+    }
+}
