@@ -52,9 +52,9 @@ pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_
 pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
     let (all, limits) = (args, services.scripts.admit(db)?);
     let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
-    // A function runs with its caller's rights, so whoever may change it could borrow them.
-    if matches!(subcommand, "LOAD" | "DELETE" | "FLUSH" | "RESTORE") {
-        db.check_access(b"", true)?;
+    // A function runs with its caller's rights, so whoever may change it could borrow them. Its code may contain secrets.
+    if matches!(subcommand, "LOAD" | "DELETE" | "FLUSH" | "RESTORE" | "DUMP") {
+        check_author(db)?;
     }
     match (subcommand, args.peek()) {
         ("LOAD", [options @ .., source]) => load(db, options, source, limits),
@@ -79,6 +79,11 @@ pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments
         ("KILL", []) => Err(not_busy().into()),
         _ => Err(subcommand::syntax_error(all).into()),
     }
+}
+
+/// Checks that the user may change the libraries, and read their code.
+fn check_author(db: &Db<'_>) -> Result<()> {
+    db.check_access(b"", true)
 }
 
 fn load(db: &mut Db<'_>, options: &[Bytes], source: &[u8], limits: Limits) -> Outcome {
@@ -148,6 +153,7 @@ fn list(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let (mut has_code, mut pattern) = (false, None);
     while let Some(word) = args.next() {
         if !has_code && word.eq_ignore_ascii_case(b"withcode") {
+            check_author(db)?;
             has_code = true;
         } else if pattern.is_none() && word.eq_ignore_ascii_case(b"libraryname") {
             let text = args.next().ok_or_else(|| Reply::error("ERR library name argument was not given"))?;
