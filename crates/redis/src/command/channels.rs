@@ -13,7 +13,7 @@ use crate::{
     error,
     glob::Pattern,
     number,
-    pubsub::{CHANNEL_BYTES_MAX, Hub, Topic},
+    pubsub::{CHANNEL_BYTES_MAX, Hub, Topic, is_sentinel_channel},
     resp::Reply,
 };
 
@@ -41,6 +41,9 @@ const PUBSUB: &[Subcommand] = &[
 fn message(mut args: Arguments<'_>) -> Result<Message, Reply> {
     let (channel, payload) = (args.word()?.clone(), args.word()?.clone());
     error::check_size("channel name", channel.len(), CHANNEL_BYTES_MAX)?;
+    if is_sentinel_channel(&channel) {
+        return Err(Reply::refusal("NOPERM permission denied: only the cluster may publish on Sentinel's channels"));
+    }
     Ok(Message { channel, payload, is_sharded: args.command == "spublish" })
 }
 

@@ -16,9 +16,9 @@ use super::{
     Hub, State,
     classes::Classes,
     keyspace,
-    mailbox::Sender,
+    mailbox::{Origin, Sender},
     rows::{self, Notification},
-    topics::Subscribers,
+    topics::{Subscribers, is_sentinel_channel},
 };
 use crate::{
     cpu,
@@ -224,8 +224,10 @@ async fn send_messages(hub: &Hub, changes: Changes) {
     for change in changes.changes {
         if let Change::Put { value, .. } = change
             && let Some(message) = rows::decode_message(&value.value)
+            // Other APIs and earlier versions can write any message.
+            && !is_sentinel_channel(&message.channel)
         {
-            hub.send(&message, None).await;
+            hub.send(&message, &Origin::Client).await;
         }
     }
     hub.delivered.send_replace(changes.revision.0);
@@ -241,7 +243,8 @@ async fn send_events(hub: &Hub, changes: &[Change], selected: &mut Classes) {
         for (letter, kind, subject, payload) in [(b'K', "space", &key, &name), (b'E', "event", &name, &key)] {
             if selected.has(letter) {
                 let channel = [format!("__key{kind}@{database}__:").as_bytes(), subject].concat().into();
-                hub.send(&Message { channel, payload: payload.clone(), is_sharded: false }, Some(&stored)).await;
+                let message = Message { channel, payload: payload.clone(), is_sharded: false };
+                hub.send(&message, &Origin::Key(stored.clone())).await;
             }
         }
     }

@@ -28,8 +28,17 @@ const TOPIC_BYTES: usize = 700;
 /// [Cost](cpu) of adding or removing a subscription.
 pub(crate) const TOPIC_COST: usize = 10 * cpu::ITEM;
 
-/// Message with the key that it reveals, if it is a keyspace event.
-type Message = (Reply, Option<Bytes>);
+/// Source of a message, which determines who may read it.
+#[derive(Clone)]
+pub(super) enum Origin {
+    Client,
+    /// A keyspace event, which reveals this store key.
+    Key(Bytes),
+    /// An event that the node sends as a Sentinel, and every user may read.
+    Sentinel,
+}
+
+type Message = (Reply, Origin);
 
 /// Sends messages to a connection.
 #[derive(Clone)]
@@ -44,7 +53,7 @@ struct Queue {
 }
 
 impl Sender {
-    pub(super) fn send(&self, message: Reply, key: Option<Bytes>) {
+    pub(super) fn send(&self, message: Reply, origin: Origin) {
         if self.is_closed() {
             return;
         }
@@ -53,7 +62,7 @@ impl Sender {
             return self.close();
         }
         // The receiver may have been dropped.
-        let _ = self.0.messages.send((message, key));
+        let _ = self.0.messages.send((message, origin));
     }
 
     pub(super) fn close(&self) {
@@ -82,6 +91,8 @@ pub(crate) struct Mailbox {
     event_topics: usize,
     /// Number of patterns such as `*`.
     catch_alls: usize,
+    /// Number of topics that name Sentinel's events, and so need no role.
+    sentinel_topics: usize,
     /// The version of the node's subscriber counts that has this connection's last change, until it is written.
     unregistered: Option<u64>,
     /// Keys that the user must be able to read to keep its subscriptions.
@@ -110,6 +121,7 @@ impl Mailbox {
             counts: [0; 3],
             event_topics: 0,
             catch_alls: 0,
+            sentinel_topics: 0,
             unregistered: None,
             range,
             sender,
@@ -140,7 +152,9 @@ impl Mailbox {
     /// Subscribes the client of `access` to a topic. The connection receives all messages that are published later.
     pub(crate) async fn subscribe(&mut self, access: &Access, topic: Topic) -> Result<(), Reply> {
         let source = if topic.names_events() { Source::Events } else { Source::Messages };
-        access.check_range(&source.range()).map_err(|error| error::from_store(&error))?;
+        let needs_no_role = topic.names_sentinel_events();
+        let allowed = if needs_no_role { access.user().map(drop) } else { access.check_range(&source.range()) };
+        allowed.map_err(|error| error::from_store(&error))?;
         if self.topics.contains(&topic) {
             return Ok(());
         }
@@ -158,6 +172,7 @@ impl Mailbox {
             self.range = source.range();
         }
         self.catch_alls += usize::from(topic.is_catch_all());
+        self.sentinel_topics += usize::from(needs_no_role);
         self.counts[topic.kind()] += 1;
         self.topic_bytes += bytes(&topic);
         self.topics.insert(topic);
@@ -182,6 +197,7 @@ impl Mailbox {
             self.counts[topic.kind()] -= 1;
             self.event_topics -= usize::from(topic.names_events());
             self.catch_alls -= usize::from(topic.is_catch_all());
+            self.sentinel_topics -= usize::from(topic.names_sentinel_events());
             self.unregistered = self.hub.set_subscriber(topic, self.connection, &self.sender, false).ok();
             self.leave_unused_feeds();
         }
@@ -239,11 +255,17 @@ impl Mailbox {
         Poll::Ready(Err(io::Error::other("subscriber fell behind and missed messages")))
     }
 
-    /// Checks a message against the user's current roles. Returns `None` for an event of a key that it may not read.
-    fn open(&self, access: &Access, (message, key): Message) -> io::Result<Option<Reply>> {
+    /// Checks a message against the user's current roles. Returns `None` if the user may not read it, but may keep its
+    /// subscriptions.
+    fn open(&self, access: &Access, (message, origin): Message) -> io::Result<Option<Reply>> {
         self.sender.0.bytes.fetch_sub(message.bytes(), Ordering::AcqRel);
-        access.check_range(&self.range).map_err(io::Error::other)?;
-        Ok(key.is_none_or(|key| access.check_keys(slice::from_ref(&key)).is_ok()).then_some(message))
+        if let Err(error) = access.check_range(&self.range) {
+            let needs_no_role = self.sentinel_topics == self.topics.len() && access.user().is_ok();
+            let message = matches!(origin, Origin::Sentinel).then_some(message);
+            return if needs_no_role { Ok(message) } else { Err(io::Error::other(error)) };
+        }
+        let Origin::Key(key) = origin else { return Ok(Some(message)) };
+        Ok(access.check_keys(slice::from_ref(&key)).is_ok().then_some(message))
     }
 }
 

@@ -36,7 +36,7 @@ use tokio::{
 use self::{
     classes::Classes,
     feed::Feed,
-    mailbox::Sender,
+    mailbox::{Origin, Sender},
     mirror::Mirror,
     registry::Registry,
     rows::Notification,
@@ -45,7 +45,7 @@ use self::{
 pub(crate) use self::{
     mailbox::{Mailbox, TOPIC_COST},
     rows::EVENTS,
-    topics::Topic,
+    topics::{Topic, is_sentinel_channel},
 };
 use crate::{
     cpu::{self, Scheduler},
@@ -213,38 +213,39 @@ impl Hub {
         Ok(state.registry.set(topic, count))
     }
 
-    /// Sends a message to this node's subscribers only. Must be called within a tokio runtime.
+    /// Sends a Sentinel event to this node's subscribers only. Must be called within a tokio runtime.
     pub(crate) fn announce(self: &Arc<Hub>, channel: impl Into<Bytes>, payload: impl Into<Bytes>) {
         let (hub, message) =
             (self.clone(), Message { channel: channel.into(), payload: payload.into(), is_sharded: false });
-        self.send_to(&Topic::Channel(message.channel.clone()), &message, None);
-        tokio::spawn(self.scheduler.clone().run(Box::pin(async move { hub.send_to_patterns(&message, None).await })));
+        self.send_to(&Topic::Channel(message.channel.clone()), &message, &Origin::Sentinel);
+        let to_patterns = async move { hub.send_to_patterns(&message, &Origin::Sentinel).await };
+        tokio::spawn(self.scheduler.clone().run(Box::pin(to_patterns)));
     }
 
-    /// Sends a message to this node's subscribers. A keyspace event names its store `key`.
-    async fn send(&self, message: &Message, key: Option<&Bytes>) {
+    /// Sends a message to this node's subscribers.
+    async fn send(&self, message: &Message, origin: &Origin) {
         cpu::spend(cpu::ITEM).await;
-        self.send_to(&Topic::channel(message.channel.clone(), message.is_sharded), message, key);
+        self.send_to(&Topic::channel(message.channel.clone(), message.is_sharded), message, origin);
         if !message.is_sharded {
-            self.send_to_patterns(message, key).await;
+            self.send_to_patterns(message, origin).await;
         }
     }
 
-    async fn send_to_patterns(&self, message: &Message, key: Option<&Bytes>) {
+    async fn send_to_patterns(&self, message: &Message, origin: &Origin) {
         for name in self.matching_patterns(&message.channel).await {
             cpu::spend(cpu::ITEM).await;
-            self.send_to(&Topic::Pattern(name), message, key);
+            self.send_to(&Topic::Pattern(name), message, origin);
         }
     }
 
-    fn send_to(&self, topic: &Topic, message: &Message, key: Option<&Bytes>) {
+    fn send_to(&self, topic: &Topic, message: &Message, origin: &Origin) {
         let state = self.state();
         for sender in state.topics.get(topic).into_iter().flat_map(|audience| audience.local.values()) {
             cpu::charge(2 * cpu::ITEM);
             let kind = Bytes::from(["message", "pmessage", "smessage"][topic.kind()]);
             let pattern = matches!(topic, Topic::Pattern(_)).then(|| topic.name().clone());
             let words = [kind].into_iter().chain(pattern).chain([message.channel.clone(), message.payload.clone()]);
-            sender.send(Reply::Push(words.map(Reply::Bulk).collect()), key.cloned());
+            sender.send(Reply::Push(words.map(Reply::Bulk).collect()), origin.clone());
         }
     }
 

@@ -1,6 +1,10 @@
 //! The channels and patterns that have subscribers anywhere in the cluster.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::LazyLock,
+};
 
 use bytes::Bytes;
 
@@ -14,6 +18,30 @@ use crate::{
 const EVENTS: &[u8] = b"__key";
 /// Number of channels or patterns that are visited while the hub is locked. The runtime's thread may wait for the lock.
 const PAGE_LEN: usize = 256;
+
+/// The events that Redis Sentinel publishes, each on the channel of that name. Clients act on them, so only the node
+/// itself may send them.
+const SENTINEL_CHANNELS: &str = "\
+    +switch-master switch-master +sdown -sdown +odown -odown +reset-master +reboot +role-change -role-change +slave \
+    +sentinel +dup-sentinel -dup-sentinel +sentinel-address-switch +sentinel-address-update +sentinel-invalid-addr \
+    +monitor -monitor +set +new-epoch +tilt -tilt +try-failover +vote-for-leader +elected-leader +selected-slave \
+    +promoted-slave +convert-to-slave +fix-slave-config +config-update-from +failover-detected +failover-end \
+    +failover-end-for-timeout +failover-state-select-slave +failover-state-send-slaveof-noone \
+    +failover-state-wait-promotion +failover-state-reconf-slaves -failover-abort-not-elected \
+    -failover-abort-no-good-slave -failover-abort-slave-timeout +slave-reconf-sent +slave-reconf-sent-be \
+    -slave-reconf-sent-timeout +slave-reconf-inprog +slave-reconf-done +replica-reconf-done __sentinel__:hello";
+/// Maximum length of a pattern for Sentinel's channels, which every user may subscribe to.
+const SENTINEL_PATTERN_BYTES_MAX: usize = 64;
+
+fn sentinel_channels() -> &'static BTreeSet<&'static [u8]> {
+    static CHANNELS: LazyLock<BTreeSet<&[u8]>> =
+        LazyLock::new(|| SENTINEL_CHANNELS.split(' ').map(str::as_bytes).collect());
+    &CHANNELS
+}
+
+pub(crate) fn is_sentinel_channel(name: &[u8]) -> bool {
+    sentinel_channels().contains(name)
+}
 
 /// Channel or pattern of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,6 +74,19 @@ impl Topic {
     /// Returns whether the topic asks for keyspace events by name.
     pub(super) fn names_events(&self) -> bool {
         !matches!(self, Topic::Shard(_)) && self.name().starts_with(EVENTS)
+    }
+
+    /// Returns whether the topic asks for Sentinel's events by name, as `+switch-master` and `[-+]sdown` do.
+    pub(super) fn names_sentinel_events(&self) -> bool {
+        match self {
+            Topic::Channel(name) => is_sentinel_channel(name),
+            Topic::Pattern(text) if text.len() <= SENTINEL_PATTERN_BYTES_MAX => {
+                let is_signed = [&b"+"[..], b"-", b"[-+]", b"[+-]", b"\\+"].iter().any(|sign| text.starts_with(sign));
+                let matches = |pattern: Pattern| sentinel_channels().iter().any(|name| pattern.matches(name));
+                is_sentinel_channel(text) || is_signed && Pattern::new(text).is_ok_and(matches)
+            }
+            Topic::Pattern(_) | Topic::Shard(_) => false,
+        }
     }
 
     /// Returns whether the topic is a pattern such as `*`, which may match keyspace events without naming them.
