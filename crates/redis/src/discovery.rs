@@ -1,8 +1,18 @@
 //! Chooses the node that Sentinel and Cluster clients should use, and sends clients away from a node without a
 //! majority.
 //!
-//! Any node can execute any command, so the choice affects only latency. The leader is preferred, because procedures
-//! run there.
+//! Any node can execute any command, so the choice affects only latency. A change is harmful, though: clients such as
+//! go-redis close their busy connections to the old master, and resend the commands. So the master stays the same for
+//! as long as it can serve, whichever node leads.
+//!
+//! The members exchange the latest [`Appointment`] with every survey, which needs no write to the store. It changes in
+//! three ways:
+//!
+//! - The first master is the leader, because procedures run there.
+//! - A master that stops appoints its successor, after it has sent its last replies.
+//! - If the master fails several surveys in a row, the successor appoints itself.
+//!
+//! Version 0.1.2 always names the leader. While a member does that, so do all others.
 
 use std::{
     future::pending,
@@ -17,7 +27,7 @@ use std::{
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
@@ -25,15 +35,20 @@ use crate::{monitor::Clients, pubsub::Hub};
 
 /// Time for which a survey of the members is reused, so that clients cannot flood the peer connections.
 const SURVEY_AGE_MAX: Duration = Duration::from_millis(100);
-/// Time for which a client waits for an election before it is sent to a follower. Sentinel clients commonly time out
-/// after a second.
-const ELECTION_WAIT: Duration = Duration::from_millis(800);
+/// Time for which a client waits for a new master. Sentinel clients commonly time out after a second.
+const MASTER_WAIT: Duration = Duration::from_millis(800);
+/// Number of consecutive surveys that the master must fail before it is replaced. A busy node may miss a few.
+const FAILED_SURVEYS_MIN: u32 = 4;
+/// Time after which a master that does not respond is replaced.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// Interval between the surveys while the master is not the leader. A leader's failure causes an election instead.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a leader after which a node checks whether it has lost its majority.
 const ISOLATION_DELAY: Duration = Duration::from_secs(3);
 /// Time without a leader after which even connections with writes in flight are closed. Their outcome is then unknown,
 /// whereas they would complete normally if the partition healed.
 const WRITER_DELAY: Duration = Duration::from_secs(7);
-/// Interval between the checks while there is no leader, or while the master is another node.
+/// Interval between the checks while there is no leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Describes the cluster to which a [`Server`](crate::Server) belongs.
@@ -48,6 +63,34 @@ pub trait Topology: Send + Sync {
     /// Contacts all members and returns them in order of their IDs, including this node. Should take well under a
     /// second, even if some do not respond.
     async fn members(&self) -> Vec<Member>;
+
+    /// Returns the highest appointment that this node knows. [`members`](Self::members) must exchange it with each
+    /// member, so that both keep the higher one.
+    ///
+    /// By default there are no appointments, and the master changes with the leader.
+    fn appointment(&self) -> Option<&watch::Sender<Option<Appointment>>> {
+        None
+    }
+}
+
+/// The choice of the node that Sentinel and Cluster clients use. A higher appointment replaces a lower one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Appointment {
+    /// The number of earlier appointments.
+    pub epoch: u64,
+    /// The master's node ID.
+    pub master: u64,
+}
+
+impl Appointment {
+    /// Stores this appointment in `known`, if it is higher.
+    pub fn merge_into(self, known: &watch::Sender<Option<Appointment>>) {
+        known.send_if_modified(|known| {
+            let is_higher = Some(self) > *known;
+            *known = (*known).max(Some(self));
+            is_higher
+        });
+    }
 }
 
 /// A member of a [`Topology`].
@@ -69,6 +112,8 @@ pub struct Member {
     /// The host and port at which clients reach the member's Redis port, if it has one. An unspecified IP address, such
     /// as `0.0.0.0`, stands for the address at which a client has reached the serving node.
     pub address: Option<(String, u16)>,
+    /// Whether the member exchanges [appointments](Topology::appointment).
+    pub has_appointments: bool,
 }
 
 /// A member with a Redis port.
@@ -86,7 +131,7 @@ pub(crate) struct Endpoint {
 pub(crate) struct View {
     pub(crate) own_id: u64,
     pub(crate) endpoints: Vec<Endpoint>,
-    /// `None` if this node is cut off from the majority, or no Redis port is up.
+    /// `None` if this node is cut off from the majority, no Redis port is up, or the master is stopping.
     pub(crate) master: Option<Endpoint>,
     /// Number of voters that form a majority.
     pub(crate) quorum: usize,
@@ -99,6 +144,33 @@ impl View {
 
     pub(crate) fn replicas(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.iter().filter(|endpoint| !self.is_master(endpoint))
+    }
+}
+
+/// The members, and what follows from them.
+struct Situation {
+    members: Vec<Member>,
+    /// The leader, if it has responded.
+    leader: Option<u64>,
+    /// The master in this view is the node that a new appointment would name.
+    view: View,
+    /// Whether the master is appointed, rather than changing with the leader.
+    has_appointments: bool,
+}
+
+impl Situation {
+    fn member(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    fn is_up(&self, id: u64) -> bool {
+        self.view.endpoints.iter().any(|endpoint| endpoint.id == id && endpoint.is_up)
+    }
+
+    /// Returns the node to appoint. That takes a majority, because the others may know a later appointment.
+    fn successor(&self) -> Option<u64> {
+        let can_appoint = self.has_appointments && self.leader.is_some() && has_majority(&self.members);
+        self.view.master.as_ref().filter(|_| can_appoint).map(|master| master.id)
     }
 }
 
@@ -123,6 +195,8 @@ pub(crate) struct Discovery {
     named: Mutex<Option<Endpoint>>,
     has_leader: AtomicBool,
     elected: Notify,
+    /// Signals that a client has found the master down.
+    master_missed: Notify,
 }
 
 impl Discovery {
@@ -133,8 +207,8 @@ impl Discovery {
         clients: Arc<Clients>,
         port: u16,
     ) -> Discovery {
-        let (survey, named, elected) = Default::default();
-        Discovery { master_name, topology, hub, clients, port, survey, named, has_leader: true.into(), elected }
+        let ((survey, named, elected, master_missed), has_leader) = (Default::default(), true.into());
+        Discovery { master_name, topology, hub, clients, port, survey, named, has_leader, elected, master_missed }
     }
 
     pub(crate) fn has_leader(&self) -> bool {
@@ -176,75 +250,175 @@ impl Discovery {
         let Some(topology) = &self.topology else {
             let address = Some((Ipv4Addr::UNSPECIFIED.to_string(), self.port));
             let (is_self, is_voter, is_reachable, has_leader) = (true, true, true, true);
-            return vec![Member { id: 1, is_self, is_voter, is_reachable, has_leader, applied_index: 0, address }];
+            return vec![Member { id: 1, is_self, is_voter, is_reachable, has_leader, address, ..Member::default() }];
         };
         let mut survey = self.survey.lock().await;
         let leader = topology.leader();
         if !survey.taken.is_some_and(|(taken, known)| known == leader && taken.elapsed() < SURVEY_AGE_MAX) {
             let mut members = topology.members().await;
             for member in members.iter_mut().filter(|member| !member.is_reachable) {
-                member.address = survey.members.iter().find(|it| it.id == member.id).and_then(|it| it.address.clone());
+                if let Some(last) = survey.members.iter().find(|last| last.id == member.id) {
+                    (member.address, member.has_appointments) = (last.address.clone(), last.has_appointments);
+                }
             }
             *survey = Survey { taken: Some((Instant::now(), leader)), members };
         }
         survey.members.clone()
     }
 
-    /// Returns the cluster for a client that has connected to `local`. Waits briefly for an election in progress.
-    pub(crate) async fn view(&self, local: Option<SocketAddr>) -> View {
-        let deadline = Instant::now() + ELECTION_WAIT;
-        let known_leader = || self.topology.as_ref().map_or(Some(1), |topology| topology.leader());
-        let (members, leader) = loop {
-            let leader = known_leader();
-            let members = self.members().await;
-            let live = leader.filter(|leader| members.iter().any(|it| it.id == *leader && it.is_reachable));
-            let Some(topology) = self.topology.as_ref().filter(|_| live.is_none()) else { break (members, live) };
-            if Instant::now() >= deadline || timeout_at(deadline, topology.leader_changed(leader)).await.is_err() {
-                break (members, None);
-            }
-        };
-        let view = choose(&members, leader, known_leader().is_some(), local);
-        self.announce(&view, local);
-        view
+    fn leader(&self) -> Option<u64> {
+        self.topology.as_ref().map_or(Some(1), |topology| topology.leader())
     }
 
-    /// Publishes `+switch-master` if the master has changed.
-    fn announce(&self, view: &View, local: Option<SocketAddr>) {
-        let Some(new) = &view.master else { return };
-        let mut named = self.named.lock();
+    fn appointment(&self) -> Option<Appointment> {
+        *self.topology.as_ref()?.appointment()?.borrow()
+    }
+
+    /// Replaces the appointment `last`, and tells the other members.
+    async fn appoint(&self, last: Option<Appointment>, master: u64) {
+        let Some(topology) = &self.topology else { return };
+        let Some(known) = topology.appointment() else { return };
+        Appointment { epoch: last.map_or(0, |last| last.epoch.saturating_add(1)), master }.merge_into(known);
+        tracing::info!(master, "appointed the master for Sentinel and Cluster clients");
+        topology.members().await;
+    }
+
+    /// Waits until the leader or the appointment is another one.
+    async fn changed(&self, leader: Option<u64>, appointment: Option<Appointment>) {
+        let Some(topology) = &self.topology else { return pending().await };
+        let Some(known) = topology.appointment() else { return topology.leader_changed(leader).await };
+        let mut known = known.subscribe();
+        tokio::select! {
+            () = topology.leader_changed(leader) => {}
+            _ = known.wait_for(|known| *known != appointment) => {}
+        }
+    }
+
+    async fn situation(&self, local: Option<SocketAddr>) -> Situation {
+        let leader = self.leader();
+        let members = self.members().await;
+        let leader = leader.filter(|leader| members.iter().any(|it| it.id == *leader && it.is_reachable));
+        let has_appointments = self.topology.as_ref().is_some_and(|topology| topology.appointment().is_some())
+            && members.iter().all(|member| member.has_appointments || member.address.is_none());
+        let view = choose(&members, leader, self.leader().is_some(), local);
+        Situation { members, leader, view, has_appointments }
+    }
+
+    /// Returns the cluster for a client that has connected to `local`. Waits briefly for a master that is up.
+    pub(crate) async fn view(&self, local: Option<SocketAddr>) -> View {
+        let deadline = Instant::now() + MASTER_WAIT;
+        loop {
+            let leader = self.leader();
+            let situation = self.situation(local).await;
+            if let Some(first) = situation.successor().filter(|_| self.appointment().is_none()) {
+                self.appoint(None, first).await;
+            }
+            let appointment = self.appointment();
+            let is_settled = match appointment {
+                _ if !situation.has_appointments => situation.leader.is_some(),
+                // A master that is stopping appoints its successor only after this reply.
+                Some(Appointment { master, .. }) => situation.is_up(master) || master == situation.view.own_id,
+                None => false,
+            };
+            if is_settled || Instant::now() >= deadline {
+                return self.name_master(situation, local);
+            }
+            self.master_missed.notify_one();
+            let _ = timeout_at(deadline.min(Instant::now() + SURVEY_AGE_MAX), self.changed(leader, appointment)).await;
+        }
+    }
+
+    /// Returns the view with the current master, and publishes `+switch-master` if that has changed.
+    fn name_master(&self, situation: Situation, local: Option<SocketAddr>) -> View {
+        // The appointment is read under the lock, so that the announcements are in order.
+        let (mut named, mut view) = (self.named.lock(), situation.view);
+        if situation.has_appointments {
+            let is_connected = self.leader().is_some() || has_majority(&situation.members);
+            let id = self.appointment().filter(|_| is_connected).map(|appointment| appointment.master);
+            view.master = view.endpoints.iter_mut().find(|endpoint| Some(endpoint.id) == id).map(|master| {
+                // Clients reject a master that is marked down, and this one may only be slow.
+                master.is_up = true;
+                master.clone()
+            });
+        }
         // Without a client, there is nobody to tell.
-        if let Some(old) = named.replace(new.clone()).filter(|old| old.id != new.id && local.is_some()) {
+        if let Some(new) = &view.master
+            && let Some(old) = named.replace(new.clone()).filter(|old| old.id != new.id && local.is_some())
+        {
             let message = format!("{} {} {} {} {}", self.master_name, old.host, old.port, new.host, new.port);
             self.hub.announce("+switch-master", message);
         }
+        view
     }
 
-    /// Follows the leader until it is dropped. It needs no timer while the leader is the master.
+    /// Appoints a successor if this node is the master. Its clients must have received their last replies.
+    pub(crate) async fn hand_over(&self) {
+        let Some(topology) = self.topology.as_ref().filter(|_| self.appointment().is_some()) else { return };
+        let own_id = self.survey.lock().await.members.iter().find(|member| member.is_self).map(|own| own.id);
+        let Some(last) = self.appointment().filter(|last| Some(last.master) == own_id) else { return };
+        let mut others = topology.members().await;
+        others.retain(|member| !member.is_self);
+        if let Some(successor) = choose(&others, topology.leader(), true, None).master {
+            self.appoint(Some(last), successor.id).await;
+        }
+    }
+
+    /// Follows the leader and the master until it is dropped. It needs no timer while the leader is the master.
     pub(crate) async fn run(self: Arc<Discovery>) {
-        let Some(topology) = &self.topology else { return };
+        if let Some(topology) = &self.topology {
+            tokio::join!(self.follow_leader(&**topology), self.follow_master());
+        }
+    }
+
+    async fn follow_leader(&self, topology: &dyn Topology) {
         loop {
             let leader = topology.leader();
             self.has_leader.store(leader.is_some(), Ordering::Release);
-            let react = async {
-                match leader {
-                    Some(leader) => self.follow(leader).await,
-                    None => self.close_while_isolated().await,
-                }
-                pending().await
-            };
+            if leader.is_some() {
+                self.elected.notify_waiters();
+            }
             tokio::select! {
                 biased;
                 () = topology.leader_changed(leader) => {}
-                () = react => {}
+                () = self.close_while_isolated(), if leader.is_none() => {}
             }
         }
     }
 
-    /// Announces changes of the master until that is the leader.
-    async fn follow(&self, leader: u64) {
-        self.elected.notify_waiters();
-        while self.view(self.clients.local_address()).await.master.is_none_or(|master| master.id != leader) {
-            sleep(CHECK_INTERVAL).await;
+    /// Announces changes of the master, and takes the place of a master that has failed.
+    async fn follow_master(&self) {
+        // An appointment, and since when and how often its master has failed.
+        let mut failing: Option<(Appointment, Instant, u32)> = None;
+        loop {
+            let (leader, local) = (self.leader(), self.clients.local_address());
+            let situation = self.situation(local).await;
+            let appointment = self.appointment().filter(|_| situation.has_appointments);
+            failing = appointment.filter(|current| !situation.is_up(current.master)).map(|current| match failing {
+                Some((last, since, surveys)) if last == current => (current, since, surveys.saturating_add(1)),
+                _ => (current, Instant::now(), 1),
+            });
+            let has_failed = failing.is_some_and(|(current, since, surveys)| {
+                // A master that still responds is sending its last replies, or is about to close its connections.
+                let responds = situation.member(current.master).is_some_and(|master| master.is_reachable);
+                surveys >= FAILED_SURVEYS_MIN && since.elapsed() >= if responds { ISOLATION_DELAY } else { SILENCE_MAX }
+            });
+            let wanted =
+                if has_failed { Some(situation.view.own_id) } else { leader.filter(|_| appointment.is_none()) };
+            if let Some(successor) = situation.successor().filter(|successor| Some(*successor) == wanted) {
+                self.appoint(appointment, successor).await;
+            }
+            // Without a leader, only an appointment names a master for certain.
+            let (known, is_certain) = (self.appointment(), situation.has_appointments || situation.leader.is_some());
+            let master = is_certain.then(|| self.name_master(situation, local).master).flatten();
+            if failing.is_some() {
+                sleep(SURVEY_AGE_MAX).await;
+                continue;
+            }
+            tokio::select! {
+                () = self.changed(leader, known) => {}
+                () = self.master_missed.notified() => {}
+                () = sleep(SURVEY_INTERVAL), if master.is_none_or(|master| Some(master.id) != leader) => {}
+            }
         }
     }
 
@@ -282,7 +456,7 @@ fn has_majority(members: &[Member]) -> bool {
     members.iter().filter(|member| member.is_voter && member.is_reachable).count() >= quorum(members)
 }
 
-/// Chooses the master, given the leader if it has responded. Nodes that see the same members agree.
+/// Chooses a new master, given the leader if it has responded. Nodes that see the same members agree.
 ///
 /// A node that `has_leader` is connected, even if its peers are too slow to answer the survey.
 fn choose(members: &[Member], leader: Option<u64>, has_leader: bool, local: Option<SocketAddr>) -> View {

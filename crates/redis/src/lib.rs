@@ -57,6 +57,6 @@ mod server;
 mod sweeper;
 
 pub use access::{Credentials, Gate, Login, Rights, Stream};
-pub use discovery::{Member, Topology};
+pub use discovery::{Appointment, Member, Topology};
 pub use options::{Options, Resources, Status};
 pub use server::{Server, reject, serve};

@@ -116,6 +116,7 @@ impl Server {
             send_error(secure(stream).0, "ERR max number of clients reached".to_owned())
         };
         coracle_listener::serve(listener, &node.slots, admit, reject, stop).await;
+        node.discovery.hand_over().await;
     }
 
     /// Runs the commands of other nodes' Redis clients whenever this node leads, without a port of its own.

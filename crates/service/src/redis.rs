@@ -12,12 +12,12 @@ use coracle::{
     core::MemberRole,
     level::{Error, Result, auth::User, store::Kv},
 };
-use coracle_redis::{Member, Options, Resources, Rights, Server, Status, Stream, Topology};
+use coracle_redis::{Appointment, Member, Options, Resources, Rights, Server, Status, Stream, Topology};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::oneshot,
+    sync::{oneshot, watch},
 };
 
 use crate::{
@@ -150,12 +150,17 @@ impl Topology for Members {
                 let port = u16::try_from(description.redis_port).ok().filter(|port| *port != 0);
                 member.address = port.map(|port| (description.redis_host, port));
                 (member.has_leader, member.applied_index) = (description.has_leader, description.applied_index);
+                member.has_appointments = description.appointed.is_some();
             }
             member
         };
         let mut members = join_all(self.0.node.status().members.into_iter().map(describe)).await;
         members.sort_unstable_by_key(|member| member.id);
         members
+    }
+
+    fn appointment(&self) -> Option<&watch::Sender<Option<Appointment>>> {
+        Some(&self.0.redis_master)
     }
 }
 

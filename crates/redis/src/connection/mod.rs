@@ -30,7 +30,7 @@ use coracle_level::Error;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     task::coop::{consume_budget, unconstrained},
-    time::{Instant, timeout},
+    time::{Instant, timeout, timeout_at},
 };
 
 use self::{calls::Calls, dispatch::Next, flow::Flow, session::Session, transaction::Transaction};
@@ -63,6 +63,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum time for sending the last replies on a node that has lost its majority.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time without input after which a server that stops takes a pipeline to be complete.
+const PIPELINE_GAP: Duration = Duration::from_millis(50);
+/// Maximum time for which a server that stops executes the rest of a pipeline.
+const PIPELINE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that a server that stops leaves a client to read its last replies.
+const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// See the module.
 pub(crate) struct Connection<S> {
@@ -92,6 +98,8 @@ pub(crate) struct Connection<S> {
     input_closed: Option<Instant>,
     /// Whether no further command is executed.
     is_closing: bool,
+    /// Once the server is stopping, the time after which no further command is executed.
+    drain_end: Option<Instant>,
     pub(crate) client: Arc<Client>,
     calls: Calls,
     /// Size of the buffers, as the node has counted it.
@@ -128,6 +136,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             mailbox: None,
             input_closed: None,
             is_closing: false,
+            drain_end: None,
             calls: Calls::new(client.clone()),
             client,
             counted_bytes: 0,
@@ -176,8 +185,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.flow.reply(self.denied.as_ref().map_or_else(invalid, error::from_store));
                 self.is_closing = true;
             }
+            if self.drain_end.is_none() && self.client.usage.is_draining() {
+                self.drain_end = Some(Instant::now() + PIPELINE_TIMEOUT);
+            }
             // A client that has gone can take no element, and a server that stops has no time to wait for one.
-            if (self.is_closing || self.input_closed.is_some()) && self.flow.stop_waiting(self.input_closed) {
+            let is_ending = self.is_closing || self.input_closed.is_some() || self.drain_end.is_some();
+            if is_ending && self.flow.stop_waiting(self.input_closed) {
                 self.is_closing = true;
                 self.waiting = None;
             }
@@ -187,6 +200,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if self.node.failures() > 0 && self.drain_pipeline().await? {
                 continue;
             }
+            if self.read_rest_of_pipeline().await? {
+                continue;
+            }
             let has_progress = self.write_replies().await?;
             // Queries wait until the replies before them are written.
             self.flow.submit();
@@ -194,6 +210,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if is_done && self.flow.is_empty() {
                 // The client may have closed the connection already.
                 let _ = within_limit(&self.client.usage, true, self.stream.shutdown()).await;
+                self.linger().await;
                 return Ok(());
             }
             // Other commands may be able to start now, and nothing else would wake the connection for them.
@@ -245,6 +262,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.is_closing = self.node.failures() > 1 || self.flow.len() > 1 || !self.input.is_empty();
         self.node.forget_failures();
         Ok(false)
+    }
+
+    /// While the server stops, closes the connection at the end of a pipeline. Returns whether there is more input.
+    ///
+    /// Clients resend a whole pipeline if one of its replies is missing. The last replies are held back meanwhile, so
+    /// that the client does not start its next pipeline.
+    async fn read_rest_of_pipeline(&mut self) -> io::Result<bool> {
+        let Some(end) = self.drain_end.filter(|_| !self.is_closing) else { return Ok(false) };
+        let now = Instant::now();
+        self.is_closing = now >= end;
+        let has_requests = self.waiting.is_some() || !self.has_room() && !self.input.is_empty();
+        if has_requests || !self.flow.is_idle() || !self.wants_input() {
+            return Ok(false);
+        }
+        let end = if self.input.is_empty() { end.min(now + PIPELINE_GAP) } else { end };
+        let read = timeout_at(end, unconstrained(poll_fn(|cx| self.poll_input(cx)))).await;
+        self.is_closing = read.is_err();
+        read.map_or(Ok(false), |read| read.map(|()| true))
+    }
+
+    /// While the server stops, waits for the client to read its last replies. It discards them once it learns of a new
+    /// master, and so may the kernel if a socket is closed with unread input.
+    async fn linger(&mut self) {
+        if self.drain_end.is_some() && self.client.uses_store.load(Ordering::Relaxed) {
+            let _ = timeout(LINGER_TIMEOUT, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
+        }
     }
 
     /// Returns whether another command can start.
@@ -384,8 +427,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
         }
         if !self.is_closing && self.client.usage.poll_end(cx).is_ready() {
-            self.is_closing = true;
-            is_ready = true;
+            self.is_closing = !self.client.usage.is_draining();
+            is_ready |= self.is_closing || self.drain_end.is_none();
         }
         is_ready |= self.poll_input(cx)?.is_ready();
         if is_ready { Poll::Ready(Ok(())) } else { Poll::Pending }

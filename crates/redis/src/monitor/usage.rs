@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// Values of [`Usage::ending`]. A higher one replaces a lower one.
 const OPEN: u8 = 0;
-/// The server is shutting down: close after the commands in flight.
+/// The server is shutting down: close at the end of the current pipeline.
 const DRAINING: u8 = 1;
 /// Other clients need the room: close even if the client has not read its replies.
 const EVICTED: u8 = 2;
@@ -53,6 +53,10 @@ impl Usage {
     /// Waits until the connection must close, for any reason.
     pub(crate) fn poll_end(&self, cx: &Context<'_>) -> Poll<()> {
         self.poll_ending(cx, DRAINING)
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.ending.load(Ordering::Acquire) == DRAINING
     }
 
     pub(crate) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {

@@ -13,8 +13,10 @@ use coracle::{
     level::Error,
     transport::{Address, AddressError},
 };
+use coracle_redis::Appointment;
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::{
@@ -54,6 +56,18 @@ pub(crate) struct Description {
     pub(crate) has_leader: bool,
     #[prost(uint64, tag = "4")]
     pub(crate) applied_index: u64,
+    /// Version 0.1.2 sends none.
+    #[prost(message, optional, tag = "5")]
+    pub(crate) appointed: Option<Appointed>,
+}
+
+/// The latest [`Appointment`] that a member knows. It is also the request for a [`Description`].
+#[derive(Clone, Copy, Message)]
+pub(crate) struct Appointed {
+    #[prost(uint64, tag = "1")]
+    epoch: u64,
+    #[prost(uint64, optional, tag = "2")]
+    master: Option<u64>,
 }
 
 impl LocalNode {
@@ -65,6 +79,7 @@ impl LocalNode {
             monitor: Monitor::default(),
             settings,
             redis: Mutex::default(),
+            redis_master: watch::Sender::new(None),
         });
         // The node owns the handler, so a strong reference would keep it running after the application dropped it.
         let weak = Arc::downgrade(&local);
@@ -123,8 +138,13 @@ impl LocalNode {
         if member == self.node.id() {
             return Some(self.describe());
         }
-        match self.node.ask_member(member, vec![DESCRIBE], DESCRIBE_TIMEOUT).await {
-            Ok(answer) => Some(decode_answer(&answer).unwrap_or_default()),
+        let request = [&[DESCRIBE][..], &self.appointed().encode_to_vec()].concat();
+        match self.node.ask_member(member, request, DESCRIBE_TIMEOUT).await {
+            Ok(answer) => {
+                let description: Description = decode_answer(&answer).unwrap_or_default();
+                self.learn(description.appointed.unwrap_or_default());
+                Some(description)
+            }
             Err(MemberRequestError::Unsupported { .. }) => Some(Description::default()),
             Err(_) => None,
         }
@@ -142,7 +162,19 @@ impl LocalNode {
     fn describe(&self) -> Description {
         let ((redis_host, port), status) = (self.redis.lock().clone().unwrap_or_default(), self.node.raft_status());
         let has_leader = status.leader.is_some() && self.node.is_running();
-        Description { redis_host, redis_port: port.into(), has_leader, applied_index: status.applied_index.0 }
+        let (applied_index, appointed) = (status.applied_index.0, Some(self.appointed()));
+        Description { redis_host, redis_port: port.into(), has_leader, applied_index, appointed }
+    }
+
+    fn appointed(&self) -> Appointed {
+        let known = *self.redis_master.borrow();
+        Appointed { epoch: known.map_or(0, |known| known.epoch), master: known.map(|known| known.master) }
+    }
+
+    fn learn(&self, Appointed { epoch, master }: Appointed) {
+        if let Some(master) = master {
+            Appointment { epoch, master }.merge_into(&self.redis_master);
+        }
     }
 
     /// Processes the request of another member, and returns the encoded response.
@@ -150,7 +182,10 @@ impl LocalNode {
         let (kind, message) = request.split_first().ok_or_else(invalid_request)?;
         Ok(match *kind {
             MEMBERS => self.own_members().encode_to_vec(),
-            DESCRIBE => self.describe().encode_to_vec(),
+            DESCRIBE => {
+                self.learn(decode(message)?);
+                self.describe().encode_to_vec()
+            }
             MEASURE => self.measure().encode_to_vec(),
             INSPECT => self.details().encode_to_vec(),
             NOTES => self.answer_notes(decode(message)?).encode_to_vec(),

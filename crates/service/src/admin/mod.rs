@@ -67,6 +67,8 @@ pub(crate) struct LocalNode {
     settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
     pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
+    /// The node that Sentinel and Cluster clients should use. Nodes without a Redis port pass it on too.
+    pub(crate) redis_master: tokio::sync::watch::Sender<Option<coracle_redis::Appointment>>,
 }
 
 /// Only the leader can list, change and transfer. Other nodes forward such requests, because an operator may reach only
