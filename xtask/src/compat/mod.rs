@@ -11,8 +11,8 @@
 //!
 //! The etcd applications take their programs, such as `kube-apiserver`, from `PATH`.
 //!
-//! Once an application prints the line `underway`, a node is killed every five seconds, and each kill is announced on
-//! the application's standard input. A line that starts with `result: ` appears in the report.
+//! An application starts its [`Disruption`] by printing a line, and each round is announced on its standard input. A
+//! line that starts with `result: ` appears in the report.
 
 mod servers;
 
@@ -31,7 +31,7 @@ use clap::{Args, ValueEnum};
 use self::servers::Servers;
 use crate::{
     clients, debian,
-    process::{build_binary, remove_dir, root, tail},
+    process::{build_binary, remove_dir, root, stdout_of, tail},
     redis,
 };
 
@@ -45,9 +45,16 @@ const SHORT: [&str; 7] = [
     "node/redlock",
     "node/socket_io",
 ];
+/// The first Debian release with go-redis 9, and the packages with its sources.
+const GO_REDIS: (&str, [&str; 3]) = (
+    "forky",
+    ["golang-github-redis-go-redis-dev", "golang-github-cespare-xxhash-dev", "golang-github-dgryski-go-rendezvous-dev"],
+);
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which a killed node stays down. It is longer than an election, so clients have to use another node.
 const DOWNTIME: Duration = Duration::from_secs(3);
+/// Pause between two planned changes.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for an application, and its increase for each job.
 const TIMEOUT: (Duration, Duration) = (Duration::from_secs(300), Duration::from_millis(20));
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -79,6 +86,41 @@ pub(crate) struct Options {
 enum Protocol {
     Redis,
     Etcd,
+}
+
+/// What happens to the nodes while an application runs.
+#[derive(Clone, Copy, PartialEq)]
+enum Disruption {
+    /// After `underway`, some node is killed every five seconds.
+    Kills,
+    /// After `underway: leader kills`, that node is always the leader.
+    LeaderKills,
+    /// After `underway: planned changes`, leadership is transferred and nodes are restarted cleanly.
+    PlannedChanges,
+}
+
+impl Disruption {
+    fn requested_by(line: &str) -> Option<Disruption> {
+        match line {
+            "underway" => Some(Disruption::Kills),
+            "underway: leader kills" => Some(Disruption::LeaderKills),
+            "underway: planned changes" => Some(Disruption::PlannedChanges),
+            _ => None,
+        }
+    }
+
+    fn interval(self) -> Duration {
+        if self == Disruption::PlannedChanges { CHANGE_INTERVAL } else { KILL_INTERVAL }
+    }
+
+    fn apply(self, servers: &mut Servers, round: usize) -> Result<()> {
+        match self {
+            Disruption::Kills => servers.kill(round),
+            Disruption::LeaderKills => servers.kill_leader()?,
+            Disruption::PlannedChanges => servers.change(round)?,
+        }
+        Ok(())
+    }
 }
 
 struct Application {
@@ -124,7 +166,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 
 fn applications() -> Result<Vec<Application>> {
     let mut found = Vec::new();
-    for (language, extension) in [("node", ".js"), ("python", ".py"), ("ruby", ".rb"), ("etcd", ".py")] {
+    for (language, extension) in [("go", ".go"), ("node", ".js"), ("python", ".py"), ("ruby", ".rb"), ("etcd", ".py")] {
         for entry in fs::read_dir(root().join("tests/applications").join(language))? {
             let entry = entry?;
             let file_name = entry.file_name().to_string_lossy().into_owned();
@@ -150,6 +192,8 @@ impl Application {
             command = Command::new("python3");
             command.env("PYTHONPATH", std::env::join_paths(folders)?);
             command.env("PYTHONPYCACHEPREFIX", root().join("target/applications/pycache"));
+        } else if self.name.starts_with("go/") {
+            return self.build_go();
         } else if self.name.starts_with("etcd/") {
             command = Command::new("python3");
             command.arg("-B");
@@ -160,6 +204,19 @@ impl Application {
         }
         command.arg(&self.file);
         Ok(command)
+    }
+
+    /// Builds a Go application, because killing `go run` would leave it running.
+    fn build_go(&self) -> Result<Command> {
+        let (release, packages) = GO_REDIS;
+        let sources = packages.map(|package| Ok(debian::fetch_from(release, package)?.join("usr/share/gocode")));
+        let sources = std::env::join_paths(sources.into_iter().collect::<Result<Vec<_>>>()?)?;
+        let folder = root().join("target/applications");
+        let (program, mut go) = (folder.join(&self.name), debian::program("go", "golang-go")?);
+        go.envs([("GO111MODULE", "off"), ("GOFLAGS", ""), ("CGO_ENABLED", "0")]);
+        go.env("GOPATH", sources).env("GOCACHE", folder.join("go/cache"));
+        stdout_of(go.args(["build", "-o"]).arg(&program).arg(&self.file))?;
+        Ok(Command::new(program))
     }
 }
 
@@ -190,34 +247,34 @@ fn run_application(mut command: Command, binary: &Path, folder: &Path, options: 
     let mut input = application.0.stdin.take().context("the application has no standard input")?;
 
     let deadline = Instant::now() + TIMEOUT.0 + TIMEOUT.1 * options.jobs;
-    let (mut kills, mut last_kill) = (0, None::<Instant>);
+    let (mut disruption, mut rounds, mut last_round) = (None, 0, None::<Instant>);
     let status = loop {
         if let Some(status) = application.0.try_wait()? {
             break status;
         }
         ensure!(Instant::now() < deadline, "timed out\n{}", tail(&errors, 20));
-        let is_due = match last_kill {
-            Some(at) => at.elapsed() >= KILL_INTERVAL,
-            None => fs::read_to_string(&output)?.lines().any(|line| line == "underway"),
-        };
-        if last_kill.is_some_and(|at| at.elapsed() >= DOWNTIME) {
+        if disruption.is_none() {
+            disruption = fs::read_to_string(&output)?.lines().find_map(Disruption::requested_by);
+        }
+        if last_round.is_some_and(|at| at.elapsed() >= DOWNTIME) {
             servers.restart()?;
         }
-        if is_due {
-            last_kill = Some(Instant::now());
+        if let Some(disruption) = disruption.filter(|it| last_round.is_none_or(|at| at.elapsed() >= it.interval())) {
             if !options.control {
-                servers.kill(kills);
-                kills += 1;
+                disruption.apply(&mut servers, rounds)?;
+                rounds += 1;
             }
+            last_round = Some(Instant::now());
             // The application may have exited just now.
-            let _ = writeln!(input, "killed");
+            let _ = writeln!(input, "disrupted");
         }
         servers.check()?;
         thread::sleep(POLL_INTERVAL);
     };
     let output = fs::read_to_string(&output)?;
     let results = output.lines().filter_map(|line| line.strip_prefix("result: ")).map(str::to_owned);
-    let summary = results.chain((kills > 0).then(|| format!("nodes killed: {kills}"))).collect::<Vec<_>>().join("; ");
+    let label = if disruption == Some(Disruption::PlannedChanges) { "planned changes" } else { "nodes killed" };
+    let summary = results.chain((rounds > 0).then(|| format!("{label}: {rounds}"))).collect::<Vec<_>>().join("; ");
     if !status.success() {
         bail!("{status} {summary}\n{}", tail(&errors, 20));
     }

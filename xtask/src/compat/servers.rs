@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{POLL_INTERVAL, Process, Protocol};
-use crate::process::tail;
+use crate::process::{stdout_of, tail};
 
 /// The default name under which the nodes answer as Sentinels.
 const MASTER_NAME: &str = "mymaster";
@@ -47,6 +47,14 @@ impl Server {
             reader.take(len).read_to_string(&mut reply).ok()?;
         }
         Some(reply)
+    }
+
+    fn info(&self, field: &str) -> Option<String> {
+        self.ask("INFO")?.lines().find_map(|line| Some(line.strip_prefix(field)?.strip_prefix(':')?.to_owned()))
+    }
+
+    fn is_leader(&self) -> bool {
+        self.info("raft_role").is_some_and(|role| role == "leader")
     }
 }
 
@@ -136,16 +144,54 @@ impl Servers {
     /// Kills a node with SIGKILL. Depending on the round, this is the node with the most clients, the leader, or the
     /// next one in turn.
     pub(super) fn kill(&mut self, round: usize) {
-        let field = |node: &usize, name: &str| {
-            let info = self.servers[*node].ask("INFO")?;
-            info.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned()))
-        };
         let chosen = match round % 3 {
-            0 => (0..3).max_by_key(|node| field(node, "connected_clients")?.parse::<u64>().ok()),
-            1 => (0..3).find(|node| field(node, "raft_role").is_some_and(|role| role == "leader")),
+            0 => self.busiest(),
+            1 => self.servers.iter().position(Server::is_leader),
             _ => None,
         };
         self.servers[chosen.unwrap_or(round / 3 % 3)].process = None;
+    }
+
+    pub(super) fn kill_leader(&mut self) -> Result<()> {
+        let leader = self.wait_for_leader()?;
+        self.servers[leader].process = None;
+        Ok(())
+    }
+
+    /// Depending on the round, transfers leadership, or cleanly restarts the node with the most clients or the leader.
+    pub(super) fn change(&mut self, round: usize) -> Result<()> {
+        let leader = self.wait_for_leader()?;
+        let node = match round % 4 {
+            1 => self.busiest().unwrap_or(leader),
+            3 => leader,
+            _ => {
+                let mut transfer = Command::new(self.servers[leader].command.get_program());
+                let endpoint = format!("--endpoints=127.0.0.1:{}", self.ports[3][leader]);
+                return stdout_of(transfer.args([&endpoint, "transfer"])).map(drop);
+            }
+        };
+        if let Some(mut process) = self.servers[node].process.take() {
+            // This closes the standard input first, on which the node shuts down.
+            let status = process.0.wait()?;
+            ensure!(status.success(), "a server exited with {status}\n{}", tail(&self.servers[node].log, 20));
+        }
+        self.restart()?;
+        self.wait_for(node, "DEL ready", ":0")
+    }
+
+    fn busiest(&self) -> Option<usize> {
+        (0..3).max_by_key(|node| self.servers[*node].info("connected_clients")?.parse::<u64>().ok())
+    }
+
+    fn wait_for_leader(&self) -> Result<usize> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            if let Some(leader) = self.servers.iter().position(Server::is_leader) {
+                return Ok(leader);
+            }
+            ensure!(Instant::now() < deadline, "the nodes elect no leader");
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Starts the servers that are down.

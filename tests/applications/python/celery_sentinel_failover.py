@@ -1,0 +1,61 @@
+"""Celery, which knows only Sentinel addresses, finishes every job while the leader is killed twenty times."""
+
+import os
+import select
+import sys
+import time
+from pathlib import Path
+
+from _common import addresses, until, worker
+from celery import Celery
+from kombu.exceptions import OperationalError
+
+KILLS = 20
+JOBS_PER_KILL = 15
+JOURNAL = Path("journal")
+
+app = Celery("celery_sentinel_failover", broker=";".join(f"sentinel://{h}:{p}" for h, p in addresses("SENTINEL_PORTS")))
+app.conf.task_acks_late = True
+app.conf.broker_transport_options = {"master_name": os.environ["MASTER_NAME"], "visibility_timeout": 5}
+
+
+@app.task(name="record")
+def record(number: int) -> None:
+    time.sleep(0.1)
+    with JOURNAL.open("a") as journal:
+        journal.write(f"{number}\n")
+
+
+def submit(number: int) -> None:
+    def is_acknowledged() -> bool:
+        try:
+            record.delay(number)
+        except OperationalError as error:
+            print(error, file=sys.stderr)
+            return False
+        return True
+
+    until("a job is acknowledged", is_acknowledged)
+
+
+def runs() -> list[str]:
+    return JOURNAL.read_text().split()
+
+
+if __name__ == "__main__":
+    JOURNAL.touch()
+    with worker("celery", "--app=celery_sentinel_failover", "worker", "--concurrency=2", "--loglevel=info"):
+        submit(0)
+        until("the first job runs", runs)
+        print("underway: leader kills", flush=True)
+        jobs, kills = 1, 0
+        while kills < KILLS:
+            submit(jobs)
+            jobs += 1
+            if select.select([sys.stdin], [], [], 5 / JOBS_PER_KILL)[0]:
+                kills += os.read(sys.stdin.fileno(), 4096).count(b"\n")
+        try:
+            until("every job has run", lambda: len(set(runs())) == jobs)
+        finally:
+            print(sorted(set(range(jobs)) - set(map(int, runs()))), file=sys.stderr)
+            print(f"result: {jobs} acknowledged, {len(set(runs()))} processed, {len(runs()) - len(set(runs()))} repeated")
