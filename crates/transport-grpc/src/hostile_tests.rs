@@ -335,8 +335,16 @@ async fn silent_connections_are_closed() {
         node.counts(Fault::Timeout).await;
     }
     let node = Node::start(hasty.clone()).await;
+    // The connection's own timeout must not overtake that of its stream, so the clock moves only on request.
+    // Without a blocking task, a paused clock would jump ahead whenever the test waits for a socket.
+    tokio::time::pause();
+    let (release, released) = tokio::sync::oneshot::channel::<()>();
+    tokio::task::spawn_blocking(|| released.blocking_recv());
     let mut silent = Client::connect(&node).await;
+    tokio::time::advance(hasty.handshake_timeout * 3 / 2).await;
     assert_eq!(silent.ends().await, Code::DeadlineExceeded);
+    drop(release);
+    tokio::time::resume();
     node.counts(Fault::Timeout).await;
     let mut asking = silent.dialed.client.clone();
     let deadline = Instant::now() + Duration::from_secs(10);

@@ -24,7 +24,7 @@ fn three_nodes_find_each_other() {
     };
     if let Some(missing) = missing {
         // The test harness captures the output of `eprintln`, and hides it when the test passes.
-        let _ = writeln!(io::stderr(), "skipped: the example of discovery in a network of its own ({missing})");
+        let _ = writeln!(io::stderr(), "skipped: three_nodes_find_each_other needs namespaces: {missing}");
         return;
     }
     let test = env::current_exe().unwrap();

@@ -131,7 +131,7 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(60), reached).await.expect("the alarm fires");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn an_alarm_fires_at_its_deadline_or_earlier() {
         let clock = Clock::start();
         let mut alarm = Alarm::new(clock);

@@ -23,7 +23,7 @@ async fn temporary_errors_are_retried() {
     assert_eq!(db.get("a").await.unwrap().unwrap(), "1");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deadline_reports_unknown_only_if_a_write_may_have_committed() {
     let kv = Faulty::new(vec![Fault::Before(unavailable()); 10_000]);
     assert_eq!(level(&kv, SHORT).put("a", "1").await, Err(unavailable()));
