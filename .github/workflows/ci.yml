@@ -19,6 +19,8 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
       - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy && rustup default stable
       - run: .ci/run
 
@@ -57,8 +59,9 @@ jobs:
       - run: |
           CORACLE_BIN_0_1_0=$(cargo xtask released 0.1.0 | tail -n 1)
           CORACLE_BIN_0_1_1=$(cargo xtask released 0.1.1 | tail -n 1)
-          export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1
-          cargo test --locked --package coracle-tests --test integration -- cluster_format:: rolling_upgrade:: released_data:: space:: verify::
+          CORACLE_BIN_0_1_2=$(cargo xtask released 0.1.2 | tail -n 1)
+          export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1 CORACLE_BIN_0_1_2
+          cargo test --locked --package coracle-tests --test integration -- _0_1_
 
   compatibility:
     name: API and examples of released versions

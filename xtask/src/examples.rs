@@ -21,8 +21,13 @@ use crate::{
 
 const FOLDER: &str = "tests/compat/examples";
 /// Examples that are built but not run, with the reason.
-const BUILD_ONLY: [(&str, &str); 3] =
-    [("puts", "needs a running server"), ("udp", "needs peers and never exits"), ("encoding", "is a long benchmark")];
+const BUILD_ONLY: [(&str, &str); 5] = [
+    ("puts", "needs a running server"),
+    ("udp", "needs peers and never exits"),
+    ("encoding", "is a long benchmark"),
+    ("axum_app", "listens on fixed ports"),
+    ("in_memory", "never exits"),
+];
 /// Examples that serve HTTP until they are killed.
 const SERVERS: [&str; 2] = ["prometheus", "shortener"];
 const TIMEOUT: Duration = Duration::from_secs(180);

@@ -4,6 +4,7 @@ use std::{
     env::consts::EXE_SUFFIX,
     fmt, fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use anyhow::{Context, Result};
@@ -18,6 +19,8 @@ pub(crate) enum Release {
     V0_1_0,
     #[value(name = "0.1.1", alias = "62e287fd")]
     V0_1_1,
+    #[value(name = "0.1.2", alias = "41b66b7d")]
+    V0_1_2,
 }
 
 impl fmt::Display for Release {
@@ -25,6 +28,7 @@ impl fmt::Display for Release {
         formatter.write_str(match self {
             Release::V0_1_0 => "0.1.0",
             Release::V0_1_1 => "0.1.1",
+            Release::V0_1_2 => "0.1.2",
         })
     }
 }
@@ -34,6 +38,7 @@ impl Release {
         match self {
             Release::V0_1_0 => "6fff390",
             Release::V0_1_1 => "62e287fd",
+            Release::V0_1_2 => "41b66b7d",
         }
     }
 
@@ -73,14 +78,31 @@ impl Release {
         if !binary.is_file() {
             eprintln!("== building coracle {self}");
             self.with_source(|source| {
-                let mut build = cargo();
-                build.args(["build", "--locked", "--package", "coracle-server", "--bin", "coracle", "--target-dir"]);
-                let built = executable_of(build.arg(source.join("target")).current_dir(source), "coracle")?;
+                let built = executable_of(&mut build_command(source)?, "coracle")?;
                 fs::rename(&built, &binary).with_context(|| format!("could not move {}", built.display()))
             })?;
         }
         Ok(binary)
     }
+}
+
+/// Returns a command that builds the server in `source`, and reuses the third-party crates of the test build.
+fn build_command(source: &Path) -> Result<Command> {
+    // Cargo reuses a crate only with the same features. Those of the tests come from the whole workspace and from
+    // dev-dependencies, which count only if a test or an example is built too.
+    let examples = source.join("crates/server/examples");
+    fs::create_dir_all(&examples)?;
+    fs::write(examples.join("empty.rs"), "//! Enables dev-dependencies.\nfn main() {}\n")?;
+    let mut build = cargo();
+    build.current_dir(source).args(["build", "--locked", "--workspace", "--bin", "coracle", "--example", "empty"]);
+    // Only intermediate files are shared, so `target/debug/coracle` remains the current version.
+    build.env("CARGO_BUILD_BUILD_DIR", root().join("target")).arg("--target-dir").arg(source.join("target"));
+    // `.ci/run` compiles with clippy. Neither lints nor the simulator's optimizations are worth their time here.
+    build.env_remove("RUSTC_WRAPPER");
+    for package in ["core", "replica"] {
+        build.arg(format!("--config=profile.dev.package.coracle-{package}.opt-level=0"));
+    }
+    Ok(build)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::{
     process::{root, shown, stdout_of},
     released::Release,
     semver,
-    test::{self, Counts, Suite, failed},
+    test::{self, Counts, Suite, failed, skips},
     tools,
 };
 
@@ -50,9 +50,8 @@ const REPEATED_TESTS: [&str; 11] = [
     "redis_histories",
     "redis_upgrade",
 ];
-/// Tests that use the released binaries.
-const UPGRADE_TESTS: [&str; 6] =
-    ["rolling_upgrade", "redis_upgrade", "cluster_format", "released_data", "space", "verify"];
+/// Part of the name of every test that uses a released binary.
+const UPGRADE_TESTS: &str = "_0_1_";
 /// Tests whose rounds `CORACLE_TEST_FACTOR` multiplies. With 31, those of storage-file try every case.
 const ROUNDS: [Rounds; 7] = [
     Rounds {
@@ -128,7 +127,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut soak =
         Soak { start: Instant::now(), whole, programs, binary: built.binary, released, suites: built.suites };
     let compatibility = if has_history {
-        format!("API, examples and {} mixed-version tests of all releases", soak.upgrade()?)
+        format!("API, examples and {} upgrade tests of all releases", soak.upgrade()?)
     } else {
         "SKIPPED release compatibility, which needs the full git history".to_owned()
     };
@@ -153,7 +152,7 @@ impl Soak {
 
     /// Runs every test that uses a released binary once, however short the soak is. Returns the number of tests.
     fn upgrade(&self) -> Result<u64> {
-        UPGRADE_TESTS.iter().map(|group| self.run_tests(PROCESSES, &format!("{group}::"), &[], &[])).sum()
+        self.run_tests(PROCESSES, UPGRADE_TESTS, &[], &[])
     }
 
     /// Kills random nodes of one cluster after the other. Other work on the machine would make their pauses longer.
@@ -194,7 +193,7 @@ impl Soak {
     }
 
     /// Runs the tests of a binary whose names contain `filter`, with these numbers as environment variables, and
-    /// returns the number of tests.
+    /// returns the number of tests that passed.
     fn run_tests(
         &self,
         (name, package): Binary,
@@ -209,8 +208,9 @@ impl Soak {
         command.arg(filter).args(arguments).env("CORACLE_BIN", &self.binary);
         command.envs(self.released.iter().cloned());
         command.envs(numbers.iter().map(|(name, number)| (name, number.to_string())));
-        let (succeeded, output) = finish(&mut command)?;
-        if !succeeded {
+        let result = command.stdin(Stdio::null()).output().with_context(|| format!("could not run {name}"))?;
+        let output = String::from_utf8_lossy(&[result.stdout, result.stderr].concat()).into_owned();
+        if !result.status.success() {
             println!("{output}");
             let names = failed(&output);
             let selection = if names.is_empty() { filter.to_owned() } else { format!("--exact {}", names.join(" ")) };
@@ -221,7 +221,11 @@ impl Soak {
         if passed == 0 {
             bail!("no tests in {name} match {filter}");
         }
-        Ok(passed)
+        let skipped = skips(&output);
+        for skip in &skipped {
+            println!("SKIPPED  {name}: {skip}");
+        }
+        Ok(passed.saturating_sub(skipped.len() as u64))
     }
 
     fn program(&self, name: &str) -> Command {
@@ -302,7 +306,7 @@ mod tests {
 
     #[test]
     fn each_group_of_tests_has_a_module() {
-        for module in REPEATED_TESTS.into_iter().chain(UPGRADE_TESTS).chain([KILLS]) {
+        for module in REPEATED_TESTS.into_iter().chain([KILLS]) {
             let file = root().join(format!("tests/tests/integration/{module}.rs"));
             assert!(file.is_file(), "{} is missing", file.display());
         }

@@ -1,10 +1,6 @@
 //! Nodes return with their data at other addresses, or a part of them does not come at all.
 
-use std::{
-    fs,
-    io::{self, Write},
-    process::Command,
-};
+use std::{fs, process::Command};
 
 use coracle_tests::{
     cli::coracle,
@@ -12,6 +8,7 @@ use coracle_tests::{
     files::copy_folder,
     node::Node,
     ports,
+    skip::skip,
     wait::{eventually, wait_until},
 };
 
@@ -162,14 +159,7 @@ fn node_waits_until_its_own_name_resolves_and_is_reachable_with_debians_address(
     fs::write(&switch, "hosts: files\n").unwrap();
     let command = match command_with_names(&hosts.display().to_string(), &switch.display().to_string()) {
         Ok(command) => command,
-        Err(missing) => {
-            // The test harness captures the output of `eprintln`, and hides it when the test passes.
-            let _ = writeln!(
-                io::stderr(),
-                "skipped: a process with its own names ({missing}). `a_process_waits_until_its_own_name_resolves` covers the transport"
-            );
-            return;
-        }
+        Err(missing) => return skip("namespaces", &missing),
     };
     let mut node = Node::new("n1", folder.path());
     node.set_host("own-name.test");

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    io::{self, Write},
     path::Path,
     process::{Command, Stdio},
     time::Duration,
@@ -11,6 +10,7 @@ use std::{
 use coracle_tests::{
     binary::binary,
     cluster::Cluster,
+    skip::skip,
     wait::{eventually, eventually_correct, wait_until},
 };
 use serde_json::Value;
@@ -70,14 +70,7 @@ fn wait_until_expired(cluster: &Cluster, key: &str) {
 fn c27_leader_whose_clock_is_an_hour_ahead_expires_nothing_early() {
     let command = match clock_command() {
         Ok(command) => command,
-        Err(missing) => {
-            // The test harness captures the output of `eprintln`, and hides it when the test passes.
-            let _ = writeln!(
-                io::stderr(),
-                "skipped: processes with different clocks ({missing}). `c27_deadline_is_never_early` covers replicas in one process"
-            );
-            return;
-        }
+        Err(missing) => return skip("time-namespaces", &missing),
     };
     let cluster = Cluster::configured(3, &[], |nodes| {
         let script = nodes[AHEAD].data.with_extension("sh");

@@ -1,38 +1,22 @@
 //! Versions that do not support a cluster's format reject its directories. Before the switch to the format, they work
 //! together with newer versions (C26).
-//!
-//! Tests of the released binary need `CORACLE_BIN_0_1_0`, the path of version 0.1.0. Without it they print that they
-//! are skipped, and check only known bytes.
 
 use std::{
-    env, fs,
-    path::{Path, PathBuf},
+    fs,
+    path::Path,
     process::{Command, Stdio},
     time::Duration,
 };
 
 use coracle::{MemoryNetwork, Node};
 use coracle_core::FORMAT_MAX;
-use coracle_tests::{cli::coracle, cluster::Cluster, ports, wait::eventually};
-
-/// Returns the path of version 0.1.0, if there is one.
-pub(crate) fn released() -> Option<PathBuf> {
-    binary_in("CORACLE_BIN_0_1_0")
-}
-
-/// Returns the path of version 0.1.1, which uses cluster format 3, if there is one.
-pub(crate) fn previous() -> Option<PathBuf> {
-    // The variable used to be named after the commit.
-    env::var_os("CORACLE_BIN_62E287FD").map(PathBuf::from).or_else(|| binary_in("CORACLE_BIN_0_1_1"))
-}
-
-fn binary_in(variable: &str) -> Option<PathBuf> {
-    let path = env::var_os(variable).map(PathBuf::from);
-    if path.is_none() {
-        eprintln!("skipped: {variable} is not set; `cargo xtask released` builds the binary");
-    }
-    path
-}
+use coracle_tests::{
+    cli::coracle,
+    cluster::Cluster,
+    ports,
+    release::{Release, V0_1_0, V0_1_2},
+    wait::eventually,
+};
 
 /// Creates the directory of a single node whose cluster has the first format that this version does not support.
 async fn create_switched(data: &Path) {
@@ -70,23 +54,43 @@ async fn c26_versions_without_the_format_reject_a_switched_directory() {
     let identity = fs::read_to_string(data.join("identity")).unwrap();
     let engine = format!("file-2 with cluster format {next}");
     assert!(identity.starts_with(&format!("coracle identity 1\nengine = {engine}\n")), "{identity}");
-    let Some(released) = released() else { return };
+}
+
+/// Checks that a release rejects a directory with a later format for this reason.
+async fn rejects_switched_directory(release: Release, reason: &str) {
+    let Some(released) = release.binary() else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path().join("data");
+    create_switched(&data).await;
+    let identity = fs::read_to_string(data.join("identity")).unwrap();
     let output = Command::new(released).args(arguments(&data)).stdin(Stdio::null()).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(78), "{stderr}");
-    assert!(stderr.contains(&format!("was made by {engine}, not by file")), "{stderr}");
+    assert!(stderr.contains(reason), "{stderr}");
     assert_eq!(fs::read_to_string(data.join("identity")).unwrap(), identity, "the directory is unchanged");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_version_0_1_0_rejects_a_switched_directory() {
+    rejects_switched_directory(
+        V0_1_0,
+        &format!("was made by file-2 with cluster format {}, not by file", FORMAT_MAX + 1),
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_version_0_1_2_rejects_a_switched_directory() {
+    rejects_switched_directory(V0_1_2, &format!("unsupported cluster format {}", FORMAT_MAX + 1)).await;
 }
 
 /// A node of the released version takes part in the bootstrap of a cluster with newer nodes, is upgraded, and is
 /// downgraded again.
-#[test]
-fn c26_released_version_works_in_a_cluster_before_the_switch() {
-    let Some(released) = released() else { return };
+fn works_with_newer_nodes(release: Release, query: &str) {
+    let Some(released) = release.binary() else { return };
     let mut cluster = Cluster::configured(3, &[], |nodes| {
-        // The released version can only read the directory again if the newer one keeps the state in memory.
         let data = nodes[0].data.clone();
-        nodes[0].store_in_files(data, "?state=memory");
+        nodes[0].store_in_files(data, query);
         nodes[0].program = Some(released.clone());
     });
     cluster.cli(&["put", "before", "1"]).expect(0);
@@ -105,4 +109,15 @@ fn c26_released_version_works_in_a_cluster_before_the_switch() {
         if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
     assert_eq!(cluster.cli(&["scan", "--keys"]).expect(0).stdout, "after\nbefore\n");
+}
+
+#[test]
+fn c26_version_0_1_0_works_in_a_cluster_before_the_switch() {
+    // This version can only read the directory again if the newer one keeps the state in memory.
+    works_with_newer_nodes(V0_1_0, "?state=memory");
+}
+
+#[test]
+fn c26_version_0_1_2_works_in_a_cluster_with_newer_nodes() {
+    works_with_newer_nodes(V0_1_2, "");
 }

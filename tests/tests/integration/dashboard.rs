@@ -9,10 +9,8 @@ use std::{
     thread,
 };
 
-use coracle_tests::{binary::binary, browser::Browser, wait::wait_until};
+use coracle_tests::{binary::binary, browser::Browser, skip::skip, wait::wait_until};
 use serde_json::json;
-
-use super::http::print_skipped;
 
 /// Buttons of a node, each with the one that takes its place.
 const BUTTONS: [(&str, &str); 10] = [
@@ -74,7 +72,7 @@ impl Drop for XtaskCluster {
 fn tour_and_all_buttons_of_the_dashboard_work() {
     let browser = match Browser::start() {
         Ok(browser) => browser,
-        Err(missing) => return print_skipped("the dashboard in a browser", &missing),
+        Err(missing) => return skip("chromium", &missing),
     };
     let screenshots = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/dashboard");
     fs::create_dir_all(&screenshots).unwrap();

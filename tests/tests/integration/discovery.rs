@@ -1,12 +1,12 @@
 //! Nodes without a list of peers find each other. Each has a network of its own, and a bridge connects these.
 
 use std::{
-    io::{self, BufRead, BufReader, Read, Write},
+    io::{BufRead, BufReader, Read},
     path::Path,
     process::{Child, Command, Stdio},
 };
 
-use coracle_tests::{binary::binary, node::Node, wait::eventually};
+use coracle_tests::{binary::binary, node::Node, skip::skip, wait::eventually};
 
 use crate::clock::create_script;
 
@@ -98,14 +98,7 @@ fn wait_for_voters(node: &Node, count: usize) -> String {
 fn c02_nodes_in_a_network_find_their_cluster_without_a_list_of_peers() {
     let bridge = match Bridge::create() {
         Ok(bridge) => bridge,
-        Err(missing) => {
-            // The test harness captures the output of `eprintln`, and hides it when the test passes.
-            let _ = writeln!(
-                io::stderr(),
-                "skipped: nodes in networks of their own ({missing}). `c02_discovered_nodes_bootstrap_one_cluster_and_further_ones_join_it` covers the bootstrap"
-            );
-            return;
-        }
+        Err(missing) => return skip("namespaces", &missing),
     };
     let folder = tempfile::tempdir().unwrap();
     let mut founders: Vec<Node> =

@@ -2,15 +2,13 @@
 //! is space.
 #![cfg(target_os = "linux")]
 
-use std::{
-    io::{self, Write},
-    time::Duration,
-};
+use std::time::Duration;
 
 use coracle::level::wire::{Op, Txn};
 use coracle_tests::{
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,
+    skip::skip,
     small_disk::SmallDisk,
     wait::{eventually, eventually_correct, wait_until},
 };
@@ -35,7 +33,7 @@ fn on_small_disks(query: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
     let disks = match disks {
         Ok(disks) => disks,
         Err(missing) => {
-            print_skipped("a full disk with `file:` storage", &missing);
+            skip("mounts", &missing);
             return None;
         }
     };
@@ -45,11 +43,6 @@ fn on_small_disks(query: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
         }
     });
     Some((cluster, disks))
-}
-
-pub(crate) fn print_skipped(test: &str, missing: &str) {
-    // The test harness captures the output of `eprintln`, and hides it when the test passes.
-    let _ = writeln!(io::stderr(), "skipped: {test} ({missing})");
 }
 
 fn put_large(cluster: &Cluster) -> CommandOutput {
@@ -149,7 +142,7 @@ fn c18_node_on_btrfs_waits_for_space_with_the_state_in_memory() {
 fn node_on_btrfs_waits_for_space(query: &str) {
     let disk = match SmallDisk::btrfs() {
         Ok(disk) => disk,
-        Err(missing) => return print_skipped("a full disk with btrfs", &missing),
+        Err(missing) => return skip("loop-mounts", &missing),
     };
     let mut cluster = Cluster::configured(1, NO_RESERVE, |nodes| {
         nodes[0].store_in_files(disk.folder().join("data"), query);

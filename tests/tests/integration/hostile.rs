@@ -28,6 +28,7 @@ use coracle_tests::{
     http,
     node::Node,
     peer::{handshake, preamble, read_until_closed, send_until_closed},
+    skip::skip,
     wait::{TIMEOUT, eventually_correct},
 };
 use serde_json::Value;
@@ -142,8 +143,7 @@ fn check_memory(cluster: &Cluster, node: usize, before: Option<u64>) {
 
 fn check_growth(before: Option<u64>, after: Option<u64>) {
     let (Some(before), Some(after)) = (before, after) else {
-        println!("this system does not report the memory of processes");
-        return;
+        return skip("procfs", "this system does not report the memory of processes");
     };
     println!("{} KiB before, {} KiB after", before >> 10, after >> 10);
     assert!(after < before + GROWTH_MAX, "the memory grew from {before} to {after} bytes");

@@ -1,25 +1,17 @@
 //! The HTTP port with real processes: metrics with their dashboard and alerts, and the viewers of the page.
 #![cfg(target_os = "linux")]
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    io::{self, BufRead, Write},
-    path::Path,
-};
+use std::{collections::BTreeSet, fs, io::BufRead, path::Path};
 
 use coracle::level::wire::{Op, Txn};
-use coracle_tests::{cluster::Cluster, http, node::Node, prometheus::Prometheus, small_disk::SmallDisk, wait::TIMEOUT};
+use coracle_tests::{
+    cluster::Cluster, http, node::Node, prometheus::Prometheus, skip::skip, small_disk::SmallDisk, wait::TIMEOUT,
+};
 use serde_json::Value;
 
 const HTTP: [&str; 2] = ["--http", "127.0.0.1:0"];
 /// Maximum memory that ten viewers of a node may take.
 const VIEWERS_BYTES_MAX: u64 = 5 << 20;
-
-pub(super) fn print_skipped(test: &str, missing: &str) {
-    // The test harness captures the output of `eprintln`, and hides it when the test passes.
-    let _ = writeln!(io::stderr(), "skipped: {test} ({missing})");
-}
 
 /// Returns all words in a text that look like names of metrics.
 fn metrics_in(text: &str) -> BTreeSet<&str> {
@@ -52,7 +44,6 @@ fn dashboard_and_alerts_use_existing_metrics() {
 
 #[test]
 fn alerts_fire_for_a_full_disk_a_lost_node_and_a_missing_leader() {
-    const TEST: &str = "alerts of a Prometheus server";
     let disk = SmallDisk::new(80 << 20);
     let mut cluster = Cluster::configured(3, &HTTP, |nodes| {
         if let Ok(disk) = &disk {
@@ -62,7 +53,7 @@ fn alerts_fire_for_a_full_disk_a_lost_node_and_a_missing_leader() {
     let addresses: Vec<String> = cluster.nodes.iter().map(http::address_of).collect();
     let prometheus = match Prometheus::start(&addresses) {
         Ok(prometheus) => prometheus,
-        Err(missing) => return print_skipped(TEST, &missing),
+        Err(missing) => return skip("prometheus", &missing),
     };
     let leader = cluster.leader();
     // Prometheus may have evaluated the alerts before it had asked all nodes.
@@ -73,7 +64,7 @@ fn alerts_fire_for_a_full_disk_a_lost_node_and_a_missing_leader() {
             prometheus.wait_for("CoracleDiskFull", &addresses[0]);
             disk.free();
         }
-        Err(missing) => print_skipped("the alert for a full disk", missing),
+        Err(missing) => skip("mounts", missing),
     }
     let others = cluster.others(leader);
     cluster.nodes[others[0]].kill();

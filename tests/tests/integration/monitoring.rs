@@ -19,11 +19,12 @@ use coracle_tests::{
     node::Node,
     ports,
     prometheus::Prometheus,
+    skip::skip,
     wait::{eventually, wait_until},
 };
 use serde_json::{Value, json};
 
-use super::{http::print_skipped, redis_clients};
+use super::redis_clients;
 
 fn metric(node: &Node, series: &str) -> Option<u64> {
     let metrics = http::get(&http::address_of(node), "/metrics");
@@ -51,7 +52,7 @@ fn serve_http(node: &mut Node) {
 
 fn prometheus(cluster: &Cluster) -> Option<(Prometheus, Vec<String>)> {
     let targets: Vec<String> = cluster.nodes.iter().map(http::address_of).collect();
-    let started = Prometheus::start(&targets).inspect_err(|missing| print_skipped("alerts", missing));
+    let started = Prometheus::start(&targets).inspect_err(|missing| skip("prometheus", missing));
     Some((started.ok()?, targets))
 }
 

@@ -2,13 +2,12 @@
 
 use std::{
     env,
-    io::{self, Write},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::OnceLock,
 };
 
-use coracle_tests::cluster::Cluster;
+use coracle_tests::{cluster::Cluster, skip::skip};
 
 /// Language of the programs in a folder of `tests/clients`.
 pub(super) struct Language {
@@ -107,8 +106,7 @@ impl Language {
             self.check_libraries()
         });
         if let Err(missing) = &checked {
-            // The test harness captures the output of `eprintln`, and hides it when the test passes.
-            let _ = writeln!(io::stderr(), "skipped: a client in {} ({missing})", self.folder);
+            skip(self.folder, missing);
         }
         checked.is_ok()
     }

@@ -4,7 +4,7 @@
 use std::{
     env,
     hash::{BuildHasher, RandomState},
-    io::{self, BufRead, BufReader, Write},
+    io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
@@ -14,6 +14,7 @@ use coracle::{StorageUrl, open_store};
 use coracle_tests::{
     history::{self, Acknowledged},
     power::Rig,
+    skip::skip,
     wait::TIMEOUT,
 };
 
@@ -69,9 +70,7 @@ fn survives_power_cuts(engine: &str, bytes_min: usize) {
         Ok(rig) => rig,
         Err(missing) => {
             assert!(env::var_os("CORACLE_POWER_CUTS").is_none(), "this machine does not support power cuts: {missing}");
-            // The test harness captures the output of `eprintln`, and hides it when the test passes.
-            let _ = writeln!(io::stderr(), "skipped: power cuts with {engine} ({missing}); only its syncs are tested");
-            return;
+            return skip("loop-mounts", &missing);
         }
     };
     let cuts = env::var("CORACLE_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap());

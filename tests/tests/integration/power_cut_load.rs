@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle::level::Level;
-use coracle_tests::{cluster::Cluster, files, node::Node, power::Rig, rng::SeededRng};
+use coracle_tests::{cluster::Cluster, files, node::Node, power::Rig, rng::SeededRng, skip::skip};
 use tokio::{task::JoinHandle, time};
 
 /// Number of power cuts, unless `CORACLE_POWER_CUTS` sets another one. With that variable, the test fails on machines
@@ -176,9 +176,7 @@ async fn cut_power(load: Load) {
         Ok(rig) => rig,
         Err(missing) => {
             assert!(env::var_os("CORACLE_POWER_CUTS").is_none(), "this machine does not support power cuts: {missing}");
-            // The test harness captures the output of `eprintln`, and hides it when the test passes.
-            let _ = writeln!(io::stderr(), "skipped: power cuts under load ({missing})");
-            return;
+            return skip("loop-mounts", &missing);
         }
     };
     let cuts = env::var("CORACLE_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap());

@@ -1,6 +1,4 @@
-//! Collections from version 0.1.1 survive a rolling upgrade while clients use them on old and new nodes (C26).
-//!
-//! The test needs that version's binary in `CORACLE_BIN_0_1_1`. `cargo xtask released 0.1.1` builds it.
+//! Collections from a release survive a rolling upgrade while clients use them on old and new nodes (C26).
 
 use std::{
     collections::BTreeSet,
@@ -13,14 +11,16 @@ use std::{
 };
 
 use coracle::level::procedure::CollectionHead;
-use coracle_core::FORMAT_MAX;
-use coracle_tests::wait::{eventually, wait_until};
+use coracle_tests::{
+    release::{Release, V0_1_1, V0_1_2},
+    wait::{eventually, wait_until},
+};
+use parking_lot::Mutex;
 use redis::{Commands, Connection, Direction, RedisResult};
 
 use super::{
-    cluster_format::previous,
     redis_clients::{connect, start},
-    rolling_upgrade::restart_with,
+    rolling_upgrade::{restart_with, wait_for_latest_format},
 };
 
 /// Number of elements in each collection that no client touches during the upgrade.
@@ -55,7 +55,14 @@ impl Journal {
 }
 
 /// Starts a client that stays with one node. Returns it with the number of its completed rounds.
-fn start_client(address: String, node: usize, is_over: Arc<AtomicBool>) -> (JoinHandle<Journal>, Arc<AtomicUsize>) {
+///
+/// The client holds `turn` during each round.
+fn start_client(
+    address: String,
+    node: usize,
+    turn: Arc<Mutex<()>>,
+    is_over: Arc<AtomicBool>,
+) -> (JoinHandle<Journal>, Arc<AtomicUsize>) {
     let rounds = Arc::new(AtomicUsize::new(0));
     let completed = rounds.clone();
     let client = thread::spawn(move || {
@@ -63,6 +70,7 @@ fn start_client(address: String, node: usize, is_over: Arc<AtomicBool>) -> (Join
         for job in (node..).step_by(3).take_while(|_| !is_over.load(Ordering::Relaxed)) {
             // Before format 7, LMOVE starves beside clients that pause for less than a round takes.
             thread::sleep(Duration::from_millis(10) + 3 * last_round);
+            let _turn = turn.lock();
             let started = Instant::now();
             let Ok(mut connected) = connection.take().map_or_else(|| connect(&address), Ok) else { continue };
             match journal.work(&mut connected, job) {
@@ -127,14 +135,16 @@ fn check_jobs(connection: &mut Connection, journals: &[Journal]) {
     assert!(lost.len() <= journals.iter().map(|journal| journal.failed_pops).sum(), "lost jobs: {lost:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
-    let Some(previous) = previous() else { return };
+fn upgrade_under_queue_traffic(release: Release) {
+    let Some(previous) = release.binary() else { return };
     let (mut cluster, addresses) = start(|nodes| nodes.iter_mut().for_each(|it| it.program = Some(previous.clone())));
     let fill = || fill_idle(&mut connect(&addresses[0])?);
     eventually("the collections are written", || fill().map_err(|error| error.to_string()));
     let is_over = Arc::new(AtomicBool::new(false));
-    let clients = [0, 1, 2].map(|node| start_client(addresses[node].clone(), node, is_over.clone()));
+    // Version 0.1.2 can lose concurrent writes to one collection when the leader changes, so its clients take turns.
+    let shared = Arc::new(Mutex::new(()));
+    let turn = || if release == V0_1_2 { shared.clone() } else { Arc::default() };
+    let clients = [0, 1, 2].map(|node| start_client(addresses[node].clone(), node, turn(), is_over.clone()));
     let wait_for_progress = || {
         let goals = clients.each_ref().map(|(_, rounds)| rounds.load(Ordering::Relaxed) + 10);
         for ((client, rounds), goal) in clients.iter().zip(goals) {
@@ -148,9 +158,7 @@ async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
         addresses.iter().for_each(|address| check_idle(address));
         restart_with(&mut cluster, node, None);
     }
-    wait_until("the cluster has switched its format", || {
-        cluster.statuses().iter().all(|status| status["format"] == FORMAT_MAX)
-    });
+    wait_for_latest_format(&cluster);
     wait_for_progress();
     is_over.store(true, Ordering::Relaxed);
     let journals = clients.map(|(client, _)| client.join().unwrap());
@@ -164,4 +172,14 @@ async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
         check_idle(address);
         check_jobs(&mut connect(address).unwrap(), &journals);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
+    upgrade_under_queue_traffic(V0_1_1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn c26_collections_from_0_1_2_survive_an_upgrade_under_queue_traffic() {
+    upgrade_under_queue_traffic(V0_1_2);
 }

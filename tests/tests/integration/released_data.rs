@@ -1,6 +1,6 @@
-//! Data written by version 0.1.1 opens whole, and its log replays with the results of cluster format 3 (C26).
+//! Data written by a release opens whole, and its log replays with the results of its cluster format (C26).
 //!
-//! The archives in `tests/fixtures/0.1.1` come from [`write_fixture`], which runs that version's binary as a single
+//! The archives in `tests/fixtures/VERSION` come from [`write_fixture`], which runs that version's binary as a single
 //! node, writes the data below through its gRPC and Redis ports, and stops it with SIGTERM or, for `*-killed`, SIGKILL.
 //! Each archive holds the node's `data`, and the files that the same binary exported from it:
 //!
@@ -13,9 +13,12 @@
 //! For `redis`, `data` is the append-only directory of a Redis 7 server. To write the archives again:
 //!
 //! ```text
-//! CORACLE_BIN_0_1_1=$(cargo xtask released 0.1.1 | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
+//! CORACLE_BIN_0_1_2=$(cargo xtask released 0.1.2 | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
 //! cargo test -p coracle-tests --test integration released_data::fresh
 //! ```
+
+mod format_9;
+mod typed;
 
 use std::{
     env, fs,
@@ -45,11 +48,10 @@ use coracle_tests::{
     node::Node,
     ports,
     redis::Redis,
+    release::{Release, V0_1_1, V0_1_2},
     wait::TIMEOUT,
 };
 use tempfile::TempDir;
-
-use crate::cluster_format::previous;
 
 const FIXTURES: [&str; 7] =
     ["file", "file-killed", "file-memory", "file-memory-killed", "sled", "sled-killed", "redis"];
@@ -136,13 +138,22 @@ fn command(line: &str) -> redis::Cmd {
     redis::cmd(words[0]).arg(&words[1..]).clone()
 }
 
-fn archive(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/0.1.1/{name}.tar.gz"))
+fn archive(release: Release, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/{}/{name}.tar.gz", release.version))
 }
 
-fn unpack(name: &str) -> TempDir {
+/// Replaces an archive with the contents of `folder`, if `CORACLE_WRITE_FIXTURES` is set.
+fn pack_on_request(release: Release, name: &str, folder: &Path) {
+    if env::var_os("CORACLE_WRITE_FIXTURES").is_some() {
+        let archive = archive(release, name);
+        fs::create_dir_all(archive.parent().unwrap()).unwrap();
+        run(Command::new("tar").arg("-czf").arg(archive).arg("-C").arg(folder).arg("."));
+    }
+}
+
+fn unpack(release: Release, name: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    run(Command::new("tar").arg("-xzf").arg(archive(name)).arg("-C").arg(folder.path()));
+    run(Command::new("tar").arg("-xzf").arg(archive(release, name)).arg("-C").arg(folder.path()));
     folder
 }
 
@@ -215,8 +226,8 @@ async fn write_tail(single: &Single) {
     db.put("id/pin", pin.0.to_string()).await.unwrap();
 }
 
-/// Writes the contents of one archive with the binary of version 0.1.1.
-async fn write_fixture(name: &str, binary: &Path) -> TempDir {
+/// Writes the contents of one archive with a release's binary.
+async fn write_fixture(release: Release, name: &str, binary: &Path) -> TempDir {
     let (folder, mut redis) = (tempfile::tempdir().unwrap(), (name == "redis").then(Redis::start));
     let path = |name: &str| folder.path().join(name);
     let mut single = Single::start(|node| {
@@ -224,7 +235,10 @@ async fn write_fixture(name: &str, binary: &Path) -> TempDir {
         node.storage = Some(storage(name, &path("data"), redis.as_ref()));
     });
     write_base(&single).await;
-    write_tail(&single).await;
+    match release {
+        V0_1_1 => write_tail(&single).await,
+        _ => format_9::write(&single, name == "file-killed").await,
+    }
     for (export, file) in [("backup", "backup"), ("dump", "dump.ndjson"), ("dump", "dump.csv")] {
         single.admin(&[export, &text(&path(file))]);
     }
@@ -244,7 +258,7 @@ async fn write_fixture(name: &str, binary: &Path) -> TempDir {
 }
 
 /// Checks the data that every kind of copy includes.
-async fn check_keys(single: &Single, user: Option<&str>) {
+async fn check_keys(release: Release, single: &Single, user: Option<&str>) {
     let db = Level::new(single.client(user));
     let keys = db.prefix("key-").collect_all().await.unwrap();
     let expected = (0..120).filter(|number| *number != 7);
@@ -253,8 +267,12 @@ async fn check_keys(single: &Single, user: Option<&str>) {
     for key in ["expiring", "app:leased", "app:zset"] {
         assert!(db.time_to_live(key).await.unwrap().unwrap() > YEAR / 2, "{key}");
     }
-    assert_eq!(db.get("app:revoked").await, Ok(None), "the revocation keeps its result");
-    assert_eq!(db.get("app:visits").await.unwrap().unwrap(), "2", "the removed user's session was still open");
+    if release == V0_1_1 {
+        assert_eq!(db.get("app:revoked").await, Ok(None), "the revocation keeps its result");
+        assert_eq!(db.get("app:visits").await.unwrap().unwrap(), "2", "the removed user's session was still open");
+    } else {
+        format_9::check_keys(single, user).await;
+    }
     let mut redis = single.redis(user);
     for (line, expected) in REDIS_READS {
         assert_eq!(command(line).query::<Vec<String>>(&mut redis).unwrap().join(" "), expected);
@@ -263,14 +281,17 @@ async fn check_keys(single: &Single, user: Option<&str>) {
 }
 
 /// Checks keys, users, leases and sessions, after the switch to the latest format.
-async fn check_all(single: &Single) {
+async fn check_all(release: Release, single: &Single) {
     let (admin, app) = (single.client(Some("admin")), single.client(Some("app")));
     let endpoint = single.cluster.nodes[0].endpoint();
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !admin.measure(&endpoint).await.is_ok_and(|measured| measured.format == FORMAT_MAX) {
         assert!(tokio::time::Instant::now() < deadline, "the cluster did not switch its format");
     }
-    check_keys(single, Some("admin")).await;
+    check_keys(release, single, Some("admin")).await;
+    if release == V0_1_2 {
+        format_9::check_settings(single).await;
+    }
     let db = Level::new(admin);
     let id = async |key| std::str::from_utf8(&db.get(key).await.unwrap().unwrap()).unwrap().parse::<u64>().unwrap();
     let (txn, once) = visit(SessionId(id("id/session").await));
@@ -287,7 +308,7 @@ async fn check_all(single: &Single) {
     assert!(matches!(removed, Err(Error::Unauthenticated(_))), "{removed:?}");
 }
 
-/// Loads a backup into a state machine. Returns it, and the revision that the removed user had pinned.
+/// Loads a backup into a state machine. Returns it, and the revision that was pinned at the end of the log.
 fn install(backup: &[u8]) -> (LevelMachine, Revision) {
     let mut pin = 0;
     let summary = read_backup(&mut &backup[..], |found| {
@@ -302,23 +323,27 @@ fn install(backup: &[u8]) -> (LevelMachine, Revision) {
     (machine, Revision(pin))
 }
 
-/// Replays a stopped node's log, and compares the whole state with the one that version 0.1.1 reached.
-fn check_replay(name: &str, url: &str, folder: &Path) {
+/// Replays a stopped node's log, and compares the whole state with the one that the release reached.
+fn check_replay(release: Release, name: &str, url: &str, folder: &Path) {
     let (mut expected, pin) = install(&fs::read(folder.join("replayed")).unwrap());
     let mut node = StoppedNode::open(&url.parse().unwrap(), &StoreOptions::default()).unwrap();
     if name == "file-killed" || name == "file-memory-killed" {
-        // The revocation is the last write before the pin.
+        // Version 0.1.1's revocation is the last write before the pin.
         assert!(node.log().applied.0 + 2 < pin.0, "{name}: the state already includes the entries to replay");
     }
     let mut backup = Vec::new();
     std::io::copy(&mut node.backup().unwrap(), &mut backup).unwrap();
     let (mut found, _) = install(&backup);
-    assert_eq!((found.format(), found.state_hash().unwrap()), (3, expected.state_hash().unwrap()), "{name}");
+    assert_eq!(
+        (found.format(), found.state_hash().unwrap()),
+        (release.format, expected.state_hash().unwrap()),
+        "{name}"
+    );
     let pinned = found.query(&encode_query(&Query::GetMany { at: Some(pin), keys: Vec::new() })).unwrap();
-    assert!(decode_answer(&pinned).is_ok(), "{name}: removing a user keeps its pin in format 3");
+    assert!(decode_answer(&pinned).is_ok(), "{name}: the pin is gone");
 }
 
-async fn check_fixture(name: &str, folder: &Path) {
+async fn check_fixture(release: Release, name: &str, folder: &Path) {
     let mut redis = (name == "redis").then(Redis::start);
     let (data, copy) = (folder.join("data"), tempfile::tempdir().unwrap());
     copy_folder(&data, copy.path());
@@ -327,51 +352,86 @@ async fn check_fixture(name: &str, folder: &Path) {
         redis.restore(&copy);
         redis.restart();
     }
-    check_replay(name, &storage(name, copy.path(), redis.as_ref()), folder);
-    check_all(&Single::start(|node| node.storage = Some(storage(name, &data, redis.as_ref())))).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_data_of_0_1_1_opens_whole_and_replays_with_its_old_results() {
-    for name in FIXTURES {
-        check_fixture(name, unpack(name).path()).await;
+    check_replay(release, name, &storage(name, copy.path(), redis.as_ref()), folder);
+    let single = Single::start(|node| node.storage = Some(storage(name, &data, redis.as_ref())));
+    check_all(release, &single).await;
+    if release == V0_1_2 {
+        format_9::check_history(&single).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_of_0_1_1_restores_whole() {
-    let folder = unpack("file");
+async fn check_backup(release: Release) {
+    let folder = unpack(release, "file");
     let backup = text(&folder.path().join("backup"));
-    check_all(&Single::start(|node| {
+    let restored = Single::start(|node| {
         coracle(["restore", &backup, "--storage", &format!("file:{}", text(&node.data))]).expect(0);
-    }))
-    .await;
+    });
+    check_all(release, &restored).await;
     let single = Single::start(|_| {});
     single.cluster.cli(&["restore", &backup, "--prefix", ""]).expect(0);
-    check_keys(&single, None).await;
+    check_keys(release, &single, None).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dumps_of_0_1_1_load_whole() {
-    let folder = unpack("file");
+async fn check_dumps(release: Release) {
+    let folder = unpack(release, "file");
     for file in ["dump.ndjson", "dump.csv"] {
         let single = Single::start(|_| {});
         command("ZADD app:zset 9 two 10 extra").exec(&mut single.redis(None)).unwrap();
         let dump = fs::read(folder.path().join(file)).unwrap();
         coracle_with(["load", "--endpoints", &single.cluster.endpoints()], &dump).expect(0);
-        check_keys(&single, None).await;
+        check_keys(release, &single, None).await;
+    }
+}
+
+async fn check_fresh_data(release: Release, names: &[&str]) {
+    let Some(binary) = release.binary() else { return };
+    for name in names {
+        let folder = write_fixture(release, name, &binary).await;
+        pack_on_request(release, name, folder.path());
+        check_fixture(release, name, folder.path()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fresh_data_of_0_1_1_opens_whole() {
-    let Some(binary) = previous() else { return };
+async fn c26_data_of_0_1_1_opens_whole_and_replays_with_its_old_results() {
     for name in FIXTURES {
-        let folder = write_fixture(name, &binary).await;
-        if env::var_os("CORACLE_WRITE_FIXTURES").is_some() {
-            fs::create_dir_all(archive(name).parent().unwrap()).unwrap();
-            run(Command::new("tar").arg("-czf").arg(archive(name)).arg("-C").arg(folder.path()).arg("."));
-        }
-        check_fixture(name, folder.path()).await;
+        check_fixture(V0_1_1, name, unpack(V0_1_1, name).path()).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_0_1_1_restores_whole() {
+    check_backup(V0_1_1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dumps_of_0_1_1_load_whole() {
+    check_dumps(V0_1_1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fresh_data_of_0_1_1_opens_whole() {
+    check_fresh_data(V0_1_1, &FIXTURES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_data_of_0_1_2_opens_whole_and_replays_with_its_old_results() {
+    for name in format_9::FIXTURES {
+        check_fixture(V0_1_2, name, unpack(V0_1_2, name).path()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_0_1_2_restores_whole() {
+    check_backup(V0_1_2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dumps_of_0_1_2_load_whole() {
+    check_dumps(V0_1_2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fresh_data_of_0_1_2_opens_whole() {
+    check_fresh_data(V0_1_2, &format_9::FIXTURES).await;
 }

@@ -1,7 +1,4 @@
 //! The nodes of a cluster are replaced one by one, by a newer version and back, while clients write (C26).
-//!
-//! The tests need the binaries of versions 0.1.0 and 0.1.1, in `CORACLE_BIN_0_1_0` and `CORACLE_BIN_0_1_1`.
-//! `cargo xtask released` builds them.
 
 use std::path::Path;
 
@@ -10,11 +7,11 @@ use coracle_tests::{
     cluster::Cluster,
     ledger::Ledger,
     node::Node,
-    ports, state,
+    ports,
+    release::{Release, V0_1_0, V0_1_1, V0_1_2},
+    state,
     wait::{TIMEOUT, eventually, wait_until},
 };
-
-use crate::cluster_format::{previous, released};
 
 #[track_caller]
 fn stop(node: &mut Node) {
@@ -49,9 +46,8 @@ fn downgrade(cluster: &mut Cluster, node: usize, released: &Path) {
     node.expect_ready();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_nodes_are_upgraded_and_downgraded_one_by_one_under_load() {
-    let Some(released) = released() else { return };
+async fn upgrade_and_replace_under_load(release: Release) {
+    let Some(released) = release.binary() else { return };
     let all = [0, 1, 2];
     let mut cluster =
         Cluster::configured(3, &[], |nodes| nodes.iter_mut().for_each(|node| node.program = Some(released.clone())));
@@ -73,13 +69,31 @@ async fn c26_nodes_are_upgraded_and_downgraded_one_by_one_under_load() {
         cluster.leader();
         ledger.wait_for_progress();
     }
-    // Leases need a later format than that of the released version.
-    eventually("the cluster has switched its format", || {
+    wait_for_latest_format(&cluster);
+    // Version 0.1.0 has no leases.
+    eventually("a lease is granted", || {
         let granted = cluster.cli(&["lease", "grant", "1m"]);
         if granted.code == Some(0) { Ok(()) } else { Err(granted.stderr) }
     });
     check_ledger(&cluster, ledger).await;
-    expect_rejected_by(&mut cluster.nodes[0], &released);
+    check_downgrade(&mut cluster, release, &released);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_nodes_of_0_1_0_are_upgraded_and_downgraded_one_by_one_under_load() {
+    upgrade_and_replace_under_load(V0_1_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_nodes_of_0_1_2_are_upgraded_and_downgraded_one_by_one_under_load() {
+    upgrade_and_replace_under_load(V0_1_2).await;
+}
+
+#[track_caller]
+pub(crate) fn wait_for_latest_format(cluster: &Cluster) {
+    wait_until("the cluster has switched its format", || {
+        cluster.statuses().iter().all(|status| status["format"] == FORMAT_MAX)
+    });
 }
 
 /// Stops the writers, and checks that every node has all acknowledged writes.
@@ -92,9 +106,14 @@ async fn check_ledger(cluster: &Cluster, ledger: Ledger) {
     }
 }
 
-/// Checks that an older binary rejects the node's directory, and leaves it usable.
+/// Checks that a release opens a directory in the latest format if it supports that, and otherwise leaves it usable.
 #[track_caller]
-fn expect_rejected_by(node: &mut Node, older: &Path) {
+fn check_downgrade(cluster: &mut Cluster, release: Release, older: &Path) {
+    if release.format == FORMAT_MAX {
+        restart_with(cluster, 0, Some(older));
+        return;
+    }
+    let node = &mut cluster.nodes[0];
     stop(node);
     node.program = Some(older.to_owned());
     node.start();
@@ -157,9 +176,8 @@ fn check_redis_ports(cluster: &Cluster, addresses: &[String], leaders: &[usize],
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_cluster_mixed_with_0_1_1_keeps_format_3_until_the_last_upgrade() {
-    let Some(previous) = previous() else { return };
+async fn keeps_format_until_the_last_upgrade(release: Release) {
+    let Some(previous) = release.binary() else { return };
     let mut addresses = Vec::new();
     let mut cluster = Cluster::configured(3, &[], |nodes| {
         addresses = nodes.iter().map(|_| format!("127.0.0.1:{}", ports::free())).collect();
@@ -172,22 +190,30 @@ async fn c26_cluster_mixed_with_0_1_1_keeps_format_3_until_the_last_upgrade() {
     ledger.wait_for_progress();
     for node in [0, 1] {
         restart_with(&mut cluster, node, None);
-        check_redis_ports(&cluster, &addresses, &[2, node], 3);
+        check_redis_ports(&cluster, &addresses, &[2, node], release.format);
         ledger.wait_for_progress();
     }
     // Before the switch, a node can go back with its data, including snapshots that the new version wrote.
     cluster.cli_at(1, &["snapshot"]).expect(0);
     restart_with(&mut cluster, 1, Some(&previous));
-    check_redis_ports(&cluster, &addresses, &[1], 3);
+    check_redis_ports(&cluster, &addresses, &[1], release.format);
     for node in [1, 2] {
         ledger.wait_for_progress();
         restart_with(&mut cluster, node, None);
     }
-    wait_until("the cluster has switched its format", || {
-        cluster.statuses().iter().all(|status| status["format"] == FORMAT_MAX)
-    });
+    wait_for_latest_format(&cluster);
     check_redis_ports(&cluster, &addresses, &[2], FORMAT_MAX);
     ledger.wait_for_progress();
     check_ledger(&cluster, ledger).await;
-    expect_rejected_by(&mut cluster.nodes[0], &previous);
+    check_downgrade(&mut cluster, release, &previous);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_cluster_mixed_with_0_1_1_keeps_format_3_until_the_last_upgrade() {
+    keeps_format_until_the_last_upgrade(V0_1_1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_cluster_mixed_with_0_1_2_serves_redis_clients_under_either_leader() {
+    keeps_format_until_the_last_upgrade(V0_1_2).await;
 }

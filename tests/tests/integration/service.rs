@@ -11,6 +11,7 @@ use coracle_tests::{
     binary::binary,
     cli::{coracle, shell},
     node::Node,
+    skip::skip,
     wait::TIMEOUT,
 };
 
@@ -96,8 +97,7 @@ fn unit_for_systemd_is_valid() {
     // The program has to exist.
     fs::write(&file, unit.replace("/usr/local/bin/coracle", &binary().display().to_string())).unwrap();
     let Ok(output) = Command::new("systemd-analyze").arg("verify").arg(&file).output() else {
-        eprintln!("skipped: systemd-analyze is not installed");
-        return;
+        return skip("systemd", "systemd-analyze is not installed");
     };
     let problems = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && !problems.contains("coracle.service"), "{problems}");

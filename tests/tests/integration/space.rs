@@ -4,11 +4,12 @@ use coracle_tests::{
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,
     ports,
+    release::{V0_1_1, V0_1_2},
     wait::{eventually, eventually_correct},
 };
 use redis::Connection;
 
-use super::{cluster_format::previous, redis_clients};
+use super::{redis_clients, rolling_upgrade::restart_with};
 
 const QUOTA: &str = "quota exceeded";
 const LOW_SPACE: &str = "disk reserve";
@@ -83,7 +84,7 @@ fn c30_quota_holds_on_all_ports_and_engines_and_across_restarts() {
 
 #[test]
 fn c26_data_of_0_1_1_is_counted_after_the_last_upgrade() {
-    let Some(previous) = previous() else { return };
+    let Some(previous) = V0_1_1.binary() else { return };
     let (mut cluster, _) = start(|at, node| node.program = (at == 0).then(|| previous.clone()));
     // More keys than the switch itself counts.
     let lines: String = (1000..2000).map(|key| format!("{{\"key\":\"{key}\",\"value\":\"v\"}}\n")).collect();
@@ -100,15 +101,30 @@ fn c26_data_of_0_1_1_is_counted_after_the_last_upgrade() {
     wait_for_all(&cluster, "data_bytes", 5000);
 }
 
+#[test]
+fn c26_quota_holds_in_a_cluster_mixed_with_0_1_2() {
+    let Some(previous) = V0_1_2.binary() else { return };
+    let (mut cluster, _) = start(|at, node| node.program = (at < 2).then(|| previous.clone()));
+    succeeds(&cluster, &["put", "key", "value"]);
+    succeeds(&cluster, &["quota", "set", "10B"]);
+    for node in [0, 1] {
+        is_refused(&cluster, &["put", "another", "value"], QUOTA);
+        wait_for_all(&cluster, "data_bytes", 8);
+        restart_with(&mut cluster, node, None);
+    }
+    is_refused(&cluster, &["put", "another", "value"], QUOTA);
+    wait_for_all(&cluster, "data_bytes", 8);
+}
+
 /// Three disks of 96 MiB fill up together.
 #[cfg(target_os = "linux")]
 #[test]
 fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
-    use coracle_tests::small_disk::SmallDisk;
+    use coracle_tests::{skip::skip, small_disk::SmallDisk};
     let disks: Result<Vec<_>, String> = (0..3).map(|_| SmallDisk::new(96 << 20)).collect();
     let disks = match disks {
         Ok(disks) => disks,
-        Err(missing) => return super::full_disk::print_skipped("the disk reserve", &missing),
+        Err(missing) => return skip("mounts", &missing),
     };
     let (mut cluster, redis) = start(|at, node| node.store_in_files(disks[at].folder().join("data"), ""));
     succeeds(&cluster, &["put", "small", "1"]);

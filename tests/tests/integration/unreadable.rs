@@ -2,17 +2,14 @@
 //! bits.
 #![cfg(target_os = "linux")]
 
-use std::io::{self, Write};
-
-use coracle_tests::{cluster::Cluster, node::NotReady, small_disk::SmallDisk, wait::eventually_correct};
+use coracle_tests::{cluster::Cluster, node::NotReady, skip::skip, small_disk::SmallDisk, wait::eventually_correct};
 
 /// Starts three nodes, the first one on btrfs. Returns `None` if this machine does not support that.
 fn on_btrfs(extra: &[&str]) -> Option<(SmallDisk, Cluster)> {
     let disk = match SmallDisk::btrfs() {
         Ok(disk) => disk,
         Err(missing) => {
-            // The test harness captures the output of `eprintln`, and hides it when the test passes.
-            let _ = writeln!(io::stderr(), "skipped: unreadable sectors with `file:` storage ({missing})");
+            skip("loop-mounts", &missing);
             return None;
         }
     };

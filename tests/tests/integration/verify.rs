@@ -7,11 +7,13 @@ use coracle_tests::{
     cluster::Cluster,
     http,
     prometheus::Prometheus,
+    release::{V0_1_1, V0_1_2},
+    skip::skip,
     wait::{eventually, wait_until},
 };
 use serde_json::{Value, json};
 
-use crate::cluster_format::previous;
+use crate::redis_clients;
 
 /// Adds a key to one replica through the storage layer, so that all checksums stay valid.
 fn diverge(cluster: &mut Cluster, node: usize) {
@@ -65,9 +67,9 @@ fn c29_first_comparison_only_raises_an_alarm_until_the_operator_trusts_the_major
             && cluster.nodes[0].log().contains("replicas have diverged")
     });
     let targets = [http::address_of(&cluster.nodes[0])];
-    // The other alert tests report a missing Prometheus.
-    if let Ok(prometheus) = Prometheus::start(&targets) {
-        prometheus.wait_for("CoracleReplicasDiverged", &targets[0]);
+    match Prometheus::start(&targets) {
+        Ok(prometheus) => prometheus.wait_for("CoracleReplicasDiverged", &targets[0]),
+        Err(missing) => skip("prometheus", &missing),
     }
     assert_eq!(rebuilt(&cluster), [0; 0]);
 
@@ -102,8 +104,8 @@ fn c29_periodic_comparison_rebuilds_a_diverged_replica_without_an_operator() {
 }
 
 #[test]
-fn c26_cluster_with_an_older_member_starts_no_comparison() {
-    let Some(previous) = previous() else { return };
+fn c26_cluster_mixed_with_0_1_1_starts_no_comparison() {
+    let Some(previous) = V0_1_1.binary() else { return };
     let cluster = Cluster::configured(3, &[], |nodes| {
         nodes[2].program = Some(previous.clone());
         nodes[..2].iter_mut().for_each(|node| node.extra.extend(["--verify-interval".into(), "100ms".into()]));
@@ -112,4 +114,25 @@ fn c26_cluster_with_an_older_member_starts_no_comparison() {
     let refused = cluster.cli(&["verify"]).stderr_has(&["cluster format 5"]);
     assert_ne!(refused.code, Some(0));
     assert_eq!(cluster.status(0)["comparison"], Value::Null);
+}
+
+#[test]
+fn c26_replicas_of_0_1_2_agree_with_newer_ones() {
+    let Some(previous) = V0_1_2.binary() else { return };
+    let (mut cluster, addresses) = redis_clients::start(|nodes| nodes[2].program = Some(previous.clone()));
+    for leader in [2, 0] {
+        wait_until("the chosen node leads", || {
+            cluster.cli(&["transfer", &cluster.id(leader)]);
+            cluster.is_leader(leader)
+        });
+        for address in &addresses {
+            let mut writes = redis::pipe();
+            writes.hset("hash", address, leader).zadd("zset", address, leader).set_ex(address, leader, 100_000);
+            let write = || writes.exec(&mut redis_clients::connect(address)?);
+            eventually("the writes succeed", || write().map_err(|error| error.to_string()));
+        }
+        assert_eq!(verify(&cluster, "agreed", 0)["diverged"], json!([]));
+    }
+    diverge(&mut cluster, 2);
+    assert_eq!(verify(&cluster, "unconfirmed", 65)["diverged"], json!([cluster.id(2)]));
 }

@@ -146,13 +146,13 @@ fn sockets(table: &str, port: u16) -> Vec<String> {
     table.lines().filter_map(name).collect()
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
 
     #[test]
     fn cut_link_drops_messages_in_one_direction() {
-        let Some(links) = Links::new() else { return };
+        let links = Links::new().unwrap();
         let node = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         links.open(2, proxy, node.local_addr().unwrap().port()).unwrap();

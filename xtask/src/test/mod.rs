@@ -3,6 +3,7 @@
 mod deadline;
 mod output;
 mod runner;
+mod skips;
 mod suite;
 
 use std::{ffi::OsString, num::NonZero};
@@ -12,6 +13,7 @@ use clap::Args;
 
 pub(crate) use self::{
     output::{Counts, failed},
+    skips::skips,
     suite::{Suite, build},
 };
 use crate::{
@@ -29,6 +31,9 @@ pub(crate) struct Options {
     /// Number of test binaries to run in parallel
     #[arg(long, value_name = "N", default_value = "3")]
     jobs: NonZero<usize>,
+    /// Fail if a test is skipped, unless what it needs is in this comma-separated list [default: allow all skips]
+    #[arg(long, value_name = "REQUIREMENTS", value_delimiter = ',', conflicts_with = "args")]
+    allow_skips: Option<Vec<String>>,
     /// Run only `cargo test --workspace` with these arguments
     #[arg(last = true)]
     args: Vec<OsString>,
@@ -48,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let server = redis::server()?;
     println!("== CORACLE_BIN={}\n== {}={}", built.binary.display(), redis::SERVER_VARIABLE, server.display());
-    let etcd = crate::bench::etcd().inspect_err(|error| println!("note: skipping the comparison with etcd: {error:#}"));
+    let etcd = crate::bench::etcd().inspect_err(|error| println!("== {error:#}"));
     let mut variables = vec![("CORACLE_BIN", built.binary), (redis::SERVER_VARIABLE, server)];
     variables.extend(etcd.map(|etcd| ("CORACLE_TEST_ETCD", etcd)));
     if !options.args.is_empty() {
@@ -62,5 +67,5 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let packages = ["test", "--package", "coracle-sim", "--package", alone::SHARED];
     let bugs = ["--no-default-features", "--features", "bugs", "--test", "bugs", "--test", "schedules"];
     suites.push(Suite::command("deliberate bugs in the simulator", &[&packages[..], &bugs].concat()));
-    runner::run_all(suites, &variables, options.jobs.get()).context("tests failed")
+    runner::run_all(suites, &variables, options.jobs.get(), options.allow_skips.as_deref()).context("tests failed")
 }

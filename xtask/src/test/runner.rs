@@ -1,7 +1,7 @@
 //! Runs test binaries in parallel.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     path::PathBuf,
     process::Stdio,
     thread,
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::{
     deadline::late_tests,
     output::{Counts, failed},
+    skips::{Skip, skips},
     suite::Suite,
 };
 
@@ -31,11 +32,29 @@ struct Outcome {
 ///
 /// Tests that only missed a deadline run once more at the end, one suite at a time, because the machine may have been
 /// too busy. If they pass then, they are reported as unstable. Any other failure fails the run.
-pub(crate) fn run_all(suites: Vec<Suite>, variables: &Variables, jobs: usize) -> Result<()> {
-    run_with(suites, jobs, |suite, only| run(suite, only, variables))
+///
+/// With `allowed`, so does a skipped test whose requirement is not in that list.
+pub(crate) fn run_all(
+    suites: Vec<Suite>,
+    variables: &Variables,
+    jobs: usize,
+    allowed: Option<&[String]>,
+) -> Result<()> {
+    run_with(suites, jobs, allowed, |suite, only| run(suite, only, variables))
 }
 
-fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> Outcome + Sync) -> Result<()> {
+fn run_with(
+    suites: Vec<Suite>,
+    jobs: usize,
+    allowed: Option<&[String]>,
+    run: impl Fn(&Suite, &[String]) -> Outcome + Sync,
+) -> Result<()> {
+    let skipped = Mutex::new(BTreeSet::new());
+    let run = |suite: &Suite, only: &[String]| {
+        let outcome = run(suite, only);
+        skipped.lock().extend(skips(&outcome.output).into_iter().map(|skip| (suite.name.clone(), skip)));
+        outcome
+    };
     println!("== {} test binaries, {jobs} at a time", suites.len());
     let waiting = Mutex::new(VecDeque::from(suites));
     let finished = Mutex::new((Counts::default(), Vec::new()));
@@ -75,11 +94,25 @@ fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> 
     for name in &unstable {
         println!("UNSTABLE  {name}: missed a deadline under load, passed alone");
     }
-    println!("\n{} passed, {} failed, {} skipped", counts.passed, counts.failed, counts.ignored);
+    let skipped = skipped.into_inner();
+    for (suite, skip) in &skipped {
+        println!("SKIPPED  {suite}: {skip}");
+        if allowed.is_some_and(|allowed| !allowed.contains(&skip.requirement)) {
+            broken.push(format!("{suite}: skip not allowed: {skip}"));
+        }
+    }
+    println!("\n{}", summary(counts, skipped.iter().map(|(suite, skip)| (suite.as_str(), skip))));
     if !broken.is_empty() {
         bail!("{}", broken.join("\n"));
     }
     Ok(())
+}
+
+/// Formats the counts. The test harness counts a test that returns early as passed.
+fn summary<'a>(counts: Counts, skips: impl Iterator<Item = (&'a str, &'a Skip)>) -> String {
+    let skipped = skips.map(|(suite, skip)| (suite, &skip.test)).collect::<BTreeSet<_>>().len() as u64;
+    let passed = (counts.passed + counts.ignored).saturating_sub(skipped);
+    format!("{passed} passed, {} failed, {skipped} skipped", counts.failed)
 }
 
 fn next(waiting: &Mutex<VecDeque<Suite>>) -> Option<Suite> {
@@ -110,7 +143,8 @@ fn report(suite: &Suite, outcome: &Outcome) -> Counts {
     let counts = Counts::read(&outcome.output);
     let (seconds, name) = (outcome.duration.as_secs_f64(), &suite.name);
     if outcome.succeeded {
-        println!("{seconds:7.1} s  {name}: {} passed", counts.passed);
+        let skipped = skips(&outcome.output);
+        println!("{seconds:7.1} s  {name}: {}", summary(counts, skipped.iter().map(|skip| (name.as_str(), skip))));
     } else {
         println!("\n{seconds:7.1} s  FAILED  {name}: {}\n{}", outcome.status, outcome.output);
     }
@@ -131,7 +165,7 @@ mod tests {
     /// Runs a suite with these outputs. Returns whether the run passed, and the tests that each attempt selected.
     fn attempts(outputs: [&str; 2]) -> (bool, Vec<Vec<String>>) {
         let selected = Mutex::new(Vec::new());
-        let result = run_with(vec![Suite::command("suite", &[])], 1, |_, only| {
+        let result = run_with(vec![Suite::command("suite", &[])], 1, None, |_, only| {
             let mut selected = selected.lock();
             let output = outputs[selected.len()].to_owned();
             selected.push(only.to_vec());
@@ -139,6 +173,32 @@ mod tests {
             Outcome { succeeded, status: String::new(), output, duration: Duration::ZERO }
         });
         (result.is_ok(), selected.into_inner())
+    }
+
+    const SKIPPED: &str = "test c ... ignored\ntest result: ok. 5 passed; 0 failed; 1 ignored;\n\
+        skipped: a needs mounts: not root\nskipped: a needs go: not installed\n";
+
+    #[test]
+    fn skipped_tests_are_not_counted_as_passed() {
+        let skipped = skips(SKIPPED);
+        let line = summary(Counts::read(SKIPPED), skipped.iter().map(|skip| ("suite", skip)));
+        assert_eq!(line, "4 passed, 0 failed, 2 skipped");
+    }
+
+    #[test]
+    fn skip_fails_the_run_unless_it_is_allowed() {
+        let run = |allowed: Option<&[String]>| {
+            run_with(vec![Suite::command("suite", &[])], 1, allowed, |_, _| Outcome {
+                succeeded: true,
+                status: String::new(),
+                output: SKIPPED.to_owned(),
+                duration: Duration::ZERO,
+            })
+        };
+        let all = ["go", "--ignored", "mounts"].map(str::to_owned);
+        run(None).unwrap();
+        run(Some(&all)).unwrap();
+        assert_eq!(run(Some(&all[..2])).unwrap_err().to_string(), "suite: skip not allowed: a needs mounts: not root");
     }
 
     #[test]

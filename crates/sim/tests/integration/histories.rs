@@ -35,7 +35,8 @@ fn verdict_of_file(folder: &Path, name: &str, model: &str) -> String {
 fn external_histories_get_their_known_verdicts() {
     let Some(folder) = std::env::var_os(FOLDER) else {
         // `eprintln!` would not show this line for a test that passes.
-        writeln!(stderr(), "{FOLDER} is not set: only the small histories in this file are checked").unwrap();
+        let test = "histories::external_histories_get_their_known_verdicts";
+        writeln!(stderr(), "skipped: {test} needs histories: {FOLDER} is not set").unwrap();
         return;
     };
     let folder = Path::new(&folder);

@@ -2,7 +2,10 @@
 
 use std::{fs, net::TcpListener, path::Path, time::Duration};
 
-use crate::common::{Server, options};
+use crate::common::{DEADLINE, Server, options};
+
+/// Open timeout for attempts that must fail.
+const BRIEF: Duration = Duration::from_millis(300);
 use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_storage::{LogBatch, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore, RedisTls, RedisUrl};
@@ -51,10 +54,15 @@ fn start(files: &Path, authority: &Authority) -> (Server, u16) {
     panic!("cannot start a server with TLS: {failure}");
 }
 
-fn open(port: u16, authority: &Authority, identity: Option<&Authority>) -> Result<RedisStore, StorageError> {
+fn open(
+    port: u16,
+    authority: &Authority,
+    identity: Option<&Authority>,
+    open_timeout: Duration,
+) -> Result<RedisStore, StorageError> {
     let identity = identity.map(signed).map(|(certificate, key)| (certificate.into_bytes(), key.into_bytes()));
     let tls = RedisTls { authority: Some(authority.pem().into_bytes()), identity };
-    let options = RedisOptions { tls, open_timeout: Duration::from_millis(300), ..options() };
+    let options = RedisOptions { tls, open_timeout, ..options() };
     RedisStore::open(&RedisUrl::parse(&format!("rediss://localhost:{port}?namespace=n1")).unwrap(), options)
 }
 
@@ -64,10 +72,10 @@ fn tls_checks_both_certificates() {
     let (trusted, other) = (authority(), authority());
     let (_server, port) = start(files.path(), &trusted);
     for (authority, identity) in [(&other, Some(&trusted)), (&trusted, Some(&other)), (&trusted, None)] {
-        let refused = open(port, authority, identity);
+        let refused = open(port, authority, identity, BRIEF);
         assert!(matches!(refused, Err(StorageError::Io { .. })), "{refused:?}");
     }
-    let store = open(port, &trusted, Some(&trusted)).unwrap();
+    let store = open(port, &trusted, Some(&trusted), DEADLINE).unwrap();
     let run = EntryBatch::new(Index(1), Term(1), [Entry::command("abc")]);
     store.log().write(&[LogBatch::append(GroupId(1), vec![run])]).unwrap();
     assert_eq!(store.log().recover(GroupId(1), 100).unwrap().last_index, Index(1));
@@ -85,18 +93,18 @@ fn url_certificates_are_used() {
     fs::write(&key_file, key).unwrap();
     let ca = files.path().join("authority.pem").display().to_string();
     let identity = format!("cert={}&key={}", cert_file.display().to_string().replace('&', "%26"), key_file.display());
-    let open = |query: &str| {
+    let open = |query: &str, open_timeout| {
         let url = RedisUrl::parse(&format!("rediss://localhost:{port}?namespace=n1&{query}")).unwrap();
-        let options = RedisOptions { open_timeout: Duration::from_millis(300), ..options() };
+        let options = RedisOptions { open_timeout, ..options() };
         RedisStore::open(&url, options)
     };
-    let untrusted = open(&identity);
+    let untrusted = open(&identity, BRIEF);
     assert!(
         matches!(untrusted, Err(StorageError::Io { .. })),
         "expected an error, since the system does not trust the certificate: {untrusted:?}"
     );
-    let absent = open("ca=/nowhere/ca.pem");
+    let absent = open("ca=/nowhere/ca.pem", DEADLINE);
     assert!(matches!(&absent, Err(error) if error.to_string().contains("read /nowhere/ca.pem")), "{absent:?}");
-    let store = open(&format!("ca={ca}&{identity}")).unwrap();
+    let store = open(&format!("ca={ca}&{identity}"), DEADLINE).unwrap();
     assert_eq!(store.identity().unwrap(), None);
 }

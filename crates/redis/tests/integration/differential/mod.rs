@@ -194,7 +194,10 @@ async fn random_commands_behave_as_on_redis() {
     let redis = RedisServer::start();
     let mut control = redis.connect().await;
     if !control.ask("INFO server").await.contains("redis_version:7.0.") {
-        return eprintln!("skipped: later versions of Redis differ from 7.0; set CORACLE_REDIS_SERVER to Redis 7.0");
+        let line = b"skipped: differential::random_commands_behave_as_on_redis needs redis-7.0: \
+            other versions reply differently; set CORACLE_REDIS_SERVER\n";
+        // The test harness would capture the output of `eprintln`.
+        return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
     }
     // Redis checks the timeouts of blocking commands at this frequency.
     control.ask("CONFIG SET hz 500").await;
