@@ -1,6 +1,7 @@
 //! A procedure's view of the store: what it has read, what it has written, and what that has cost.
 
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     time::{Duration, Instant},
 };
@@ -123,6 +124,8 @@ pub(crate) struct Db<'a> {
     /// The write that each write has replaced, oldest first.
     undo: Vec<(Bytes, Option<Effect>)>,
     pub(super) changes: Changes,
+    /// The current command's [time](Db::probable_time), once it has asked for it.
+    pub(super) time: Cell<Option<Duration>>,
     spent: usize,
     kept_bytes: usize,
     written_bytes: usize,
@@ -139,6 +142,7 @@ impl<'a> Db<'a> {
             writes: Overlay::default(),
             undo: Vec::new(),
             changes: Changes::default(),
+            time: Cell::new(None),
             spent: 0,
             kept_bytes: 0,
             written_bytes: 0,
@@ -185,6 +189,7 @@ impl<'a> Db<'a> {
     /// Starts a command, which can be undone by rolling back to the result.
     pub(crate) fn begin_command(&mut self) -> Savepoint {
         self.kept_bytes = 0;
+        self.time.set(None);
         let Changes { created, messages, events, .. } = &self.changes;
         Savepoint { undo: self.undo.len(), created: created.len(), messages: messages.len(), events: events.len() }
     }
@@ -233,9 +238,11 @@ impl<'a> Db<'a> {
         Ok(self.settings.source.times()?.0)
     }
 
-    /// Returns the log time that has probably been reached, in steps of 100 ms.
+    /// Returns the log time that has probably been reached, in steps of 100 ms. It stands still during a command.
     pub(crate) fn probable_time(&self) -> Result<Duration> {
-        Ok(self.settings.source.times()?.1)
+        let time = self.time.get().map_or_else(|| self.settings.source.times().map(|times| times.1), Ok)?;
+        self.time.set(Some(time));
+        Ok(time)
     }
 
     /// Returns the Unix time of [`Db::probable_time`], in milliseconds. Add a TTL to it for a stable deadline.

@@ -161,7 +161,9 @@ impl Db<'_> {
     /// Returns the log's time for a new deadline. A replica's own estimate can be hours old after a restart.
     fn current_time(&self) -> Result<(Duration, Option<Reading>)> {
         let reading = (self.settings.read_clock)()?;
-        Ok((self.probable_time()?.max(reading.map(|reading| reading.log_time).unwrap_or_default()), reading))
+        let time = self.probable_time()?.max(reading.map(|reading| reading.log_time).unwrap_or_default());
+        self.time.set(Some(time));
+        Ok((time, reading))
     }
 
     /// Scans the keys with a name in `range`, with their [values](Db::value).

@@ -26,6 +26,7 @@ use tokio::task::AbortHandle;
 use super::{job::Job, message::TicketKey, tickets::Tickets};
 
 /// An input to the executor.
+#[expect(clippy::large_enum_variant, reason = "half of all events are jobs, and a box would allocate for each")]
 pub(super) enum Event {
     Job(Job),
     /// The blocked client with this number has gone.

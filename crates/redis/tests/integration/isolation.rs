@@ -14,7 +14,7 @@ use coracle_level::Level;
 use tokio::{runtime::Handle, time};
 
 use crate::{
-    common::{Client, new_client, start, wait_for_clients},
+    common::{Client, DEADLINE, new_client, start, wait_for_clients},
     follower::Follower,
 };
 
@@ -155,8 +155,7 @@ async fn c33_scan_sees_the_write_that_precedes_it_in_its_pipeline() {
     let [mut client] = clients(address).await;
     let digest = client.ask("SCRIPT LOAD \"return redis.call('KEYS', '*')\"").await;
     follower.hold_writes();
-    client.send(format!("SET own 1\r\nEVALSHA {digest} 0\r\n")).await;
-    follower.wait_for_writes(2).await;
+    follower.wait_for_run(client.send(format!("SET own 1\r\nEVALSHA {digest} 0\r\n"))).await;
     follower.release_writes();
     assert_eq!([client.reply().await, client.reply().await], ["+OK", "[\"own\"]"]);
 }
@@ -214,7 +213,8 @@ async fn pop_that_waits_behind_a_slow_procedure_is_dropped_with_its_client() {
     });
     follower.wait_for_run(slow.send("LPOP slow\r\n")).await;
     worker.send("BLPOP jobs 0\r\n").await;
-    wait_for_clients(&mut client, "blocked_clients", 1).await;
+    let started = async { while !client.ask("CLIENT LIST").await.contains("cmd=blpop") {} };
+    time::timeout(DEADLINE, started).await.unwrap();
     drop(worker);
     wait_for_clients(&mut client, "connected_clients", 2).await;
     drop(finish);

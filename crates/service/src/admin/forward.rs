@@ -142,7 +142,7 @@ impl LocalNode {
         match self.node.ask_member(member, request, DESCRIBE_TIMEOUT).await {
             Ok(answer) => {
                 let description: Description = decode_answer(&answer).unwrap_or_default();
-                self.learn(description.appointed.unwrap_or_default());
+                self.learn_master(description.appointed.unwrap_or_default());
                 Some(description)
             }
             Err(MemberRequestError::Unsupported { .. }) => Some(Description::default()),
@@ -171,7 +171,7 @@ impl LocalNode {
         Appointed { epoch: known.map_or(0, |known| known.epoch), master: known.map(|known| known.master) }
     }
 
-    fn learn(&self, Appointed { epoch, master }: Appointed) {
+    fn learn_master(&self, Appointed { epoch, master }: Appointed) {
         if let Some(master) = master {
             Appointment { epoch, master }.merge_into(&self.redis_master);
         }
@@ -183,7 +183,7 @@ impl LocalNode {
         Ok(match *kind {
             MEMBERS => self.own_members().encode_to_vec(),
             DESCRIBE => {
-                self.learn(decode(message)?);
+                self.learn_master(decode(message)?);
                 self.describe().encode_to_vec()
             }
             MEASURE => self.measure().encode_to_vec(),

@@ -115,7 +115,8 @@ pub(super) fn expire(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         return Ok(false.into());
     }
     if nx || xx || gt || lt {
-        let (old, new) = (db.time_to_live(key)?.flatten().map(millis), deadline.ttl(db)?);
+        // The new TTL comes first, because reading the leader's clock can advance the time that both refer to.
+        let (new, old) = (deadline.ttl(db)?, db.time_to_live(key)?.flatten().map(millis));
         // A key without an expiry counts as the last to expire.
         if old.map_or(xx || gt, |old| nx || gt && new <= old || lt && new >= old) {
             return Ok(false.into());
