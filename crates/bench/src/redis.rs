@@ -51,7 +51,7 @@ pub struct Options {
     /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
-    /// Also measure SET and GET on this `coracle` binary, such as a build from before your change.
+    /// Also measure this `coracle` binary, such as a build from before your change. For 0.1.1, only SET and GET.
     #[arg(long, value_name = "BINARY", value_parser = cluster::binary)]
     baseline: Option<PathBuf>,
 }
@@ -201,9 +201,11 @@ async fn measure_round(
 ) -> Result<(), Failure> {
     let Measured { coracle, baseline, redis, etcd } = measured;
     let mut turns = vec![(&systems.coracle, coracle)];
-    // Earlier releases lack the commands of the other rows.
-    let has_baseline = matches!(row.workload, Workload::Set(_) | Workload::Get);
-    turns.extend(systems.baseline.as_ref().filter(|_| has_baseline).map(|system| (system, baseline)));
+    if let Some(system) = &systems.baseline
+        && (matches!(row.workload, Workload::Set(_) | Workload::Get) || has_scripts(system).await?)
+    {
+        turns.push((system, baseline));
+    }
     turns.push((&systems.redis, redis));
     turns.extend(systems.etcd.as_ref().filter(|_| row.clients == 1).map(|system| (system, etcd)));
     if is_reversed {
@@ -219,6 +221,12 @@ async fn measure_round(
         });
     }
     Ok(())
+}
+
+/// Returns whether a build runs scripts. The releases without them also lack other commands of the busy-key rows.
+async fn has_scripts(system: &System) -> Result<bool, Failure> {
+    let address = address(system, system.wait_until_ready().await?).await?;
+    Ok(RedisClient::connect(&address).await?.call(&["EVAL", "return 1", "0"]).await.is_ok())
 }
 
 /// State that all clients of a run share. They are tasks on one thread.
