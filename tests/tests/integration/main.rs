@@ -37,6 +37,7 @@ mod redis_clients;
 mod redis_handovers;
 mod redis_histories;
 mod redis_queues;
+mod redis_sentinel;
 mod redis_upgrade;
 mod released_data;
 mod reopen;

@@ -228,3 +228,37 @@ async fn users_cannot_remove_the_scripts_of_others() {
     assert_eq!(admin.ask("SCRIPT FLUSH").await, "+OK");
     assert_eq!(admin.ask(&format!("{exists} {own}")).await, "[:0, :0]");
 }
+
+#[tokio::test]
+async fn everyone_may_subscribe_to_sentinels_channels_and_nobody_may_publish() {
+    let (_, [mut client, mut admin]) = start().await;
+    assert_eq!([client.ask("AUTH app app").await, admin.ask("AUTH admin admin").await], ["+OK", "+OK"]);
+    assert_eq!(client.ask("SUBSCRIBE +switch-master").await, r#"["subscribe", "+switch-master", :1]"#);
+    assert_eq!(client.ask("PSUBSCRIBE +*").await, r#"["psubscribe", "+*", :2]"#);
+    assert!(client.ask("PSUBSCRIBE *").await.starts_with("-NOPERM "));
+    for request in [
+        "PUBLISH +switch-master fake",
+        "SPUBLISH +switch-master fake",
+        "PUBLISH __sentinel__:hello fake",
+        "EVAL \"return redis.call('PUBLISH', '+sdown', 'fake')\" 0",
+    ] {
+        let reply = admin.ask(request).await;
+        assert!(reply.starts_with("-NOPERM "), "{request}: {reply}");
+    }
+    // The pattern must not reveal other channels.
+    assert!(admin.ask("PUBLISH +private secret").await.starts_with(':'));
+    assert_eq!(client.ask("PING").await, r#"["pong", ""]"#);
+}
+
+#[tokio::test]
+async fn source_of_a_function_needs_the_role_that_loads_it() {
+    let (_, [mut client, mut admin]) = start().await;
+    assert_eq!([client.ask("AUTH app app").await, admin.ask("AUTH admin admin").await], ["+OK", "+OK"]);
+    let load = r##"FUNCTION LOAD "#!lua name=billing\nredis.register_function('f', function() return 'secret' end)""##;
+    assert_eq!(admin.ask(load).await, "\"billing\"");
+    for request in ["FUNCTION LIST WITHCODE", "FUNCTION LIST LIBRARYNAME billing WITHCODE", "FUNCTION DUMP"] {
+        assert!(admin.ask(request).await.contains("secret"), "{request}");
+        assert!(client.ask(request).await.starts_with("-NOPERM "), "{request}");
+    }
+    assert!(client.ask("FUNCTION LIST").await.contains("billing"));
+}
