@@ -108,7 +108,7 @@ impl Plan {
         let wanted: RowMap =
             needed.iter().filter_map(|row| Some((row.clone(), stored.index.get(row)?.clone()))).collect();
         if wanted.len() < needed.len() {
-            return Err(format!("long names whose end is lost: {}", needed.len() - wanted.len()));
+            return Err(format!("truncated long names: {}", needed.len() - wanted.len()));
         }
         self.rebuild("long name rows", (&stored.index, LONG_NAMES), &wanted, Change::Index);
         Ok(())
@@ -160,7 +160,7 @@ impl Plan {
             let span = last.abs_diff(first).saturating_add(1);
             // A push must not overwrite an element that has yet to move.
             self.interim = Some(Size { len: span.min(Size::LEN_MAX), extra: self.size.extra.clone() });
-            let found = format!("vacant positions between the elements: {}", span - self.size.len);
+            let found = format!("gaps in the list: {}", span - self.size.len);
             self.report(found, format!("close them by moving {} of the elements", self.changes.len()));
         }
         Ok(())

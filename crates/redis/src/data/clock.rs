@@ -19,18 +19,18 @@ const MARGIN_MILLIS: i64 = 10;
 
 /// The log's time, at most one step before a moment in this node's Unix time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct ClockReading {
     pub(super) log_time: Duration,
     unix_millis: i64,
 }
 
-impl Reading {
+impl ClockReading {
     /// Makes the leader record its time, which it does before any command, and waits until this node has applied that.
-    pub(crate) async fn take(kv: &dyn Kv) -> Result<Reading, Error> {
+    pub(crate) async fn take(kv: &dyn Kv) -> Result<ClockReading, Error> {
         let unix_millis = unix_millis();
         kv.update(WriteRequest::KeepAlive(Vec::new()), None).await.map_err(crate::error::without_effect)?;
         match kv.lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {
-            ReadResponse::Deadlines { now, .. } => Ok(Reading { log_time: now, unix_millis }),
+            ReadResponse::Deadlines { now, .. } => Ok(ClockReading { log_time: now, unix_millis }),
             _ => Err(Error::Protocol("unexpected response type".to_owned())),
         }
     }
@@ -63,7 +63,7 @@ impl Clock {
     }
 
     /// Returns a Unix time for the log's start with which no deadline comes early, however far the replica lags.
-    pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<Reading>) -> i64 {
+    pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<ClockReading>) -> i64 {
         let start = self.log_start(log_time);
         match reading.map(|reading| reading.unix_millis.saturating_sub(millis(reading.log_time))) {
             Some(latest) if start > latest => {

@@ -14,7 +14,7 @@ use coracle_level::{
     store::ScanPage,
 };
 
-use super::{Clock, Failure, Kind, Overlay, Reading, Result, Source};
+use super::{Clock, ClockReading, Failure, Kind, Overlay, Result, Source};
 use crate::{cpu, resp::Reply};
 
 /// Maximum memory for the data that one command collects.
@@ -54,7 +54,7 @@ pub(crate) struct Settings<'a> {
     /// Whether keys can be scanned and counted. If not, the attempt ends with a conflict and [`Changes::has_scan`].
     pub(crate) may_scan: bool,
     /// Returns a reading of the log's clock from after the procedure was requested, if it can commit a deadline.
-    pub(crate) read_clock: &'a dyn Fn() -> coracle_level::Result<Option<Reading>>,
+    pub(crate) read_clock: &'a dyn Fn() -> coracle_level::Result<Option<ClockReading>>,
 }
 
 /// A message published by a command.

@@ -9,7 +9,7 @@ use coracle_level::{
 };
 
 use super::{
-    Block, Collection, Db, Failure, Head, Kind, Reading, Result, Rows, Scan,
+    Block, ClockReading, Collection, Db, Failure, Head, Kind, Result, Rows, Scan,
     keys::{self, RESERVED},
     rows::Proof,
 };
@@ -159,7 +159,7 @@ impl Db<'_> {
     }
 
     /// Returns the log's time for a new deadline. A replica's own estimate can be hours old after a restart.
-    fn current_time(&self) -> Result<(Duration, Option<Reading>)> {
+    fn current_time(&self) -> Result<(Duration, Option<ClockReading>)> {
         let reading = (self.settings.read_clock)()?;
         let time = self.probable_time()?.max(reading.map(|reading| reading.log_time).unwrap_or_default());
         self.time.set(Some(time));

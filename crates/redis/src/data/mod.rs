@@ -21,7 +21,7 @@ use coracle_level::Error;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
-    clock::{Clock, Reading, TTL_MAX, after, unix_millis},
+    clock::{Clock, ClockReading, TTL_MAX, after, unix_millis},
     collection::{Collection, LONG_NAMES, long_name_row, new_head},
     db::{Changes, Db, Event, Layout, Message, Settings},
     head::{Head, Kind},

@@ -119,6 +119,7 @@ async fn run(
             () = waiter.sleep(*block) => {}
         }
     };
-    departure.0 = None;
+    // After an error, the command may still be queued.
+    departure.0.take_if(|_| reply.is_ok());
     Some(reply)
 }

@@ -29,7 +29,7 @@ use super::{
     link::{Event, ExecutorHandle, Link},
     message::{self, Message, TicketKey},
     recent::Recent,
-    runner::{Runner, temporary},
+    runner::{Runner, as_retryable},
     speculation::Speculation,
     tickets::Tickets,
     turns::{PROMISE_TIME, Turns},
@@ -51,6 +51,7 @@ const COMPLETED_KEPT: usize = 4096;
 const DEPARTED_KEPT: usize = 100_000;
 /// The pipeline number of signals, whose answers do not matter.
 const UNANSWERED: u64 = 0;
+const DAMAGED: &str = "a collection is damaged; run `coracle verify`";
 
 /// A job whose entry is in flight.
 struct Proposal {
@@ -64,6 +65,12 @@ struct Draft {
     changes: Changes,
     /// The conditions for the keys that it has scanned.
     conditions: Vec<Condition>,
+}
+
+impl Draft {
+    fn without_effects(outcome: Result<Outcome>) -> Draft {
+        Draft { outcome, changes: Changes::default(), conditions: Vec::new() }
+    }
 }
 
 pub(super) struct Executor {
@@ -204,16 +211,20 @@ impl Executor {
         }
         self.group.get_or_insert_with(Instant::now);
         if job.needs_pin && job.verdict.is_none() {
-            if self.open_predecessor(&job).is_some() {
-                return self.await_predecessor(job);
-            } else if !self.proposals.is_empty() {
+            if !self.proposals.is_empty() {
                 return self.postpone(job);
+            } else if self.open_predecessor(&job).is_some() {
+                return self.await_predecessor(job);
             }
         }
         job.attempts += 1;
         let draft = match self.draft(&mut job) {
             Ok(draft) => draft,
-            Err(Error::Conflict) if job.attempts < ATTEMPTS_MAX => return self.postpone(job),
+            Err(Error::Conflict) if job.attempts < ATTEMPTS_MAX => {
+                // Only a pinned revision tells a damaged collection from one that is changing.
+                job.needs_pin |= job.attempts >= ATTEMPTS_MAX / 2;
+                return self.postpone(job);
+            }
             Err(error) => return self.fail(&job, error),
         };
         if job.invocation.waiter.is_none()
@@ -260,7 +271,7 @@ impl Executor {
     /// Runs a procedure. The error is one that another attempt may not have.
     fn draft(&mut self, job: &mut Job) -> Result<Draft> {
         if let Some(outcome) = job.verdict.clone() {
-            return Ok(Draft { outcome, changes: Changes::default(), conditions: Vec::new() });
+            return Ok(Draft::without_effects(outcome));
         }
         let (Execution { outcome, mut changes, .. }, pinned) = if job.needs_pin {
             self.speculation = Speculation::default();
@@ -271,6 +282,7 @@ impl Executor {
         job.needs_pin |= changes.has_scan;
         let conditions = match (&outcome, pinned) {
             (Err(Error::SnapshotGone(_)), _) => return Err(Error::Conflict),
+            (Err(Error::Conflict), Some(_)) => return Ok(Draft::without_effects(Err(Error::Rejected(DAMAGED.into())))),
             (Err(error), _) if error.is_retryable() || *error == Error::Closed => return Err(error.clone()),
             (_, None) if changes.has_scan => return Err(Error::Conflict),
             (_, None) => Vec::new(),
@@ -280,6 +292,8 @@ impl Executor {
                 Vec::new()
             }
             (_, Some(revision)) => {
+                let mut seen = HashSet::new();
+                changes.scanned.retain(|range| seen.insert((range.from.clone(), range.to.clone())));
                 changes.scanned.drain(..).map(|range| Condition::Unchanged(range, revision)).collect()
             }
         };
@@ -384,7 +398,7 @@ impl Executor {
         match answer {
             Ok(_) if job.attempts >= ATTEMPTS_MAX => return Err(Error::Conflict),
             Ok(WriteResponse::Conflict(None)) => {
-                if job.needs_pin && self.runner.holds_watches(job).map_err(temporary)? {
+                if job.needs_pin && self.runner.holds_watches(job).map_err(as_retryable)? {
                     self.signal(&Message::Contended);
                 } else {
                     job.verdict = Some(Ok(Outcome::Aborted { is_certain: false }));

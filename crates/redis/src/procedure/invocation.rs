@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{self, Services},
-    data::{Block, Changes, Db, Failure, Layout, Reading, Settings, Source},
+    data::{Block, Changes, ClockReading, Db, Failure, Layout, Settings, Source},
     resp::{Protocol, Reply, Request},
 };
 
@@ -102,7 +102,7 @@ pub(super) struct Site<'a> {
     pub(super) is_read_only: bool,
     pub(super) promised: &'a dyn Fn(&[u8]) -> u64,
     pub(super) may_scan: bool,
-    pub(super) read_clock: &'a dyn Fn() -> Result<Option<Reading>, Error>,
+    pub(super) read_clock: &'a dyn Fn() -> Result<Option<ClockReading>, Error>,
 }
 
 impl<'a> Site<'a> {

@@ -31,7 +31,7 @@ pub(super) struct Job {
     pub(super) verdict: Option<Result<Outcome>>,
     /// Whether the job has already waited for blocked clients.
     pub(super) has_yielded: bool,
-    /// Whether the procedure scans or counts keys, and therefore runs alone at a pinned revision.
+    /// Whether the procedure runs alone at a pinned revision, as it must to scan or count keys.
     pub(super) needs_pin: bool,
 }
 

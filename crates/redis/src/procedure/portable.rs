@@ -38,7 +38,7 @@ use crate::{
         direct::{Write, Written},
         first_layout,
     },
-    data::{Changes, Head, Kind, Layout, Reading, RemoteSource, keys},
+    data::{Changes, ClockReading, Head, Kind, Layout, RemoteSource, keys},
     error, pubsub,
 };
 
@@ -120,7 +120,7 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), runtime: &runtime };
         let site = Site::new(&caller.procedures.services, &source, layout);
         let is_read_only = !caller.access.is_writer();
-        let reading = LazyCell::new(|| runtime.block_on(Reading::take(&*caller.procedures.kv)));
+        let reading = LazyCell::new(|| runtime.block_on(ClockReading::take(&*caller.procedures.kv)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
         invocation.execute(Site { is_read_only, read_clock: &read_clock, ..site })
     });

@@ -16,8 +16,9 @@ use std::{
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, Result,
+    Error, HandleOptions, Result,
     auth::UserId,
+    handle::Sessions,
     procedure::{Leadership, LocalReplica, Notice, StateReader},
     store::{self, Answer, Call, IdempotencyKey, Kv, KvPipeline, Pipeline, WriteRequest},
 };
@@ -157,7 +158,9 @@ impl Router {
         self.forget(waiter);
         // A runtime that shuts down drops its tasks outside its context.
         if !self.replica.leadership().is_leader && self.state.is_supported() && runtime::Handle::try_current().is_ok() {
-            self.send(&Message::Left(waiter));
+            let (kv, signal) = (self.kv.clone(), WriteRequest::Signal(message::encode(&Message::Left(waiter))));
+            let options = HandleOptions::default();
+            tokio::spawn(async move { Sessions::retry(&options, || kv.update(signal.clone(), None)).await });
         }
     }
 

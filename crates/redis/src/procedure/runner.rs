@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     command::Services,
-    data::{Changes, Layered, Layout, LocalSource, Reading, RemoteSource},
+    data::{Changes, ClockReading, Layered, Layout, LocalSource, RemoteSource},
 };
 
 /// Its methods block the thread.
@@ -36,7 +36,7 @@ pub(super) struct Runner {
     services: Arc<Services>,
     pub(super) runtime: runtime::Handle,
     /// The last reading of the log's clock, and the moment before it. It serves all jobs that were received by then.
-    reading: Cell<Option<(Instant, Reading)>>,
+    reading: Cell<Option<(Instant, ClockReading)>>,
 }
 
 impl Runner {
@@ -92,15 +92,16 @@ impl Runner {
 
     /// Runs a procedure on the latest committed revision, and returns that too.
     pub(super) fn run_pinned(&self, job: &Job, turns: &Turns) -> Result<(Execution, Revision)> {
-        let snapshot = self.runtime.block_on(self.db.snapshot()).map_err(temporary)?;
+        let snapshot = self.runtime.block_on(self.db.snapshot()).map_err(as_retryable)?;
         let source = self.source(Some(snapshot.revision()));
         let site = Site::new(&self.services, &source, Layout::Versioned);
         Ok((self.on_one_replica(|| Ok(self.execute(job, turns, site)))?, snapshot.revision()))
     }
 
     fn source(&self, at: Option<Revision>) -> LocalSource<'_> {
-        let remote =
-            RemoteSource { kv: &**self.kv(), at: at.map_or(ReadAt::Stale, ReadAt::Revision), runtime: &self.runtime };
+        // An entry does not check a lease's deadline, so this replica must not have missed a renewal.
+        let leases_at = at.map_or(ReadAt::Linearizable, ReadAt::Revision);
+        let remote = RemoteSource { kv: &**self.kv(), at: leases_at, runtime: &self.runtime };
         LocalSource { state: &*self.state, at, remote: Some(remote) }
     }
 
@@ -124,18 +125,18 @@ impl Runner {
     }
 
     /// Returns a reading of the log's clock that began after `since`.
-    fn read_clock(&self, since: Instant) -> Result<Reading> {
+    fn read_clock(&self, since: Instant) -> Result<ClockReading> {
         if let Some((_, reading)) = self.reading.get().filter(|(began, _)| *began >= since) {
             return Ok(reading);
         }
         let began = Instant::now();
-        let reading = self.runtime.block_on(Reading::take(&**self.kv())).map_err(temporary)?;
+        let reading = self.runtime.block_on(ClockReading::take(&**self.kv())).map_err(as_retryable)?;
         self.reading.set(Some((began, reading)));
         Ok(reading)
     }
 }
 
 /// Converts the error of an auxiliary request, which says nothing about the procedure.
-pub(super) fn temporary(error: Error) -> Error {
+pub(super) fn as_retryable(error: Error) -> Error {
     if error.is_retryable() || error == Error::Closed { error } else { Error::Unavailable(error.to_string()) }
 }

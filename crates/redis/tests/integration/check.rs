@@ -202,3 +202,14 @@ async fn repair_in_several_transactions_loses_no_concurrent_write() {
     let expected: Vec<String> = (0..4503).filter(|number| *number != 1).map(|number| format!("\"{number}\"")).collect();
     assert!(client.ask("LRANGE l 0 -1").await == format!("[{}]", expected.join(", ")));
 }
+
+#[tokio::test]
+async fn command_on_a_damaged_collection_names_the_check() {
+    let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
+    run(&mut client, "RPUSH l a b c").await;
+    write(&db, [Step::del(rows(&db, "l").await[0].0.clone())]).await;
+    let reply = client.ask("RPOPLPUSH l l").await + &client.ask("LPOP l 3").await;
+    assert!(reply.contains("-ERR") && reply.contains("coracle verify"), "{reply}");
+    assert_eq!(repair_all(&db).await, ["l"]);
+    assert_eq!(client.ask("LLEN l").await, ":2");
+}

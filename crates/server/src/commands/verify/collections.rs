@@ -61,7 +61,7 @@ fn lines(name: &Name, repair: &Repair, is_attempted: bool) -> String {
     let rows = count(repair.changed_rows, "row", "rows");
     let state = match (&repair.repaired[..], &repair.remaining[..]) {
         _ if !is_attempted => "damaged".to_owned(),
-        ([], []) => "no longer damaged".to_owned(),
+        ([], []) if repair.changed_rows == 0 => "no longer damaged".to_owned(),
         (_, []) => format!("repaired, by changing its key and {rows}"),
         _ if repair.changed_rows > 0 => format!("partly repaired, by changing its key and {rows}"),
         _ => "not repaired".to_owned(),
