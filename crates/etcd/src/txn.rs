@@ -13,6 +13,7 @@ use coracle_level::{
     store::WriteRequest,
 };
 use coracle_proto::etcd::count_operations;
+use tonic::Status;
 
 use crate::{
     convert,
@@ -44,20 +45,28 @@ pub(crate) async fn txn(store: &Store, request: pb::TxnRequest) -> Result<pb::Tx
         let update = WriteRequest::Transaction(transaction);
         if is_read { store.retry(update).await } else { store.write(update).await }
     };
-    let conditions = no_due_keys(&transaction);
-    let (held, mut results) = if conditions.is_empty() {
-        run(transaction).await.map(|outcome| (outcome.held, outcome.results))?
-    } else {
-        let guarded = Transaction { conditions, then: transaction.into_steps().collect(), otherwise: Vec::new() };
-        loop {
-            let Outcome { held, mut results, .. } = run(guarded.clone()).await?;
-            if held {
-                break (results.drain(..results.len().min(1)).eq([StepResult::Branch(true)]), results);
+    let (held, mut results) = loop {
+        let conditions = no_due_keys(&transaction);
+        if !conditions.is_empty() {
+            let then = transaction.clone().into_steps().collect();
+            match run(Transaction { conditions, then, otherwise: Vec::new() }).await {
+                Ok(Outcome { held: false, .. }) => continue,
+                Ok(Outcome { mut results, .. }) => {
+                    break (results.drain(..results.len().min(1)).eq([StepResult::Branch(true)]), results);
+                }
+                // The conditions cover both branches, and must not make a transaction exceed a limit.
+                Err(error) if !exceeds_limit(&error) => return Err(error),
+                Err(_) => {}
             }
         }
+        break run(transaction).await.map(|outcome| (outcome.held, outcome.results))?;
     };
     let Some(StepResult::Range(RangePage { latest, .. })) = results.pop() else { return Err(unexpected()) };
     Results { rest: results.into_iter(), header: store.header(latest) }.txn(&request, held)
+}
+
+fn exceeds_limit(error: &Status) -> bool {
+    error.message().contains("checked_keys_max") || error.message() == too_many_operations().message()
 }
 
 /// Returns conditions that fail while a range that the transaction reads contains an expired key that is not deleted

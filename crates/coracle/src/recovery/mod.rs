@@ -58,19 +58,6 @@ pub enum RecoveryError {
         /// Location of the data.
         place: String,
     },
-    /// A log entry that the state does not include yet is corrupt, so neither it nor any later entry can be applied.
-    /// See [`StoppedNode::accept_data_loss`] and [`Recovery::accept_data_loss`].
-    #[error(
-        "log entry {first} in {place} is damaged: all writes in entries {first} to {last} would be lost, even if they were acknowledged"
-    )]
-    DamagedLog {
-        /// Location of the data.
-        place: String,
-        /// The corrupt entry.
-        first: Index,
-        /// The last entry in the log.
-        last: Index,
-    },
     /// A restore needs an empty location.
     #[error("{place} already contains node data")]
     NotEmpty {
@@ -132,6 +119,19 @@ pub enum RecoveryError {
     /// The store cannot be opened, read or written.
     #[error(transparent)]
     Store(#[from] BuildError),
+    /// A log entry that the state does not include yet is corrupt, so neither it nor any later entry can be applied.
+    /// See [`StoppedNode::accept_data_loss`] and [`Recovery::accept_data_loss`].
+    #[error(
+        "log entry {first} in {place} is damaged: all writes in entries {first} to {last} would be lost, even if they were acknowledged"
+    )]
+    DamagedLog {
+        /// Location of the data.
+        place: String,
+        /// The corrupt entry.
+        first: Index,
+        /// The last entry in the log.
+        last: Index,
+    },
 }
 
 impl From<StorageError> for RecoveryError {

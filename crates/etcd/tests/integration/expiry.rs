@@ -56,3 +56,16 @@ async fn transaction_shows_the_content_of_its_revision() {
         expect_one_content(async |client| count_in_txn(client, writes).await).await;
     }
 }
+
+#[tokio::test]
+async fn branch_that_is_not_taken_may_read_any_number_of_keys() {
+    let (cluster, etcd) = Etcd::start().await;
+    let db = Level::new(cluster.node(0).kv());
+    for batch in 0..11 {
+        let then = (0..10_000).map(|number| Step::put(format!("e/{batch}/{number}"), "")).collect();
+        db.transact(Transaction { then, ..Transaction::default() }).await.unwrap();
+    }
+    let failure = vec![pb::RequestOp { request: Some(Request::RequestRange(count())) }];
+    let request = pb::TxnRequest { failure, ..Default::default() };
+    assert!(etcd.client.call::<pb::TxnResponse>("kv/txn", request).await.unwrap().succeeded);
+}

@@ -167,7 +167,7 @@ impl Pins {
 
     /// Returns the time up to which clients' reads omit due keys at a pinned revision. They omit none at a revision
     /// from the history, which shows each key until its deletion.
-    pub(super) fn hidden_until(&self, revision: u64) -> Option<LogTime> {
+    pub(super) fn omitted_until(&self, revision: u64) -> Option<LogTime> {
         self.table().expired_at.get(&revision).filter(|backlog| !backlog.is_in_history).map(|backlog| backlog.time)
     }
 

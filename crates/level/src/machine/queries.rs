@@ -116,7 +116,7 @@ impl LevelMachine {
     /// Returns the state that a read at `at` shows.
     pub(super) fn view(&self, at: Option<Revision>) -> View<'_> {
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
-        let expired_at = at.map_or_else(|| self.expiry.expired_at(), |revision| self.pins.hidden_until(revision.0));
+        let expired_at = at.map_or_else(|| self.expiry.expired_at(), |revision| self.pins.omitted_until(revision.0));
         View { kv: &*self.kv, pinned, expired_at }
     }
 

@@ -79,6 +79,17 @@ impl LocalNode {
         *last_round = Some(started);
     }
 
+    /// Returns whether a member is running version 0.1.2. Only its own answer proves that.
+    pub(crate) async fn has_member_without_signed_tokens(&self) -> bool {
+        if self.all_members_sign_tokens() {
+            return false;
+        }
+        let members = self.node.raft_status().membership.nodes.iter().map(|member| member.id).collect::<Vec<_>>();
+        let described = join_all(members.into_iter().map(|member| self.describe_member(member))).await;
+        // A member that serves no clients answers with an empty description.
+        described.into_iter().flatten().any(|member| member.appointed.is_none() && member.applied_index > 0)
+    }
+
     /// Returns whether every member has published a key, which version 0.1.2 does not.
     pub(crate) fn all_members_sign_tokens(&self) -> bool {
         let (status, notes) = (self.node.raft_status(), self.monitor.notes.borrow());

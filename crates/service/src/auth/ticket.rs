@@ -114,6 +114,11 @@ impl Tickets {
         let Login::User { name, id, proof: Proof::Password(hash) | Proof::Token(hash) } = caller.login() else {
             return Ok(None);
         };
+        if self.local.has_member_without_signed_tokens().await
+            && let Some(token) = compat::encrypt(&self.local, hash, name, password).await
+        {
+            return Ok(Some(token));
+        }
         Ok(Some(self.key.sign(name, *id, hash, SystemTime::now()).to_text()))
     }
 
@@ -124,7 +129,7 @@ impl Tickets {
             return access.log_in(peer, token.map(|token| Credentials::Token(token.to_owned())).as_ref()).await;
         };
         access.admit(peer).await?;
-        if let Some(sealed) = text.strip_prefix(compat::PREFIX).filter(|_| !self.local.all_members_sign_tokens())
+        if let Some(sealed) = text.strip_prefix(compat::PREFIX)
             && let Some(credentials) = compat::decrypt(access, sealed).await?
         {
             return access.log_in(peer, Some(&credentials)).await;
