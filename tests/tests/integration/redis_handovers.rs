@@ -134,10 +134,10 @@ fn cause_faults(cluster: &mut Cluster, run: &Run, plan: &Plan, has_failed: impl 
     for (round, leader) in (1..=plan.transfers * factor()).zip(plan.leaders.iter().cycle()) {
         wait_until("the leadership moves", || cluster.cli(&["transfer", &ids[*leader]]).code == Some(0));
         wait_for_progress();
-        if round % (plan.transfers / plan.restarts) == 0 {
+        let interval = plan.transfers / plan.restarts;
+        if round.is_multiple_of(interval) {
             // Every other restart is the leader's.
-            let victim =
-                if round / (plan.transfers / plan.restarts) % 2 == 0 { leader } else { victims.next().unwrap() };
+            let victim = if round.is_multiple_of(2 * interval) { leader } else { victims.next().unwrap() };
             let (node, mut restarts) = (&mut cluster.nodes[*victim], run.restarts[*victim].write().unwrap());
             node.signal("TERM");
             node.wait();

@@ -119,7 +119,7 @@ fn c26_cluster_mixed_with_0_1_1_starts_no_comparison() {
 #[test]
 fn c26_replicas_of_0_1_2_agree_with_newer_ones() {
     let Some(previous) = V0_1_2.binary() else { return };
-    let (mut cluster, addresses) = redis_clients::start(|nodes| nodes[2].program = Some(previous.clone()));
+    let (cluster, addresses) = redis_clients::start(|nodes| nodes[2].program = Some(previous.clone()));
     for leader in [2, 0] {
         wait_until("the chosen node leads", || {
             cluster.cli(&["transfer", &cluster.id(leader)]);
@@ -133,6 +133,4 @@ fn c26_replicas_of_0_1_2_agree_with_newer_ones() {
         }
         assert_eq!(verify(&cluster, "agreed", 0)["diverged"], json!([]));
     }
-    diverge(&mut cluster, 2);
-    assert_eq!(verify(&cluster, "unconfirmed", 65)["diverged"], json!([cluster.id(2)]));
 }

@@ -8,7 +8,7 @@ use coracle::{MemoryNetwork, Recovery, StoreOptions, prelude::*};
 use coracle_tests::release::V0_1_2;
 use serde::{Deserialize, Serialize};
 
-use super::{pack_on_request, unpack};
+use super::unpack;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Journal {
@@ -89,8 +89,5 @@ async fn c26_typed_data_and_backup_of_0_1_2_open_whole() {
 async fn typed_data_and_backup_of_this_version_open_whole() {
     let folder = tempfile::tempdir().unwrap();
     write(folder.path()).await;
-    if env!("CARGO_PKG_VERSION") != V0_1_2.version {
-        pack_on_request(V0_1_2, "typed", folder.path());
-    }
     check(folder.path()).await;
 }
