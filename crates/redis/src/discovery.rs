@@ -16,6 +16,7 @@
 
 use std::{
     future::pending,
+    mem,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
         Arc,
@@ -31,7 +32,10 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-use crate::{monitor::Clients, pubsub::Hub};
+use crate::{
+    monitor::{Client, Clients},
+    pubsub::Hub,
+};
 
 /// Time for which a survey of the members is reused, so that clients cannot flood the peer connections.
 const SURVEY_AGE_MAX: Duration = Duration::from_millis(100);
@@ -41,6 +45,8 @@ const MASTER_WAIT: Duration = Duration::from_millis(800);
 const FAILED_SURVEYS_MIN: u32 = 4;
 /// Time after which a master that does not respond is replaced.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// Time that a master gets for its last replies during a shutdown. They may wait behind a script.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Interval between the surveys while the master is not the leader. A leader's failure causes an election instead.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a leader after which a node checks whether it has lost its majority.
@@ -113,7 +119,9 @@ pub struct Member {
     /// as `0.0.0.0`, stands for the address at which a client has reached the serving node.
     pub address: Option<(String, u16)>,
     /// Whether the member exchanges [appointments](Topology::appointment).
-    pub has_appointments: bool,
+    pub supports_appointments: bool,
+    /// Whether the member cannot execute commands although it responds, for example because its disk is full.
+    pub is_impaired: bool,
 }
 
 /// A member with a Redis port.
@@ -148,17 +156,17 @@ impl View {
 }
 
 /// The members, and what follows from them.
-struct Situation {
+struct Assessment {
     members: Vec<Member>,
     /// The leader, if it has responded.
     leader: Option<u64>,
     /// The master in this view is the node that a new appointment would name.
     view: View,
     /// Whether the master is appointed, rather than changing with the leader.
-    has_appointments: bool,
+    supports_appointments: bool,
 }
 
-impl Situation {
+impl Assessment {
     fn member(&self, id: u64) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
     }
@@ -167,9 +175,19 @@ impl Situation {
         self.view.endpoints.iter().any(|endpoint| endpoint.id == id && endpoint.is_up)
     }
 
+    /// Returns the time for which a master may be down before it is replaced.
+    fn patience(&self, master: u64) -> Duration {
+        match self.member(master).filter(|master| master.is_reachable) {
+            None => SILENCE_MAX,
+            Some(master) if master.address.is_none() => HANDOVER_TIMEOUT,
+            // It may only be between two leaders.
+            Some(_) => ISOLATION_DELAY,
+        }
+    }
+
     /// Returns the node to appoint. That takes a majority, because the others may know a later appointment.
     fn successor(&self) -> Option<u64> {
-        let can_appoint = self.has_appointments && self.leader.is_some() && has_majority(&self.members);
+        let can_appoint = self.supports_appointments && self.leader.is_some() && has_majority(&self.members);
         self.view.master.as_ref().filter(|_| can_appoint).map(|master| master.id)
     }
 }
@@ -258,7 +276,7 @@ impl Discovery {
             let mut members = topology.members().await;
             for member in members.iter_mut().filter(|member| !member.is_reachable) {
                 if let Some(last) = survey.members.iter().find(|last| last.id == member.id) {
-                    (member.address, member.has_appointments) = (last.address.clone(), last.has_appointments);
+                    (member.address, member.supports_appointments) = (last.address.clone(), last.supports_appointments);
                 }
             }
             *survey = Survey { taken: Some((Instant::now(), leader)), members };
@@ -294,14 +312,14 @@ impl Discovery {
         }
     }
 
-    async fn situation(&self, local: Option<SocketAddr>) -> Situation {
+    async fn assess(&self, local: Option<SocketAddr>) -> Assessment {
         let leader = self.leader();
         let members = self.members().await;
         let leader = leader.filter(|leader| members.iter().any(|it| it.id == *leader && it.is_reachable));
-        let has_appointments = self.topology.as_ref().is_some_and(|topology| topology.appointment().is_some())
-            && members.iter().all(|member| member.has_appointments || member.address.is_none());
+        let supports_appointments = self.topology.as_ref().is_some_and(|topology| topology.appointment().is_some())
+            && members.iter().all(|member| member.supports_appointments || member.address.is_none());
         let view = choose(&members, leader, self.leader().is_some(), local);
-        Situation { members, leader, view, has_appointments }
+        Assessment { members, leader, view, supports_appointments }
     }
 
     /// Returns the cluster for a client that has connected to `local`. Waits briefly for a master that is up.
@@ -309,19 +327,19 @@ impl Discovery {
         let deadline = Instant::now() + MASTER_WAIT;
         loop {
             let leader = self.leader();
-            let situation = self.situation(local).await;
-            if let Some(first) = situation.successor().filter(|_| self.appointment().is_none()) {
+            let assessment = self.assess(local).await;
+            if let Some(first) = assessment.successor().filter(|_| self.appointment().is_none()) {
                 self.appoint(None, first).await;
             }
             let appointment = self.appointment();
             let is_settled = match appointment {
-                _ if !situation.has_appointments => situation.leader.is_some(),
+                _ if !assessment.supports_appointments => assessment.leader.is_some(),
                 // A master that is stopping appoints its successor only after this reply.
-                Some(Appointment { master, .. }) => situation.is_up(master) || master == situation.view.own_id,
+                Some(Appointment { master, .. }) => assessment.is_up(master) || master == assessment.view.own_id,
                 None => false,
             };
             if is_settled || Instant::now() >= deadline {
-                return self.name_master(situation, local);
+                return self.name_master(assessment, local);
             }
             self.master_missed.notify_one();
             let _ = timeout_at(deadline.min(Instant::now() + SURVEY_AGE_MAX), self.changed(leader, appointment)).await;
@@ -329,11 +347,11 @@ impl Discovery {
     }
 
     /// Returns the view with the current master, and publishes `+switch-master` if that has changed.
-    fn name_master(&self, situation: Situation, local: Option<SocketAddr>) -> View {
+    fn name_master(&self, assessment: Assessment, local: Option<SocketAddr>) -> View {
         // The appointment is read under the lock, so that the announcements are in order.
-        let (mut named, mut view) = (self.named.lock(), situation.view);
-        if situation.has_appointments {
-            let is_connected = self.leader().is_some() || has_majority(&situation.members);
+        let (mut named, mut view) = (self.named.lock(), assessment.view);
+        if assessment.supports_appointments {
+            let is_connected = self.leader().is_some() || has_majority(&assessment.members);
             let id = self.appointment().filter(|_| is_connected).map(|appointment| appointment.master);
             view.master = view.endpoints.iter_mut().find(|endpoint| Some(endpoint.id) == id).map(|master| {
                 // Clients reject a master that is marked down, and this one may only be slow.
@@ -389,27 +407,36 @@ impl Discovery {
     async fn follow_master(&self) {
         // An appointment, and since when and how often its master has failed.
         let mut failing: Option<(Appointment, Instant, u32)> = None;
+        let mut was_master = false;
         loop {
             let (leader, local) = (self.leader(), self.clients.local_address());
-            let situation = self.situation(local).await;
-            let appointment = self.appointment().filter(|_| situation.has_appointments);
-            failing = appointment.filter(|current| !situation.is_up(current.master)).map(|current| match failing {
+            let assessment = self.assess(local).await;
+            let appointment = self.appointment().filter(|_| assessment.supports_appointments);
+            failing = appointment.filter(|current| !assessment.is_up(current.master)).map(|current| match failing {
                 Some((last, since, surveys)) if last == current => (current, since, surveys.saturating_add(1)),
                 _ => (current, Instant::now(), 1),
             });
             let has_failed = failing.is_some_and(|(current, since, surveys)| {
-                // A master that still responds is sending its last replies, or is about to close its connections.
-                let responds = situation.member(current.master).is_some_and(|master| master.is_reachable);
-                surveys >= FAILED_SURVEYS_MIN && since.elapsed() >= if responds { ISOLATION_DELAY } else { SILENCE_MAX }
+                surveys >= FAILED_SURVEYS_MIN && since.elapsed() >= assessment.patience(current.master)
             });
             let wanted =
-                if has_failed { Some(situation.view.own_id) } else { leader.filter(|_| appointment.is_none()) };
-            if let Some(successor) = situation.successor().filter(|successor| Some(*successor) == wanted) {
+                if has_failed { Some(assessment.view.own_id) } else { leader.filter(|_| appointment.is_none()) };
+            if let Some(successor) = assessment.successor().filter(|successor| Some(*successor) == wanted) {
                 self.appoint(appointment, successor).await;
             }
             // Without a leader, only an appointment names a master for certain.
-            let (known, is_certain) = (self.appointment(), situation.has_appointments || situation.leader.is_some());
-            let master = is_certain.then(|| self.name_master(situation, local).master).flatten();
+            let (known, is_certain) =
+                (self.appointment(), assessment.supports_appointments || assessment.leader.is_some());
+            let is_impaired = assessment.members.iter().any(|member| member.is_self && member.is_impaired);
+            let master = is_certain.then(|| self.name_master(assessment, local).master).flatten();
+            if let Some(master) = &master
+                && mem::replace(&mut was_master, master.is_self)
+                && !master.is_self
+                && is_impaired
+            {
+                tracing::warn!("this node cannot serve as the master; closing Redis connections");
+                self.close_clients(|client| client.uses_store.load(Ordering::Relaxed));
+            }
             if failing.is_some() {
                 sleep(SURVEY_AGE_MAX).await;
                 continue;
@@ -422,8 +449,17 @@ impl Discovery {
         }
     }
 
-    /// Closes connections for as long as it runs, unless the lack of a leader is due to a slow election. Sentinel
-    /// clients look for another node only when their connection closes.
+    /// Closes the selected connections, except those that accept stale reads. Many Sentinel clients look for another
+    /// node only when their connection closes.
+    fn close_clients(&self, is_selected: impl Fn(&Client) -> bool) {
+        for client in self.clients.all() {
+            if is_selected(&client) && !client.details.lock().is_stale {
+                client.usage.cut_off();
+            }
+        }
+    }
+
+    /// Closes connections for as long as it runs, unless the lack of a leader is due to a slow election.
     async fn close_while_isolated(&self) {
         let (lost, mut is_first) = (Instant::now(), true);
         sleep(ISOLATION_DELAY).await;
@@ -433,14 +469,11 @@ impl Discovery {
                 if is_first {
                     tracing::warn!("cut off from the cluster; closing Redis connections");
                 }
-                for client in self.clients.all() {
+                self.close_clients(|client| {
                     // Clients that connect later may stay for as long as they only ask about the node.
                     let is_affected = is_first || client.uses_store.load(Ordering::Relaxed);
-                    let is_spared = client.is_writing.load(Ordering::Relaxed) && lost.elapsed() < WRITER_DELAY;
-                    if is_affected && !is_spared && !client.details.lock().is_stale {
-                        client.usage.cut_off();
-                    }
-                }
+                    is_affected && !(client.is_writing.load(Ordering::Relaxed) && lost.elapsed() < WRITER_DELAY)
+                });
                 is_first = false;
             }
             sleep(CHECK_INTERVAL).await;
@@ -463,11 +496,13 @@ fn choose(members: &[Member], leader: Option<u64>, has_leader: bool, local: Opti
     let local_ip = local.map_or(Ipv4Addr::LOCALHOST.into(), |local| local.ip().to_canonical());
     // A member that has lost a leader which others still follow cannot serve clients.
     let is_led = members.iter().any(|member| member.has_leader);
+    // An impaired member is better than none.
+    let has_choice = members.iter().any(|it| it.is_reachable && it.address.is_some() && !it.is_impaired);
     let endpoint = |member: &Member| {
         let (host, port) = member.address.clone()?;
         let host = if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) { local_ip.to_string() } else { host };
-        let Member { id, is_self, is_reachable, has_leader, applied_index, .. } = *member;
-        let is_up = is_reachable && (has_leader || !is_led || leader == Some(id));
+        let Member { id, is_self, is_reachable, has_leader, is_impaired, applied_index, .. } = *member;
+        let is_up = is_reachable && (has_leader || !is_led || leader == Some(id)) && !(is_impaired && has_choice);
         Some(Endpoint { id, host, port, is_self, is_up, applied_index })
     };
     let endpoints: Vec<Endpoint> = members.iter().filter_map(endpoint).collect();

@@ -26,6 +26,10 @@ use crate::{
     listener::{Peer, PortSecurity, ServingTask},
 };
 
+/// Time that commands in flight get to finish during a shutdown. They may wait behind a script that takes five seconds,
+/// and clients resend those without a reply.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
+
 /// The settings of the Redis port.
 #[derive(Clone, Default)]
 pub(crate) struct RedisSettings {
@@ -50,7 +54,7 @@ impl RedisPort {
     ) -> RedisPort {
         let ((node, ready), security) = (oneshot::channel(), security.clone());
         let task = ServingTask::start(|stop| serve(listener, security, ready, stop, settings, connections_max));
-        RedisPort { node, task }
+        RedisPort { node, task: task.drain_timeout(DRAIN_TIMEOUT) }
     }
 
     /// Serves the data of a node from now on.
@@ -150,7 +154,8 @@ impl Topology for Members {
                 let port = u16::try_from(description.redis_port).ok().filter(|port| *port != 0);
                 member.address = port.map(|port| (description.redis_host, port));
                 (member.has_leader, member.applied_index) = (description.has_leader, description.applied_index);
-                member.has_appointments = description.appointed.is_some();
+                member.supports_appointments = description.appointed.is_some();
+                member.is_impaired = description.is_impaired;
             }
             member
         };

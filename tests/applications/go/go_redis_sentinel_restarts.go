@@ -85,7 +85,7 @@ func main() {
 	isOver.Store(true)
 	running.Wait()
 	fmt.Printf("result: %d increments, %d errors, %d wrong counters\n", acknowledged.Load(), failed.Load(), miscounted.Load())
-	if miscounted.Load() > 0 {
+	if miscounted.Load() > 0 || acknowledged.Load() == 0 {
 		os.Exit(1)
 	}
 }

@@ -13,6 +13,8 @@ use coracle_tests::{
     wait::{eventually, eventually_correct, wait_until},
 };
 
+use crate::{redis_clients, redis_sentinel::agreed_master};
+
 /// Size of each disk, which has room for the log and the other files.
 const DISK_BYTES: u64 = 80 << 20;
 /// Size of the largest allowed value, so that a segment is full soon, even on a slow machine.
@@ -93,6 +95,25 @@ fn cluster_accepts_writes_without_a_leader_whose_disk_is_full(query: &str) {
         if read.stdout == "without the node" { Ok(()) } else { Err(format!("{read:?}")) }
     });
     assert!(cluster.status(full)["no_space"].is_null());
+}
+
+#[test]
+fn sentinel_master_with_a_full_disk_is_replaced() {
+    let disks: Result<Vec<SmallDisk>, String> = (0..3).map(|_| SmallDisk::new(DISK_BYTES)).collect();
+    let Ok(disks) = disks.inspect_err(|missing| skip("mounts", missing)) else { return };
+    let (cluster, addresses) = redis_clients::start(|nodes| {
+        for (node, disk) in nodes.iter_mut().zip(&disks) {
+            node.store_in_files(disk.folder().join("data"), IN_REDB);
+            node.extra.extend(NO_RESERVE.iter().map(ToString::to_string));
+        }
+    });
+    let full = agreed_master(&addresses, &[0, 1, 2]);
+    let mut connection = redis_clients::connect(&addresses[full]).unwrap();
+    redis::cmd("SET").arg(("key", "value")).exec(&mut connection).unwrap();
+    disks[full].fill();
+    write_until_full(&cluster, full);
+    wait_until("another node is the master", || agreed_master(&addresses, &[0, 1, 2]) != full);
+    wait_until("the old master closes the connection", || redis::cmd("PING").exec(&mut connection).is_err());
 }
 
 #[test]

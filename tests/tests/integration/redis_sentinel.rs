@@ -22,7 +22,7 @@ fn master_at(address: &str) -> Option<String> {
 }
 
 /// Waits until the nodes name the same master, which is one of them. Returns that node.
-fn agreed_master(addresses: &[String], nodes: &[usize]) -> usize {
+pub(crate) fn agreed_master(addresses: &[String], nodes: &[usize]) -> usize {
     let mut master = None;
     wait_until("the nodes name one master", || {
         let named: Vec<_> = nodes.iter().map(|node| master_at(&addresses[*node])).collect();
@@ -43,12 +43,14 @@ fn master_stays_the_same_while_it_can_serve() {
         assert_eq!(agreed_master(&addresses, &[0, 1, 2]), master, "after a transfer");
     }
     cluster.nodes[others[0]].kill();
+    cluster.nodes[others[0]].wait();
     cluster.leader_among(&[master, others[1]]);
     cluster.nodes[others[0]].start();
     cluster.nodes[others[0]].expect_ready();
     assert_eq!(agreed_master(&addresses, &[0, 1, 2]), master, "after the leader's crash");
 
     cluster.nodes[master].kill();
+    cluster.nodes[master].wait();
     let successor = agreed_master(&addresses, &others);
     cluster.nodes[master].start();
     cluster.nodes[master].expect_ready();
@@ -84,4 +86,22 @@ fn master_that_stops_answers_every_pipeline_that_it_has_begun() {
         cluster.nodes[master].start();
         cluster.nodes[master].expect_ready();
     }
+}
+
+#[test]
+fn master_that_stops_answers_a_slow_script() {
+    let (mut cluster, addresses) = start(|_| {});
+    let master = agreed_master(&addresses, &[0, 1, 2]);
+    let mut connection = connect(&addresses[master]).unwrap();
+    // Only its timeout of five seconds ends the script.
+    let request = redis::cmd("EVAL").arg(("while true do end", 0)).get_packed_command();
+    connection.send_packed_command(&request).unwrap();
+    let mut observer = connect(&addresses[master]).unwrap();
+    wait_until("the script has arrived", || {
+        redis::cmd("CLIENT").arg("LIST").query::<String>(&mut observer).unwrap().contains("cmd=eval")
+    });
+    cluster.nodes[master].signal("TERM");
+    let reply = connection.recv_response().expect("the connection was closed without a reply");
+    assert!(matches!(reply, redis::Value::ServerError(_)), "{reply:?}");
+    cluster.nodes[master].wait();
 }

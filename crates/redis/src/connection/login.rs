@@ -16,6 +16,8 @@ use crate::{access::Credentials, command::Arguments, error, resp::Reply};
 pub(super) const DEFAULT_USER: &str = "default";
 /// Maximum time until a client has logged in, so that idle clients cannot occupy all connections.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Minimum time between two checks of the credentials that a client sent before there were users.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Ends the login. The next request logs the client in again if it needs no credentials.
@@ -50,17 +52,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Returns whether users have appeared since the client sent its credentials, and it can log in again now.
+    /// Returns whether users have appeared since the client sent its credentials, and it is time to check those.
     pub(super) fn has_credentials_to_check(&self) -> bool {
-        self.unchecked.is_some() && self.flow.is_idle() && self.node.caller.access.user().is_err()
+        self.unchecked.is_some() && self.node.caller.access.user().is_err() && self.next_check <= Instant::now()
     }
 
-    /// Logs the client in with its earlier credentials, because clients authenticate only when they connect. If they
-    /// are wrong, its commands fail with `NOAUTH`.
+    /// Logs the client in with its earlier credentials, because clients authenticate only when they connect. While they
+    /// are wrong, its commands fail with `NOAUTH`. They are kept, since their user may not be the first one.
     pub(super) async fn check_credentials(&mut self) {
-        let credentials = self.unchecked.take();
-        if self.log_in(credentials.as_ref()).await.is_err_and(|error| !matches!(error, Error::Unauthenticated(_))) {
-            self.unchecked = credentials;
+        let credentials = self.unchecked.clone();
+        if self.log_in(credentials.as_ref()).await.is_err() {
+            self.next_check = Instant::now() + CHECK_INTERVAL;
         }
     }
 

@@ -63,11 +63,11 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum time for sending the last replies on a node that has lost its majority.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time without input after which a server that stops takes a pipeline to be complete.
+/// Time without input after which a pipeline counts as complete during a shutdown.
 const PIPELINE_GAP: Duration = Duration::from_millis(50);
-/// Maximum time for which a server that stops executes the rest of a pipeline.
+/// Maximum time for starting the rest of a pipeline during a shutdown.
 const PIPELINE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that a server that stops leaves a client to read its last replies.
+/// Time that a client gets to read its last replies during a shutdown.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// See the module.
@@ -80,6 +80,8 @@ pub(crate) struct Connection<S> {
     denied: Option<Error>,
     /// Credentials that were accepted unchecked, because there were no users.
     unchecked: Option<crate::Credentials>,
+    /// The earliest time for checking them again.
+    next_check: Instant,
     /// End of the time for the login.
     login_end: Instant,
     session: Session,
@@ -127,6 +129,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             login,
             denied: None,
             unchecked: None,
+            next_check: Instant::now(),
             login_end: Instant::now(),
             decoder: Decoder::new(REQUEST),
             input: BytesMut::new(),
@@ -188,7 +191,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if self.drain_end.is_none() && self.client.usage.is_draining() {
                 self.drain_end = Some(Instant::now() + PIPELINE_TIMEOUT);
             }
-            // A client that has gone can take no element, and a server that stops has no time to wait for one.
+            // A client that has gone can take no element, and a shutdown has no time to wait for one.
             let is_ending = self.is_closing || self.input_closed.is_some() || self.drain_end.is_some();
             if is_ending && self.flow.stop_waiting(self.input_closed) {
                 self.is_closing = true;
@@ -292,7 +295,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns whether another command can start.
     fn has_room(&self) -> bool {
-        self.flow.has_room() && self.output.len() < WRITE_BYTES
+        // A login needs an idle flow.
+        let awaits_login = self.has_credentials_to_check() && !self.flow.is_idle();
+        self.flow.has_room() && self.output.len() < WRITE_BYTES && !awaits_login
     }
 
     /// Starts commands until one has to wait, or the input has no further one.
@@ -305,7 +310,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             // A long pipeline must not delay the other connections of the thread.
             consume_budget().await;
             cpu::spend(0).await;
-            if self.has_credentials_to_check() {
+            if self.has_credentials_to_check() && self.flow.is_idle() {
                 self.check_credentials().await;
             }
             if self.denied.is_some() && !self.input.is_empty() {

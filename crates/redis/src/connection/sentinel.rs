@@ -62,7 +62,7 @@ pub(super) fn node_id(id: u64) -> String {
 }
 
 pub(super) fn no_majority(code: &str) -> Reply {
-    Reply::error(format!("{code} this node cannot reach a majority of the cluster"))
+    Reply::error(format!("{code} this node cannot reach a majority of the cluster, or the master is shutting down"))
 }
 
 fn describe_master(view: &View, master: &Endpoint, name: &str) -> Reply {

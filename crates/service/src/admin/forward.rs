@@ -58,12 +58,15 @@ pub(crate) struct Description {
     pub(crate) applied_index: u64,
     /// Version 0.1.2 sends none.
     #[prost(message, optional, tag = "5")]
-    pub(crate) appointed: Option<Appointed>,
+    pub(crate) appointed: Option<AppointmentMessage>,
+    /// Whether its disk is full, or its state or user table is incomplete.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_impaired: bool,
 }
 
 /// The latest [`Appointment`] that a member knows. It is also the request for a [`Description`].
 #[derive(Clone, Copy, Message)]
-pub(crate) struct Appointed {
+pub(crate) struct AppointmentMessage {
     #[prost(uint64, tag = "1")]
     epoch: u64,
     #[prost(uint64, optional, tag = "2")]
@@ -163,15 +166,16 @@ impl LocalNode {
         let ((redis_host, port), status) = (self.redis.lock().clone().unwrap_or_default(), self.node.raft_status());
         let has_leader = status.leader.is_some() && self.node.is_running();
         let (applied_index, appointed) = (status.applied_index.0, Some(self.appointed()));
-        Description { redis_host, redis_port: port.into(), has_leader, applied_index, appointed }
+        let is_impaired = status.is_full || status.is_state_behind || !self.settings.completeness.is_complete();
+        Description { redis_host, redis_port: port.into(), has_leader, applied_index, appointed, is_impaired }
     }
 
-    fn appointed(&self) -> Appointed {
+    fn appointed(&self) -> AppointmentMessage {
         let known = *self.redis_master.borrow();
-        Appointed { epoch: known.map_or(0, |known| known.epoch), master: known.map(|known| known.master) }
+        AppointmentMessage { epoch: known.map_or(0, |known| known.epoch), master: known.map(|known| known.master) }
     }
 
-    fn learn_master(&self, Appointed { epoch, master }: Appointed) {
+    fn learn_master(&self, AppointmentMessage { epoch, master }: AppointmentMessage) {
         if let Some(master) = master {
             Appointment { epoch, master }.merge_into(&self.redis_master);
         }

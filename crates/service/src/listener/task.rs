@@ -9,13 +9,14 @@ use tokio::{
     time::timeout,
 };
 
-/// Time that requests in flight get to finish during a shutdown.
+/// Default time that requests in flight get to finish during a shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A task that serves clients until it is stopped. Dropping it aborts the task.
 pub(crate) struct ServingTask {
     stop: oneshot::Sender<()>,
     task: JoinSet<()>,
+    drain_timeout: Duration,
 }
 
 impl ServingTask {
@@ -26,7 +27,12 @@ impl ServingTask {
     {
         let ((stop, stopped), mut task) = (oneshot::channel(), JoinSet::new());
         task.spawn(serve(stopped.map(drop).boxed()));
-        ServingTask { stop, task }
+        ServingTask { stop, task, drain_timeout: DRAIN_TIMEOUT }
+    }
+
+    /// Sets the time that requests in flight get to finish during a shutdown.
+    pub(crate) fn drain_timeout(self, drain_timeout: Duration) -> ServingTask {
+        ServingTask { drain_timeout, ..self }
     }
 
     /// Waits until the task panics or its runtime shuts down.
@@ -39,9 +45,9 @@ impl ServingTask {
 
     /// Drains the connections, and aborts those that take too long.
     pub(crate) async fn stop(self) {
-        let ServingTask { stop, mut task } = self;
+        let ServingTask { stop, mut task, drain_timeout } = self;
         drop(stop);
-        if timeout(DRAIN_TIMEOUT, task.join_next()).await.is_err() {
+        if timeout(drain_timeout, task.join_next()).await.is_err() {
             tracing::warn!("aborted client requests that did not finish within the shutdown timeout");
             task.shutdown().await;
         }

@@ -385,7 +385,7 @@ impl Server {
         select_all(failures).await.0
     }
 
-    /// Closes the gRPC and Redis ports, and gives requests in flight two seconds to finish.
+    /// Closes the gRPC and Redis ports, and gives requests in flight two seconds to finish, or seven for Redis.
     ///
     /// The HTTP port stays open, so that health checks and metrics keep working while you shut down the node.
     pub async fn drain(&mut self) {
@@ -393,7 +393,7 @@ impl Server {
         join_all(drained.map(|(_, task)| task.stop()).collect::<Vec<_>>()).await;
     }
 
-    /// Closes all ports, and gives gRPC and Redis requests in flight two seconds to finish.
+    /// Closes all ports, and lets requests in flight finish as [`drain`](Self::drain) does.
     ///
     /// The node keeps running; shut it down afterwards.
     pub async fn shutdown(mut self) {

@@ -186,10 +186,12 @@ fn redis_credentials_from_before_the_first_user_are_checked_later() {
     let cluster = Cluster::with_nodes(1, &ALL_PORTS[1..]);
     cluster.cli(&["put", "k", SECRET]).expect(0);
     let [mut right, mut wrong] = [(); 2].map(|()| Redis::connect(&cluster.nodes[0]));
-    assert_eq!([right.ask("AUTH ada coracles"), wrong.ask("AUTH ada wrong")], ["+OK", "+OK"]);
+    assert_eq!([right.ask("AUTH web coracles"), wrong.ask("AUTH nobody wrong")], ["+OK", "+OK"]);
     let password = super::file(&cluster, "password", "coracles");
-    let add = ["--timeout", "60s", "user", "add", "ada", "--role", "admin", "--password-file", &password];
-    cluster.cli(&add).expect(0);
-    assert_eq!(right.ask("GET k"), SECRET);
+    let admin = super::add_admin(&cluster, &[]);
+    assert!(right.ask("GET k").starts_with("-NOAUTH"));
+    let add = ["--timeout", "60s", "user", "add", "web", "--role", "read", "--password-file", &password];
+    super::run_as(&cluster, &admin, &add).expect(0);
+    coracle_tests::wait::wait_until("the credentials are checked again", || right.ask("GET k") == SECRET);
     assert!(wrong.ask("GET k").starts_with("-NOAUTH"));
 }
