@@ -14,23 +14,25 @@ use coracle_level::{
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Drift between the two clocks, in milliseconds, above which their distance is measured again.
 const DRIFT_MILLIS_MAX: u64 = 500;
-/// Amount by which a correction of that distance goes further than necessary, so that jitter causes no further one.
-const MARGIN_MILLIS: i64 = 10;
+/// Length of the steps in which the log's time advances, and so the most by which it lags the leader's clock.
+const STEP_MILLIS: i64 = 100;
 
-/// The log's time, at most one step before a moment in this node's Unix time.
+/// The log's time, and this node's Unix time before and after it was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockReading {
     pub(super) log_time: Duration,
-    unix_millis: i64,
+    unix_millis: (i64, i64),
 }
 
 impl ClockReading {
     /// Makes the leader record its time, which it does before any command, and waits until this node has applied that.
     pub(crate) async fn take(kv: &dyn Kv) -> Result<ClockReading, Error> {
-        let unix_millis = unix_millis();
+        let before = unix_millis();
         kv.update(WriteRequest::KeepAlive(Vec::new()), None).await.map_err(crate::error::without_effect)?;
         match kv.lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {
-            ReadResponse::Deadlines { now, .. } => Ok(ClockReading { log_time: now, unix_millis }),
+            ReadResponse::Deadlines { now, .. } => {
+                Ok(ClockReading { log_time: now, unix_millis: (before, unix_millis()) })
+            }
             _ => Err(Error::Protocol("unexpected response type".to_owned())),
         }
     }
@@ -41,6 +43,8 @@ impl ClockReading {
 pub(crate) struct Clock {
     /// Unix time at which the log's time was zero, in milliseconds.
     log_start: AtomicI64,
+    /// The last such time that a reading has shown not to be too late.
+    confirmed: AtomicI64,
 }
 
 impl Clock {
@@ -65,13 +69,16 @@ impl Clock {
     /// Returns a Unix time for the log's start with which no deadline comes early, however far the replica lags.
     pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<ClockReading>) -> i64 {
         let start = self.log_start(log_time);
-        match reading.map(|reading| reading.unix_millis.saturating_sub(millis(reading.log_time))) {
-            Some(latest) if start > latest => {
-                self.log_start.store(latest - MARGIN_MILLIS, Ordering::Relaxed);
-                latest - MARGIN_MILLIS
-            }
-            _ => start,
+        let Some(ClockReading { log_time, unix_millis: (before, after) }) = reading else { return start };
+        let [earliest, latest] = [before, after].map(|unix| unix.saturating_sub(millis(log_time)));
+        // A slow reading proves less than a quick one, and must not move the Unix times of existing deadlines.
+        if start == self.confirmed.load(Ordering::Relaxed) && start <= latest.saturating_add(STEP_MILLIS) {
+            return start;
         }
+        let start = start.min(earliest);
+        self.log_start.store(start, Ordering::Relaxed);
+        self.confirmed.store(start, Ordering::Relaxed);
+        start
     }
 }
 

@@ -144,7 +144,7 @@ async fn damage_from_stale_rows_is_repaired_in_each_type() {
 async fn key_without_elements_is_removed_and_undecodable_rows_stay() {
     let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
     run(&mut client, "ZADD z 1 a; SELECT 2; SADD s a").await;
-    let set = db.prefix("!redis!s+12:!redis!d2:s").keys().collect_all().await.unwrap();
+    let set = db.prefix("!redis!s+11:!redis!d2:s").keys().collect_all().await.unwrap();
     write(&db, [Step::del(set[0].clone()), Step::put(rows(&db, "z").await[0].0.clone(), "no score")]).await;
     let (before, mut left) = (rows(&db, "z").await, Vec::new());
     for (name, _) in check(&db).await.unwrap().damaged {

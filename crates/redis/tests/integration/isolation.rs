@@ -154,10 +154,12 @@ async fn c33_scan_sees_the_write_that_precedes_it_in_its_pipeline() {
     let (follower, address) = Follower::start().await;
     let [mut client] = clients(address).await;
     let digest = client.ask("SCRIPT LOAD \"return redis.call('KEYS', '*')\"").await;
+    follower.fall_behind().await;
     follower.hold_writes();
-    follower.wait_for_run(client.send(format!("SET own 1\r\nEVALSHA {digest} 0\r\n"))).await;
+    client.send(format!("RPUSH own 1\r\nEVALSHA {digest} 0\r\n")).await;
+    follower.wait_for_writes(1).await;
     follower.release_writes();
-    assert_eq!([client.reply().await, client.reply().await], ["+OK", "[\"own\"]"]);
+    assert_eq!([client.reply().await, client.reply().await], [":1", "[\"own\"]"]);
 }
 
 #[tokio::test]

@@ -190,7 +190,7 @@ fn redis_credentials_from_before_the_first_user_are_checked_later() {
     let password = super::file(&cluster, "password", "coracles");
     let admin = super::add_admin(&cluster, &[]);
     assert!(right.ask("GET k").starts_with("-NOAUTH"));
-    let add = ["--timeout", "60s", "user", "add", "web", "--role", "read", "--password-file", &password];
+    let add = ["user", "add", "web", "--role", "read", "--password-file", &password];
     super::run_as(&cluster, &admin, &add).expect(0);
     coracle_tests::wait::wait_until("the credentials are checked again", || right.ask("GET k") == SECRET);
     assert!(wrong.ask("GET k").starts_with("-NOAUTH"));
