@@ -1,8 +1,8 @@
 //! Runs procedures that only read, on this node's replica.
 //!
 //! Most are small, and run on the connection's thread while entries continue to be applied. Such a run counts only if
-//! the keys that it has read are unchanged afterwards, and after a scan only if no entry was applied at all. Otherwise, it
-//! runs on a blocking thread at a pinned revision.
+//! the keys that it has read are unchanged afterwards, and after a scan only if no entry was applied at all. Otherwise,
+//! it runs on a blocking thread at a pinned revision.
 
 use std::sync::Arc;
 

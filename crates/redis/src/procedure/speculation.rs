@@ -1,8 +1,8 @@
 //! The writes of an executor's entries that its own replica may not have yet.
 //!
-//! An entry names only the head of a collection that it has read, so its procedure must see exactly the rows that belong
-//! to that head (C33). Every entry that writes a row also writes the head, with a random stamp. Rows and heads therefore
-//! match as long as entries leave the overlay in only two ways:
+//! An entry names only the head of a collection that it has read, so its procedure must see exactly the rows that
+//! belong to that head (C33). Every entry that writes a row also writes the head, with a random stamp. Rows and heads
+//! therefore match as long as entries leave the overlay in only two ways:
 //!
 //! - In order, once this replica has applied them. The leader's answer is not enough, because it can arrive first.
 //! - All at once, when none is in flight. The next procedure then sees the replica alone. If that lags, its head is old

@@ -145,7 +145,7 @@ async fn key_without_elements_is_removed_and_undecodable_rows_stay() {
     let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
     run(&mut client, "ZADD z 1 a; SELECT 2; SADD s a").await;
     let set = db.prefix("!redis!s+11:!redis!d2:s").keys().collect_all().await.unwrap();
-    write(&db, [Step::del(set[0].clone()), Step::put(rows(&db, "z").await[0].0.clone(), "no score")]).await;
+    write(&db, [Step::del(set[0].clone()), Step::put(rows(&db, "z").await[0].0.clone(), "bad")]).await;
     let (before, mut left) = (rows(&db, "z").await, Vec::new());
     for (name, _) in check(&db).await.unwrap().damaged {
         left.push((name.database, repair(&db, &name).await.unwrap().remaining.len()));

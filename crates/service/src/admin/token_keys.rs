@@ -80,10 +80,7 @@ impl LocalNode {
     }
 
     /// Returns whether a member is running version 0.1.2. Only its own answer proves that.
-    pub(crate) async fn has_member_without_signed_tokens(&self) -> bool {
-        if self.all_members_sign_tokens() {
-            return false;
-        }
+    pub(crate) async fn has_old_member(&self) -> bool {
         let members = self.node.raft_status().membership.nodes.iter().map(|member| member.id).collect::<Vec<_>>();
         let described = join_all(members.into_iter().map(|member| self.describe_member(member))).await;
         // A member that serves no clients answers with an empty description.

@@ -114,7 +114,8 @@ impl Tickets {
         let Login::User { name, id, proof: Proof::Password(hash) | Proof::Token(hash) } = caller.login() else {
             return Ok(None);
         };
-        if self.local.has_member_without_signed_tokens().await
+        if !self.local.all_members_sign_tokens()
+            && self.local.has_old_member().await
             && let Some(token) = compat::encrypt(&self.local, hash, name, password).await
         {
             return Ok(Some(token));
@@ -131,6 +132,8 @@ impl Tickets {
         access.admit(peer).await?;
         if let Some(sealed) = text.strip_prefix(compat::PREFIX)
             && let Some(credentials) = compat::decrypt(access, sealed).await?
+            // A member that was downgraded has left its key behind.
+            && (!self.local.all_members_sign_tokens() || self.local.has_old_member().await)
         {
             return access.log_in(peer, Some(&credentials)).await;
         }

@@ -52,7 +52,8 @@ pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_
 pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
     let (all, limits) = (args, services.scripts.admit(db)?);
     let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
-    // A function runs with its caller's rights, so whoever may change it could borrow them. Its code may contain secrets.
+    // A function runs with its caller's rights, so whoever may change it could borrow them.
+    // Its code may contain secrets.
     if matches!(subcommand, "LOAD" | "DELETE" | "FLUSH" | "RESTORE" | "DUMP") {
         check_author(db)?;
     }
