@@ -18,6 +18,7 @@ x-node: &node
     interval: 5s
     start_period: 30s
   restart: unless-stopped
+  stop_grace_period: 30s
   read_only: true
   cap_drop: [ALL]
 

@@ -45,8 +45,8 @@ const MASTER_WAIT: Duration = Duration::from_millis(800);
 const FAILED_SURVEYS_MIN: u32 = 4;
 /// Time after which a master that does not respond is replaced.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Time that a master gets for its last replies during a shutdown. They may wait behind a script.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time that a master gets for its last replies during a shutdown. They may wait behind scripts.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(21);
 /// Interval between the surveys while the master is not the leader. A leader's failure causes an election instead.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a leader after which a node checks whether it has lost its majority.

@@ -26,9 +26,9 @@ use crate::{
     listener::{Peer, PortSecurity, ServingTask},
 };
 
-/// Time that commands in flight get to finish during a shutdown. They may wait behind a script that takes five seconds,
-/// and clients resend those without a reply.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time that commands in flight get to finish during a shutdown. They may wait behind slow scripts, and clients resend
+/// those without a reply. Kubernetes kills a pod after 30 s.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The settings of the Redis port.
 #[derive(Clone, Default)]

@@ -89,19 +89,21 @@ fn master_that_stops_answers_every_pipeline_that_it_has_begun() {
 }
 
 #[test]
-fn master_that_stops_answers_a_slow_script() {
+fn master_that_stops_finishes_a_pipeline_that_takes_seconds() {
     let (mut cluster, addresses) = start(|_| {});
     let master = agreed_master(&addresses, &[0, 1, 2]);
+    let (mut observer, mut pipeline) = (connect(&addresses[master]).unwrap(), redis::pipe());
+    // The pipeline is longer than what a connection has in flight, so its end starts after the script's timeout.
+    pipeline.cmd("EVAL").arg(("while true do end", 0));
+    (0..2 * PIPELINE).for_each(|_| _ = pipeline.hincr("hash", "field", 1));
     let mut connection = connect(&addresses[master]).unwrap();
-    // Only its timeout of five seconds ends the script.
-    let request = redis::cmd("EVAL").arg(("while true do end", 0)).get_packed_command();
-    connection.send_packed_command(&request).unwrap();
-    let mut observer = connect(&addresses[master]).unwrap();
-    wait_until("the script has arrived", || {
-        redis::cmd("CLIENT").arg("LIST").query::<String>(&mut observer).unwrap().contains("cmd=eval")
+    connection.send_packed_command(&pipeline.get_packed_pipeline()).unwrap();
+    wait_until("the pipeline has arrived", || {
+        redis::cmd("CLIENT").arg("LIST").query::<String>(&mut observer).unwrap().contains("cmd=hincrby")
     });
     cluster.nodes[master].signal("TERM");
-    let reply = connection.recv_response().expect("the connection was closed without a reply");
-    assert!(matches!(reply, redis::Value::ServerError(_)), "{reply:?}");
+    let mut reply = || connection.recv_response().expect("the connection was closed before the last reply");
+    assert!(matches!(reply(), redis::Value::ServerError(_)));
+    (1..=2 * PIPELINE).for_each(|count| assert_eq!(reply(), redis::Value::Int(count as i64)));
     cluster.nodes[master].wait();
 }

@@ -65,8 +65,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without input after which a pipeline counts as complete during a shutdown.
 const PIPELINE_GAP: Duration = Duration::from_millis(50);
+/// Time after which a shutdown no longer waits for input. A multiplexed client may never pause.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for starting the rest of a pipeline during a shutdown.
-const PIPELINE_TIMEOUT: Duration = Duration::from_secs(1);
+const PIPELINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a client that does not read its replies delays a shutdown.
+const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a client gets to read its last replies during a shutdown.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -100,8 +104,8 @@ pub(crate) struct Connection<S> {
     input_closed: Option<Instant>,
     /// Whether no further command is executed.
     is_closing: bool,
-    /// Once the server is stopping, the time after which no further command is executed.
-    drain_end: Option<Instant>,
+    /// The time at which the server began to shut down.
+    drain_start: Option<Instant>,
     pub(crate) client: Arc<Client>,
     calls: Calls,
     /// Size of the buffers, as the node has counted it.
@@ -139,7 +143,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             mailbox: None,
             input_closed: None,
             is_closing: false,
-            drain_end: None,
+            drain_start: None,
             calls: Calls::new(client.clone()),
             client,
             counted_bytes: 0,
@@ -188,11 +192,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.flow.reply(self.denied.as_ref().map_or_else(invalid, error::from_store));
                 self.is_closing = true;
             }
-            if self.drain_end.is_none() && self.client.usage.is_draining() {
-                self.drain_end = Some(Instant::now() + PIPELINE_TIMEOUT);
+            if self.drain_start.is_none() && self.client.usage.is_draining() {
+                self.drain_start = Some(Instant::now());
             }
             // A client that has gone can take no element, and a shutdown has no time to wait for one.
-            let is_ending = self.is_closing || self.input_closed.is_some() || self.drain_end.is_some();
+            let is_ending = self.is_closing || self.input_closed.is_some() || self.drain_start.is_some();
             if is_ending && self.flow.stop_waiting(self.input_closed) {
                 self.is_closing = true;
                 self.waiting = None;
@@ -272,14 +276,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Clients resend a whole pipeline if one of its replies is missing. The last replies are held back meanwhile, so
     /// that the client does not start its next pipeline.
     async fn read_rest_of_pipeline(&mut self) -> io::Result<bool> {
-        let Some(end) = self.drain_end.filter(|_| !self.is_closing) else { return Ok(false) };
+        let Some(start) = self.drain_start.filter(|_| !self.is_closing) else { return Ok(false) };
         let now = Instant::now();
-        self.is_closing = now >= end;
+        self.is_closing = now >= start + PIPELINE_TIMEOUT;
         let has_requests = self.waiting.is_some() || !self.has_room() && !self.input.is_empty();
-        if has_requests || !self.flow.is_idle() || !self.wants_input() {
+        let is_late = now >= start + INPUT_TIMEOUT;
+        if has_requests || !(self.flow.is_idle() || is_late) || !self.wants_input() {
             return Ok(false);
         }
-        let end = if self.input.is_empty() { end.min(now + PIPELINE_GAP) } else { end };
+        let end = match (self.input.is_empty(), is_late) {
+            (true, true) => now,
+            (true, false) => now + PIPELINE_GAP,
+            (false, _) => (now + PIPELINE_GAP).max(start + INPUT_TIMEOUT),
+        };
         let read = timeout_at(end, unconstrained(poll_fn(|cx| self.poll_input(cx)))).await;
         self.is_closing = read.is_err();
         read.map_or(Ok(false), |read| read.map(|()| true))
@@ -288,7 +297,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// While the server stops, waits for the client to read its last replies. It discards them once it learns of a new
     /// master, and so may the kernel if a socket is closed with unread input.
     async fn linger(&mut self) {
-        if self.drain_end.is_some() && self.client.uses_store.load(Ordering::Relaxed) {
+        if self.drain_start.is_some() && self.client.uses_store.load(Ordering::Relaxed) {
             let _ = timeout(LINGER_TIMEOUT, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
         }
     }
@@ -433,7 +442,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         if !self.is_closing && self.client.usage.poll_end(cx).is_ready() {
             self.is_closing = !self.client.usage.is_draining();
-            is_ready |= self.is_closing || self.drain_end.is_none();
+            is_ready |= self.is_closing || self.drain_start.is_none();
         }
         is_ready |= self.poll_input(cx)?.is_ready();
         if is_ready { Poll::Ready(Ok(())) } else { Poll::Pending }
@@ -495,10 +504,13 @@ async fn within_limit<T>(usage: &Usage, is_idle: bool, write: impl Future<Output
         return written;
     }
     usage.record_progress(is_idle);
+    let ended = async {
+        poll_fn(|cx| usage.poll_end(cx)).await;
+        // An eviction cannot wait.
+        let _ = timeout(SHUTDOWN_WRITE_TIMEOUT, poll_fn(|cx| usage.poll_evicted(cx))).await;
+    };
     tokio::select! {
         written = timeout(WRITE_TIMEOUT, write) => written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
-        () = poll_fn(|cx| usage.poll_evicted(cx)) => {
-            Err(io::Error::other("evicted: the client does not read its replies"))
-        }
+        () = ended => Err(io::Error::other("the client does not read its replies")),
     }
 }

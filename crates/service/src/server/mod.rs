@@ -385,7 +385,7 @@ impl Server {
         select_all(failures).await.0
     }
 
-    /// Closes the gRPC and Redis ports, and gives requests in flight two seconds to finish, or seven for Redis.
+    /// Closes the gRPC and Redis ports, and gives requests in flight two seconds to finish, or twenty for Redis.
     ///
     /// The HTTP port stays open, so that health checks and metrics keep working while you shut down the node.
     pub async fn drain(&mut self) {
