@@ -14,6 +14,7 @@
 //! An application starts its [`Disruption`] by printing a line, and each round is announced on its standard input. A
 //! line that starts with `result: ` appears in the report.
 
+mod go;
 mod servers;
 
 use std::{
@@ -31,7 +32,7 @@ use clap::{Args, ValueEnum};
 use self::servers::Servers;
 use crate::{
     clients, debian,
-    process::{build_binary, remove_dir, root, stdout_of, tail},
+    process::{build_binary, remove_dir, root, tail},
     redis,
 };
 
@@ -45,11 +46,6 @@ const SHORT: [&str; 7] = [
     "node/redlock",
     "node/socket_io",
 ];
-/// The first Debian release with go-redis 9, and the packages with its sources.
-const GO_REDIS: (&str, [&str; 3]) = (
-    "forky",
-    ["golang-github-redis-go-redis-dev", "golang-github-cespare-xxhash-dev", "golang-github-dgryski-go-rendezvous-dev"],
-);
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which a killed node stays down. It is longer than an election, so clients have to use another node.
 const DOWNTIME: Duration = Duration::from_secs(3);
@@ -193,7 +189,7 @@ impl Application {
             command.env("PYTHONPATH", std::env::join_paths(folders)?);
             command.env("PYTHONPYCACHEPREFIX", root().join("target/applications/pycache"));
         } else if self.name.starts_with("go/") {
-            return self.build_go();
+            return go::build(&self.file);
         } else if self.name.starts_with("etcd/") {
             command = Command::new("python3");
             command.arg("-B");
@@ -204,19 +200,6 @@ impl Application {
         }
         command.arg(&self.file);
         Ok(command)
-    }
-
-    /// Builds a Go application, because killing `go run` would leave it running.
-    fn build_go(&self) -> Result<Command> {
-        let (release, packages) = GO_REDIS;
-        let sources = packages.map(|package| Ok(debian::fetch_from(release, package)?.join("usr/share/gocode")));
-        let sources = std::env::join_paths(sources.into_iter().collect::<Result<Vec<_>>>()?)?;
-        let folder = root().join("target/applications");
-        let (program, mut go) = (folder.join(&self.name), debian::program("go", "golang-go")?);
-        go.envs([("GO111MODULE", "off"), ("GOFLAGS", ""), ("CGO_ENABLED", "0")]);
-        go.env("GOPATH", sources).env("GOCACHE", folder.join("go/cache"));
-        stdout_of(go.args(["build", "-o"]).arg(&program).arg(&self.file))?;
-        Ok(Command::new(program))
     }
 }
 
