@@ -81,7 +81,8 @@ impl Server {
 
     /// Serves Redis clients on `listener` until `stop` completes, then waits for the commands in flight.
     ///
-    /// That wait ends early only for clients that do not read: drop the future to close all connections at once. It must run within a tokio runtime.
+    /// That wait has no timeout, except for clients that do not read: drop the future to close all connections at once.
+    /// It must run within a tokio runtime.
     ///
     /// A connection pipelines its writes only if the store [supports
     /// ordering](coracle_level::store::Pipeline::supports_order), as a node's store does.

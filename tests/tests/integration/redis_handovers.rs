@@ -228,9 +228,9 @@ fn c33_collections_are_exact_through_transfers_and_restarts() {
 
 #[test]
 fn c33_collections_are_exact_if_the_leader_has_no_redis_port() {
-    let (mut cluster, addresses) = start(|nodes| nodes[0].extra.clear());
-    let plan = Plan { transfers: 40, restarts: 10, leaders: &[0, 1, 0, 2] };
-    exercise(&mut cluster, &Vec::from_iter(addresses.into_iter().enumerate().skip(1)), &plan);
+    let (mut cluster, addresses) = start(|nodes| nodes[..2].iter_mut().for_each(|node| node.extra.clear()));
+    let plan = Plan { transfers: 40, restarts: 10, leaders: &[0, 1] };
+    exercise(&mut cluster, &vec![(2, addresses[2].clone()); 3], &plan);
 }
 
 #[test]

@@ -10,8 +10,8 @@ use redis::Commands;
 
 use super::redis_clients::{connect, start};
 
-/// Number of increments in one pipeline.
-const PIPELINE: u64 = 200;
+/// Number of increments in one pipeline, which is more than a connection has in flight.
+const PIPELINE: u64 = 600;
 
 /// Returns the address of the master that a node names.
 fn master_at(address: &str) -> Option<String> {
@@ -93,9 +93,9 @@ fn master_that_stops_finishes_a_pipeline_that_takes_seconds() {
     let (mut cluster, addresses) = start(|_| {});
     let master = agreed_master(&addresses, &[0, 1, 2]);
     let (mut observer, mut pipeline) = (connect(&addresses[master]).unwrap(), redis::pipe());
-    // The pipeline is longer than what a connection has in flight, so its end starts after the script's timeout.
+    // The end of the pipeline starts only after the script's timeout.
     pipeline.cmd("EVAL").arg(("while true do end", 0));
-    (0..2 * PIPELINE).for_each(|_| _ = pipeline.hincr("hash", "field", 1));
+    (0..PIPELINE).for_each(|_| _ = pipeline.hincr("hash", "field", 1));
     let mut connection = connect(&addresses[master]).unwrap();
     connection.send_packed_command(&pipeline.get_packed_pipeline()).unwrap();
     wait_until("the pipeline has arrived", || {
@@ -104,6 +104,6 @@ fn master_that_stops_finishes_a_pipeline_that_takes_seconds() {
     cluster.nodes[master].signal("TERM");
     let mut reply = || connection.recv_response().expect("the connection was closed before the last reply");
     assert!(matches!(reply(), redis::Value::ServerError(_)));
-    (1..=2 * PIPELINE).for_each(|count| assert_eq!(reply(), redis::Value::Int(count as i64)));
+    (1..=PIPELINE).for_each(|count| assert_eq!(reply(), redis::Value::Int(count as i64)));
     cluster.nodes[master].wait();
 }
