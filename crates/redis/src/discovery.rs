@@ -37,10 +37,13 @@ use crate::{
     pubsub::Hub,
 };
 
-/// Time for which a survey of the members is reused, so that clients cannot flood the peer connections.
-const SURVEY_AGE_MAX: Duration = Duration::from_millis(100);
-/// Time for which a client waits for a new master. Sentinel clients commonly time out after a second.
-const MASTER_WAIT: Duration = Duration::from_millis(800);
+/// Pause between the surveys while something is awaited.
+const SURVEY_PAUSE: Duration = Duration::from_millis(100);
+/// Time for which a client waits for an election. Sentinel clients commonly time out after a second.
+const ELECTION_WAIT: Duration = Duration::from_millis(800);
+/// Time for which a client waits for the successor of a master that is down. Celery's worker can crash if it is sent to
+/// a dead node, whereas a client that times out asks again.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(4);
 /// Number of consecutive surveys that the master must fail before it is replaced. A busy node may miss a few.
 const FAILED_SURVEYS_MIN: u32 = 4;
 /// Time after which a master that does not respond is replaced.
@@ -194,8 +197,8 @@ impl Assessment {
 
 #[derive(Default)]
 struct Survey {
-    /// When the survey ended, and the leader when it began.
-    taken: Option<(Instant, Option<u64>)>,
+    /// When the survey began, and the leader at that time.
+    begun: Option<(Instant, Option<u64>)>,
     members: Vec<Member>,
 }
 
@@ -242,7 +245,6 @@ impl Discovery {
 
     /// Waits until `wanted` members besides one have every acknowledged write, or all do. Returns their number.
     pub(crate) async fn wait_for_replicas(&self, wanted: usize, deadline: Instant) -> usize {
-        let Some(topology) = &self.topology else { return 0 };
         let members = self.members().await;
         let (certain, wanted) = (quorum(&members) - 1, wanted.min(members.len().saturating_sub(1)));
         if wanted <= certain {
@@ -250,8 +252,7 @@ impl Discovery {
         }
         let (mut target, mut pause) = (None, Duration::from_millis(2));
         loop {
-            // The shared survey may be older than the last write.
-            let members = topology.members().await;
+            let members = self.members().await;
             let indexes = || members.iter().filter(|member| member.is_reachable).map(|member| member.applied_index);
             let target = *target.get_or_insert(indexes().max().unwrap_or(0));
             let replicas = indexes().filter(|index| *index >= target).count().saturating_sub(1).max(certain);
@@ -259,27 +260,29 @@ impl Discovery {
                 return replicas;
             }
             sleep_until(deadline.min(Instant::now() + pause)).await;
-            pause = (2 * pause).min(SURVEY_AGE_MAX);
+            pause = (2 * pause).min(SURVEY_PAUSE);
         }
     }
 
-    /// Returns the members. Those that do not respond keep their last known address.
+    /// Returns the members, from a survey that begins after this call. Concurrent calls share one, so that clients
+    /// cannot flood the peer connections. Members that do not respond keep their last known address.
     async fn members(&self) -> Vec<Member> {
         let Some(topology) = &self.topology else {
             let address = Some((Ipv4Addr::UNSPECIFIED.to_string(), self.port));
             let (is_self, is_voter, is_reachable, has_leader) = (true, true, true, true);
             return vec![Member { id: 1, is_self, is_voter, is_reachable, has_leader, address, ..Member::default() }];
         };
+        let requested = Instant::now();
         let mut survey = self.survey.lock().await;
-        let leader = topology.leader();
-        if !survey.taken.is_some_and(|(taken, known)| known == leader && taken.elapsed() < SURVEY_AGE_MAX) {
+        let (now, leader) = (Instant::now(), topology.leader());
+        if !survey.begun.is_some_and(|(begun, known)| known == leader && begun > requested) {
             let mut members = topology.members().await;
             for member in members.iter_mut().filter(|member| !member.is_reachable) {
                 if let Some(last) = survey.members.iter().find(|last| last.id == member.id) {
                     (member.address, member.supports_appointments) = (last.address.clone(), last.supports_appointments);
                 }
             }
-            *survey = Survey { taken: Some((Instant::now(), leader)), members };
+            *survey = Survey { begun: Some((now, leader)), members };
         }
         survey.members.clone()
     }
@@ -324,7 +327,7 @@ impl Discovery {
 
     /// Returns the cluster for a client that has connected to `local`. Waits briefly for a master that is up.
     pub(crate) async fn view(&self, local: Option<SocketAddr>) -> View {
-        let deadline = Instant::now() + MASTER_WAIT;
+        let started = Instant::now();
         loop {
             let leader = self.leader();
             let assessment = self.assess(local).await;
@@ -338,11 +341,13 @@ impl Discovery {
                 Some(Appointment { master, .. }) => assessment.is_up(master) || master == assessment.view.own_id,
                 None => false,
             };
+            let expects_successor = assessment.supports_appointments && has_majority(&assessment.members);
+            let deadline = started + if expects_successor { SUCCESSOR_WAIT } else { ELECTION_WAIT };
             if is_settled || Instant::now() >= deadline {
                 return self.name_master(assessment, local);
             }
             self.master_missed.notify_one();
-            let _ = timeout_at(deadline.min(Instant::now() + SURVEY_AGE_MAX), self.changed(leader, appointment)).await;
+            let _ = timeout_at(deadline.min(Instant::now() + SURVEY_PAUSE), self.changed(leader, appointment)).await;
         }
     }
 
@@ -438,7 +443,7 @@ impl Discovery {
                 self.close_clients(|client| client.uses_store.load(Ordering::Relaxed));
             }
             if failing.is_some() {
-                sleep(SURVEY_AGE_MAX).await;
+                sleep(SURVEY_PAUSE).await;
                 continue;
             }
             tokio::select! {

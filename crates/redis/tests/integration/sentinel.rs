@@ -93,6 +93,16 @@ async fn election_is_announced_and_the_failed_node_is_marked_down() {
 }
 
 #[tokio::test]
+async fn master_that_has_just_crashed_is_not_named() {
+    let (cluster, address) = start().await;
+    let mut client = Client::connect(address).await;
+    assert_eq!(client.ask(MASTER).await, r#"["node-2", "7002"]"#);
+    // No election has begun yet.
+    cluster.0.send_replace((Some(2), &[1, 3]));
+    assert_eq!(client.ask(MASTER).await, r#"["node-1", "7001"]"#);
+}
+
+#[tokio::test]
 async fn node_without_a_majority_names_no_master_and_closes_its_connections() {
     let (cluster, address) = start().await;
     let mut client = Client::connect(address).await;
