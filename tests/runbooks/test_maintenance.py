@@ -32,6 +32,8 @@ def test_routine_work(site: Site) -> None:
     (keys,) = {site.run(disagreement.inline("coracle scan").replace("NODE", f"{host}:9590")) for host in NODES}
     assert "check/1" in keys
     until("all replicas still agree", lambda: site.run(disagreement.inline("coracle verify")))
+    repair = MANUAL["maintenance.md#check-and-repair-redis-collections"].inline("coracle verify --repair")
+    assert json.loads(until("the repair ends", lambda: site.run(f"{repair} --json")))["collections"]["damaged"] == []
     for command in ["status", "members", "top", "log-level"]:
         site.run(MANUAL["troubleshooting.md#troubleshooting"].inline(f"coracle {command}"))
     site.check()

@@ -136,6 +136,17 @@ def test_manage_credentials(site: Site) -> None:
     assert not any(secret in log for secret in ["-secret", "pbkdf2", "sha256:", "recovery-"])
 
 
+def test_require_client_certificates(site: Site) -> None:
+    site.production()
+    get = f"{TOKEN_ONLY} get check/1 --credentials web.token --endpoints 10.0.0.1:9590 --no-member-refresh"
+    site.run("cat >> /etc/coracle.toml; systemctl restart coracle", on=NODES[0], stdin="client-cert-auth = true\n")
+    site.run("rm certs/ada.pem certs/ada.key")
+    site.run(MANUAL["security.md#require-client-certificates"].block())
+    site.check()
+    assert "certificate" in site.run(get, code=77)
+    until("the health check passes", lambda: site.run(f"{CURL} --fail https://10.0.0.1:9790/health/ready"))
+
+
 def test_secure_a_running_cluster(site: Site) -> None:
     site.install(*NODES)
     create, serve = MANUAL["security.md#mutual-tls-between-nodes"].block().split("\n", 1)
