@@ -8,7 +8,7 @@ use std::{
 use coracle_core::{NodeId, Time};
 use coracle_level::{
     Error, Result, Revision,
-    internal::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace},
+    internal::{Comparer, ComparerOptions, ComparisonFeed, Pace},
     machine::{Comparison, Verdict},
     wire::{CommandReply, decode_reply, encode_comparison_start},
 };
@@ -35,19 +35,19 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
     let (started, mut changes) = (Instant::now(), feed.subscribe());
     let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
-    let mut changed_at = started;
+    let (mut changed_at, mut has_warned) = (started, false);
     // An alarm from before the start is logged again.
     let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
     loop {
         changes.mark_unchanged();
         if let Some(comparison) = feed.latest().filter(|latest| Some(latest.revision) != logged) {
             logged = Some(comparison.revision);
-            log(&comparison);
+            log(&comparison, &mut has_warned);
         }
         let Some(node) = node.upgrade().filter(coracle_node::Node::is_running) else { return };
         if let Some(command) = comparer.poll(Time::ZERO.plus(started.elapsed()), &node.raft_status()) {
             // The comparer proposes the command again unless it takes effect.
-            let _ = timeout(PROPOSAL_TIMEOUT, node.propose(command)).await;
+            let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
             continue;
         }
         let is_resting = node.is_hibernating() && !comparer.is_busy() && changed_at.elapsed() >= SETTLE_TIME;
@@ -87,12 +87,20 @@ async fn hash_piece(feed: ComparisonFeed, pace: Pace) {
     }
 }
 
-fn log(comparison: &Comparison) {
+/// Logs a verdict. A difference in order is normal for many state machines, so it causes only one warning.
+fn log(comparison: &Comparison, has_warned: &mut bool) {
     let (revision, verdict) = (comparison.revision.0, comparison.verdict.name());
     let suspects: Vec<String> = comparison.suspects.iter().map(|id| NodeId(*id).to_string()).collect();
     if !suspects.is_empty() {
         let nodes = suspects.join(",");
         tracing::error!(revision, verdict, nodes, "replicas have diverged; run `coracle verify` for next steps");
+    } else if comparison.differs_in_order() && !std::mem::replace(has_warned, true) {
+        tracing::warn!(
+            revision,
+            "replicas differ in the order of a sequence or in the bytes of a custom snapshot, which is harmless for sets, heaps and databases; compare_exactly makes it an alarm"
+        );
+    } else if comparison.differs_in_order() {
+        tracing::info!(revision, verdict, "compared replicas: they differ in order or in custom snapshots");
     } else if comparison.verdict == Verdict::Agreed {
         tracing::info!(revision, "compared replicas: all agree");
     } else {
@@ -105,7 +113,7 @@ impl Node {
     /// continue in the meantime.
     ///
     /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] says
-    /// otherwise.
+    /// otherwise. A typed state is never rebuilt; see [`Verdict::Diverged`] and [`Comparison::differs_in_order`].
     ///
     /// # Errors
     /// See [`Node::start_comparison`]. Also returns [`Error::Unavailable`] if the cluster loses its leader.
@@ -129,20 +137,21 @@ impl Node {
     /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
     ///
     /// # Errors
-    /// [`Error::Unsupported`] with a custom state machine or before cluster format 5, [`Error::Unavailable`] if the
-    /// request was not committed in time, and [`Error::Closed`] if the node has stopped.
+    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 5 (10 for a typed one),
+    /// [`Error::Unavailable`] if the request was not committed in time, and [`Error::Closed`] if the node has stopped.
     pub async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision> {
-        self.comparison_feed()?;
+        let format = self.comparison_feed()?.format();
         self.require_leader().await?;
         let started = Instant::now();
-        while self.format() < COMPARISON_FORMAT {
+        while self.format() < format {
             if started.elapsed() >= SWITCH_TIMEOUT {
-                return Err(Error::Unsupported(format!("comparing replicas needs cluster format {COMPARISON_FORMAT}")));
+                return Err(Error::Unsupported(format!("comparing replicas needs cluster format {format}")));
             }
             sleep(BUSY_TICK).await;
         }
         let failed = |why: &dyn std::fmt::Display| Error::Unavailable(format!("cannot start the comparison: {why}"));
-        let proposed = timeout(PROPOSAL_TIMEOUT, self.propose(encode_comparison_start(trusts_majority))).await;
+        let proposed =
+            timeout(PROPOSAL_TIMEOUT, self.propose_unchecked(encode_comparison_start(trusts_majority))).await;
         let reply = proposed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         match decode_reply(&reply.data)? {
             CommandReply::Committed(committed) => Ok(committed.revision),
@@ -168,7 +177,9 @@ impl Node {
     }
 
     fn comparison_feed(&self) -> Result<&ComparisonFeed> {
-        let unsupported = || Error::Unsupported("comparing replicas requires the key-value store".to_owned());
+        let unsupported = || {
+            Error::Unsupported("comparing replicas requires the key-value store or a typed state machine".to_owned())
+        };
         self.parts.comparisons.as_ref().ok_or_else(unsupported)
     }
 

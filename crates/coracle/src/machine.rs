@@ -27,6 +27,16 @@ pub(crate) enum MachineChanges {
     Custom,
 }
 
+impl MachineChanges {
+    pub(crate) fn comparisons(&self) -> Option<&ComparisonFeed> {
+        match self {
+            MachineChanges::KeyValue(.., comparisons) => Some(comparisons),
+            MachineChanges::Typed(link) => Some(link.comparisons()),
+            MachineChanges::Custom => None,
+        }
+    }
+}
+
 /// State machine that is not running yet.
 pub(crate) struct Machine {
     pub(crate) machine: Box<dyn StateMachine>,
@@ -50,9 +60,9 @@ impl Machine {
         Machine { size: level.map(LevelMachine::size), machine: Box::new(machine), changes }
     }
 
-    /// Makes a key-value store take part in replica comparisons as the node `id`.
+    /// Makes the state machine take part in replica comparisons as the node `id`.
     pub(crate) fn on_node(self, id: NodeId) -> Machine {
-        if let MachineChanges::KeyValue(.., comparisons) = &self.changes {
+        if let Some(comparisons) = self.changes.comparisons() {
             comparisons.attach(id, RandomState::new().hash_one(id));
         }
         self
@@ -76,6 +86,9 @@ impl Machine {
                 return Err(Configuration::StateMachine { group, found, expected }.into());
             }
             start.inferred_machine = Some(found.kind);
+        }
+        if let Some(Machine { changes: MachineChanges::Typed(link), .. }) = &custom {
+            start.command_check = Some(link.command_check());
         }
         let options = LevelOptions { limits, ..LevelOptions::default() };
         match custom {

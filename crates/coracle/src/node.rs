@@ -14,6 +14,7 @@ use coracle_level::{
     store::{Kv, Limits, SessionLimits},
 };
 use coracle_node::Configuration;
+use coracle_typed::internal::Link;
 
 use crate::{
     Builder, LocalKv, TransportOptions, compare,
@@ -99,13 +100,14 @@ impl Node {
         transport: TransportOptions,
     ) -> Node {
         let KvOptions { limits, session_limits, handle, comparer, .. } = options;
-        let (mut local, mut comparisons, mut typed) = (None, None, None);
+        let (mut local, mut typed, comparisons) = (None, None, changes.comparisons().cloned());
+        if let Some(feed) = &comparisons {
+            node.runtime().spawn(compare::run(node.downgrade(), feed.clone(), comparer));
+        }
         match changes {
-            MachineChanges::KeyValue(changes, users, backups, procedures, feed) => {
-                node.runtime().spawn(compare::run(node.downgrade(), feed.clone(), comparer));
+            MachineChanges::KeyValue(changes, users, backups, procedures, _) => {
                 let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(procedures);
                 local = Some(Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups)));
-                comparisons = Some(feed);
             }
             MachineChanges::Typed(link) => typed = Some(TypedClient::start(node.clone(), link, session_limits)),
             MachineChanges::Custom => {}
@@ -161,6 +163,10 @@ impl Node {
             (None, None) => "an untyped state machine",
         };
         Err(TypedError::WrongMachine { expected: std::any::type_name::<M>(), found })
+    }
+
+    pub(crate) fn typed_link(&self) -> Option<Arc<Link>> {
+        self.parts.typed.as_ref().map(|client| client.link.clone())
     }
 
     /// Returns whether the node started with a stored user table, rather than replaying it from a snapshot or the log.

@@ -1,6 +1,10 @@
 //! Time of a group, which its log contains (C27).
 
-use core::{fmt, time::Duration};
+use core::{
+    fmt,
+    ops::{Add, AddAssign, Sub},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -51,6 +55,39 @@ impl LogTime {
     }
 }
 
+/// Same as [`LogTime::after`].
+impl Add<Duration> for LogTime {
+    type Output = LogTime;
+
+    fn add(self, duration: Duration) -> LogTime {
+        self.after(duration)
+    }
+}
+
+impl AddAssign<Duration> for LogTime {
+    fn add_assign(&mut self, duration: Duration) {
+        *self = self.after(duration);
+    }
+}
+
+/// Rounds down to whole milliseconds, and saturates at [`LogTime::ZERO`].
+impl Sub<Duration> for LogTime {
+    type Output = LogTime;
+
+    fn sub(self, duration: Duration) -> LogTime {
+        LogTime(self.0.saturating_sub(LogTime::ZERO.after(duration).0))
+    }
+}
+
+/// Same as [`LogTime::since`].
+impl Sub for LogTime {
+    type Output = Duration;
+
+    fn sub(self, earlier: LogTime) -> Duration {
+        self.since(earlier)
+    }
+}
+
 impl fmt::Display for LogTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ms", self.0)
@@ -80,6 +117,15 @@ mod tests {
         assert_eq!(Entry::time(time).log_time(), Some(time));
         assert_eq!(Entry::noop().log_time(), None);
         assert_eq!(Entry::command(&b"\0\0\0\0\0\0\0\x01"[..]).log_time(), None);
+    }
+
+    #[test]
+    fn operators_saturate() {
+        let (mut time, second) = (LogTime::from_millis(500), Duration::from_secs(1));
+        assert_eq!((time + second - time, time - (time + second)), (second, Duration::ZERO));
+        assert_eq!(time - second, LogTime::ZERO);
+        time += second;
+        assert_eq!(time - second, LogTime::from_millis(500));
     }
 
     #[test]

@@ -109,7 +109,10 @@ const VERSION: u8 = 1;
 /// Format 8 adds MVCC history, range queries, comparisons and chosen lease IDs to the key-value store.
 ///
 /// Format 9 adds the backup role, and key-value commands that replace a password and remove all users.
-pub const FORMAT_MAX: u32 = 9;
+///
+/// Format 10 adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica
+/// comparison to typed state machines.
+pub const FORMAT_MAX: u32 = 10;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
 /// continues after this ID.

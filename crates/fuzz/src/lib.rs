@@ -18,6 +18,7 @@ mod questions;
 mod source;
 mod store_messages;
 mod stores;
+mod typed;
 
 /// Fuzz target.
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +74,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "tcp_frame", body: coracle_transport_tcp::fuzzing::frame, seeds: peers::frame_seeds },
     Target { name: "tcp_greeting", body: coracle_transport_tcp::fuzzing::greeting, seeds: peers::greeting_seeds },
     Target { name: "tcp_stream", body: coracle_transport_tcp::fuzzing::stream, seeds: peers::stream_seeds },
+    Target { name: "typed_machine", body: typed::typed, seeds: typed::seeds },
 ];
 
 /// Returns the target with the given name.

@@ -136,7 +136,7 @@ pub mod internal {
         },
         machine::{
             backup::BackupRequest,
-            comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace},
+            comparison::{AlarmOnlyComparisons, COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace},
             deadlines::HoldDeadlines,
             size::SizeFeed,
         },

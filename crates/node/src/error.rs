@@ -188,4 +188,7 @@ pub enum StopReason {
     /// An internal error occurred.
     #[error("internal error: {0}")]
     Internal(String),
+    /// The state machine panicked, or cannot use a committed entry. The stored data is intact.
+    #[error("{0}")]
+    Application(String),
 }

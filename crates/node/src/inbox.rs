@@ -60,6 +60,8 @@ pub(crate) enum Item {
     Refresh(Box<RefreshStep>),
     /// Progress of a query that runs on its own thread.
     LongQuery(Box<QueryStep>),
+    /// An event from outside the event loop.
+    Event(Box<crate::NodeEvent>),
     /// An external state has returned an error for a query.
     QueryFailed {
         request: RequestId,

@@ -245,7 +245,12 @@ pub struct StartOptions {
     /// Idle time after which the group hibernates. Only [`Groups`](crate::Groups) can watch over hibernating groups,
     /// so a single node rejects this option. Default: never.
     pub hibernate_after: Option<Duration>,
+    /// Rejects the bytes that the state machine would not accept as a command.
+    #[doc(hidden)]
+    pub command_check: Option<CommandCheck>,
 }
+
+pub(crate) type CommandCheck = fn(&[u8]) -> Result<(), String>;
 
 impl StartOptions {
     /// Returns all problems that the options have by themselves. A start returns the first of them as an error.

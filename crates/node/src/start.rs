@@ -237,7 +237,7 @@ impl Starting {
     fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start) -> Result<Node, StartError> {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
-        let transport = process.transport.clone();
+        let (transport, state_time) = (process.transport.clone(), storage.state_time.clone());
         // The other resources are dropped with this function. Only the process may hold the threads: they end when it
         // closes.
         let event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
@@ -268,6 +268,8 @@ impl Starting {
             stopped,
             next_request: AtomicU64::new(0),
             command_timeout: start.command_timeout,
+            command_check: start.command_check,
+            state_time,
             runtime: Handle::current(),
         };
         let node = Node { shared: Arc::new(shared) };

@@ -139,7 +139,7 @@ pub enum Completion {
         /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
-    /// [`StateEffect::TakeSnapshot`] was aborted for lack of space.
+    /// [`StateEffect::TakeSnapshot`] was aborted for lack of space, or the state machine refused it.
     SnapshotNotTaken {
         /// Human-readable reason.
         what: String,
@@ -327,6 +327,12 @@ pub enum RequestError {
     /// The command could grow the state, and no quorum has free disk space beyond its reserve. It had no effect.
     #[error("low disk space: too many nodes have only their disk reserve left")]
     LowSpace,
+    /// The node's state machine does not accept these bytes as a command. They were not proposed.
+    #[error("invalid command: {0}")]
+    InvalidCommand(String),
+    /// The state machine refused a snapshot, because compacting the log behind it would lose data.
+    #[error("snapshot refused: {0}")]
+    SnapshotRefused(String),
 }
 
 impl RequestError {

@@ -220,7 +220,9 @@ impl StateGuard {
                 snapshots.discard(meta.content)?;
             }
         }
-        let snapshot = verified_snapshot(snapshots, &reset.continuable)?;
+        let (&first, &last) = (reset.continuable.start(), reset.continuable.end());
+        let last = if let Rebuild::Before(wrong) = machine.rebuild() { last.min(wrong.prev()) } else { last };
+        let snapshot = verified_snapshot(snapshots, &(first..=last))?;
         if snapshot.is_none() && !has_whole_log && !reset.has_peers {
             let why =
                 "the log is compacted, no stored snapshot covers the missing entries, and there is no other voter";

@@ -1,4 +1,4 @@
-//! Time (C27) and size of the state machine, which its worker shares with the replica.
+//! Time (C27), size and refusals of the state machine, which its worker shares with the replica.
 
 use std::sync::{
     Arc,
@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use coracle_core::LogTime;
-use coracle_storage::StateMachine;
+use coracle_storage::{StateMachine, StorageError};
 
 /// Value for no time. No group reaches it.
 const NONE: u64 = u64::MAX;
@@ -24,6 +24,8 @@ struct Shared {
     deadline: AtomicU64,
     size: AtomicU64,
     is_overdue: AtomicBool,
+    is_snapshot_refused: AtomicBool,
+    has_application_failed: AtomicBool,
     /// Set by the replica, for queries.
     current: AtomicU64,
 }
@@ -32,7 +34,9 @@ impl Default for StateTime {
     /// Returns the times of a state machine that does not use the time.
     fn default() -> StateTime {
         let [time, deadline, size, current] = [NONE; 4].map(AtomicU64::new);
-        StateTime(Arc::new(Shared { time, deadline, size, is_overdue: AtomicBool::new(false), current }))
+        let [is_overdue, is_snapshot_refused, has_application_failed] = [false; 3].map(AtomicBool::new);
+        let shared = Shared { time, deadline, size, is_overdue, is_snapshot_refused, has_application_failed, current };
+        StateTime(Arc::new(shared))
     }
 }
 
@@ -71,6 +75,25 @@ impl StateTime {
     /// Returns [`StateMachine::is_overdue`].
     pub(crate) fn is_overdue(&self) -> bool {
         self.0.is_overdue.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the state machine has [refused](StorageError::SnapshotRefused) the latest snapshot.
+    pub fn is_snapshot_refused(&self) -> bool {
+        self.0.is_snapshot_refused.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the state machine has failed because of [the application](StorageError::Application).
+    pub fn has_application_failed(&self) -> bool {
+        self.0.has_application_failed.load(Ordering::Relaxed)
+    }
+
+    /// Records how a snapshot has ended. [`Completion`](crate::Completion) cannot gain a variant for a refusal.
+    pub(crate) fn note_snapshot(&self, error: Option<&StorageError>) {
+        self.0.is_snapshot_refused.store(matches!(error, Some(StorageError::SnapshotRefused(_))), Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_application_failure(&self) {
+        self.0.has_application_failed.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn set_current(&self, time: Option<LogTime>) {

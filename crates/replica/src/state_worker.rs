@@ -41,6 +41,7 @@ pub(crate) struct SnapshotWrite {
     writer: Option<Box<dyn SnapshotWriter>>,
     hasher: crc32fast::Hasher,
     meta: SnapshotMeta,
+    shared: StateTime,
 }
 
 impl StateWorker {
@@ -91,10 +92,24 @@ impl StateWorker {
             StateEffect::InstallSnapshot { meta } => self.install(&meta),
             StateEffect::TakeSnapshot { meta } => match self.take_snapshot(*meta) {
                 Ok(writing) => return Work::Snapshot(SnapshotJob::snapshot(writing)),
+                Err(error @ StorageError::SnapshotRefused(_)) => {
+                    self.time.note_snapshot(Some(&error));
+                    Ok(Completion::SnapshotNotTaken { what: error.to_string() })
+                }
                 Err(error) => Err(error),
             },
         };
-        Work::Done(done.unwrap_or_else(|error| failed("the state machine", &error)))
+        Work::Done(done.unwrap_or_else(|error| match error {
+            StorageError::Application(what) => self.application_failed(what),
+            error => failed("the state machine", &error),
+        }))
+    }
+
+    /// Returns the completion for an effect that the application's code could not finish, for example because it
+    /// panicked.
+    pub fn application_failed(&self, what: String) -> Completion {
+        self.time.note_application_failure();
+        Completion::Failed { what, is_log: false, is_damage: false }
     }
 
     /// Carries out a [`StateEffect::Query`], but leaves most of a long query to the caller. Later effects need not wait
@@ -165,6 +180,7 @@ impl StateWorker {
             writer: None,
             hasher: crc32fast::Hasher::new(),
             meta,
+            shared: self.time.clone(),
         })
     }
 }
@@ -192,13 +208,18 @@ impl std::fmt::Debug for StateWorker {
 impl SnapshotWrite {
     /// Writes the next part. The last part returns the completion, and `step` must not be called again.
     pub(crate) fn step(&mut self) -> Option<Completion> {
-        match self.write_piece() {
+        let written = self.write_piece();
+        if !matches!(written, Ok(true)) {
+            self.shared.note_snapshot(written.as_ref().err());
+        }
+        match written {
             Ok(true) => None,
             Ok(false) => Some(Completion::SnapshotTaken { meta: self.meta.clone().into() }),
             // Dropping the writer deletes the incomplete snapshot.
             Err(error) if is_no_space(&error) => {
                 Some(Completion::SnapshotNotTaken { what: format!("the snapshot: {error}") })
             }
+            Err(StorageError::SnapshotRefused(what)) => Some(Completion::SnapshotNotTaken { what }),
             Err(error) => Some(failed("the snapshot", &error)),
         }
     }
@@ -404,8 +425,8 @@ mod tests {
 
     fn job(store: &Arc<MemorySnapshots>, index: u64) -> SnapshotJob {
         let hasher = crc32fast::Hasher::new();
-        let source = Box::new(Replaced);
-        SnapshotJob::snapshot(SnapshotWrite { source, store: store.clone(), writer: None, hasher, meta: meta(index) })
+        let (source, store, shared) = (Box::new(Replaced), store.clone(), StateTime::default());
+        SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta: meta(index), shared })
     }
 
     #[test]

@@ -71,6 +71,13 @@ pub enum StorageError {
         /// Index of the last compacted entry.
         base: Index,
     },
+    /// The state machine refuses a snapshot, because compacting the log behind it would lose data. The replica keeps
+    /// its log, and tries again later.
+    #[error("{0}")]
+    SnapshotRefused(String),
+    /// The application's code panicked, or cannot use a committed entry. The stored data is intact.
+    #[error("{0}")]
+    Application(String),
 }
 
 impl StorageError {
@@ -93,4 +100,10 @@ impl StorageError {
     pub fn damaged(place: impl Into<String>, what: impl Into<String>) -> StorageError {
         StorageError::Damaged { place: place.into(), what: what.into() }
     }
+}
+
+/// Returns the message of a caught panic.
+pub fn panic_message(payload: &(dyn std::any::Any + Send)) -> &str {
+    let text = payload.downcast_ref::<&str>().copied();
+    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }

@@ -64,6 +64,8 @@ pub mod files;
 #[cfg(feature = "rows")]
 mod rows;
 
+#[doc(hidden)]
+pub use error::panic_message;
 pub use error::{Result, StorageError};
 #[doc(hidden)]
 pub use external::ExternalMachine;

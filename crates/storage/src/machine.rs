@@ -27,6 +27,8 @@ pub enum Rebuild {
     /// The state may have been wrong for a while. The replica discards its stored snapshots, unless they are its only
     /// source.
     WithoutOwnSnapshots,
+    /// The state has been wrong since this index. The replica ignores the stored snapshots that include it.
+    Before(Index),
 }
 
 /// A replicated state machine.
@@ -117,7 +119,8 @@ pub trait StateMachine: Send {
     /// Starts a point-in-time snapshot of the current state. Later entries must not change its contents.
     ///
     /// # Errors
-    /// Fails if the state cannot be read. The replica then stops.
+    /// Fails if the state cannot be read. The replica then stops, unless this call or the source returns
+    /// [`StorageError::SnapshotRefused`].
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>>;
 
     /// Replaces the state with a snapshot covering all entries up to `index`. In a durable state machine, the new state

@@ -11,13 +11,21 @@ pub struct ApplyContext {
     time: LogTime,
     version: u32,
     deadlines: Vec<LogTime>,
+    cancelled: Vec<LogTime>,
+    /// Number of deadlines that were pending before this entry.
+    pending: usize,
 }
 
 impl ApplyContext {
     /// Creates a context, for testing state machines.
     #[inline]
     pub fn new(index: Index, time: LogTime, version: u32) -> ApplyContext {
-        ApplyContext { index, time, version, deadlines: Vec::new() }
+        ApplyContext { index, time, version, deadlines: Vec::new(), cancelled: Vec::new(), pending: 0 }
+    }
+
+    #[inline]
+    pub(crate) fn with_pending(self, pending: usize) -> ApplyContext {
+        ApplyContext { pending, ..self }
     }
 
     /// Returns the entry's index. Indexes strictly increase, so they make good IDs and fencing tokens. A
@@ -53,6 +61,33 @@ impl ApplyContext {
     /// other, and deadlines that pass together share one call.
     pub fn wake_at(&mut self, deadline: LogTime) {
         self.deadlines.push(deadline);
+    }
+
+    /// Withdraws one request for `deadline`. Other requests for the same time remain, so call this once for each
+    /// request. Does nothing if the deadline has passed, or was requested before cluster format 10.
+    pub fn cancel_wake(&mut self, deadline: LogTime) {
+        match self.deadlines.iter().position(|requested| *requested == deadline) {
+            Some(at) => _ = self.deadlines.remove(at),
+            None => self.cancelled.push(deadline),
+        }
+    }
+
+    /// Like [`wake_after`](ApplyContext::wake_after), but requests nothing and returns `None` if `limit` deadlines are
+    /// already [pending](ApplyContext::pending_deadlines). Each one takes memory until it has passed, so use this if
+    /// clients choose the delay.
+    pub fn try_wake_after(&mut self, delay: Duration, limit: usize) -> Option<LogTime> {
+        (self.pending_deadlines() < limit).then(|| self.wake_after(delay))
+    }
+
+    /// Returns the number of distinct deadlines that were pending before this entry, plus the requests made through
+    /// this context.
+    pub fn pending_deadlines(&self) -> usize {
+        self.pending + self.deadlines.len()
+    }
+
+    /// Returns the earlier requests that were withdrawn through this context.
+    pub fn cancelled(&self) -> &[LogTime] {
+        &self.cancelled
     }
 
     /// Returns the deadlines requested through this context.

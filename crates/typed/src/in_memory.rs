@@ -1,60 +1,63 @@
 //! Typed state machines in memory.
 
 use std::{
-    any::Any,
+    any::{Any, type_name},
     fmt,
-    io::{self, BufReader, Read},
-    sync::Arc,
+    io::{self, BufReader},
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, atomic::Ordering},
 };
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::{EntryBatch, Index, LogTime};
-use coracle_storage::{Applied, MachineKind, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError};
+use coracle_storage::{
+    Applied, MachineKind, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError, panic_message,
+};
 use serde::{Serialize, de::DeserializeOwned};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    CustomSnapshot, SnapshotError, TypedMachine, codec,
-    ledger::{Ledger, Step},
+    CustomSnapshot, TypedMachine,
+    codec::Encoding,
+    compare::{self, Dump, StateCopy},
+    ledger::{Asked, Ledger, Step},
     link::Link,
-    snapshot,
+    options::Options,
+    related::Sample,
+    snapshot::{self, CheckedSnapshot},
+    state_storage::{Form, INITIAL, StateStorage, WithCustom, WithSerde},
+    wire::Response,
 };
 
 /// Initial room for each reply in a batch.
 const REPLY_BYTES: usize = 16;
-
-type Save<M> = fn(&M, u32, &mut Vec<u8>) -> std::result::Result<(), SnapshotError>;
-type Load<M> = fn(&mut M, u32, &mut dyn Read) -> std::result::Result<(), SnapshotError>;
+/// Bytes of state that a test sends through a snapshot for each call into the application, on average.
+const REHEARSAL_BYTES: usize = 4096;
 
 /// Turns a [`TypedMachine`] into a [`StateMachine`] that executes each command exactly once.
 ///
 /// The machine runs on a worker thread, so a slow call delays later commands and queries, but never a heartbeat.
 pub struct Typed<M> {
-    machine: M,
-    ledger: Ledger,
-    save: Save<M>,
-    load: Load<M>,
+    pub(crate) machine: M,
+    pub(crate) ledger: Ledger,
+    storage: Box<dyn StateStorage<M>>,
+    sample: Sample,
     applied: Applied,
     is_inline: bool,
+    /// Number of calls into the application since a test last sent the state through a snapshot, and its size then.
+    rehearsed: (usize, usize),
 }
 
 impl<M: TypedMachine> Typed<M> {
     /// Creates a state machine whose snapshots are serialized with serde. `machine` is the initial state, which must be
     /// the same on every node.
     ///
-    /// Installing a snapshot replaces the whole value, including fields marked `#[serde(skip)]`.
+    /// Installing a snapshot replaces the whole value, including fields marked `#[serde(skip)]`. Each new snapshot is
+    /// also loaded into a temporary value, on another thread, before the log is compacted behind it.
     pub fn new(machine: M) -> Typed<M>
     where
         M: Serialize + DeserializeOwned,
     {
-        let load: Load<M> = |machine, _, snapshot| {
-            // Any depth that could be saved must also load.
-            let mut deserializer = rmp_serde::Deserializer::new(snapshot);
-            deserializer.set_max_depth(usize::MAX);
-            *machine = M::deserialize(&mut deserializer)?;
-            Ok(())
-        };
-        Typed::with(machine, |machine, _, out| Ok(codec::encode(machine, out)?), load)
+        Typed::with(Box::new(WithSerde::new(&machine)), machine)
     }
 
     /// Creates a state machine that encodes its own snapshots.
@@ -62,13 +65,13 @@ impl<M: TypedMachine> Typed<M> {
     where
         M: CustomSnapshot,
     {
-        Typed::with(machine, M::save, M::load)
+        Typed::with(Box::new(WithCustom), machine)
     }
 
-    fn with(machine: M, save: Save<M>, load: Load<M>) -> Typed<M> {
+    fn with(storage: Box<dyn StateStorage<M>>, machine: M) -> Typed<M> {
         const { assert!(M::VERSION >= 1, "versions start at 1") };
-        let ledger = Ledger::new(Link::new::<M>(M::VERSION));
-        Typed { machine, ledger, save, load, applied: Applied::default(), is_inline: false }
+        let (ledger, sample) = (Ledger::new(Link::new::<M>(M::VERSION), false), Sample::default());
+        Typed { machine, ledger, storage, sample, applied: Applied::default(), is_inline: false, rehearsed: (0, 0) }
     }
 
     /// Runs the machine on the task that sends heartbeats, which saves two thread switches per batch.
@@ -80,11 +83,105 @@ impl<M: TypedMachine> Typed<M> {
         Typed { is_inline: true, ..self }
     }
 
-    fn encode(&self) -> Result<Vec<u8>> {
-        let mut out = snapshot::write_head(&self.ledger);
-        let saved = (self.save)(&self.machine, self.ledger.version(), &mut out);
-        saved.map_err(|error| StorageError::io("serialize the state", io::Error::other(error)))?;
-        Ok(out)
+    crate::option_setters!();
+
+    fn configure(mut self, change: impl FnOnce(&mut Options)) -> Typed<M> {
+        self.ledger.configure(change);
+        self
+    }
+
+    fn form(&self) -> Form {
+        (self.ledger.version(), self.ledger.encoding())
+    }
+
+    /// Returns a snapshot, and the offset of the application's state in it.
+    fn encode(&self) -> Result<(Vec<u8>, usize)> {
+        let mut out = snapshot::write_head(&self.ledger, self.sample.rows::<M>());
+        let offset = out.len();
+        self.storage.save(&self.machine, self.form(), &mut out).map(|()| (out, offset))
+    }
+
+    fn copy(&self) -> std::result::Result<StateCopy, String> {
+        self.storage.copy(&self.machine, self.form())
+    }
+
+    pub(crate) fn dump(&self) -> std::result::Result<Dump, String> {
+        Dump::new(self.applied.applied, self.copy()?, self.ledger.is_exact()).map_err(|error| error.to_string())
+    }
+
+    fn apply_part(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
+        let mut buffer = BytesMut::with_capacity(REPLY_BYTES * entries.iter().map(EntryBatch::len).sum::<usize>());
+        let mut latest = None;
+        for (index, entry) in entries.iter().flat_map(EntryBatch::iter) {
+            let step = self.ledger.step(index, entry)?;
+            self.rehearsed.0 += usize::from(!matches!(step, Step::Nothing | Step::Reply(_)));
+            match step {
+                Step::Nothing => {}
+                Step::Reply(reply) => replies.push(reply),
+                Step::Migrate(versions, reply) => {
+                    versions.for_each(|version| self.machine.migrate(version));
+                    replies.push(reply);
+                }
+                Step::Apply(command, mut call) => {
+                    call.migrations.clone().for_each(|version| self.machine.migrate(version));
+                    let reply = self.machine.apply(command, &mut call.context);
+                    latest = Some(call.payload).filter(|_| call.encoding == Encoding::Lossless).or(latest);
+                    replies.push(self.ledger.finish(call, &reply, &mut buffer));
+                }
+                Step::Wake(mut context) => {
+                    self.machine.wake(&mut context);
+                    self.ledger.finish_wake(&context);
+                }
+            }
+            self.applied.applied = index;
+        }
+        latest.into_iter().for_each(|command| self.sample.set(command));
+        Ok(())
+    }
+
+    /// Replaces the state with its snapshot if a test asks for that, and records the first fault.
+    fn rehearse(&mut self, is_forced: bool) {
+        let (link, (calls, size)) = (self.ledger.link(), self.rehearsed);
+        let is_due = calls > 0 && (is_forced || calls.saturating_mul(REHEARSAL_BYTES) >= size);
+        if !link.is_rehearsing.load(Ordering::Relaxed) || !is_due || link.fault().is_some() {
+            return;
+        }
+        let reloaded = catch_unwind(AssertUnwindSafe(|| self.reload()));
+        if let Err(why) = reloaded.unwrap_or_else(|payload| Err(format!("it panics: {}", panic_message(&*payload)))) {
+            let index = self.applied.applied;
+            let fault = format!("{} does not survive a snapshot at index {index}: {why}", type_name::<M>());
+            self.ledger.link().fault.get_or_init(|| fault);
+        }
+    }
+
+    fn reload(&mut self) -> std::result::Result<(), String> {
+        let (before, form, mut state) = (self.dump()?, self.form(), Vec::new());
+        self.storage.save(&self.machine, form, &mut state).map_err(|error| error.to_string())?;
+        self.rehearsed = (0, state.len());
+        self.storage
+            .load(&mut self.machine, form, &mut &state[..])
+            .map_err(|why| format!("it does not load: {why}"))?;
+        match before.difference(&self.dump()?).filter(|difference| !difference.is_warning) {
+            Some(difference) => Err(format!("loading changes it: {}", difference.description)),
+            None => Ok(()),
+        }
+    }
+
+    fn answer(&mut self, query: &[u8]) -> Bytes {
+        let index = self.applied.applied;
+        let response = match self.ledger.query(query) {
+            Asked::Done(response) => Ok(response),
+            Asked::Application(query) => Ok(self.ledger.answer(index, &self.machine.query(query))),
+            Asked::Dump => {
+                self.rehearse(true);
+                self.dump().map(|dump| dump.to_response())
+            }
+            Asked::Snapshot => self
+                .encode()
+                .map_err(|error| error.to_string())
+                .map(|(snapshot, _)| Response::Done(&[&index.0.to_be_bytes()[..], &snapshot].concat()).encode()),
+        };
+        response.unwrap_or_else(|why| Response::Unencodable(&why).encode())
     }
 }
 
@@ -94,23 +191,16 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     }
 
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
-        let mut buffer = BytesMut::with_capacity(REPLY_BYTES * entries.iter().map(EntryBatch::len).sum::<usize>());
-        for (index, entry) in entries.iter().flat_map(EntryBatch::iter) {
-            match self.ledger.step(index, entry)? {
-                Step::Nothing => {}
-                Step::Reply(reply) => replies.push(reply),
-                Step::Apply(command, mut call) => {
-                    call.migrations.clone().for_each(|version| self.machine.migrate(version));
-                    let reply = self.machine.apply(command, &mut call.context);
-                    replies.push(self.ledger.finish(call, &reply, &mut buffer));
-                }
-                Step::Wake(mut context) => {
-                    self.machine.wake(&mut context);
-                    self.ledger.schedule(&context);
-                }
-            }
-            self.applied.applied = index;
+        for part in Ledger::parts(entries) {
+            let applied = catch_unwind(AssertUnwindSafe(|| self.apply_part(&part, replies)));
+            applied
+                .map_err(|payload| self.ledger.panicked(self.applied.applied.next(), panic_message(&*payload)))??;
+            // A state that cannot be serialized reports no hash, and its snapshots raise the alarm.
+            let copy = || catch_unwind(AssertUnwindSafe(|| self.copy().ok())).ok().flatten();
+            let copy = self.ledger.needs_copy(self.applied.applied).then(copy).flatten();
+            self.ledger.publish(copy);
         }
+        self.rehearse(false);
         Ok(())
     }
 
@@ -123,10 +213,12 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
-        Ok(match self.ledger.query(query) {
-            Ok(query) => Ledger::answer(self.applied.applied, &self.machine.query(query)),
-            Err(response) => response,
-        })
+        // The application only gets a shared reference, so its state is as it was.
+        Ok(catch_unwind(AssertUnwindSafe(|| self.answer(query))).unwrap_or_else(|payload| {
+            let (index, message) = (self.applied.applied, panic_message(&*payload));
+            Response::Panicked(&format!("{} panicked in a query at index {index}: {message}", type_name::<M>()))
+                .encode()
+        }))
     }
 
     fn flush(&mut self) -> Result<Index> {
@@ -138,23 +230,34 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>> {
-        Ok(Box::new(Bytes::from(self.encode()?)))
+        self.ledger.check_snapshot()?;
+        let ((bytes, offset), trial) = (self.encode()?, self.storage.trial(&self.machine, self.form()));
+        Ok(Box::new(CheckedSnapshot { bytes: bytes.into(), offset, trial, type_name: type_name::<M>() }))
     }
 
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
+        let unusable = |why| {
+            StorageError::Application(format!(
+                "cannot load the snapshot at index {index} as {}: {why}; nothing is lost: start the state machine and the release that wrote it",
+                type_name::<M>()
+            ))
+        };
         let mut snapshot = BufReader::new(snapshot);
-        let ledger = Ledger::load(self.ledger.link().clone(), snapshot::read_head(&mut snapshot, M::VERSION)?, false)?;
-        let loaded = (self.load)(&mut self.machine, ledger.version(), &mut snapshot);
-        loaded.map_err(|error| StorageError::io("deserialize the snapshot", io::Error::other(error)))?;
+        let mut rows = snapshot::read_head(&mut snapshot, M::VERSION)?;
+        let sample = Sample::take::<M>(&mut rows).map_err(unusable)?;
+        let ledger = Ledger::load(self.ledger.link().clone(), rows, false)?;
+        self.storage.load(&mut self.machine, (ledger.version(), ledger.encoding()), &mut snapshot).map_err(unusable)?;
         // The last read verifies the checksum.
         io::copy(&mut snapshot, &mut io::sink()).map_err(snapshot::unreadable)?;
-        (self.ledger, self.applied) = (ledger, Applied { applied: index, flushed: index });
+        (self.ledger, self.sample, self.applied) = (ledger, sample, Applied { applied: index, flushed: index });
+        self.ledger.publish_new(index);
         Ok(())
     }
 
-    /// Ignores the order of the application's bytes, because each replica serializes a `HashMap` in its own order.
     fn state_hash(&mut self) -> Option<u64> {
-        Some(self.encode().ok()?.iter().fold(0, |hash, byte| xxh3_64(&[*byte]).wrapping_add(hash)))
+        let ledger = self.ledger.hash() ^ self.ledger.session_hash();
+        let copy = self.copy().ok().filter(|_| self.ledger.check_snapshot().is_ok())?;
+        compare::simulated_hash(copy, ledger, self.ledger.is_exact())
     }
 
     fn never_blocks(&self) -> bool {
@@ -163,6 +266,24 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
 
     fn kind(&self) -> MachineKind {
         MachineKind::Typed
+    }
+
+    fn rebuild(&self) -> Rebuild {
+        match self.ledger.wrongly_applied() {
+            Some(index) => Rebuild::Before(index),
+            None if self.storage.initial(&self.machine).is_some() => Rebuild::WithOwnSnapshots,
+            None => Rebuild::Unsupported,
+        }
+    }
+
+    fn set_aside(&mut self, _: &str, _: Index) -> Result<()> {
+        let initial = self.storage.initial(&self.machine).unwrap_or_default();
+        let loaded = self.storage.load(&mut self.machine, INITIAL, &mut &initial[..]);
+        loaded.map_err(|why| StorageError::Application(format!("cannot load the initial state: {why}")))?;
+        self.ledger = Ledger::new(self.ledger.link().clone(), false);
+        (self.sample, self.applied) = (Sample::default(), Applied::default());
+        self.ledger.publish_new(Index::ZERO);
+        Ok(())
     }
 
     fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {

@@ -1,12 +1,18 @@
 #![doc = include_str!("../README.md")]
 
 mod codec;
+mod compare;
 mod context;
+mod fixture;
+mod history;
 mod in_memory;
 mod ledger;
 mod link;
 mod machine;
+mod options;
+mod related;
 mod snapshot;
+mod state_storage;
 #[cfg(test)]
 mod tests;
 #[doc(hidden)]
@@ -19,10 +25,16 @@ pub use machine::{CustomSnapshot, Protocol, SnapshotError, TypedMachine};
 /// Helpers for other Coracle crates.
 #[doc(hidden)]
 pub mod internal {
+    pub use coracle_core::Index;
+
     pub use crate::{
-        codec::{decode, encode, encode_checked},
-        ledger::{Call, Ledger, Rows, Step},
-        link::{Link, Versions},
+        codec::{CHECKED_FORMAT, Encoding},
+        compare::{Difference, Dump, StateCopy},
+        fixture::Fixture,
+        history::{Cause, RawChange, Record},
+        ledger::{Asked, Call, Ledger, Rows, Step},
+        link::{Link, Status, Versions},
+        options::Options,
         snapshot::{read_head, write_head},
     };
 }

@@ -1,22 +1,35 @@
-//! The members' versions, and the state that a typed state machine shares with its node.
+//! The state that a typed state machine shares with its node.
 
 use std::{
     any::{TypeId, type_name},
-    collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use coracle_core::{Index, NodeId};
-use coracle_level::store::IdempotencyKey;
+use coracle_level::{internal::ComparisonFeed, store::IdempotencyKey};
 use coracle_storage::StateMachine;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::Protocol;
+use crate::{
+    Protocol,
+    codec::{CHECKED_FORMAT, Encoding},
+    history::{History, RawChange},
+    options::Options,
+    wire::Command,
+};
+
+/// Maximum number of skipped commands that wait to be reported.
+const UNREPORTED_MAX: usize = 256;
 
 /// The versions in a group, as its log records them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// The highest version of any executed command.
+    /// The highest version of any executed command or migration.
     pub state: u32,
     /// The highest version that each member supports: 1 until it announces another.
     pub members: BTreeMap<NodeId, u32>,
@@ -38,30 +51,63 @@ impl Versions {
         let (version, node) = lowest.unwrap_or((1, NodeId(0)));
         (version.max(self.state), node)
     }
+}
 
-    /// Returns whether `node` is a member whose recorded version differs from the one that it supports.
-    pub fn must_announce(&self, node: NodeId, supported: u32) -> bool {
-        self.members.get(&node).is_some_and(|recorded| *recorded != supported)
-    }
+/// The part of the applied state on which a node acts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// The versions.
+    pub versions: Versions,
+    /// Entries that this replica has skipped, although the log does not say so yet.
+    pub unconfirmed: BTreeSet<Index>,
+    /// The range of undecodable commands that keeps the log from being compacted.
+    pub held: Option<(Index, Index)>,
 }
 
 type Observer = Box<dyn Fn(Index, IdempotencyKey) + Send + Sync>;
+type CommandCheck = fn(&[u8]) -> Result<(), String>;
 
 /// The connection between a typed state machine and its node.
 pub struct Link {
     type_id: TypeId,
     type_name: &'static str,
     supported: u32,
-    pub(crate) versions: watch::Sender<Versions>,
+    command_check: CommandCheck,
+    comparisons: ComparisonFeed,
+    pub(crate) options: Mutex<Options>,
+    pub(crate) status: watch::Sender<Status>,
+    /// Whether the replica has applied the switch to [`CHECKED_FORMAT`].
+    pub(crate) is_checked: AtomicBool,
+    pub(crate) history: Mutex<History>,
+    pub(crate) history_changed: watch::Sender<()>,
+    unreported: Mutex<Vec<(Index, String)>>,
     pub(crate) observer: OnceLock<Observer>,
+    /// Whether a test wants the state to pass through snapshots, and the first fault that this has found.
+    pub(crate) is_rehearsing: AtomicBool,
+    pub(crate) fault: OnceLock<String>,
+    pub(crate) is_recovering: AtomicBool,
 }
 
 impl Link {
     /// Creates the link for a state machine that supports versions up to `supported`.
     pub fn new<P: Protocol>(supported: u32) -> Arc<Link> {
-        let (type_id, type_name) = (TypeId::of::<P>(), type_name::<P>());
-        let versions = watch::Sender::new(Versions::default());
-        Arc::new(Link { type_id, type_name, supported, versions, observer: OnceLock::new() })
+        Arc::new(Link {
+            type_id: TypeId::of::<P>(),
+            type_name: type_name::<P>(),
+            supported,
+            command_check: check_command::<P>,
+            comparisons: ComparisonFeed::from_format(CHECKED_FORMAT),
+            options: Mutex::default(),
+            status: watch::Sender::default(),
+            is_checked: AtomicBool::new(false),
+            history: Mutex::default(),
+            history_changed: watch::Sender::default(),
+            unreported: Mutex::default(),
+            observer: OnceLock::new(),
+            is_rehearsing: AtomicBool::new(false),
+            fault: OnceLock::new(),
+            is_recovering: AtomicBool::new(false),
+        })
     }
 
     /// Returns the link of a typed state machine.
@@ -74,6 +120,11 @@ impl Link {
         self.type_id == TypeId::of::<P>()
     }
 
+    /// Returns whether both state machines run the same code, and so serialize equal states alike.
+    pub fn is_same_release(&self, other: &Link) -> bool {
+        self.type_id == other.type_id
+    }
+
     /// Returns the name of the state machine's type.
     pub fn type_name(&self) -> &'static str {
         self.type_name
@@ -84,13 +135,102 @@ impl Link {
         self.supported
     }
 
-    /// Returns a channel that changes with the versions that this replica has applied.
-    pub fn versions(&self) -> watch::Receiver<Versions> {
-        self.versions.subscribe()
+    /// Returns the node's options.
+    pub fn options(&self) -> Options {
+        self.options.lock().clone()
+    }
+
+    /// Returns the check for bytes that do not come from a typed handle.
+    pub fn command_check(&self) -> CommandCheck {
+        self.command_check
+    }
+
+    /// Returns the feed through which the replica takes part in comparisons.
+    pub fn comparisons(&self) -> &ComparisonFeed {
+        &self.comparisons
+    }
+
+    /// Returns the encoding for new commands. It follows the applied entries, so it is valid for every later one.
+    #[inline]
+    pub fn encoding(&self) -> Encoding {
+        if self.is_checked.load(Ordering::Relaxed) { Encoding::Lossless } else { Encoding::Legacy }
+    }
+
+    /// Returns a channel that changes with the replica's status.
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.status.subscribe()
+    }
+
+    /// Returns the entry that `node` has to propose, if any: a skip, its version, or an early migration.
+    pub fn chore(&self, node: NodeId) -> Option<Command<'static>> {
+        let migrates_early = self.options.lock().migrates_early;
+        let (Status { versions, unconfirmed, .. }, supported) = (&*self.status.borrow(), self.supported);
+        let is_checked = self.encoding() == Encoding::Lossless;
+        if let Some(index) = unconfirmed.first().filter(|_| is_checked) {
+            Some(Command::Skip(*index))
+        } else if versions.members.get(&node).is_some_and(|recorded| *recorded != supported) {
+            Some(Command::Announce(node, supported))
+        } else {
+            let is_due = migrates_early && is_checked && versions.state < supported;
+            (is_due && versions.accepted().0 >= supported).then_some(Command::Migrate(supported))
+        }
+    }
+
+    /// Queues the report of a skipped command. The status changes afterwards.
+    pub(crate) fn report(&self, index: Index, reason: impl FnOnce() -> String) {
+        let mut unreported = self.unreported.lock();
+        // The latest report stays, because it names the index to accept.
+        unreported.truncate(UNREPORTED_MAX - 1);
+        unreported.push((index, reason()));
+    }
+
+    /// Returns the skipped commands that have not been reported yet, with the reasons.
+    pub fn take_reports(&self) -> Vec<(Index, String)> {
+        std::mem::take(&mut self.unreported.lock())
+    }
+
+    /// Returns a channel that changes when there may be new [changes](Link::changes).
+    pub fn history_changed(&self) -> watch::Receiver<()> {
+        self.history_changed.subscribe()
+    }
+
+    /// Returns the next changes from index `from` on.
+    ///
+    /// # Errors
+    /// Fails with the first available index.
+    pub fn changes(&self, from: Index) -> Result<Vec<RawChange>, Index> {
+        // The status is published first, so under this lock it covers every change.
+        let history = self.history.lock();
+        history.read(from, self.status.borrow().unconfirmed.first().copied().unwrap_or(Index::MAX))
+    }
+
+    /// Declares that this replica is about to become a new cluster. No other state counts then, so it may keep an
+    /// entry that the old cluster has skipped.
+    pub fn set_recovering(&self) {
+        self.is_recovering.store(true, Ordering::Relaxed);
     }
 
     /// Reports each executed command to the simulator's checker. Only the first observer is kept.
     pub fn observe(&self, observer: impl Fn(Index, IdempotencyKey) + Send + Sync + 'static) {
         self.observer.get_or_init(|| Box::new(observer));
+    }
+
+    /// Makes an in-memory state replace itself with its snapshot after commands, as a test.
+    pub fn set_rehearsing(&self, is_on: bool) {
+        self.is_rehearsing.store(is_on, Ordering::Relaxed);
+    }
+
+    /// Returns the first fault that such a test has found.
+    pub fn fault(&self) -> Option<&str> {
+        self.fault.get().map(String::as_str)
+    }
+}
+
+/// Checks that bytes are a command which no replica would reject or stop at.
+fn check_command<P: Protocol>(bytes: &[u8]) -> Result<(), String> {
+    match Command::decode(bytes) {
+        Some(Command::Apply { encoding, payload, .. }) => encoding.decode::<P::Command>(payload).map(drop),
+        Some(Command::Open(_) | Command::Touch(_)) => Ok(()),
+        _ => Err(format!("not a command for {}; propose it through Node::typed", type_name::<P>())),
     }
 }

@@ -13,7 +13,8 @@ use crate::ApplyContext;
 /// the state, the command and the context: never on the system clock, randomness or a `HashMap`'s iteration order.
 ///
 /// Values are encoded as MessagePack with field and variant names, so you can add enum variants, and fields that have a
-/// `#[serde(default)]`. As in JSON, `Some(None)` and `Some(())` decode as `None`.
+/// `#[serde(default)]`. Every release must decode the commands of all earlier ones: a node that cannot decode a
+/// committed command stops.
 pub trait TypedMachine: Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;
@@ -31,7 +32,7 @@ pub trait TypedMachine: Send + 'static {
     /// Executes a committed command. A panic stops the node.
     fn apply(&mut self, command: Self::Command, context: &mut ApplyContext) -> Self::Reply;
 
-    /// Answers a query.
+    /// Answers a query. A panic fails only the query, so this must not change the state through a `Cell` or a lock.
     fn query(&self, query: Self::Query) -> Self::Answer;
 
     /// Handles the deadlines that have passed, which are those up to [`context.time()`](ApplyContext::time).
@@ -53,7 +54,8 @@ pub trait TypedMachine: Send + 'static {
     /// Converts the state from the previous version to `version`.
     ///
     /// Every state starts at version 1, even in a new cluster. Each replica calls this once per version, just before
-    /// the first command that requires it. From then on, older code can no longer run the group.
+    /// the first command that requires it, or [earlier](crate::Typed::migrate_early). From then on, older code can no
+    /// longer run the group.
     fn migrate(&mut self, version: u32) {
         let _ = version;
     }
@@ -79,6 +81,17 @@ pub trait CustomSnapshot {
     /// # Errors
     /// An error stops the node.
     fn load(&mut self, version: u32, snapshot: &mut dyn Read) -> Result<(), SnapshotError>;
+
+    /// Returns a separate machine in the initial state, usually `Some(Self::default())`.
+    ///
+    /// Each new snapshot is loaded into such a machine before the log is compacted behind it. It also lets the replica
+    /// rebuild its state after a [skip](crate::Typed::skip_entry). With the default, `None`, neither happens.
+    fn spare(&self) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
 }
 
 /// The requests and responses of a typed state machine, wherever it keeps its state. Every [`TypedMachine`] implements

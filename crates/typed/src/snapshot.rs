@@ -1,21 +1,52 @@
-//! The head of a snapshot, which precedes the application's state.
+//! Snapshots: the head that precedes the application's state, and the check that the state loads.
 //!
-//! It consists of the mark, the state's version (u32), the number of rows (u32), and each row's key and value, both
-//! prefixed with their length (u32). Integers are big-endian.
+//! The head consists of the mark, the state's version (u32), the number of rows (u32), and each row's key and value,
+//! both prefixed with their length (u32). Integers are big-endian.
 
-use std::io::{self, Read};
+use std::{
+    io::{self, Read},
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
 use bytes::{BufMut, Bytes};
-use coracle_storage::{Result, StorageError};
+use coracle_storage::{Result, SnapshotSource, StorageError, panic_message};
 
-use crate::ledger::{Ledger, Rows, check_version};
+use crate::{
+    ledger::{Ledger, Rows, check_version},
+    state_storage::Trial,
+};
 
 /// First bytes of a snapshot. The last one numbers the layout.
 pub(crate) const MARK: [u8; 8] = *b"\xc1typed\x00\x01";
 
-/// Encodes the head of a snapshot.
-pub fn write_head(ledger: &Ledger) -> Vec<u8> {
-    let rows = ledger.rows();
+/// A snapshot that is loaded once before it is stored. That happens at the first read, on the node's snapshot thread,
+/// so commands do not wait for it and a process holds only one extra state at a time.
+pub(crate) struct CheckedSnapshot {
+    pub(crate) bytes: Bytes,
+    /// Offset of the application's state.
+    pub(crate) offset: usize,
+    pub(crate) trial: Option<Trial>,
+    pub(crate) type_name: &'static str,
+}
+
+impl SnapshotSource for CheckedSnapshot {
+    fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>> {
+        if let Some(trial) = self.trial.take() {
+            let loaded = catch_unwind(AssertUnwindSafe(|| trial(&self.bytes[self.offset..])));
+            loaded.unwrap_or_else(|payload| Err(format!("panicked: {}", panic_message(&*payload)))).map_err(|why| {
+                let name = self.type_name;
+                StorageError::SnapshotRefused(format!(
+                    "{name} cannot load its own snapshot: {why}; nothing is lost: fix its serialization in a new release"
+                ))
+            })?;
+        }
+        self.bytes.read(bytes_max)
+    }
+}
+
+/// Encodes the head of a snapshot, with the ledger's rows and `extra`.
+pub fn write_head(ledger: &Ledger, extra: Vec<(Bytes, Bytes)>) -> Vec<u8> {
+    let rows = [ledger.rows(), extra].concat();
     let mut out = MARK.to_vec();
     out.put_u32(ledger.version());
     out.put_u32(rows.len() as u32);

@@ -4,16 +4,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Membership, NodeId, Term};
-use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
-use coracle_storage::{KvOp, Result, StateMachine};
+use coracle_level::{
+    store::{IdempotencyKey, SessionId, SessionLimits},
+    wire::encode_comparison_start,
+};
+use coracle_storage::{KvOp, Rebuild, Result, StateMachine, StorageError};
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ApplyContext, Typed, TypedMachine, codec,
+    ApplyContext, Typed, TypedMachine,
+    codec::Encoding::{self, Legacy, Lossless},
     ledger::{Ledger, Rows, Step},
     link::Link,
-    wire::{self, Command, Query, Response, Skipped},
+    wire::{self, Command, Ineffective, Query, Response},
 };
 
 /// Records everything that happens to it. Each command sets a deadline in that many seconds, unless it is zero.
@@ -49,7 +53,12 @@ impl<const VERSION: u32> TypedMachine for Diary<VERSION> {
 }
 
 fn members(ids: &[u64]) -> Entry {
-    Entry { kind: EntryKind::Membership, data: Membership::of_voters(ids.iter().copied().map(NodeId)).encode() }
+    members_in(10, ids)
+}
+
+fn members_in(format: u32, ids: &[u64]) -> Entry {
+    let membership = Membership::of_voters(ids.iter().copied().map(NodeId)).with_format(format);
+    Entry { kind: EntryKind::Membership, data: membership.encode() }
 }
 
 /// The entries that every test starts with: members 1 and 2, and session 2.
@@ -58,8 +67,14 @@ fn prelude() -> [Entry; 2] {
 }
 
 fn command(sequence: u64, version: u32, value: impl Serialize) -> Entry {
-    let once = IdempotencyKey { session: SessionId(2), sequence, floor: sequence.saturating_sub(10) };
-    Entry::command(Command::Apply { once, version, payload: &codec::encode_checked(&value).unwrap() }.encode())
+    command_in(Lossless, sequence, version, value)
+}
+
+fn command_in(encoding: Encoding, sequence: u64, version: u32, value: impl Serialize) -> Entry {
+    let once = Some(IdempotencyKey { session: SessionId(2), sequence, floor: sequence.saturating_sub(10) });
+    let mut payload = Vec::new();
+    encoding.encode(&value, &mut payload).unwrap();
+    Entry::command(Command::Apply { once, version, encoding, payload: &payload }.encode())
 }
 
 fn announce(node: u64, version: u32) -> Entry {
@@ -82,10 +97,10 @@ fn apply(machine: &mut dyn StateMachine, entries: impl IntoIterator<Item = Entry
     Ok(replies)
 }
 
-fn ask<T: serde::de::DeserializeOwned>(machine: &mut dyn StateMachine, query: Query<'_>) -> T {
+fn ask<T: Serialize + serde::de::DeserializeOwned>(machine: &mut dyn StateMachine, query: Query<'_>) -> T {
     let response = machine.query(&query.encode()).unwrap();
     let Some(Response::Done(answer)) = Response::decode(&response) else { panic!("unexpected {response:?}") };
-    codec::decode(answer).unwrap()
+    Lossless.decode(answer).unwrap()
 }
 
 fn diary(machine: &mut dyn StateMachine) -> Vec<String> {
@@ -109,7 +124,7 @@ fn c22_retry_gets_the_first_reply_even_after_a_snapshot() {
     assert_eq!(copy.state_hash(), machine.state_hash());
     assert_eq!(apply(&mut copy, [command(2, 1, 0), command(1, 1, 0)]).unwrap(), first);
     assert_eq!(diary(&mut copy).len(), 2);
-    assert_eq!(ask::<Skipped>(&mut copy, Query::Skipped(Index(1), Index(9))), (0, vec![5, 6]));
+    assert_eq!(ask::<Ineffective>(&mut copy, Query::Ineffective(Index(1), Index(9))), (0, vec![5, 6]));
 }
 
 #[test]
@@ -155,27 +170,129 @@ fn c20_versions_follow_members_and_never_fall_below_the_state() {
 }
 
 #[test]
-fn c20_undecodable_commands_get_an_error_and_change_nothing() {
+fn c20_only_a_checked_command_stops_the_replica() {
     let mut machine = started::<1>();
-    let replies = apply(&mut machine, [command(1, 1, "text"), Entry::command("raw bytes")]).unwrap();
-    assert_eq!(replies, [Response::Undecodable.encode(), Response::Undecodable.encode()]);
-    assert!(diary(&mut machine).is_empty());
+    let replies = apply(&mut machine, [Entry::command("raw bytes")]).unwrap();
+    assert!(machine.snapshot().is_ok());
+    assert_eq!(apply(&mut machine, [command_in(Legacy, 1, 1, "text")]).unwrap(), replies);
+    assert_eq!((replies, diary(&mut machine).len()), (vec![Response::Undecodable.encode()], 0));
+    assert!(matches!(machine.snapshot(), Err(StorageError::SnapshotRefused(_))));
+    let error = apply(&mut machine, [command(2, 1, "text")]).unwrap_err().to_string();
+    assert!(error.starts_with("cannot decode the command at index 5 as u64"), "{error}");
+}
+
+#[test]
+fn c26_entries_and_rows_of_format_10_do_not_appear_before_it() {
+    let mut machine = Typed::new(Diary::<2>::default());
+    apply(&mut machine, [members_in(9, &[1]), prelude()[1].clone(), announce(1, 2)]).unwrap();
+    let newer = [Command::Migrate(2).encode(), Command::Skip(Index(2)).encode(), encode_comparison_start(false)];
+    let replies = apply(&mut machine, newer.map(Entry::command).into_iter().chain([command(1, 1, 0)])).unwrap();
+    assert_eq!(replies, vec![Response::Undecodable.encode(); 4]);
+    apply(&mut machine, [command_in(Legacy, 1, 1, 5)]).unwrap();
+    let rows = crate::snapshot::read_head(&mut &snapshot(&mut machine)[..], 1).unwrap();
+    let own: Vec<_> =
+        rows.iter().filter(|(key, _)| key[0].is_ascii_uppercase()).map(|(key, it)| (key[0], it.len())).collect();
+    assert_eq!(own, [(b'C', 16), (b'D', 0), (b'V', 16)]);
+}
+
+#[test]
+fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
+    let (mut skipping, mut other) = (started::<1>().skip_entry(Index(3)), started::<1>());
+    let (entries, unconfirmed) = ([command(1, 1, 7), command(2, 1, 0)], Response::Unconfirmed.encode());
+    assert_eq!(apply(&mut skipping, entries.clone()).unwrap(), [unconfirmed.clone(), unconfirmed.clone()]);
+    assert_eq!(skipping.query(&Query::Ask(b"\xc0").encode()).unwrap(), unconfirmed);
+    let link = Link::of(&skipping).unwrap();
+    assert!(skipping.snapshot().is_err() && link.changes(Index(1)).unwrap().is_empty());
+
+    let confirmation = Entry::command(link.chore(NodeId(1)).unwrap().encode());
+    let replies = apply(&mut skipping, [confirmation.clone(), confirmation.clone(), entries[0].clone()]).unwrap();
+    assert_eq!((&replies[2], link.changes(Index(1)).unwrap().len()), (&Response::Skipped.encode(), 1));
+    assert_eq!(diary(&mut copy::<1>(&mut skipping).unwrap()), ["0 v1"]);
+    assert!(apply(&mut other, entries.into_iter().chain([confirmation])).unwrap_err().is_damage());
+    assert_eq!(other.rebuild(), Rebuild::Before(Index(3)));
+}
+
+/// An external state does not replay the log, so its records have to keep the hold.
+#[test]
+fn c20_stored_ledger_holds_the_log_until_the_loss_is_accepted() {
+    let load = |rows| Ledger::load(Link::new::<Diary<1>>(1), rows, true).unwrap();
+    let (mut ledger, mut rows) = (load(Rows::new()), Rows::new());
+    let entries = prelude().into_iter().chain([1, 2].map(|sequence| command_in(Legacy, sequence, 1, "text")));
+    for (index, entry) in (1..).zip(entries) {
+        ledger.step::<u64>(Index(index), &entry).unwrap();
+    }
+    store(&mut ledger, &mut rows);
+    let mut ledger = load(rows.clone());
+    for (accepted, compactable) in [(0, 2), (3, 3), (4, 9)] {
+        ledger.configure(|options| options.accepted = Index(accepted));
+        store(&mut ledger, &mut rows);
+        assert_eq!(load(rows.clone()).compactable(Index(9)), Index(compactable));
+    }
+}
+
+fn store(ledger: &mut Ledger, rows: &mut Rows) {
+    for change in ledger.take_changes() {
+        match change {
+            KvOp::Put(key, value) => rows.insert(key, value),
+            KvOp::Delete(key) => rows.remove(&key),
+        };
+    }
+}
+
+#[test]
+fn c27_withdrawing_a_shared_deadline_keeps_the_other_request() {
+    let at = LogTime::from_millis(5);
+    for (format, remaining) in [(10, [Some(at), None]), (9, [Some(at); 2])] {
+        let mut ledger = Ledger::load(Link::new::<Diary<1>>(1), Rows::new(), false).unwrap();
+        ledger.step::<u64>(Index(1), &members_in(format, &[1])).unwrap();
+        let mut wake = |change: fn(&mut ApplyContext, LogTime)| {
+            let mut context = ApplyContext::new(Index(2), LogTime::ZERO, 1);
+            change(&mut context, at);
+            ledger.finish_wake(&context);
+            ledger.next_deadline()
+        };
+        assert_eq!([wake(ApplyContext::wake_at), wake(ApplyContext::wake_at)], [Some(at); 2]);
+        assert_eq!([wake(ApplyContext::cancel_wake), wake(ApplyContext::cancel_wake)], remaining);
+        let renew = |context: &mut ApplyContext, at| (context.cancel_wake(at), context.wake_at(at)).0;
+        assert_eq!(wake(renew), Some(at));
+    }
+}
+
+#[test]
+fn c28_struct_without_a_common_field_is_not_loaded() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Other {
+        #[serde(default, alias = "total")]
+        sum: u8,
+        #[serde(skip_deserializing)]
+        cache: u8,
+    }
+    let check = |name: &str| {
+        let state =
+            Lossless.encode_checked(&std::collections::BTreeMap::from([("a".to_owned(), 1), (name.to_owned(), 2)]));
+        crate::related::check_fields(&state.unwrap(), &Other::default())
+    };
+    assert_eq!(["sum", "total", "cache"].map(check), [Ok(()), Ok(()), Ok(())]);
+    assert!(check("seats").unwrap_err().starts_with(r#"it has the fields ["a", "seats"]"#));
 }
 
 #[test]
 fn commands_without_a_session_are_checked_but_not_deduplicated() {
-    let single = |version| Entry::command(Command::Single { version, payload: &[0] }.encode());
+    let single =
+        |version| Entry::command(Command::Apply { once: None, version, encoding: Lossless, payload: &[0] }.encode());
     let mut machine = started::<2>();
     apply(&mut machine, [single(1), single(1), single(2)]).unwrap();
     assert_eq!(diary(&mut machine), ["0 v1", "0 v1"]);
-    assert_eq!(ask::<Skipped>(&mut machine, Query::Skipped(Index(1), Index(9))), (0, vec![5]));
+    assert_eq!(ask::<Ineffective>(&mut machine, Query::Ineffective(Index(1), Index(9))), (0, vec![5]));
 }
 
 #[test]
 fn stored_bytes_never_change() {
     let key = "0000000000000002 0000000000000001 0000000000000000";
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    assert_eq!(hex(&command(1, 1, 7).data), format!("c154 00 {key} 00000001 07").replace(' ', ""));
+    for (encoding, kind) in [(Legacy, "00"), (Lossless, "05")] {
+        assert_eq!(hex(&command_in(encoding, 1, 1, 7).data), format!("c154 {kind} {key} 00000001 07").replace(' ', ""));
+    }
     let snapshot = snapshot(&mut Typed::new(Diary::<1>::default()));
     let rows = "00000001 43 00000010 00000000000000000000000000000000 00000001 56 00000004 00000001";
     assert_eq!(hex(&snapshot), format!("c174797065640001 00000001 00000002 {rows} 90").replace(' ', ""));
@@ -187,7 +304,7 @@ fn any_entry() -> impl Strategy<Value = Entry> {
         4 => (1..40u64, 1..3u32, 0..3u64).prop_map(|(sequence, version, seconds)| command(sequence, version, seconds)),
         1 => (1..3u64, 1..3u32).prop_map(|(node, version)| announce(node, version)),
         1 => (0..9000u64).prop_map(time),
-        1 => (0..5u8, prop::collection::vec(any::<u8>(), 0..300))
+        1 => (0..9u8, prop::collection::vec(any::<u8>(), 0..300))
             .prop_map(|(kind, rest)| Entry::command([&[0xc1, b'T', kind][..], &rest].concat())),
     ]
 }
@@ -205,12 +322,7 @@ proptest! {
                     ledger.finish(call, &"x".repeat(200 * (seconds % 3) as usize), &mut bytes::BytesMut::new());
                 }
             }
-            for change in ledger.take_changes() {
-                match change {
-                    KvOp::Put(key, value) => stored.insert(key, value),
-                    KvOp::Delete(key) => stored.remove(&key),
-                };
-            }
+            store(&mut ledger, &mut stored);
             prop_assert_eq!(load(stored.clone()).rows(), ledger.rows());
         }
     }
@@ -219,13 +331,13 @@ proptest! {
     fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), at: prop::sample::Index) {
         let mut machine = started::<1>();
         let once = IdempotencyKey { session: SessionId(2), sequence: 1, floor: 0 };
-        let entries = [Command::Apply { once, version: 1, payload: &bytes }.encode(), bytes.clone().into()];
+        let entries = [Command::Apply { once: Some(once), version: 1, encoding: Legacy, payload: &bytes }.encode(), bytes.clone().into()];
         prop_assert_eq!(apply(&mut machine, entries.map(Entry::command)).unwrap().len(), 2);
         for query in [Query::Ask(&bytes).encode(), [&[0xc1, b'T'][..], &bytes].concat().into()] {
             prop_assert!(Response::decode(&machine.query(&query).unwrap()).is_some());
         }
         let _ = Response::decode(&bytes);
-        let mut damaged = snapshot(&mut machine).to_vec();
+        let mut damaged = snapshot(&mut started::<1>()).to_vec();
         let at = at.index(damaged.len());
         damaged[at..].iter_mut().zip(&bytes).take(4).for_each(|(old, new)| *old = *new);
         let _ = machine.install(Index(9), &mut &damaged[..]);

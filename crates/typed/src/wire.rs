@@ -7,6 +7,8 @@ use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{Index, NodeId};
 use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
 
+use crate::codec::Encoding;
+
 /// First bytes of a command or query.
 const MARK: [u8; 2] = [0xc1, b'T'];
 /// Maximum size of the envelope around an application's command.
@@ -19,19 +21,15 @@ pub(crate) const DIRECT_REPLY_BYTES_MAX: usize = 1 << 20;
 /// A command in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command<'a> {
-    /// Executes an application's command once.
+    /// Executes an application's command.
     Apply {
-        /// The session and sequence number.
-        once: IdempotencyKey,
+        /// The session and sequence number, or `None` for a command that is never retried.
+        once: Option<IdempotencyKey>,
         /// The version that the command requires.
         version: u32,
-        /// The encoded command.
-        payload: &'a [u8],
-    },
-    /// Executes an application's command that is never retried, and so needs no session.
-    Single {
-        /// The version that the command requires.
-        version: u32,
+        /// The encoding of the command and its reply. With [`Encoding::Lossless`], the command is checked: its
+        /// proposer has decoded it, and a replica that cannot do so stops.
+        encoding: Encoding,
         /// The encoded command.
         payload: &'a [u8],
     },
@@ -41,27 +39,34 @@ pub enum Command<'a> {
     Touch(IdempotencyKey),
     /// Records the highest version that a member supports.
     Announce(NodeId, u32),
+    /// Migrates the state to a version, if the group accepts it.
+    Migrate(u32),
+    /// Records that all replicas skip an earlier entry.
+    Skip(Index),
 }
 
 impl<'a> Command<'a> {
-    /// Returns the version and the encoding of an application's command.
+    /// Returns whether the command exists before cluster format 10.
     #[inline]
-    pub fn payload(&self) -> Option<(u32, &'a [u8])> {
-        match *self {
-            Command::Apply { version, payload, .. } | Command::Single { version, payload } => Some((version, payload)),
-            _ => None,
-        }
+    pub fn is_legacy(&self) -> bool {
+        !matches!(self, Command::Apply { encoding: Encoding::Lossless, .. } | Command::Migrate(_) | Command::Skip(_))
     }
 
     /// Encodes the command.
     #[inline]
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(ENVELOPE_BYTES + self.payload().map_or(0, |(_, payload)| payload.len()));
+        let payload_len = if let Command::Apply { payload, .. } = self { payload.len() } else { 0 };
+        let mut out = Vec::with_capacity(ENVELOPE_BYTES + payload_len);
         out.put_slice(&MARK);
         match *self {
-            Command::Apply { once, version, payload } => {
-                out.put_u8(0);
-                put_key(once, &mut out);
+            Command::Apply { once, version, encoding, payload } => {
+                out.put_u8(match (encoding, once) {
+                    (Encoding::Legacy, Some(_)) => 0,
+                    (Encoding::Legacy, None) => 4,
+                    (Encoding::Lossless, Some(_)) => 5,
+                    (Encoding::Lossless, None) => 6,
+                });
+                once.into_iter().for_each(|once| put_key(once, &mut out));
                 out.put_u32(version);
                 out.put_slice(payload);
             }
@@ -79,10 +84,13 @@ impl<'a> Command<'a> {
                 out.put_u64(node.0);
                 out.put_u32(version);
             }
-            Command::Single { version, payload } => {
-                out.put_u8(4);
+            Command::Migrate(version) => {
+                out.put_u8(7);
                 out.put_u32(version);
-                out.put_slice(payload);
+            }
+            Command::Skip(index) => {
+                out.put_u8(8);
+                out.put_u64(index.0);
             }
         }
         out.into()
@@ -92,14 +100,19 @@ impl<'a> Command<'a> {
     #[inline]
     pub fn decode(bytes: &'a [u8]) -> Option<Command<'a>> {
         let (kind, mut rest) = bytes.strip_prefix(&MARK)?.split_first()?;
+        let encoding = if *kind < 5 { Encoding::Legacy } else { Encoding::Lossless };
         Some(match (kind, rest.len()) {
-            (0, 28..) => Command::Apply { once: get_key(&mut rest), version: rest.get_u32(), payload: rest },
+            (0 | 5, 28..) => {
+                Command::Apply { once: Some(get_key(&mut rest)), version: rest.get_u32(), encoding, payload: rest }
+            }
             (1, 8) => {
                 Command::Open(SessionLimits { sessions_max: rest.get_u32(), session_pending_max: rest.get_u32() })
             }
             (2, 24) => Command::Touch(get_key(&mut rest)),
             (3, 12) => Command::Announce(NodeId(rest.get_u64()), rest.get_u32()),
-            (4, 4..) => Command::Single { version: rest.get_u32(), payload: rest },
+            (4 | 6, 4..) => Command::Apply { once: None, version: rest.get_u32(), encoding, payload: rest },
+            (7, 4) => Command::Migrate(rest.get_u32()),
+            (8, 8) => Command::Skip(Index(rest.get_u64())),
             _ => return None,
         })
     }
@@ -125,12 +138,16 @@ pub enum Query<'a> {
     Version,
     /// Fetches a [stored](Response::Stored) reply.
     Reply(SessionId, u64),
-    /// Lists the commands between two indexes, inclusive, that had no effect. The answer is a [`Skipped`].
-    Skipped(Index, Index),
+    /// Lists the commands between two indexes, inclusive, that had no effect. The answer is an [`Ineffective`].
+    Ineffective(Index, Index),
+    /// Asks for a [`Dump`](crate::internal::Dump) of the state, for tests.
+    Dump,
+    /// Asks for the applied index (u64) and a snapshot that is not stored, for tests.
+    Snapshot,
 }
 
-/// The first index for which the record of skipped commands is complete, and their indexes.
-pub type Skipped = (u64, Vec<u64>);
+/// The first index for which the record of commands without an effect is complete, and their indexes.
+pub type Ineffective = (u64, Vec<u64>);
 
 impl<'a> Query<'a> {
     /// Encodes the query.
@@ -139,7 +156,9 @@ impl<'a> Query<'a> {
             Query::Ask(payload) => [&MARK[..], &[0], payload].concat(),
             Query::Version => [&MARK[..], &[1]].concat(),
             Query::Reply(id, sequence) => [&MARK[..], &[2], &id.0.to_be_bytes(), &sequence.to_be_bytes()].concat(),
-            Query::Skipped(from, to) => [&MARK[..], &[3], &from.0.to_be_bytes(), &to.0.to_be_bytes()].concat(),
+            Query::Ineffective(from, to) => [&MARK[..], &[3], &from.0.to_be_bytes(), &to.0.to_be_bytes()].concat(),
+            Query::Dump => [&MARK[..], &[4]].concat(),
+            Query::Snapshot => [&MARK[..], &[5]].concat(),
         }
         .into()
     }
@@ -151,7 +170,9 @@ impl<'a> Query<'a> {
             (0, _) => Query::Ask(rest),
             (1, 0) => Query::Version,
             (2, 16) => Query::Reply(SessionId(rest.get_u64()), rest.get_u64()),
-            (3, 16) => Query::Skipped(Index(rest.get_u64()), Index(rest.get_u64())),
+            (3, 16) => Query::Ineffective(Index(rest.get_u64()), Index(rest.get_u64())),
+            (4, 0) => Query::Dump,
+            (5, 0) => Query::Snapshot,
             _ => return None,
         })
     }
@@ -179,6 +200,14 @@ pub enum Response<'a> {
     Stored,
     /// The request was executed, but its result could not be encoded, for this reason.
     Unencodable(&'a str),
+    /// An operator has skipped the command.
+    Skipped,
+    /// The replica withholds its response until the log confirms a skip. A command may have been executed.
+    Unconfirmed,
+    /// The query cannot be decoded, for this reason.
+    Invalid(&'a str),
+    /// The query has panicked, with this description.
+    Panicked(&'a str),
 }
 
 impl<'a> Response<'a> {
@@ -199,10 +228,11 @@ impl<'a> Response<'a> {
             Response::SessionExpired => out.put_u8(3),
             Response::SessionFull => out.put_u8(4),
             Response::Stored => out.put_u8(5),
-            Response::Unencodable(reason) => {
-                out.put_u8(6);
-                out.put_slice(reason.as_bytes());
-            }
+            Response::Unencodable(reason) => put_text(6, reason, out),
+            Response::Skipped => out.put_u8(7),
+            Response::Unconfirmed => out.put_u8(8),
+            Response::Invalid(reason) => put_text(9, reason, out),
+            Response::Panicked(what) => put_text(10, what, out),
         }
     }
 
@@ -225,9 +255,18 @@ impl<'a> Response<'a> {
             (4, 0) => Response::SessionFull,
             (5, 0) => Response::Stored,
             (6, _) => Response::Unencodable(std::str::from_utf8(rest).ok()?),
+            (7, 0) => Response::Skipped,
+            (8, 0) => Response::Unconfirmed,
+            (9, _) => Response::Invalid(std::str::from_utf8(rest).ok()?),
+            (10, _) => Response::Panicked(std::str::from_utf8(rest).ok()?),
             _ => return None,
         })
     }
+}
+
+fn put_text(kind: u8, text: &str, out: &mut impl BufMut) {
+    out.put_u8(kind);
+    out.put_slice(text.as_bytes());
 }
 
 /// Returns whether `data` is a typed state machine's command.

@@ -52,7 +52,7 @@ fn main() -> ExitCode {
 }
 
 async fn start(options: NodeOptions) -> Result<Node, ExternalError> {
-    let machine = TypedExternal::open(Sqlite::open(&options.directory)?).await?;
+    let machine = TypedExternal::new(Sqlite::open(&options.directory)?).await?;
     let mut builder = Node::builder()
         .address(options.address)
         .storage_url(StorageUrl::File { path: options.directory.join("log"), state: StateEngine::Disk })

@@ -8,7 +8,6 @@ use coracle::{
     typed::{ApplyContext, Index, LogTime, TypedExternal, TypedExternalState},
 };
 use coracle_sqlite::{Database, Sqlite, Statement, Value};
-use futures_util::FutureExt;
 use tokio::task::JoinSet;
 
 const TABLE: &str = "CREATE TABLE t (n INTEGER UNIQUE)";
@@ -80,7 +79,7 @@ async fn c22_statements_run_once_across_a_crash_of_the_leader() {
     let path = directory.path().to_owned();
     let cluster = TestCluster::start_with(3, move |index, builder| {
         let sqlite = Sqlite::open(&path.join(index.to_string())).unwrap();
-        builder.state_machine(TypedExternal::open(sqlite).now_or_never().unwrap().unwrap())
+        async move { builder.state_machine(TypedExternal::new(sqlite).await.unwrap()) }
     });
     let cluster = cluster.await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);

@@ -7,7 +7,7 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
-use coracle::{prelude::*, typed::TypedError};
+use coracle::prelude::*;
 use seats::{Booking, Command, Seats};
 use tokio::{net::TcpListener, signal::ctrl_c};
 

@@ -70,7 +70,9 @@ impl Node {
     pub async fn stale_backup(&self) -> coracle_level::Result<Box<dyn SnapshotSource>> {
         match &self.parts.local {
             Some(local) => local.backup_at(Consistency::Stale).await,
-            None => Err(coracle_level::Error::Unsupported("stale backups require the key-value store".to_owned())),
+            None => Err(coracle_level::Error::Unsupported(
+                "a custom state machine is backed up through a snapshot of a current replica; without a quorum, copy the stopped node's storage".to_owned(),
+            )),
         }
     }
 }
@@ -216,6 +218,16 @@ impl Backup {
                 Ok(Some(frame))
             }
         }
+    }
+}
+
+/// Yields the same bytes as [`Backup::write_to`], in pieces of any size.
+impl SnapshotSource for Backup {
+    fn read(&mut self, _: usize) -> Result<Option<Bytes>, StorageError> {
+        self.next_piece().map_err(|error| match error {
+            BackupError::Storage(error) => error,
+            error => StorageError::io("read the backup", io::Error::other(error)),
+        })
     }
 }
 

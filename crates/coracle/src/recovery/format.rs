@@ -27,6 +27,27 @@ pub fn is_library_backup(head: &[u8]) -> bool {
     head.starts_with(&MAGIC)
 }
 
+/// Reads a custom state machine's backup to its end, and returns its owner, index and cluster format.
+///
+/// # Errors
+/// Fails if the backup is incomplete or corrupt, or if it is the key-value store's.
+#[doc(hidden)]
+pub fn check_custom_backup(backup: impl Read) -> Result<(MachineId, Index, u32), RecoveryError> {
+    let (mut decoder, header) = Decoder::open(backup)?;
+    let Some(Header { machine, origin: Some(origin) }) = header else {
+        return Err(invalid("it does not belong to a custom state machine"));
+    };
+    while decoder.next_piece()?.is_some() {}
+    Ok((machine, origin.index, origin.format))
+}
+
+/// Returns whether `head`, which has at least a kilobyte unless the backup is shorter, starts a custom state machine's
+/// backup.
+#[doc(hidden)]
+pub fn is_custom_backup(head: &[u8]) -> bool {
+    Decoder::open(head).is_ok_and(|(_, header)| header.is_some_and(|header| header.origin.is_some()))
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) machine: MachineId,

@@ -19,7 +19,7 @@ use coracle_storage::StorageError;
 
 pub use self::{
     backup::{Backup, BackupError},
-    format::is_library_backup,
+    format::{check_custom_backup, is_custom_backup, is_library_backup},
     groups::{Recovery, RestoredGroup, StoredGroup},
     restore::{RestoredCluster, restore, restore_at},
     stopped_node::{BackupReader, StoppedNode},
@@ -74,7 +74,7 @@ pub enum RecoveryError {
     },
     /// The data belongs to a custom state machine.
     #[error(
-        "{place} contains no key-value data: it belongs to {machine}; use the application that wrote it, which can call coracle::Recovery::restore or recover_with"
+        "{place} contains no key-value data: it belongs to {machine}; use the application that wrote it, which can call coracle::Recovery::recover_with, or run `coracle backup` while it is running"
     )]
     CustomMachine {
         /// Location of the data.

@@ -9,11 +9,15 @@
 
 use std::sync::Arc;
 
-use coracle_core::{GroupId, HardState, Index, Membership, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
 use coracle_level::machine::{LevelMachine, LevelOptions};
 use coracle_node::{Configuration, machine_record};
 use coracle_replica::recover;
 use coracle_storage::{LogBatch, MachineId, MachineKind, RecoveredLog, StateMachine};
+use coracle_typed::{
+    internal::{CHECKED_FORMAT, Link},
+    wire::Command,
+};
 
 use super::{
     PIECE_BYTES, RecoveryError, RestoredGroup,
@@ -50,7 +54,10 @@ pub(super) fn recover_group(
         tracing::warn!(%group, index = %end.next(), entries_lost, "discarding the log from its first damaged entry");
     }
 
-    let membership = target.new_membership(memberships(&found).map(Membership::format).max().unwrap_or(1))?;
+    let link = Link::of(&*machine).inspect(|link| link.set_recovering());
+    let may_skip = link.as_ref().is_some_and(|link| !link.options().skips.is_empty());
+    let format = memberships(&found).map(Membership::format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
+    let membership = target.new_membership(format.unwrap_or(1))?;
     let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
     let (mut index, term) = (end.next(), Term(found.hard_state.term.max(last_term).0 + 1));
     target.record_cluster(group, &membership)?;
@@ -61,6 +68,13 @@ pub(super) fn recover_group(
     };
     log.write(&[machine_record(group, owner.clone()), marked])?;
     apply_log(&*log, group, &mut *machine, index)?;
+    // This replica is the whole new cluster, so it can confirm its own skips (C20).
+    for skipped in link.map(|link| link.status().borrow().unconfirmed.clone()).unwrap_or_default() {
+        index = index.next();
+        let confirmation = EntryBatch::new(index, term, [Entry::command(Command::Skip(skipped).encode())]);
+        log.write(&[LogBatch::append(group, vec![confirmation])])?;
+        apply_log(&*log, group, &mut *machine, index)?;
+    }
 
     let (mut snapshot, mut source) = (FirstSnapshot::begin(&*store, group)?, machine.snapshot()?);
     if is_built_in {

@@ -1,16 +1,19 @@
 //! Starting, stopping and waiting for the nodes of a test cluster.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, future::ready, sync::Arc, thread, time::Duration};
 
 use coracle_core::{MemberRole, Role, Status};
+use coracle_storage::{LogStore, Store};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport::Transport;
-use futures_util::future::try_join_all;
+use coracle_typed::internal::Link;
+use futures_util::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::{
     BuildError, Builder, Node,
+    machine::MachineChanges,
     testing::{
         disk::Disk,
         network::{Network, address, id},
@@ -20,12 +23,36 @@ use crate::{
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-type Configure = Arc<dyn Fn(usize, Builder) -> Builder + Send + Sync>;
+type Configure = Arc<dyn Fn(usize, Builder) -> BoxFuture<'static, Builder> + Send + Sync>;
+
+/// The result of a function that configures a node: its [`Builder`], or a future that yields it.
+pub trait Configured: Send + 'static {
+    #[doc(hidden)]
+    fn into_builder(self) -> BoxFuture<'static, Builder>;
+}
+
+impl Configured for Builder {
+    fn into_builder(self) -> BoxFuture<'static, Builder> {
+        Box::pin(ready(self))
+    }
+}
+
+impl<F: Future<Output = Builder> + Send + 'static> Configured for F {
+    fn into_builder(self) -> BoxFuture<'static, Builder> {
+        Box::pin(self)
+    }
+}
+
+fn erase<B: Configured>(configure: impl Fn(usize, Builder) -> B + Send + Sync + 'static) -> Configure {
+    Arc::new(move |index, builder| configure(index, builder).into_builder())
+}
 
 /// A cluster of in-process nodes for tests. See the [module](crate::testing) for an example.
 ///
 /// Nodes are identified by index, starting at 0; the node at index `i` has the ID `i + 1`. Each cluster has its own
 /// network and disks, so tests can run in parallel. Dropping the cluster crashes its nodes.
+///
+/// The cluster [checks the states](TestCluster::set_state_checks) of typed state machines.
 ///
 /// # Panics
 /// Like assertions, the methods panic instead of returning errors: if an index does not exist, if a node is not in the
@@ -41,6 +68,10 @@ struct State {
     configure: Configure,
     timeout: Duration,
     slots: Vec<Slot>,
+    checks_states: bool,
+    has_warned: bool,
+    /// The typed state machines that pass through snapshots, including those of earlier processes.
+    rehearsing: Vec<(usize, Arc<Link>)>,
 }
 
 /// A node's data, and its process unless the test has stopped it.
@@ -68,13 +99,23 @@ impl TestCluster {
     /// a state machine. `configure` runs again at every restart.
     ///
     /// The cluster supplies each node's ID, address, peers, storage and transport, so `configure` must not set those.
-    pub async fn start_with(
+    ///
+    /// `configure` may be async. Its future cannot borrow from it, so to use captured values, clone them first:
+    /// `move |index, builder| { let path = path.clone(); async move { … } }`.
+    pub async fn start_with<B: Configured>(
         nodes: usize,
-        configure: impl Fn(usize, Builder) -> Builder + Send + Sync + 'static,
+        configure: impl Fn(usize, Builder) -> B + Send + Sync + 'static,
     ) -> TestCluster {
         assert!(nodes > 0, "a test cluster needs at least one node");
         let slots = (0..nodes).map(|_| Slot::default()).collect();
-        let state = Mutex::new(State { configure: Arc::new(configure), timeout: DEFAULT_TIMEOUT, slots });
+        let state = Mutex::new(State {
+            configure: erase(configure),
+            timeout: DEFAULT_TIMEOUT,
+            slots,
+            checks_states: true,
+            has_warned: false,
+            rehearsing: Vec::new(),
+        });
         let cluster = TestCluster { network: Network::default(), founders: nodes, state };
         if let Err(error) = try_join_all((0..nodes).map(|index| cluster.boot(index))).await {
             panic!("cannot start the test cluster: {error}");
@@ -88,8 +129,39 @@ impl TestCluster {
     }
 
     /// Replaces the function that configures nodes from now on. Restart them one by one for a rolling upgrade.
-    pub fn reconfigure(&self, configure: impl Fn(usize, Builder) -> Builder + Send + Sync + 'static) {
-        self.state.lock().configure = Arc::new(configure);
+    pub fn reconfigure<B: Configured>(&self, configure: impl Fn(usize, Builder) -> B + Send + Sync + 'static) {
+        self.state.lock().configure = erase(configure);
+    }
+
+    /// Turns the checks on [typed state machines](crate::typed) on or off. Default: on.
+    ///
+    /// - [`converge`](TestCluster::converge) compares the replicas, and panics with the first difference. It only
+    ///   prints a warning for a difference that [correct replicas may have](crate::typed::Typed::compare_exactly).
+    /// - Nodes with an odd index, or an only node, keep replacing their in-memory state with its snapshot. If that
+    ///   fails or changes the state, the next `converge` panics, or else the cluster when it is dropped.
+    pub fn set_state_checks(&self, is_on: bool) {
+        let mut state = self.state.lock();
+        state.checks_states = is_on;
+        state.rehearsing.iter().for_each(|(_, link)| link.set_rehearsing(is_on));
+    }
+
+    /// Takes the first fault that a snapshot has revealed, so that it is reported only once.
+    fn take_fault(&self) -> Option<String> {
+        let mut state = self.state.lock();
+        let describe = |(index, link): &(usize, Arc<Link>)| Some(format!("node {index}: {}", link.fault()?));
+        let fault = state.rehearsing.iter().find_map(describe).filter(|_| state.checks_states)?;
+        state.rehearsing.retain(|(_, link)| link.fault().is_none());
+        Some(fault)
+    }
+
+    pub(super) fn assert_no_fault(&self) {
+        if let Some(fault) = self.take_fault() {
+            panic!("{fault}");
+        }
+    }
+
+    pub(super) fn log(&self, index: usize) -> Arc<dyn LogStore> {
+        self.slot(index, |slot| slot.synced.log())
     }
 
     /// Sets how long each wait may take on tokio's clock before it panics. Default: 60 s.
@@ -125,7 +197,8 @@ impl TestCluster {
     }
 
     /// Waits until every write acknowledged so far has been applied by all running members that can reach the leader,
-    /// and until no membership change is in progress among them.
+    /// and until no membership change is in progress among them. Then [compares](TestCluster::set_state_checks) the
+    /// states of typed replicas.
     pub async fn converge(&self) {
         let converged = async {
             // The published status lags behind, whereas a barrier covers every acknowledged write.
@@ -149,6 +222,12 @@ impl TestCluster {
             }
         };
         self.within_timeout("the nodes to converge", converged).await;
+        if self.state.lock().checks_states
+            && let Some(warning) = self.within_timeout("the replicas' states", Box::pin(self.compare_states())).await
+            && !std::mem::replace(&mut self.state.lock().has_warned, true)
+        {
+            eprintln!("warning: {warning}\nThat is harmless for a set or a heap; compare_exactly makes it fail.");
+        }
     }
 
     /// Polls `condition` until it returns true. `what` completes the message "timed out waiting for …".
@@ -255,7 +334,7 @@ impl TestCluster {
     async fn boot(&self, index: usize) -> Result<Node, BuildError> {
         let disk = Arc::new(self.slot(index, |slot| Disk::open(&slot.synced)));
         let (transport, configure) = (self.network.transport(index), self.state.lock().configure.clone());
-        let builder = configure(index, Node::builder()).id_generator(move || id(index)).address(address(index));
+        let builder = configure(index, Node::builder()).await.id_generator(move || id(index)).address(address(index));
         let builder = builder.store(disk.clone()).transport(transport.clone());
         let builder = if index < self.founders {
             builder.peers((0..self.founders).map(address))
@@ -264,6 +343,13 @@ impl TestCluster {
         };
         let starting = async {
             let prepared = builder.prepare().await?;
+            if let (MachineChanges::Typed(link), true) =
+                (&prepared.machine.changes, index % 2 == 1 || self.founders == 1)
+            {
+                let mut state = self.state.lock();
+                link.set_rehearsing(state.checks_states);
+                state.rehearsing.push((index, link.clone()));
+            }
             let format_max = prepared.options.replica.format_max;
             Ok::<_, BuildError>(Process { node: prepared.listen().await?, disk, transport, format_max })
         };
@@ -292,7 +378,7 @@ impl TestCluster {
     }
 
     /// Returns the nodes that are up and have not failed, with their indexes.
-    fn running(&self) -> Vec<(usize, Node)> {
+    pub(super) fn running(&self) -> Vec<(usize, Node)> {
         let nodes = self.processes().into_iter().enumerate().filter_map(|(index, it)| Some((index, it?.node)));
         nodes.filter(|(_, node)| node.is_running()).collect()
     }
@@ -378,6 +464,11 @@ impl Drop for TestCluster {
         for Process { node, disk, .. } in self.processes().into_iter().flatten() {
             node.crash();
             disk.cut_power();
+        }
+        if !thread::panicking() {
+            self.assert_no_fault();
+        } else if let Some(fault) = self.take_fault() {
+            eprintln!("possible cause: {fault}");
         }
     }
 }

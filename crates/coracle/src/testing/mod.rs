@@ -27,5 +27,7 @@
 mod cluster;
 mod disk;
 mod network;
+mod states;
 
-pub use cluster::TestCluster;
+pub use cluster::{Configured, TestCluster};
+pub use states::replay_fixture;

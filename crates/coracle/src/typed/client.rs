@@ -1,61 +1,99 @@
-//! The untyped half of a handle: sessions, retries, and the announcement of the node's version.
+//! The untyped half of a handle: sessions, retries, and the choice of an encoding.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
-use coracle_core::{NodeId, RejectReason};
+use coracle_core::RejectReason;
 use coracle_level::{
     Error, HandleOptions, Result,
     handle::Sessions,
-    internal::Backoff,
     store::{Answer, Backend, Call, IdempotencyKey, SessionId, SessionLimits},
 };
-use coracle_node::{Consistency, Node, Reply, RequestError, WeakNode};
+use coracle_node::{Consistency, Node, Reply, RequestError};
 use coracle_typed::{
-    internal::Link,
+    internal::{CHECKED_FORMAT, Encoding, Link},
     wire::{Command, Query, Response},
 };
-use tokio::time::sleep;
 
-use super::TypedError;
+use super::{TypedError, chores};
 
 /// Pause before a command is repeated whose session was full: about the time to commit the earlier ones.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
-/// Longest pause between two attempts to announce a version.
-const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_millis(500);
+pub(super) const UNCONFIRMED: &str = "a skipped entry is not recorded in the log yet, which needs a quorum and cluster format 10; upgrade or remove members that run 0.1.2 or are lost";
 
 /// State that all typed handles on a node share.
 pub(crate) struct TypedClient {
     pub(crate) link: Arc<Link>,
     backend: Arc<SessionBackend>,
     sessions: Sessions,
+    /// Whether a command has been committed since the start, after any switch of the format that was due.
+    has_awaited_switch: AtomicBool,
 }
 
 impl TypedClient {
-    /// Creates the client, and starts the task that announces the node's version. The first command opens a session.
+    /// Creates the client, and starts its background task. The first command opens a session.
     pub(crate) fn start(node: Node, link: Arc<Link>, limits: SessionLimits) -> Arc<TypedClient> {
-        node.runtime().spawn(announce(node.downgrade(), node.id(), &link));
+        node.runtime().spawn(chores::run(node.downgrade(), &link));
         let backend = Arc::new(SessionBackend { node, limits });
-        Arc::new(TypedClient { link, sessions: Sessions::new(backend.clone()), backend })
+        Arc::new(TypedClient {
+            link,
+            sessions: Sessions::new(backend.clone()),
+            backend,
+            has_awaited_switch: false.into(),
+        })
     }
 
     pub(super) fn node(&self) -> &Node {
         &self.backend.node
     }
 
+    /// Returns the encoding for a command, on a replica that has not applied the switch to checked commands.
+    ///
+    /// The replica may only be lagging, or the cluster may be so new that its first command waits for the switch.
+    pub(super) async fn settle_encoding(&self, options: &HandleOptions) -> std::result::Result<Encoding, TypedError> {
+        if self.has_awaited_switch.load(Ordering::Relaxed) && self.node().format() < CHECKED_FORMAT {
+            return Ok(self.link.encoding());
+        }
+        let catch_up = || async { self.node().query(Query::Version.encode(), Consistency::Linearizable).await };
+        let attempt = || async {
+            catch_up().await.map_err(failed)?;
+            if self.link.encoding() == Encoding::Legacy {
+                // No session has this ID, so the command changes nothing.
+                let nothing = Command::Touch(IdempotencyKey { session: SessionId(0), sequence: 1, floor: 0 });
+                self.node().propose_unchecked(nothing.encode()).await.map_err(failed)?;
+                catch_up().await.map_err(failed)?;
+            }
+            Ok(())
+        };
+        Sessions::retry(options, attempt).await.map_err(|error| match TypedError::from_attempt(error) {
+            TypedError::Unknown(why) => TypedError::Unavailable(why),
+            error => error,
+        })?;
+        self.has_awaited_switch.store(true, Ordering::Relaxed);
+        Ok(self.link.encoding())
+    }
+
     /// Executes a command once, and returns the response that its session holds.
     pub(super) fn propose(
         &self,
         version: u32,
+        encoding: Encoding,
         payload: &[u8],
         options: &HandleOptions,
     ) -> impl Future<Output = Result<Bytes>> {
-        let attempt = move |once| self.attempt(once, Command::Apply { once, version, payload }.encode());
+        let command = move |once| Command::Apply { once: Some(once), version, encoding, payload }.encode();
+        let attempt = move |once| self.attempt(once, command(once));
         self.sessions.send(&*self.backend, options, attempt)
     }
 
     async fn attempt(&self, once: IdempotencyKey, command: Bytes) -> Result<Bytes> {
-        let mut response = self.node().propose(command).await.map_err(failed)?.data;
+        let mut response = self.node().propose_unchecked(command).await.map_err(failed)?.data;
         if Response::decode(&response) == Some(Response::Stored) {
             let fetch = Query::Reply(once.session, once.sequence).encode();
             // This is rare, and boxing it keeps every proposal's future small.
@@ -72,8 +110,12 @@ impl TypedClient {
         consistency: Consistency,
         options: &HandleOptions,
     ) -> std::result::Result<Bytes, TypedError> {
-        let attempt = || async { self.node().query(query.clone(), consistency).await.map_err(failed) };
-        Sessions::retry(options, attempt).await.map(|reply| reply.data).map_err(TypedError::from_attempt)
+        let attempt = || async {
+            let response = self.node().query(query.clone(), consistency).await.map_err(failed)?.data;
+            let is_withheld = Response::decode(&response) == Some(Response::Unconfirmed);
+            if is_withheld { Err(Error::Unavailable(UNCONFIRMED.to_owned())) } else { Ok(response) }
+        };
+        Sessions::retry(options, attempt).await.map_err(TypedError::from_attempt)
     }
 }
 
@@ -97,6 +139,7 @@ fn check_session(session: SessionId, response: &[u8]) -> Result<()> {
     match Response::decode(response) {
         Some(Response::SessionExpired) => Err(Error::SessionExpired(session)),
         Some(Response::SessionFull) => Err(Error::Busy { retry_after: RETRY_AFTER }),
+        Some(Response::Unconfirmed) => Err(Error::Unknown(UNCONFIRMED.to_owned())),
         _ => Ok(()),
     }
 }
@@ -109,7 +152,7 @@ struct SessionBackend {
 
 impl Backend for SessionBackend {
     async fn call(&self, call: Call) -> Result<Answer> {
-        let propose = |command: Command<'_>| self.node.propose(command.encode());
+        let propose = |command: Command<'_>| self.node.propose_unchecked(command.encode());
         match call {
             Call::OpenSession => {
                 let Reply { index, .. } = propose(Command::Open(self.limits)).await.map_err(failed)?;
@@ -120,26 +163,6 @@ impl Backend for SessionBackend {
                 check_session(once.session, &reply.data).map(|()| Answer::Done)
             }
             _ => Err(Error::Unsupported("a typed state machine has no key-value store".to_owned())),
-        }
-    }
-}
-
-/// Records the node's version in the log whenever the record differs: after an upgrade, a downgrade or a join. Between
-/// those, the task only waits for the versions to change. It ends when the node and its state machine are dropped.
-fn announce(node: WeakNode, id: NodeId, link: &Link) -> impl Future<Output = ()> + use<> {
-    let (mut versions, supported) = (link.versions(), link.supported());
-    async move {
-        let mut backoff = Backoff::new(RETRY_AFTER, ANNOUNCE_PAUSE_MAX);
-        while versions.wait_for(|versions| versions.must_announce(id, supported)).await.is_ok() {
-            let Some(node) = node.upgrade().filter(Node::is_running) else { return };
-            let is_recorded = Box::pin(node.propose(Command::Announce(id, supported).encode())).await.is_ok();
-            drop(node);
-            if is_recorded {
-                // This replica may apply the entry much later than the leader.
-                let _ = versions.changed().await;
-            } else {
-                sleep(backoff.next_pause()).await;
-            }
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use coracle_core::{Index, NodeId};
 use coracle_level::Error;
+use coracle_node::ExternalError;
 
 /// An error from a [`TypedHandle`](super::TypedHandle). The handle retries temporary failures, so it returns an error
 /// only if that is permanent or the timeout has expired.
@@ -51,7 +52,7 @@ pub enum TypedError {
     /// The command took effect, but its reply could not be serialized or deserialized.
     #[error("the command took effect, but its reply is unavailable: {0}")]
     Reply(String),
-    /// The [external state](super::TypedExternalState) failed the query.
+    /// The query panicked, or the [external state](super::TypedExternalState) failed it.
     #[error("{0}")]
     Query(String),
     /// A subscription's next command is no longer available on this node.
@@ -65,6 +66,9 @@ pub enum TypedError {
     /// The node has stopped. Use another node.
     #[error("the node has stopped")]
     Stopped,
+    /// An operator has [skipped](super::Typed::skip_entry) the command.
+    #[error("the command was skipped")]
+    Skipped,
 }
 
 impl TypedError {
@@ -91,3 +95,8 @@ impl TypedError {
         }
     }
 }
+
+/// An error from [`TypedExternal::new`](super::TypedExternal::new).
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct OpenError(pub ExternalError);

@@ -1,11 +1,13 @@
 //! Typed state machines that keep their state in a file or database.
 
 use std::{
-    any::Any,
+    any::{Any, type_name},
+    cell::Cell,
     fmt,
     future::ready,
-    io::{Cursor, Read},
+    io::{self, Cursor, Read},
     ops::RangeInclusive,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     time::Duration,
 };
@@ -15,13 +17,16 @@ use coracle_core::{ClusterId, EntryBatch, Index, LogTime, Term};
 use coracle_node::{ExternalDriver, ExternalError};
 use coracle_storage::{
     Applied, ExternalMachine, KvOp, LoadedState, MachineKind, SnapshotReader, SnapshotSource, StateMachine,
-    StatePosition, StorageError,
+    StatePosition, StorageError, panic_message,
 };
 use coracle_typed::{
     ApplyContext, Protocol,
-    internal::{Ledger, Link, Rows, Step, read_head, write_head},
+    internal::{Asked, Dump, Ledger, Link, Options, Rows, StateCopy, Step, read_head, write_head},
+    wire::Response,
 };
 use serde::{Serialize, de::DeserializeOwned};
+
+use super::OpenError;
 
 /// Key of the record with the state's cluster, term and index (u64 each, big-endian). The other records are the
 /// ledger's rows.
@@ -79,13 +84,14 @@ pub trait TypedExternalState: Send + 'static {
     fn commit(&mut self, records: &[RecordChange]) -> impl Future<Output = Result<(), ExternalError>>;
 
     /// Answers a query, between two transactions. An error is not retried, and reaches the caller as
-    /// [`TypedError::Query`](super::TypedError::Query).
+    /// [`TypedError::Query`](super::TypedError::Query). A panic stops the node, because the state may have changed.
     fn query(&mut self, query: Self::Query) -> impl Future<Output = Result<Self::Answer, ExternalError>>;
 
     /// Returns a reader for a snapshot of the data as of this call. The snapshot need not contain the records.
     ///
     /// The node drains the reader on another thread while later commands are applied, and they must not change what it
     /// yields. An error from the reader stops the node, unless it is [`StorageFull`](std::io::ErrorKind::StorageFull).
+    /// A replica comparison may also call this, and hash the bytes. Only one reader is in use at a time.
     fn save(&mut self) -> impl Future<Output = Result<Box<dyn Read + Send>, ExternalError>>;
 
     /// Atomically and durably replaces the data with a snapshot from [`save`](TypedExternalState::save), and all
@@ -122,6 +128,8 @@ pub trait TypedExternalState: Send + 'static {
 pub struct TypedExternal<S> {
     stored: Stored<S>,
     driver: ExternalDriver,
+    /// Each snapshot that is being read holds another reference.
+    snapshots: Arc<()>,
 }
 
 /// The application's state, and the records that are stored with it.
@@ -140,10 +148,20 @@ impl<S: TypedExternalState> TypedExternal<S> {
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
-    pub async fn open(mut state: S) -> Result<TypedExternal<S>, ExternalError> {
+    pub async fn new(mut state: S) -> Result<TypedExternal<S>, OpenError> {
         const { assert!(S::VERSION >= 1, "versions start at 1") };
-        let (position, ledger) = decode(Link::new::<Self>(S::VERSION), state.recover().await?)?;
-        Ok(TypedExternal { stored: Stored { state, ledger, position }, driver: ExternalDriver::current() })
+        let records = state.recover().await.map_err(OpenError)?;
+        let (position, ledger) = decode(Link::new::<Self>(S::VERSION), records).map_err(|it| OpenError(it.into()))?;
+        let stored = Stored { state, ledger, position };
+        Ok(TypedExternal { stored, driver: ExternalDriver::current(), snapshots: Arc::default() }.configure(|_| {}))
+    }
+
+    coracle_typed::option_setters!();
+
+    fn configure(mut self, change: impl FnOnce(&mut Options)) -> TypedExternal<S> {
+        self.stored.ledger.configure(change);
+        self.stored.ledger.publish_new(self.stored.position.index);
+        self
     }
 
     /// Sets the retry backoff, which doubles from the start of the range up to its end. Default: 100 ms to 10 s.
@@ -159,22 +177,80 @@ impl<S: TypedExternalState> TypedExternal<S> {
         self.driver.attempts_max = attempts_max;
         self
     }
+
+    fn apply_part(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
+        let end = ExternalDriver::position_after(self.stored.position, entries);
+        let (mut is_retry, mut own, at) = (false, Vec::new(), Cell::new(None));
+        let attempt = async || match std::mem::replace(&mut is_retry, true) {
+            false => self.stored.transact(entries, end, &mut own, &at).await,
+            true => self.stored.repeat(entries, end, &mut own, &at).await,
+        };
+        match catch_unwind(AssertUnwindSafe(|| self.driver.retry("apply", end.index, attempt))) {
+            Ok(applied) => applied??,
+            Err(payload) => match at.get() {
+                Some(index) => return Err(self.stored.ledger.panicked(index, panic_message(&*payload))),
+                None => std::panic::resume_unwind(payload),
+            },
+        }
+        replies.append(&mut own);
+        Ok(())
+    }
+
+    /// Returns a copy for a comparison, or `None` if the state cannot provide one now.
+    fn copy(&mut self) -> Option<StateCopy> {
+        if Arc::strong_count(&self.snapshots) > 1 {
+            return None;
+        }
+        self.stored.ledger.drop_copy();
+        let saved = self.driver.once("save the external state", self.stored.state.save());
+        let failed = |error: &StorageError| tracing::warn!(%error, "cannot compare {}", type_name::<S>());
+        saved.inspect_err(failed).ok().map(StateCopy::Opaque)
+    }
+}
+
+impl<S> Drop for Stored<S> {
+    /// The node's handles may outlive the state, and must not keep its database open.
+    fn drop(&mut self) {
+        self.ledger.drop_copy();
+    }
+}
+
+/// A snapshot's reader, which counts towards [`TypedExternal::snapshots`].
+struct Counted(Box<dyn Read + Send>, #[expect(dead_code, reason = "only counted")] Arc<()>);
+
+impl Read for Counted {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.0.read(out)
+    }
 }
 
 /// The result of an attempt. The outer error is retried, and the inner one stops the node.
 type Attempt = Result<Result<(), StorageError>, ExternalError>;
 
 impl<S: TypedExternalState> Stored<S> {
-    /// Applies `entries` in one transaction, which leads to `end`.
-    async fn transact(&mut self, entries: &[EntryBatch], end: StatePosition, replies: &mut Vec<Bytes>) -> Attempt {
+    /// Applies `entries` in one transaction, which leads to `end`. `at` holds the index of the entry in progress.
+    async fn transact(
+        &mut self,
+        entries: &[EntryBatch],
+        end: StatePosition,
+        replies: &mut Vec<Bytes>,
+        at: &Cell<Option<Index>>,
+    ) -> Attempt {
         let Stored { state, ledger, .. } = self;
         let mut buffer = BytesMut::new();
         replies.clear();
         state.begin().await?;
         for (index, entry) in entries.iter().flat_map(EntryBatch::iter) {
+            at.set(Some(index));
             match ledger.step(index, entry) {
                 Ok(Step::Nothing) => {}
                 Ok(Step::Reply(reply)) => replies.push(reply),
+                Ok(Step::Migrate(versions, reply)) => {
+                    for version in versions {
+                        state.migrate(version).await?;
+                    }
+                    replies.push(reply);
+                }
                 Ok(Step::Apply(command, mut call)) => {
                     for version in call.migrations.clone() {
                         state.migrate(version).await?;
@@ -184,11 +260,12 @@ impl<S: TypedExternalState> Stored<S> {
                 }
                 Ok(Step::Wake(mut context)) => {
                     state.wake(&mut context).await?;
-                    ledger.schedule(&context);
+                    ledger.finish_wake(&context);
                 }
                 Err(error) => return Ok(Err(error)),
             }
         }
+        at.set(None);
         let changes = ledger.take_changes().into_iter().map(|change| match change {
             KvOp::Put(key, value) => (key, Some(value)),
             KvOp::Delete(key) => (key, None),
@@ -200,22 +277,30 @@ impl<S: TypedExternalState> Stored<S> {
     }
 
     /// Repeats a failed transaction, unless its commit took effect. In that case, `replies` is already complete.
-    async fn repeat(&mut self, entries: &[EntryBatch], end: StatePosition, replies: &mut Vec<Bytes>) -> Attempt {
-        let stored;
-        (stored, self.ledger) = match decode(self.ledger.link().clone(), self.state.recover().await?) {
+    async fn repeat(
+        &mut self,
+        entries: &[EntryBatch],
+        end: StatePosition,
+        replies: &mut Vec<Bytes>,
+        at: &Cell<Option<Index>>,
+    ) -> Attempt {
+        at.set(None);
+        let (stored, ledger) = match decode(self.ledger.link().clone(), self.state.recover().await?) {
             Ok(decoded) => decoded,
             Err(error) => return Ok(Err(error)),
         };
+        // The ledger in memory matches a commit that took effect, and still has results to publish.
         if stored == end {
             self.position = end;
             return Ok(Ok(()));
         }
+        self.ledger = ledger;
         if stored != self.position {
             let (found, expected) = (stored.index, self.position.index);
             let what = format!("it is at index {found} after a failed transaction, expected {expected}");
             return Ok(Err(StorageError::damaged("the external state", what)));
         }
-        self.transact(entries, end, replies).await
+        self.transact(entries, end, replies, at).await
     }
 }
 
@@ -238,18 +323,22 @@ fn decode(link: Arc<Link>, records: Vec<Record>) -> Result<(StatePosition, Ledge
 
 impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
     fn applied(&self) -> Applied {
-        Applied { applied: self.stored.position.index, flushed: self.stored.position.index }
+        let applied = self.stored.position.index;
+        Applied { applied, flushed: self.stored.ledger.compactable(applied) }
     }
 
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
-        let end = ExternalDriver::position_after(self.stored.position, entries);
-        let (mut is_retry, mut own) = (false, Vec::new());
-        let attempt = async || match std::mem::replace(&mut is_retry, true) {
-            false => self.stored.transact(entries, end, &mut own).await,
-            true => self.stored.repeat(entries, end, &mut own).await,
-        };
-        self.driver.retry("apply", end.index, attempt)??;
-        replies.append(&mut own);
+        for part in Ledger::parts(entries) {
+            self.apply_part(&part, replies)?;
+            let Stored { ledger, position, .. } = &self.stored;
+            let copy = match ledger.needs_copy(position.index) {
+                true if ledger.is_exact() || ledger.is_comparison_requested() => self.copy(),
+                // Reading a whole database every hour is too much for what could only be a warning.
+                true => Some(StateCopy::Opaque(Box::new(io::empty()))),
+                false => None,
+            };
+            self.stored.ledger.publish(copy);
+        }
         Ok(())
     }
 
@@ -264,16 +353,23 @@ impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
     fn query(&mut self, query: &[u8]) -> Result<Bytes, StorageError> {
         let Stored { state, ledger, position } = &mut self.stored;
         match ledger.query(query) {
-            Ok(query) => {
+            Asked::Done(response) => Ok(response),
+            Asked::Application(query) => {
                 let answer = self.driver.once("query the external state", state.query(query))?;
-                Ok(Ledger::answer(position.index, &answer))
+                Ok(ledger.answer(position.index, &answer))
             }
-            Err(response) => Ok(response),
+            // A database's bytes rarely match, so a test reads them only if they have to.
+            Asked::Dump if ledger.is_exact() => {
+                let index = position.index;
+                let dump = self.copy().and_then(|copy| Dump::new(index, copy, true).ok());
+                Ok(dump.map_or_else(|| Response::Undecodable.encode(), |dump| dump.to_response()))
+            }
+            Asked::Dump | Asked::Snapshot => Ok(Response::Undecodable.encode()),
         }
     }
 
     fn flush(&mut self) -> Result<Index, StorageError> {
-        Ok(self.stored.position.index)
+        Ok(self.applied().flushed)
     }
 
     fn is_durable(&self) -> bool {
@@ -282,9 +378,11 @@ impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, StorageError> {
         let Stored { state, ledger, position } = &mut self.stored;
+        ledger.check_snapshot()?;
+        ledger.drop_copy();
         self.driver.snapshot(*position, async || {
-            let data = state.save().await?;
-            Ok(Box::new(Read::chain(Cursor::new(write_head(ledger)), data)) as Box<dyn Read + Send>)
+            let data = Counted(state.save().await?, self.snapshots.clone());
+            Ok(Box::new(Read::chain(Cursor::new(write_head(ledger, Vec::new())), data)) as Box<dyn Read + Send>)
         })
     }
 
@@ -295,6 +393,7 @@ impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
         let ledger = Ledger::load(self.stored.ledger.link().clone(), rows, true)?;
         self.driver.install(index, snapshot, async |data| self.stored.state.load(data, &records).await)?;
         (self.stored.ledger, self.stored.position) = (ledger, position);
+        self.stored.ledger.publish_new(index);
         Ok(())
     }
 

@@ -1,19 +1,22 @@
 //! The handle through which applications send typed commands and queries.
 
-use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
+use std::{borrow::Cow, fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 use coracle_core::Index;
 use coracle_level::HandleOptions;
 use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
-    internal::{decode, encode_checked},
+    internal::{CHECKED_FORMAT, Encoding},
     wire::{Command, Query, Response},
 };
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, timeout};
 
-use super::{TypedClient, TypedError, client::failed};
+use super::{
+    TypedClient, TypedError,
+    client::{UNCONFIRMED, failed},
+};
 
 /// Time that a rejected command waits for the members' versions to reach the log. A node announces its version only
 /// after it has started, so a command that directly follows an upgrade would otherwise fail.
@@ -29,6 +32,13 @@ pub struct TypedHandle<M> {
     options: HandleOptions,
     consistency: Consistency,
     machine: PhantomData<fn() -> M>,
+}
+
+/// A command that was encoded and decoded again, in each encoding that the cluster may need.
+struct Payloads {
+    lossless: Result<Vec<u8>, String>,
+    /// `None` once the cluster has checked commands.
+    legacy: Option<Result<Vec<u8>, String>>,
 }
 
 impl<M: Protocol> TypedHandle<M> {
@@ -55,28 +65,30 @@ impl<M: Protocol> TypedHandle<M> {
     /// once.
     ///
     /// # Errors
-    /// Fails with [`TypedError::Unknown`] if the timeout expires after an attempt that may have succeeded. See
-    /// [`TypedError`] for the other cases.
+    /// Fails with [`TypedError::Unknown`] if the timeout expires after an attempt that may have succeeded. A command
+    /// that does not deserialize again is not proposed, and fails with [`TypedError::Codec`]. See [`TypedError`] for
+    /// the other cases.
     pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
-        let (version, payload) = (M::required_version(&command), encode_checked(&command));
+        let (version, payloads) = (M::required_version(&command), self.encode(&command));
         async move {
-            let payload = payload.map_err(unserializable)?;
-            let start = (version > 1).then(Instant::now);
-            let mut response = self.client.propose(version, &payload, &self.options).await;
+            let start = (version > 1 || payloads.legacy.is_some()).then(Instant::now);
+            let (encoding, payload) = self.choose(payloads).await?;
+            let options = start.map_or(Cow::Borrowed(&self.options), |start| Cow::Owned(self.options_since(start)));
+            let mut response = self.client.propose(version, encoding, &payload, &options).await;
             if let Some(start) = start
                 && response.as_ref().is_ok_and(|it| matches!(Response::decode(it), Some(Response::Unsupported { .. })))
                 && let Some(options) = Box::pin(self.wait_for_version(version, start)).await
             {
-                response = Box::pin(self.client.propose(version, &payload, &options)).await;
+                response = Box::pin(self.client.propose(version, encoding, &payload, &options)).await;
             }
-            decode_reply(version, &response.map_err(TypedError::from_attempt)?)
+            decode_reply(encoding, version, &response.map_err(TypedError::from_attempt)?)
         }
     }
 
     /// Replicates a command in a single attempt and without a session, which is cheaper than
     /// [`propose`](TypedHandle::propose). It suits commands that are idempotent or may be lost, such as samples.
     ///
-    /// Nothing is retried, so the handle's timeout does not apply, but the node's
+    /// The command is not retried, so the handle's timeout does not apply to it, but the node's
     /// [command timeout](crate::Builder::command_timeout) does. The reply is limited to 1 MiB.
     ///
     /// # Errors
@@ -86,23 +98,47 @@ impl<M: Protocol> TypedHandle<M> {
         &self,
         command: M::Command,
     ) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
-        let version = M::required_version(&command);
-        let command = encode_checked(&command).map(|payload| Command::Single { version, payload: &payload }.encode());
+        let (version, payloads) = (M::required_version(&command), self.encode(&command));
         async move {
-            match self.client.node().propose(command.map_err(unserializable)?).await {
-                Ok(response) => decode_reply(version, &response.data),
+            let (encoding, payload) = self.choose(payloads).await?;
+            let command = Command::Apply { once: None, version, encoding, payload: &payload }.encode();
+            match self.client.node().propose_unchecked(command).await {
+                Ok(response) => decode_reply(encoding, version, &response.data),
                 Err(error) => Err(TypedError::from_attempt(failed(error))),
             }
         }
     }
 
+    /// Encodes a command at once, because it need not be `Send`.
+    fn encode(&self, command: &M::Command) -> Payloads {
+        let legacy =
+            (self.client.link.encoding() == Encoding::Legacy).then(|| Encoding::Legacy.encode_checked(command));
+        Payloads { lossless: Encoding::Lossless.encode_checked(command), legacy }
+    }
+
+    async fn choose(&self, Payloads { lossless, legacy }: Payloads) -> Result<(Encoding, Vec<u8>), TypedError> {
+        let unserializable = |why| TypedError::Codec(format!("cannot serialize the command: {why}"));
+        if let Some(legacy) = legacy.filter(|legacy| legacy.is_ok() || lossless.is_ok())
+            && Box::pin(self.client.settle_encoding(&self.options)).await? == Encoding::Legacy
+        {
+            let too_early =
+                |why| format!("{why}; upgrade all members, because it needs cluster format {CHECKED_FORMAT}");
+            return Ok((Encoding::Legacy, legacy.map_err(too_early).map_err(unserializable)?));
+        }
+        Ok((Encoding::Lossless, lossless.map_err(unserializable)?))
+    }
+
+    /// Returns the options for the time that is left.
+    fn options_since(&self, start: Instant) -> HandleOptions {
+        HandleOptions { deadline: self.options.deadline.saturating_sub(start.elapsed()), ..self.options.clone() }
+    }
+
     /// Waits briefly for the cluster to accept `version`. If it does, returns the options for the time that is left.
     async fn wait_for_version(&self, version: u32, start: Instant) -> Option<HandleOptions> {
-        let left = || self.options.deadline.saturating_sub(start.elapsed());
-        let mut versions = self.client.link.versions();
-        let accepted = versions.wait_for(|versions| versions.accepted().0 >= version);
-        timeout(ANNOUNCEMENT_WAIT.min(left() / 2), accepted).await.ok()?.ok()?;
-        Some(HandleOptions { deadline: left(), ..self.options.clone() })
+        let mut status = self.client.link.status();
+        let accepted = status.wait_for(|status| status.versions.accepted().0 >= version);
+        timeout(ANNOUNCEMENT_WAIT.min(self.options_since(start).deadline / 2), accepted).await.ok()?.ok()?;
+        Some(self.options_since(start))
     }
 
     /// Answers a query from this node's replica. By default, the answer reflects every command that completed before
@@ -123,15 +159,17 @@ impl<M: Protocol> TypedHandle<M> {
         &self,
         query: M::Query,
     ) -> impl Future<Output = Result<(Index, M::Answer), TypedError>> + Send {
-        let payload = encode_checked(&query);
+        let mut payload = Vec::new();
+        let encoded = Encoding::Lossless.encode(&query, &mut payload);
         async move {
-            let payload = payload.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
+            encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
             let (index, answer) = self.ask(Query::Ask(&payload), self.consistency).await?;
             Ok((Index(index), answer))
         }
     }
 
     /// Returns the highest command version that the cluster accepts. It rises when the last member has been upgraded.
+    /// With [`migrate_early`](super::Typed::migrate_early), it rises once the state has been migrated.
     ///
     /// # Errors
     /// See [`query`](TypedHandle::query).
@@ -139,42 +177,42 @@ impl<M: Protocol> TypedHandle<M> {
         self.ask(Query::Version, self.consistency).await
     }
 
-    pub(super) async fn ask<T: DeserializeOwned>(
+    pub(super) async fn ask<T: Serialize + DeserializeOwned>(
         &self,
         query: Query<'_>,
         consistency: Consistency,
     ) -> Result<T, TypedError> {
         let response = self.client.query(query.encode(), consistency, &self.options).await?;
         match Response::decode(&response) {
-            Some(Response::Done(answer)) => {
-                decode(answer).map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}")))
-            }
+            Some(Response::Done(answer)) => Encoding::Lossless
+                .decode(answer)
+                .map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}"))),
             Some(Response::Unencodable(why)) => Err(TypedError::Codec(format!("cannot serialize the answer: {why}"))),
-            _ => Err(undecodable("query")),
+            Some(Response::Invalid(why)) => Err(TypedError::Codec(format!("cannot deserialize the query: {why}"))),
+            Some(Response::Panicked(what)) => Err(TypedError::Query(what.to_owned())),
+            _ => Err(TypedError::Codec("the state machine sent an invalid response".to_owned())),
         }
     }
 }
 
-fn decode_reply<T: DeserializeOwned>(version: u32, response: &[u8]) -> Result<T, TypedError> {
+pub(super) fn decode_reply<T: Serialize + DeserializeOwned>(
+    encoding: Encoding,
+    version: u32,
+    response: &[u8],
+) -> Result<T, TypedError> {
     match Response::decode(response) {
-        Some(Response::Done(reply)) => decode(reply).map_err(TypedError::Reply),
+        Some(Response::Done(reply)) => encoding.decode(reply).map_err(TypedError::Reply),
         Some(Response::Unencodable(why)) => Err(TypedError::Reply(why.to_owned())),
         Some(Response::Unsupported { node, supported }) => {
             Err(TypedError::UnsupportedVersion { version, supported, node })
         }
-        Some(Response::Undecodable) => Err(undecodable("command")),
+        Some(Response::Undecodable) => Err(TypedError::Codec(
+            "the leader cannot deserialize the command; check that all nodes run the same release".to_owned(),
+        )),
+        Some(Response::Skipped) => Err(TypedError::Skipped),
+        Some(Response::Unconfirmed) => Err(TypedError::Unknown(UNCONFIRMED.to_owned())),
         _ => Err(TypedError::Unknown("the leader sent an invalid response".to_owned())),
     }
-}
-
-fn unserializable(why: String) -> TypedError {
-    TypedError::Codec(format!("cannot serialize the command: {why}"))
-}
-
-fn undecodable(what: &str) -> TypedError {
-    TypedError::Codec(format!(
-        "the state machine cannot deserialize the {what}; check that its type round-trips through serde, and that all nodes run the same state machine"
-    ))
 }
 
 impl<M> Clone for TypedHandle<M> {

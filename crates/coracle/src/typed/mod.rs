@@ -8,6 +8,8 @@
 #![doc = include_str!("../../examples/counter.rs")]
 //! ```
 
+mod changes;
+mod chores;
 mod client;
 mod error;
 mod external;
@@ -19,7 +21,8 @@ pub use coracle_typed::{ApplyContext, CustomSnapshot, Protocol, SnapshotError, T
 
 pub(crate) use self::client::TypedClient;
 pub use self::{
-    error::TypedError,
+    changes::{Change, ChangeKind, TypedChanges},
+    error::{OpenError, TypedError},
     external::{Record, RecordChange, TypedExternal, TypedExternalState},
     handle::TypedHandle,
     subscription::{AppliedCommand, TypedSubscription},

@@ -10,14 +10,14 @@ use coracle_core::Index;
 use coracle_node::{CommittedCommand, Consistency, SubscriptionError};
 use coracle_typed::{
     Protocol,
-    internal::decode,
-    wire::{Command, Query, Skipped},
+    internal::Encoding,
+    wire::{Command, Ineffective, Query},
 };
 use futures_util::{Stream, StreamExt, stream};
 
 use super::{TypedError, TypedHandle};
 
-/// Maximum number of commands that share one lookup of the skipped commands.
+/// Maximum number of commands that share one lookup of those that had no effect.
 const BATCH_MAX: usize = 256;
 
 /// A command that took effect.
@@ -48,7 +48,8 @@ impl<M: Protocol> TypedHandle<M> {
     /// Subscribes to the commands that took effect at index `from` and later, for change data capture.
     ///
     /// The stream yields each command once and in log order, after this node has applied it. It omits retries and
-    /// rejected commands, and does not report [wake-ups](super::TypedMachine::wake). Indexes are the same on every
+    /// commands that never reached the state machine. It reads the log, so it reaches further back than
+    /// [`changes`](TypedHandle::changes), but has no replies, times or wake-ups. Indexes are the same on every
     /// node, so a consumer can resume anywhere after the last index that it has processed. To start from a copy of the
     /// state, take it with [`query_with_index`](TypedHandle::query_with_index).
     ///
@@ -66,7 +67,7 @@ impl<M: Protocol> TypedHandle<M> {
         batch.retain(|command| command.as_ref().map_or(true, |command| payload(command).is_some()));
         let indexes = batch.iter().flatten().map(|command| command.index);
         let (Some(first), Some(last)) = (indexes.clone().min(), indexes.max()) else { return batch };
-        match self.ask::<Skipped>(Query::Skipped(first, last), Consistency::Stale).await {
+        match self.ask::<Ineffective>(Query::Ineffective(first, last), Consistency::Stale).await {
             Ok((known_from, _)) if first.0 < known_from => {
                 vec![Err(TypedError::Compacted { requested: first, first_available: Index(known_from) })]
             }
@@ -79,9 +80,10 @@ impl<M: Protocol> TypedHandle<M> {
     }
 }
 
-/// Returns the version and the encoding of an application's command.
-fn payload(command: &CommittedCommand) -> Option<(u32, &[u8])> {
-    Command::decode(&command.data)?.payload()
+/// Returns the version, the encoding and the bytes of an application's command.
+fn payload(command: &CommittedCommand) -> Option<(u32, Encoding, &[u8])> {
+    let Command::Apply { version, encoding, payload, .. } = Command::decode(&command.data)? else { return None };
+    Some((version, encoding, payload))
 }
 
 fn ended(error: SubscriptionError) -> TypedError {
@@ -108,10 +110,11 @@ impl<M: Protocol> Stream for TypedSubscription<M> {
         let Some(commands) = &mut self.commands else { return Poll::Ready(None) };
         let next = std::task::ready!(commands.poll_next_unpin(context)).map(|committed| {
             let committed = committed?;
-            let (index, (version, encoded)) = (committed.index, payload(&committed).unwrap_or_default());
+            let index = committed.index;
+            let (version, encoding, encoded) = payload(&committed).unwrap_or((0, Encoding::Lossless, &[]));
             let undecodable =
                 |why| TypedError::Codec(format!("cannot deserialize the command at index {index}: {why}"));
-            Ok(AppliedCommand { index, version, command: decode(encoded).map_err(undecodable)? })
+            Ok(AppliedCommand { index, version, command: encoding.decode(encoded).map_err(undecodable)? })
         });
         if !matches!(next, Some(Ok(_))) {
             self.commands = None;

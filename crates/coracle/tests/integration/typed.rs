@@ -1,15 +1,14 @@
 //! Typed state machines: exactly-once commands, deadlines, rolling upgrades and change data capture.
 
 mod external;
+mod releases;
+mod states;
+mod time;
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::{
-    prelude::*,
-    testing::TestCluster,
-    typed::{Index, TypedError},
-};
+use coracle::{prelude::*, testing::TestCluster, typed::Index};
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -211,7 +210,7 @@ async fn errors_say_whether_the_command_may_take_effect() {
     assert!(error.contains("Counter<2>, but the node runs integration::typed::Counter"), "{error}");
     let huge = Command::Ignore(vec![0; 7 << 20].into());
     assert!(matches!(counter.propose(huge).await, Err(TypedError::TooLarge { .. })));
-    node.propose("raw bytes").await.unwrap();
+    counter.propose(Command::Ignore(Bytes::new())).await.unwrap();
 
     cluster.isolate(leader);
     assert!(counter.propose(Command::Increment).await.unwrap_err().has_unknown_outcome());

@@ -94,6 +94,8 @@ pub(crate) struct EventLoop {
     failure: Option<(String, bool)>,
     /// Whether a snapshot was abandoned for lack of space, and none has succeeded since.
     has_abandoned_snapshot: bool,
+    /// Likewise for a snapshot that the state machine refused.
+    has_refused_snapshot: bool,
     /// The reason why the replica has stopped.
     fatal: Option<StopReason>,
 }
@@ -143,6 +145,7 @@ impl EventLoop {
             state_checked_at: Time::ZERO,
             failure: None,
             has_abandoned_snapshot: false,
+            has_refused_snapshot: false,
             fatal: None,
         };
         event_loop.sync_peers(process.clock.now());
@@ -302,6 +305,7 @@ impl EventLoop {
             Item::Reclaim(request) => return self.replica.reclaim_with(request),
             Item::Refresh(step) => return self.continue_refresh(now, *step),
             Item::LongQuery(step) => return self.continue_long_queries(now, *step),
+            Item::Event(event) => return self.emit(*event),
             Item::QueryFailed { request, error } => return self.fail_query(now, request, error),
         };
         self.replica.handle(now, input);
@@ -360,6 +364,13 @@ impl EventLoop {
                     tracing::warn!("{what}; rejecting writes until space is available");
                 }
             }
+            Completion::SnapshotNotTaken { what } if self.storage.state_time.is_snapshot_refused() => {
+                let is_known = mem::replace(&mut self.has_refused_snapshot, true);
+                if !is_known {
+                    tracing::error!("refused a snapshot, so the log cannot be compacted: {what}");
+                    self.emit(NodeEvent::SnapshotRefused { reason: what.clone() });
+                }
+            }
             Completion::SnapshotNotTaken { what } | Completion::SnapshotNotStored { what } => {
                 let is_known = mem::replace(&mut self.has_abandoned_snapshot, true);
                 if !is_known {
@@ -371,7 +382,7 @@ impl EventLoop {
                 tracing::warn!("{what}; set the damaged snapshot aside and will take a new one");
             }
             Completion::SnapshotTaken { meta } => {
-                self.has_abandoned_snapshot = false;
+                (self.has_abandoned_snapshot, self.has_refused_snapshot) = (false, false);
                 count(&self.state.meter.snapshots_taken);
                 let index = meta.last_included_index;
                 self.state.observers.publish(Detail::Changes, || Observation::SnapshotTaken { index });
@@ -437,7 +448,10 @@ impl EventLoop {
                 if let Some(reason) = reason {
                     self.state.fatal.get_or_init(|| reason);
                 }
-                self.fatal = Some(stop_reason(reason, what, self.failure.take()));
+                self.fatal = Some(match reason {
+                    None if self.storage.state_time.has_application_failed() => StopReason::Application(what),
+                    reason => stop_reason(reason, what, self.failure.take()),
+                });
             }
             Effect::Wake { .. } => {}
         }

@@ -184,7 +184,10 @@ impl EventLoop {
 fn observation(event: &NodeEvent) -> Observation {
     match event {
         NodeEvent::Replica(Event::SnapshotInstalled { index }) => Observation::SnapshotInstalled { index: *index },
-        NodeEvent::Copied | NodeEvent::Replica(Event::Irreparable { .. }) => Observation::Error(event.clone()),
+        NodeEvent::Copied
+        | NodeEvent::SnapshotRefused { .. }
+        | NodeEvent::CommandSkipped { .. }
+        | NodeEvent::Replica(Event::Irreparable { .. }) => Observation::Error(event.clone()),
         NodeEvent::Removed
         | NodeEvent::SnapshotGivenUp { .. }
         | NodeEvent::StateFailing(_)

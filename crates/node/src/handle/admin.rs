@@ -120,7 +120,7 @@ impl Node {
     /// Takes a snapshot and compacts the log as far as the snapshot is durable. Returns the last index in the snapshot.
     ///
     /// # Errors
-    /// Fails if the node has no state to snapshot, or if it stops.
+    /// Fails if the node has no state to snapshot, if its state machine refuses, or if it stops.
     pub async fn snapshot(&self) -> Result<Index, RequestError> {
         let reply = self.submit(|request| Input::TakeSnapshot { request }).await?;
         Ok(reply.index)

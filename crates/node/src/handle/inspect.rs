@@ -9,8 +9,9 @@ use crate::{
     cluster::shared_state::MembershipState,
     error::StopReason,
     handle::{Node, Shared},
+    inbox::Item,
     observe::{
-        event::StateFailure,
+        event::{NodeEvent, StateFailure},
         measurements::NodeMeasurements,
         observers::{Detail, Observer},
         status::{MemberStatus, NodeRole, NodeStatus, PeerProgress, PeerStatistics, member_role_name},
@@ -84,6 +85,24 @@ impl Node {
     /// Returns the Raft core's last published status. Much cheaper than [`Node::status`].
     pub fn raft_status(&self) -> Arc<Status> {
         self.shared.status.borrow().clone()
+    }
+
+    /// Returns whether this node was the leader when it last published its status. Leadership can move at any time, so
+    /// use a lock for work that must not run twice.
+    pub fn is_leader(&self) -> bool {
+        self.is_running() && self.shared.status.borrow().role == Role::Leader
+    }
+
+    /// Returns whether the state machine has [refused](NodeEvent::SnapshotRefused) the latest snapshot.
+    #[doc(hidden)]
+    pub fn is_snapshot_refused(&self) -> bool {
+        self.shared.state_time.is_snapshot_refused()
+    }
+
+    /// Publishes an event of the state machine to the node's observers.
+    #[doc(hidden)]
+    pub fn publish_event(&self, event: NodeEvent) {
+        self.shared.inbox.push([Item::Event(Box::new(event))]);
     }
 
     /// Returns the term and index of the last log entry, as last published.

@@ -21,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{Config, Fatal, NodeId, Status};
-use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
+use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId, StateTime};
 use coracle_transport::{Address, Transport};
 use tokio::{
     runtime::Handle,
@@ -35,7 +35,7 @@ use crate::{
     inbox::{Inbox, Item, Lifecycle},
     io::resources::StoreInfo,
     observe::status::Leadership,
-    options::GroupOptions,
+    options::{CommandCheck, GroupOptions},
     request::{Request, Waiter},
 };
 
@@ -68,6 +68,8 @@ pub(crate) struct Shared {
     pub(crate) runtime: Handle,
     /// Maximum time of a command.
     pub(crate) command_timeout: Option<Duration>,
+    pub(crate) command_check: Option<CommandCheck>,
+    pub(crate) state_time: StateTime,
 }
 
 impl Drop for Shared {
@@ -82,9 +84,21 @@ impl Node {
     /// command may or may not take effect.
     ///
     /// # Errors
-    /// Returns `Rejected` if the command definitely had no effect, and `Unknown` if it may have been applied.
+    /// Returns `Unknown` if the command may have been applied. After any other error, it definitely had no effect.
+    /// A node with a typed state machine returns `InvalidCommand` for bytes that are not one of its commands.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Reply, RequestError> {
         let command = command.into();
+        self.check_command(&command)?;
+        self.propose_unchecked(command).await
+    }
+
+    pub(crate) fn check_command(&self, command: &[u8]) -> Result<(), RequestError> {
+        self.shared.command_check.map_or(Ok(()), |check| check(command).map_err(RequestError::InvalidCommand))
+    }
+
+    /// Like [`Node::propose`], for a command that Coracle has encoded itself.
+    #[doc(hidden)]
+    pub async fn propose_unchecked(&self, command: Bytes) -> Result<Reply, RequestError> {
         let outcome = self.submit(|request| Input::Propose { request, command });
         match self.shared.command_timeout {
             Some(limit) => timeout(limit, outcome).await.unwrap_or(Err(RequestError::Unknown)),

@@ -37,7 +37,13 @@ impl<T> Pipeline<T> {
 
     /// Queues a command; see [`Node::propose`].
     pub fn propose(&mut self, context: T, command: Bytes) {
+        let checked = self.node.check_command(&command);
         self.queue(context, false, |request| Input::Propose { request, command });
+        if let Err(error) = checked
+            && let Some(request) = self.queued.pop()
+        {
+            request.waiter.complete(Err(error));
+        }
     }
 
     /// Queues a query; see [`Node::query`].

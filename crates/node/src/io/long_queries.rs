@@ -40,7 +40,7 @@ impl LongQueries {
         let (inbox, token) = (self.inbox.clone(), self.token.clone());
         let spawned = self.threads.spawn(move || {
             let step = catch_unwind(AssertUnwindSafe(|| run_slice(query)));
-            let step = step.unwrap_or_else(|_| QueryStep::Ended(panicked("a query"), None));
+            let step = step.unwrap_or_else(|payload| QueryStep::Ended(panicked("a query", &*payload), None));
             inbox.push([Item::LongQuery(Box::new(step))]);
             drop(token);
         });

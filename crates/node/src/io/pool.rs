@@ -275,8 +275,8 @@ impl<T: Send + 'static> Queue<T> {
         let mut done = |completion| self.inbox.push_input(Input::Done(completion));
         let worked = catch_unwind(AssertUnwindSafe(|| worker.work(items, &mut done)));
         let name = self.pool.0.0.name;
-        if worked.is_err() {
-            done(panicked(name));
+        if let Err(payload) = &worked {
+            done(panicked(name, &**payload));
         } else if is_last && catch_unwind(AssertUnwindSafe(|| worker.finish())).is_err() {
             tracing::error!(thread = name, "a storage worker panicked during shutdown");
         }
@@ -328,7 +328,7 @@ impl Task for SnapshotTask {
         let Some((job, _)) = &mut *slot else { return false };
         let done = match catch_unwind(AssertUnwindSafe(|| job.step())) {
             Ok(done) => done,
-            Err(_) => Some(panicked("the snapshot thread")),
+            Err(payload) => Some(panicked("the snapshot thread", &*payload)),
         };
         let Some(done) = done else { return true };
         self.inbox.push_input(Input::Done(done));
@@ -337,8 +337,9 @@ impl Task for SnapshotTask {
     }
 }
 
-pub(crate) fn panicked(what: &str) -> Completion {
-    Completion::Failed { what: format!("{what} panicked"), is_log: false, is_damage: false }
+pub(crate) fn panicked(what: &str, payload: &(dyn std::any::Any + Send)) -> Completion {
+    let what = format!("{what} panicked: {}", coracle_storage::panic_message(payload));
+    Completion::Failed { what, is_log: false, is_damage: false }
 }
 
 #[cfg(test)]

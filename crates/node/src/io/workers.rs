@@ -1,12 +1,16 @@
 //! Workers for a group's storage work: reading the log, running the state machine, and storing snapshots.
 
-use std::sync::Arc;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use coracle_core::{Index, InstallSnapshot, NodeId, Term};
 use coracle_replica::{
     Completion, LogWorker, QueryWork, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work,
 };
+use coracle_storage::panic_message;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
@@ -53,6 +57,27 @@ pub(crate) struct StateRunner {
 impl StateRunner {
     /// Carries out one effect. Returns `None` if another thread completes it, or if it has no completion.
     pub(crate) fn run(&mut self, effect: StateEffect) -> Option<Completion> {
+        let (work, range) = match &effect {
+            StateEffect::Apply { entries } => ("applying", entries.first().zip(entries.last())),
+            StateEffect::Query { .. } => ("answering a query", None),
+            StateEffect::Flush => ("flushing", None),
+            StateEffect::TakeSnapshot { .. } => ("taking a snapshot", None),
+            StateEffect::InstallSnapshot { .. } => ("installing a snapshot", None),
+        };
+        let range = range.map(|(first, last)| (first.first(), last.last()));
+        catch_unwind(AssertUnwindSafe(|| self.carry_out(effect))).unwrap_or_else(|payload| {
+            self.has_failed = true;
+            let place = match range {
+                Some((first, last)) if first == last => format!("index {first}"),
+                Some((first, last)) => format!("indexes {first} to {last}"),
+                None => format!("at index {}", self.worker.machine().applied().applied),
+            };
+            let what = format!("the state machine panicked while {work} {place}: {}", panic_message(&*payload));
+            Some(self.worker.application_failed(what))
+        })
+    }
+
+    fn carry_out(&mut self, effect: StateEffect) -> Option<Completion> {
         if let StateEffect::Query { request, .. } = effect
             && is_barrier(request)
         {

@@ -25,6 +25,20 @@ pub enum NodeEvent {
         /// Describes the space shortage.
         what: String,
     },
+    /// The state machine refused a snapshot, because compacting the log behind it would lose data. The log grows until
+    /// the cause is fixed. Not reported again until a snapshot has succeeded.
+    SnapshotRefused {
+        /// The cause, and how to fix it.
+        reason: String,
+    },
+    /// A typed state machine has skipped a committed command from before cluster format 10, because it cannot decode
+    /// it. The log is not compacted past the command until the application accepts that.
+    CommandSkipped {
+        /// The command's log index.
+        index: Index,
+        /// The cause, and how to fix it.
+        reason: String,
+    },
     /// A call to the [external state](crate::ExternalState) failed and is being retried. No further entries are applied
     /// until it succeeds. Reported once per call.
     StateFailing(StateFailure),

@@ -10261,7 +10261,8 @@ pub struct Comparison {
     /// The revision at which the replicas hashed their state.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// `agreed`, `incomplete`, `rebuilding`, `deferred`, `unconfirmed`, `rebuild-failed` or `no-majority`.
+    /// `agreed`, `incomplete`, `rebuilding`, `deferred`, `unconfirmed`, `rebuild-failed` or `no-majority`, or
+    /// `diverged` for a typed state machine.
     #[prost(string, tag = "2")]
     pub verdict: ::prost::alloc::string::String,
     /// One result per member.

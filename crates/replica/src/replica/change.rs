@@ -89,10 +89,10 @@ impl Replica {
         }
     }
 
-    /// Rejects all requests for a snapshot.
-    pub(super) fn reject_snapshot_requests(&mut self, reason: RejectReason) {
+    /// Fails all requests for a snapshot.
+    pub(super) fn fail_snapshot_requests(&mut self, error: &RequestError) {
         for request in self.compaction.requests.take_all() {
-            self.reply(request, Err(RequestError::Rejected(reason)));
+            self.reply(request, Err(error.clone()));
         }
     }
 }

@@ -4,7 +4,7 @@ use coracle_core::{Bug, Index, Input as RaftInput, RejectReason, SnapshotMeta, T
 use coracle_storage::Applied;
 
 use super::{Replica, change::SnapshotRequests};
-use crate::{Effect, LogUse, Start, StateEffect, log_size::LogSize};
+use crate::{Effect, LogUse, RequestError, Start, StateEffect, log_size::LogSize};
 
 /// Factor on the log's limits while a snapshot is being sent to a peer. A new snapshot would replace the one in
 /// transfer.
@@ -15,6 +15,8 @@ const ENTRIES_FACTOR: u64 = 16;
 /// After a compaction, the log has to grow by its limits divided by this number before the next attempt. Otherwise an
 /// attempt without effect would be repeated at once.
 const PACE: u64 = 8;
+/// Pause after a refused snapshot, as a multiple of the pause after one that found no space.
+const REFUSAL_FACTOR: u32 = 3;
 
 /// State of the log's compaction.
 #[derive(Debug)]
@@ -37,7 +39,7 @@ pub(super) struct Compaction {
     last_attempt: (Index, u64),
     /// Last index that the application's policy has asked to delete.
     last_wanted: Index,
-    /// Earliest time for the next snapshot after one found no space.
+    /// Earliest time for the next snapshot after one found no space or was refused.
     retry_at: Option<Time>,
     /// Time at which an oversized log or snapshot is shrunk.
     pub(super) shrink_at: Option<Time>,
@@ -97,7 +99,7 @@ impl Compaction {
         self.is_due = true;
     }
 
-    /// Returns the earliest time for the next snapshot after one found no space.
+    /// Returns the earliest time for the next snapshot after one found no space or was refused.
     pub(super) fn next_retry(&self) -> Option<Time> {
         self.retry_at
     }
@@ -251,8 +253,9 @@ impl Replica {
         if self.compaction.activity != Activity::Nothing || self.is_behind_log() || index == Index::ZERO {
             return;
         }
-        if self.compaction.retry_at.is_some() {
-            return self.reject_snapshot_requests(RejectReason::NoSpace);
+        // After a refusal, an operator's request gets a new attempt, and with it the current reason.
+        if self.compaction.retry_at.is_some() && (self.compaction.requests.is_empty() || !self.is_snapshot_refused()) {
+            return self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::NoSpace));
         }
         let Some(last_included_term) = self.raft.term_at(index) else { return };
         let (membership_index, membership) = self.raft.membership_at(index);
@@ -276,7 +279,7 @@ impl Replica {
     }
 
     pub(super) fn on_snapshot_taken(&mut self, meta: SnapshotMeta) {
-        self.compaction.activity = Activity::Nothing;
+        (self.compaction.activity, self.compaction.retry_at) = (Activity::Nothing, None);
         self.compaction.stored(meta);
         self.note_applied(self.applying.applied);
         // Start transfers first, so that the log that they need is kept.
@@ -289,15 +292,20 @@ impl Replica {
         }
     }
 
-    /// Handles a snapshot that found no space. Requests for it are rejected, and the next attempt follows later.
-    pub(super) fn on_snapshot_not_taken(&mut self) {
+    /// Handles a snapshot that found no space or was refused. Requests for it fail, and the next attempt follows later.
+    pub(super) fn on_snapshot_not_taken(&mut self, what: String) {
         self.compaction.activity = Activity::Nothing;
         (self.compaction.is_shrinking, self.compaction.snapshotted_size) = (false, None);
-        self.compaction.retry_at = Some(self.now.plus(self.options.snapshot_timeout));
-        self.reject_snapshot_requests(RejectReason::NoSpace);
+        // A refusal may cost as much as a snapshot, and usually lasts until the next release.
+        let (factor, error) = match self.is_snapshot_refused() {
+            true => (REFUSAL_FACTOR, RequestError::SnapshotRefused(what)),
+            false => (1, RequestError::Rejected(RejectReason::NoSpace)),
+        };
+        self.compaction.retry_at = Some(self.now.plus(self.options.snapshot_timeout.saturating_mul(factor)));
+        self.fail_snapshot_requests(&error);
     }
 
-    /// Allows another attempt after a snapshot found no space, even if the log has not grown since.
+    /// Allows another attempt after a snapshot was not taken, even if the log has not grown since.
     pub(super) fn retry_snapshot(&mut self) {
         if self.compaction.retry_at.is_some_and(|at| at <= self.now) {
             self.compaction.retry_at = None;

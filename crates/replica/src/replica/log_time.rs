@@ -1,6 +1,8 @@
 //! The log time (C27): a leader's time entries, and the clock readings that carry the time between entries to the next
 //! leader.
 
+use std::time::Duration;
+
 use coracle_core::{Body, Bug, EntryBatch, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time};
 
 use super::Replica;
@@ -9,6 +11,9 @@ use crate::{
     clock_reading::{ClockReading, is_time_request, time_request},
     log_clock::LogClock,
 };
+
+/// Time between two readings while no deadline is pending. A leader's crash loses the time since its last one.
+const IDLE_READING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// This replica's knowledge of the log time.
 #[derive(Debug, Default)]
@@ -36,6 +41,8 @@ struct Leading {
     retry_at: Time,
     /// When to send the next reading.
     share_at: Time,
+    /// Whether a deadline was pending at the last reading.
+    has_shared_deadline: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -99,6 +106,10 @@ impl Replica {
         self.times.state.size()
     }
 
+    pub(super) fn is_snapshot_refused(&self) -> bool {
+        self.times.state.is_snapshot_refused()
+    }
+
     /// Writes the current time to the log if a deadline is pending, so that it survives a full cluster restart.
     ///
     /// Call this before a clean shutdown, and keep the replica running while
@@ -111,6 +122,7 @@ impl Replica {
             self.times.saving = Some(Saving { time: clock.read(self.now), give_up_at });
             self.refresh_time();
         } else if let (Some(time), Some(leader)) = (self.followed_time(), self.raft.leader())
+            && self.has_deadline()
             && self.durable_term.term == self.raft.term()
         {
             self.times.saving = Some(Saving { time, give_up_at });
@@ -163,6 +175,8 @@ impl Replica {
     pub(super) fn write_time_for_transfer(&mut self) {
         if self.times.state.deadline().is_some() {
             self.write_time();
+        } else {
+            self.refresh_time();
         }
     }
 
@@ -200,8 +214,8 @@ impl Replica {
         self.times.state.set_current(self.current_time());
     }
 
-    /// Returns when [`on_log_timers`](Replica::on_log_timers) has work. There is none without a deadline, so an idle
-    /// group can sleep.
+    /// Returns when [`on_log_timers`](Replica::on_log_timers) has work. There is none while the group
+    /// hibernates.
     pub(super) fn next_log_timer(&self) -> Option<Time> {
         [self.next_time_entry(), self.next_reading(), self.saving_deadline()].into_iter().flatten().min()
     }
@@ -216,9 +230,11 @@ impl Replica {
     }
 
     fn next_reading(&self) -> Option<Time> {
-        self.running_clock().and(self.times.state.deadline())?;
+        self.running_clock().filter(|_| !self.raft.is_hibernating())?;
         let has_peers = self.raft.membership_at(Index::MAX).1.nodes.iter().any(|node| node.id != self.options.raft.id);
-        has_peers.then_some(self.times.leading.share_at)
+        // Queries need a fresh reading as soon as a deadline is pending.
+        let is_due = self.has_deadline() && !self.times.leading.has_shared_deadline;
+        has_peers.then_some(if is_due { Time::ZERO } else { self.times.leading.share_at })
     }
 
     /// Returns the clock, unless this node has stepped down since the last poll.
@@ -231,7 +247,9 @@ impl Replica {
         let reading = ClockReading { term: self.raft.term(), time: clock.read(self.now) };
         self.times.reading = Some((reading, self.now));
         // Heartbeats are aligned in the same way, so at their default interval both share a network write.
-        self.times.leading.share_at = self.now.next_multiple_of(TIME_RESOLUTION);
+        let interval = if self.has_deadline() { TIME_RESOLUTION } else { IDLE_READING_INTERVAL };
+        self.times.leading.share_at = self.now.next_multiple_of(interval);
+        self.times.leading.has_shared_deadline = self.has_deadline();
         for node in self.raft.membership_at(Index::MAX).1.nodes.iter().filter(|node| node.id != self.options.raft.id) {
             self.effects.send_early(node.id, reading.term, reading.to_body());
         }

@@ -325,7 +325,7 @@ impl Replica {
             Completion::Answered { request, answer } => self.on_answered(request, answer),
             Completion::Flushed { applied } => self.on_flushed(applied),
             Completion::SnapshotTaken { meta } => self.on_snapshot_taken(*meta),
-            Completion::SnapshotNotTaken { .. } => self.on_snapshot_not_taken(),
+            Completion::SnapshotNotTaken { what } => self.on_snapshot_not_taken(what),
             Completion::SnapshotRead { peer, content, offset, data } => {
                 self.on_snapshot_read(peer, content, offset, data);
             }
@@ -458,7 +458,7 @@ impl Replica {
         self.stop_proposals();
         self.abort_forwards();
         self.reject_reads(RejectReason::Stopped);
-        self.reject_snapshot_requests(RejectReason::Stopped);
+        self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Stopped));
         // A stopped replica sends nothing to its peers.
         self.forward_responses = ForwardResponses::default();
         self.sending.clear();

@@ -11,7 +11,7 @@ use coracle_storage::Applied;
 
 use super::{Replica, apply::Applying};
 use crate::{
-    Completion, Effect, StateEffect, StateHealth,
+    Completion, Effect, RequestError, StateEffect, StateHealth,
     state_health::{CHECK, RESET, Reset, ResetOutcome},
 };
 
@@ -136,7 +136,7 @@ impl Replica {
         }
         self.sending.clear();
         self.reject_reads(self.redirection());
-        self.reject_snapshot_requests(RejectReason::Busy);
+        self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Busy));
         if self.rebuilding.attempts > ATTEMPTS_MAX {
             return self.give_up(&format!(
                 "it was already rebuilt {ATTEMPTS_MAX} times in a row; check the disk and memory, then replace this node"

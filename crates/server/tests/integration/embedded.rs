@@ -168,6 +168,57 @@ fn custom_state_machine_has_status_and_a_dashboard_but_no_keys() {
     assert!(error.to_string().contains("custom state machine"), "{error}");
 }
 
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Counter(u64);
+
+impl TypedMachine for Counter {
+    type Command = u64;
+    type Reply = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, amount: u64, _: &mut ApplyContext) {
+        self.0 += amount;
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+}
+
+#[test]
+fn typed_state_machine_is_backed_up_restored_and_verified_with_the_cli() {
+    let (runtime, folder) = (Runtime::new().unwrap(), tempfile::tempdir().unwrap());
+    let start = async |storage: &str| {
+        let node = Node::builder().address(ANY_PEER_PORT).storage(storage).state_machine(Typed::new(Counter(0)));
+        node.build().await.unwrap()
+    };
+    let server = runtime.block_on(async {
+        let node = start("memory:").await;
+        node.typed::<Counter>().unwrap().propose(42).await.unwrap();
+        all_ports().serve(&node).await.unwrap()
+    });
+    let [grpc, ..] = addresses(&server);
+    let (file, storage) = (folder.path().join("backup"), format!("file:{}/data", folder.path().display()));
+    let name = file.to_str().unwrap();
+    assert!(ok(grpc, &["verify"]).contains("agreed"));
+    assert!(ok(grpc, &["backup", name]).contains("a typed state machine at index"));
+    assert!(ok(grpc, &["backup", "--verify", name]).contains("is complete"));
+    assert!(ok(grpc, &["restore", name, "--storage", &storage]).contains("Start the application"));
+    runtime.block_on(async {
+        let node = start(&storage).await;
+        assert_eq!(node.typed::<Counter>().unwrap().query(()).await, Ok(42));
+        node.shutdown().await;
+    });
+    let whole = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &whole[..whole.len() - 1]).unwrap();
+    assert_eq!(run(&["backup", "--verify", name]).0, 65);
+    for command in [&["user", "list"][..], &["backup", "--stale", name]] {
+        let (code, _, err) = run(&[&["--endpoints", &grpc.to_string()], command].concat());
+        assert!(code != 0 && err.contains("custom state machine") && !err.contains("format"), "{err}");
+    }
+}
+
 #[cfg(feature = "tls")]
 #[test]
 fn tls_and_users_protect_every_port_of_an_embedded_node() {

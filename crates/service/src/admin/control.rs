@@ -48,6 +48,10 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     async fn snapshot(&self) -> OperatorResult<Index>;
     /// Returns a backup of the writes that the node has applied.
     async fn stale_backup(&self) -> Result<Box<dyn SnapshotSource>, Error>;
+    /// Starts a backup of a custom state machine. Returns `None` for the key-value store.
+    async fn custom_backup(&self) -> Result<Option<Box<dyn SnapshotSource>>, Error> {
+        Ok(None)
+    }
     /// Returns the term and the index of the last log entry.
     fn log_end(&self) -> (Term, Index);
     /// Replaces the filter of the log that this program writes.

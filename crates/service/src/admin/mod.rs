@@ -153,7 +153,10 @@ impl NodeControl for LocalNode {
     }
 
     async fn snapshot(&self) -> OperatorResult<Index> {
-        self.node.snapshot().await.map_err(|error| self.failed(&error))
+        self.node.snapshot().await.map_err(|error| match error {
+            RequestError::SnapshotRefused(_) => Error::Unsupported(error.to_string()).into(),
+            error => self.failed(&error),
+        })
     }
 
     async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error> {
@@ -184,6 +187,19 @@ impl NodeControl for LocalNode {
 
     async fn stale_backup(&self) -> Result<Box<dyn SnapshotSource>, Error> {
         self.node.stale_backup().await
+    }
+
+    async fn custom_backup(&self) -> Result<Option<Box<dyn SnapshotSource>>, Error> {
+        if self.node.machine_id().kind == coracle::storage::MachineKind::KeyValue {
+            return Ok(None);
+        }
+        match self.node.backup().await {
+            Ok(backup) => Ok(Some(Box::new(backup))),
+            Err(error @ coracle::BackupError::Request(coracle::RequestError::SnapshotRefused(_))) => {
+                Err(Error::Unsupported(error.to_string()))
+            }
+            Err(error) => Err(Error::Unavailable(error.to_string())),
+        }
     }
 
     fn log_end(&self) -> (Term, Index) {

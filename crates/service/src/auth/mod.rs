@@ -44,6 +44,7 @@ use crate::{admin::Completeness, listener::Peer};
 
 /// Name that clients send if they only have a password, as in Redis.
 const NAMELESS: &str = "default";
+const NO_USERS: &str = "users are stored in the key-value store, which a node with a custom state machine lacks; restrict access with client certificates instead";
 /// Maximum time to wait for the latest users, which only the leader knows.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for a node without users, whose cluster may still be electing its first leader.
@@ -166,7 +167,7 @@ impl AccessControl {
     /// # Errors
     /// [`Error::Unsupported`] if the store has none.
     pub(crate) fn users(&self) -> Result<&dyn Users> {
-        self.users.as_deref().ok_or_else(|| Error::Unsupported("this store does not support users".to_owned()))
+        self.users.as_deref().ok_or_else(|| Error::Unsupported(NO_USERS.to_owned()))
     }
 
     /// Hashes a new password, within the same CPU limit as logins.

@@ -93,7 +93,13 @@ impl Maintenance for MaintenanceService {
     type BackupStream = BoxStream<pb::BackupResponse>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> RpcResult<Self::BackupStream> {
-        self.stream(request, self.access.backup(), Some(Arc::clone(&self.node))).await
+        let source = async {
+            match self.node.custom_backup().await? {
+                Some(backup) => Ok(backup),
+                None => self.access.backup().await,
+            }
+        };
+        self.stream(request, source, Some(Arc::clone(&self.node))).await
     }
 
     async fn log_end(&self, _: Request<pb::LogEndRequest>) -> RpcResult<pb::LogEndResponse> {

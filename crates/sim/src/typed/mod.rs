@@ -11,12 +11,15 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{Index, NodeId, Rng, Time};
-use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
+use coracle_level::{
+    internal::ComparisonFeed,
+    store::{IdempotencyKey, SessionId, SessionLimits},
+};
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine, StorageError};
 use coracle_typed::{
     Protocol,
-    internal::{Link, decode, encode_checked},
+    internal::{Encoding, Link},
     wire::{Command, Query, Response},
 };
 
@@ -44,6 +47,7 @@ pub struct TypedWorkload<M: Protocol> {
     now: Time,
     /// The state machine that each node opened last.
     links: RefCell<BTreeMap<NodeId, Arc<Link>>>,
+    latest: RefCell<Option<Arc<Link>>>,
     audit: Audit,
     session: Option<SessionId>,
     /// The requests in progress, by client. An operation's ID is its client.
@@ -59,8 +63,9 @@ pub struct TypedWorkload<M: Protocol> {
 
 enum Pending<M: Protocol> {
     Open,
-    Announce(NodeId, u32),
-    Command(M::Command, u64),
+    /// An entry that a node's own task would propose.
+    Chore(Command<'static>),
+    Command(M::Command, u64, Encoding),
     Query(M::Query),
 }
 
@@ -89,6 +94,7 @@ impl<M: Protocol> TypedWorkload<M> {
             clients: 3,
             now: Time::ZERO,
             links: RefCell::default(),
+            latest: RefCell::default(),
             audit: Audit::default(),
             session: None,
             pending: BTreeMap::new(),
@@ -126,19 +132,11 @@ impl<M: Protocol> TypedWorkload<M> {
         self
     }
 
-    /// Returns the announcement that a node's own task would propose, unless one is in progress.
-    fn announcement(&self) -> Option<Pending<M>> {
-        if self.pending.values().any(|pending| matches!(pending, Pending::Announce(..))) {
-            return None;
-        }
-        let links = self.links.borrow();
-        let mut due = links.iter().filter(|(node, link)| {
-            let versions = link.versions();
-            versions.borrow().must_announce(**node, link.supported())
-        });
+    /// Returns an entry that a node's own task would propose.
+    fn chore(&self, rng: &mut Rng) -> Option<Command<'static>> {
+        let due: Vec<_> = self.links.borrow().iter().filter_map(|(node, link)| link.chore(*node)).collect();
         // A node that is down stays due, and must not hide the others.
-        let turn = self.sequence as usize % due.clone().count().max(1);
-        due.nth(turn).map(|(node, link)| Pending::Announce(*node, link.supported()))
+        due.get(rng.below(due.len().max(1) as u64) as usize).copied()
     }
 
     fn next_request(&mut self, is_query: bool, rng: &mut Rng) -> Pending<M> {
@@ -147,14 +145,16 @@ impl<M: Protocol> TypedWorkload<M> {
         }
         self.sequence += 1;
         self.sequences.insert(self.sequence);
-        Pending::Command((self.commands)(rng), self.sequence)
+        let is_checked = self.links.borrow().values().any(|link| link.encoding() == Encoding::Lossless);
+        let encoding = if is_checked { Encoding::Lossless } else { Encoding::Legacy };
+        Pending::Command((self.commands)(rng), self.sequence, encoding)
     }
 
     /// Handles the response to a command that was committed at `index`.
     fn command_answered(
         &mut self,
         command: M::Command,
-        sequence: u64,
+        (sequence, encoding): (u64, Encoding),
         index: Index,
         response: Option<Response<'_>>,
     ) -> Result<Progress, Violation> {
@@ -165,8 +165,13 @@ impl<M: Protocol> TypedWorkload<M> {
                 self.audit.reject(sequence);
                 return Ok(Progress::Done { is_command: true, is_repeated: false });
             }
+            Some(Response::Skipped) => {
+                self.milestones.count("typed: command skipped");
+                return Ok(Progress::Done { is_command: true, is_repeated: false });
+            }
             Some(Response::Done(reply)) => {
-                let reply = decode(reply).map_err(|why| invalid(format!("cannot deserialize a reply: {why}")))?;
+                let reply =
+                    encoding.decode(reply).map_err(|why| invalid(format!("cannot deserialize a reply: {why}")))?;
                 self.history.push(Completed::Command(command, reply));
                 self.audit.acknowledge(sequence)?
             }
@@ -198,12 +203,18 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
         let untyped = || StorageError::Invalid("TypedWorkload requires a typed state machine".to_owned());
         let link = Link::of(&*machine).ok_or_else(untyped)?;
         self.audit.watch(&link);
+        self.latest.replace(Some(link.clone()));
         self.links.borrow_mut().insert(id, link);
         Ok(machine)
     }
 
+    fn comparisons(&self) -> Option<ComparisonFeed> {
+        self.latest.borrow().as_ref().map(|link| link.comparisons().clone())
+    }
+
+    /// The last client stands for the nodes' own tasks, which work even while all others wait for a skip.
     fn clients(&self) -> usize {
-        self.clients
+        self.clients + 1
     }
 
     fn time(&mut self, now: Time) {
@@ -211,6 +222,12 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
     }
 
     fn begin(&mut self, client: usize, phase: Phase, rng: &mut Rng) -> Option<Operation> {
+        if client == self.clients {
+            let is_needed = phase == Phase::Faults || !self.pending.is_empty();
+            let chore = self.chore(rng).filter(|_| is_needed && !self.pending.contains_key(&client))?;
+            self.pending.insert(client, Pending::Chore(chore));
+            return Some(Operation(client as u64));
+        }
         let must_wait = self.session.is_none() || phase == Phase::Verify;
         if phase == Phase::Drain || self.pending.contains_key(&client) || (must_wait && !self.pending.is_empty()) {
             return None;
@@ -224,26 +241,26 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
             self.final_requests += 1;
             self.next_request(self.final_requests == 2, rng)
         } else {
-            let announcement = rng.chance(0.2).then(|| self.announcement()).flatten();
-            announcement.unwrap_or_else(|| self.next_request(rng.chance(0.3), rng))
+            self.next_request(rng.chance(0.3), rng)
         };
         self.pending.insert(client, pending);
         Some(Operation(client as u64))
     }
 
     fn request(&mut self, operation: Operation) -> Request {
-        // A value that cannot be serialized is sent empty, and its response fails the run.
         Request::Command(match &self.pending[&(operation.0 as usize)] {
             Pending::Open => Command::Open(SessionLimits::default()).encode(),
-            Pending::Announce(node, version) => Command::Announce(*node, *version).encode(),
-            Pending::Command(command, sequence) => {
+            Pending::Chore(command) => command.encode(),
+            Pending::Command(command, sequence, encoding) => {
                 let floor = self.sequences.first().map_or(0, |lowest| lowest - 1);
                 let once = IdempotencyKey { session: self.session.unwrap_or(SessionId(0)), sequence: *sequence, floor };
-                let payload = &encode_checked(command).unwrap_or_default();
-                Command::Apply { once, version: M::required_version(command), payload }.encode()
+                // A command that does not round-trip is sent empty, and its response fails the run.
+                let Ok(payload) = &encoding.encode_checked(command) else { return Request::Command(Bytes::new()) };
+                Command::Apply { once: Some(once), version: M::required_version(command), encoding: *encoding, payload }
+                    .encode()
             }
             Pending::Query(query) => {
-                let query: Bytes = Query::Ask(&encode_checked(query).unwrap_or_default()).encode();
+                let query: Bytes = Query::Ask(&Encoding::Lossless.encode_checked(query).unwrap_or_default()).encode();
                 return Request::Query(query, Consistency::Linearizable);
             }
         })
@@ -251,27 +268,30 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
 
     fn answered(&mut self, operation: Operation, reply: &Reply) -> Result<Progress, Violation> {
         let response = Response::decode(&reply.data);
-        if response == Some(Response::SessionFull) {
+        if matches!(response, Some(Response::SessionFull | Response::Unconfirmed)) {
             return Ok(Progress::Retry);
         }
         let pending = self.pending.remove(&(operation.0 as usize));
         let is_command = !matches!(pending, Some(Pending::Query(_)));
         match (pending, response) {
             (Some(Pending::Open), _) => self.session = Some(SessionId(reply.index.0)),
-            (Some(Pending::Command(command, sequence)), _) => {
-                return self.command_answered(command, sequence, reply.index, response);
+            (Some(Pending::Command(command, sequence, encoding)), _) => {
+                return self.command_answered(command, (sequence, encoding), reply.index, response);
             }
             (Some(Pending::Query(query)), Some(Response::Done(answer))) => {
-                let answer = decode::<(u64, _)>(answer);
+                let answer = Encoding::Lossless.decode::<(u64, _)>(answer);
                 let (_, answer) = answer.map_err(|why| invalid(format!("cannot deserialize an answer: {why}")))?;
                 self.history.push(Completed::Query(query, answer));
             }
             // An old node need not understand a new query.
-            (Some(Pending::Query(_)), Some(Response::Undecodable)) if self.open_old.is_some() => {}
+            (Some(Pending::Query(_)), Some(Response::Invalid(_))) if self.open_old.is_some() => {}
+            (Some(Pending::Query(_)), Some(Response::Panicked(what))) => {
+                return Err(Violation::new(Invariant::NoPanic, what.to_owned()));
+            }
             (Some(Pending::Query(_)), _) => {
                 return Err(invalid("a query or its answer does not survive serde".to_owned()));
             }
-            (Some(Pending::Announce(..)) | None, _) => {}
+            (Some(Pending::Chore(_)) | None, _) => {}
         }
         Ok(Progress::Done { is_command, is_repeated: false })
     }
@@ -282,7 +302,7 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
 
     fn milestones(&self) -> Counts {
         let mut milestones = self.milestones.clone();
-        if self.links.borrow().values().any(|link| link.versions().borrow().state > 1) {
+        if self.links.borrow().values().any(|link| link.status().borrow().versions.state > 1) {
             milestones.count("typed: state migrated");
         }
         milestones

@@ -97,7 +97,8 @@ impl World {
             Some(node) => !has_spread && rebuilt.is_some_and(|rebuilt| rebuilt.id != self.nodes[node].id.0),
         };
         if is_false {
-            return Err(Violation::new(Invariant::StateMachineSafety, format!("a false alarm: {comparison:?}")));
+            let what = format!("a comparison blames a replica that the simulator has not damaged: {comparison:?}");
+            return Err(Violation::new(Invariant::StateMachineSafety, what));
         }
         let had_alarm = self.comparisons.latest.as_ref().is_some_and(|latest| !latest.suspects.is_empty());
         match comparison.verdict {

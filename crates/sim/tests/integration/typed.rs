@@ -1,6 +1,14 @@
 //! Typed state machines: sessions, deadlines and rolling upgrades, and deliberate bugs in them.
 
-use std::{any::Any, sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    cell::Cell,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Rng};
@@ -17,12 +25,15 @@ use self::example::Counter;
 #[path = "../../examples/typed_machine.rs"]
 mod example;
 
+fn options() -> Options {
+    Options { faults: FaultMix::Mixed, duration: Duration::from_secs(30), ..Options::default() }
+}
+
 /// Runs seeds until one fails, and otherwise returns their combined report.
 fn run<W: Workload + 'static>(seeds: u64, workload: impl Fn() -> W) -> std::result::Result<Report, Box<Failure>> {
-    let options = Options { faults: FaultMix::Mixed, duration: Duration::from_secs(30), ..Options::default() };
     let mut total = Report::default();
     for seed in 1..=seeds {
-        total.add(&run_with(seed, &options, &|_| Box::new(workload()))?);
+        total.add(&run_with(seed, &options(), &|_| Box::new(workload()))?);
     }
     Ok(total)
 }
@@ -46,9 +57,9 @@ fn c22_typed_commands_take_effect_once() {
 fn c22_simulator_finds_a_session_that_drops_replies_early() {
     // The floor passes all earlier commands, even those whose clients are still retrying.
     let raise_floor = |command: Command<'_>| match command {
-        Command::Apply { mut once, version, payload } => {
+        Command::Apply { once: Some(mut once), version, encoding, payload } => {
             once.floor = once.sequence - 1;
-            Command::Apply { once, version, payload }.encode()
+            Command::Apply { once: Some(once), version, encoding, payload }.encode()
         }
         other => other.encode(),
     };
@@ -58,8 +69,11 @@ fn c22_simulator_finds_a_session_that_drops_replies_early() {
 
 #[test]
 fn c22_simulator_finds_replies_that_are_missing_from_snapshots() {
-    let forgetful =
-        || Tampered { loses_replies: true, ..Tampered::commands(Typed::new(Counter::default()), |it| it.encode()) };
+    let forgetful = || Tampered {
+        loses_replies: true,
+        hides_hash: true,
+        ..Tampered::commands(Typed::new(Counter::default()), |it| it.encode())
+    };
     assert_eq!(run(200, || counting(forgetful)).unwrap_err().violation.invariant, Invariant::ExactlyOnce);
 }
 
@@ -162,7 +176,8 @@ fn upgrade<S: StateMachine + 'static>(tamper: fn(Box<dyn StateMachine>) -> S) ->
 
 #[test]
 fn c20_rolling_upgrade_stops_no_node() {
-    let untouched = |machine| Tampered { machine, rewrite: |command| command.encode(), loses_replies: false };
+    let untouched =
+        |machine| Tampered { machine, rewrite: |command| command.encode(), loses_replies: false, hides_hash: false };
     let report = run(20, || upgrade(untouched)).unwrap_or_else(|failure| panic!("{failure}"));
     for milestone in ["typed: version rejected", "typed: state migrated"] {
         assert!(report.milestones.of(milestone) > 0, "{milestone}");
@@ -174,13 +189,91 @@ fn c20_simulator_finds_a_new_command_that_claims_the_old_version() {
     let mislabelled = |machine| Tampered {
         machine,
         rewrite: |command| match command {
-            Command::Apply { once, payload, .. } => Command::Apply { once, version: 1, payload }.encode(),
+            Command::Apply { once, encoding, payload, .. } => {
+                Command::Apply { once, version: 1, encoding, payload }.encode()
+            }
             other => other.encode(),
         },
         loses_replies: false,
+        hides_hash: false,
     };
-    let invariant = run(20, || upgrade(mislabelled)).unwrap_err().violation.invariant;
-    assert!(matches!(invariant, Invariant::Model | Invariant::StateMachineSafety | Invariant::NoPanic), "{invariant}");
+    let failure = run(20, || upgrade(mislabelled)).unwrap_err();
+    let stops = ["cannot decode the command", "the state is migrated"];
+    assert!(stops.iter().any(|stop| failure.violation.what.contains(stop)), "{failure}");
+}
+
+#[test]
+fn c20_early_migration_happens_once_and_stops_no_node() {
+    let early = || {
+        TypedWorkload::<New>::new(|| Typed::new(New::default()).migrate_early(), |rng| NewCommand::Add(rng.below(100)))
+            .upgrading_from(|| Typed::new(Old::default()))
+    };
+    let report = run(20, early).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.milestones.of("typed: state migrated") > 0);
+}
+
+/// Only some processes have the option. The simulator compares the states whenever a replica serves them.
+#[test]
+fn c20_replicas_converge_after_some_of_them_skip_an_entry() {
+    let skipping = || {
+        let opened = Cell::new(0);
+        let open = move || match opened.replace(opened.get() + 1) % 3 {
+            0 => Typed::new(Counter::default()).skip_entry(Index(20)),
+            _ => Typed::new(Counter::default()),
+        };
+        TypedWorkload::<Counter>::new(open, |rng| rng.below(100)).queries(|_| ())
+    };
+    let (mut total, mut stopped) = (Report::default(), 0);
+    for seed in 1..=60 {
+        match run_with(seed, &options(), &|_| Box::new(skipping())) {
+            Ok(report) => total.add(&report),
+            // The simulator also removes or overwrites the only replica without the entry. The others must then stop.
+            Err(failure) if failure.violation.what.contains("cannot rebuild the damaged state") => stopped += 1,
+            Err(failure) => panic!("{failure}"),
+        }
+    }
+    assert!(total.milestones.of("a damaged state was rebuilt") > 20 && stopped < 15, "{stopped} stopped: {total}");
+}
+
+/// A list of numbers that depends on a counter outside the state.
+#[derive(Default, Serialize, Deserialize)]
+struct Unruly<const ONLY_REORDERS: bool>(Vec<u64>);
+
+impl<const ONLY_REORDERS: bool> TypedMachine for Unruly<ONLY_REORDERS> {
+    type Command = u64;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, number: u64, _: &mut ApplyContext) {
+        static CALLS: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
+        let noise = CALLS[usize::from(ONLY_REORDERS)].fetch_add(1, Ordering::Relaxed);
+        match ONLY_REORDERS {
+            true => self.0.insert(noise as usize % (self.0.len() + 1), number),
+            false => self.0.push(number + noise),
+        }
+    }
+
+    fn query(&self, (): ()) {}
+}
+
+/// Runs a machine with nothing to give it away: its replies are empty, and it hides its hash from the simulator.
+fn compared<const ONLY_REORDERS: bool>(is_exact: bool) -> std::result::Result<Report, Box<Failure>> {
+    let open = move || {
+        let machine = Typed::new(Unruly::<ONLY_REORDERS>::default());
+        let machine = if is_exact { machine.compare_exactly() } else { machine };
+        Tampered { hides_hash: true, ..Tampered::commands(machine, |command| command.encode()) }
+    };
+    run(20, || TypedWorkload::<Unruly<ONLY_REORDERS>>::new(open, |rng| rng.below(100)))
+}
+
+#[test]
+fn c29_comparison_alone_finds_a_nondeterministic_machine() {
+    for failure in [compared::<false>(false).unwrap_err(), compared::<true>(true).unwrap_err()] {
+        assert!(failure.violation.what.contains("verdict: Diverged"), "{failure}");
+    }
+    let lenient = compared::<true>(false).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(lenient.milestones.of("all replicas agreed in a comparison") > 0, "{lenient}");
 }
 
 /// A typed state machine with a deliberate bug.
@@ -190,11 +283,13 @@ struct Tampered {
     rewrite: fn(Command<'_>) -> Bytes,
     /// Whether snapshots lack the sessions' replies.
     loses_replies: bool,
+    /// Whether the simulator has to find a difference without comparing hashes after each step.
+    hides_hash: bool,
 }
 
 impl Tampered {
     fn commands(machine: impl StateMachine + 'static, rewrite: fn(Command<'_>) -> Bytes) -> Tampered {
-        Tampered { machine: Box::new(machine), rewrite, loses_replies: false }
+        Tampered { machine: Box::new(machine), rewrite, loses_replies: false, hides_hash: false }
     }
 }
 
@@ -242,15 +337,14 @@ impl StateMachine for Tampered {
         // A reply's key is "r" and two numbers. Under an unused letter, the session table ignores it.
         for at in (0..bytes.len()).filter(|_| self.loses_replies) {
             if bytes[at..].starts_with(b"\0\0\0\x11r") {
-                bytes[at + 4] = b'z';
+                bytes[at + 4] = b'y';
             }
         }
         self.machine.install(index, &mut &bytes[..])
     }
 
-    /// Hides the lost replies from the comparison of replicas, so that only a duplicate execution reveals them.
     fn state_hash(&mut self) -> Option<u64> {
-        self.machine.state_hash().filter(|_| !self.loses_replies)
+        self.machine.state_hash().filter(|_| !self.hides_hash)
     }
 
     fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {

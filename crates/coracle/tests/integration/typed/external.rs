@@ -10,11 +10,11 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     ExternalError,
+    level::machine::Verdict,
     prelude::*,
     testing::TestCluster,
-    typed::{Record, RecordChange, TypedError, TypedExternal, TypedExternalState},
+    typed::{ChangeKind, Index, Record, RecordChange},
 };
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 /// The durable part of a database, which outlives its node.
@@ -52,6 +52,7 @@ impl TypedExternalState for Database {
     }
 
     async fn apply(&mut self, amount: u64, _: &mut ApplyContext) -> Result<u64, ExternalError> {
+        assert!(amount != 13, "unlucky amount");
         self.uncommitted += amount;
         self.step("apply")?;
         Ok(self.disk.lock().count + self.uncommitted)
@@ -76,6 +77,7 @@ impl TypedExternalState for Database {
     }
 
     async fn query(&mut self, (): ()) -> Result<u64, ExternalError> {
+        assert!(self.step("panic").is_ok(), "bad read");
         self.step("query").map(|()| self.disk.lock().count)
     }
 
@@ -97,8 +99,10 @@ async fn start() -> (TestCluster, [Arc<Mutex<Disk>>; 3]) {
     let shared = disks.clone();
     let cluster = TestCluster::start_with(3, move |index, builder| {
         let database = Database { disk: shared[index].clone(), uncommitted: 0 };
-        let machine = TypedExternal::open(database).now_or_never().unwrap().unwrap();
-        builder.state_machine(machine).options(|options| options.replica.log_entries_kept = 0)
+        async move {
+            let machine = TypedExternal::new(database).await.unwrap().compare_exactly();
+            builder.state_machine(machine).options(|options| options.replica.log_entries_kept = 0)
+        }
     });
     (cluster.await, disks)
 }
@@ -114,10 +118,13 @@ async fn c22_replies_survive_failed_and_half_failed_transactions() {
     let counter = handle(&cluster, leader);
     disks[leader].lock().faults = vec!["query", "recover", "after the commit", "before the commit", "recover", "apply"];
     assert_eq!(counter.propose(5).await, Ok(5));
+    let mut changes = counter.changes(Index(1));
+    assert_eq!(changes.next().await.unwrap().unwrap().kind, ChangeKind::Command { command: 5, reply: 5 });
     assert!(matches!(counter.query(()).await, Err(TypedError::Query(why)) if why.ends_with("query")));
     for count in 6..100 {
         assert_eq!(counter.propose(1).await, Ok(count));
     }
+    assert_eq!(changes.next().await.unwrap().unwrap().kind, ChangeKind::Command { command: 1, reply: 6 });
     let disk = disks[leader].lock();
     assert!(disk.faults.is_empty() && disk.records.len() < 10 && disk.written_max < 10);
 }
@@ -139,4 +146,60 @@ async fn c22_sessions_survive_restarts_and_a_retried_snapshot_installation() {
         assert_eq!(handle(&cluster, index).query(()).await, Ok(7));
     }
     assert!(disks[behind].lock().faults.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn c29_external_states_are_compared_by_their_snapshots() {
+    let (cluster, disks) = start().await;
+    handle(&cluster, 0).propose(5).await.unwrap();
+    assert_eq!(cluster.node(0).verify().await.unwrap().verdict, Verdict::Agreed);
+    disks[2].lock().count += 1;
+    let comparison = cluster.node(0).verify().await.unwrap();
+    assert_eq!((comparison.verdict, comparison.suspects), (Verdict::Diverged, vec![cluster.node(2).id().0]));
+    assert_eq!(handle(&cluster, 2).query(()).await, Ok(6));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_external_state_reports_a_panic_and_skips_its_entry() {
+    let (cluster, disks) = start().await;
+    let leader = cluster.leader().await;
+    handle(&cluster, leader).propose(5).await.unwrap();
+    handle(&cluster, leader).propose(13).await.unwrap_err();
+    let message = cluster.node(leader).stopped().await.to_string();
+    let (index, _) = message.split_once("panicked at index ").unwrap().1.split_once(": unlucky amount").unwrap();
+    let index = Index(index.parse().unwrap());
+    cluster.reconfigure(move |node, builder| {
+        let database = Database { disk: disks[node].clone(), uncommitted: 0 };
+        async move { builder.state_machine(TypedExternal::new(database).await.unwrap().skip_entry(index)) }
+    });
+    for node in 0..3 {
+        cluster.restart(node).await;
+    }
+    assert_eq!(handle(&cluster, 0).propose(1).await, Ok(6));
+}
+
+#[tokio::test]
+async fn error_of_a_new_external_state_converts_and_that_of_0_1_2_keeps_its_type() {
+    let failing =
+        || Database { disk: Arc::new(Mutex::new(Disk { faults: vec!["recover"], ..Disk::default() })), uncommitted: 0 };
+    // This is the bound that `?` needs under anyhow.
+    fn text(error: impl std::error::Error + Send + Sync + 'static) -> String {
+        error.to_string()
+    }
+    assert_eq!(text(TypedExternal::new(failing()).await.unwrap_err()), "recover");
+    #[expect(deprecated, reason = "released programs call it")]
+    let opened: Result<_, ExternalError> = TypedExternal::open(failing()).await;
+    assert_eq!(opened.unwrap_err().to_string(), "recover");
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_in_an_external_query_stops_the_node_with_its_message() {
+    let (cluster, disks) = start().await;
+    disks[0].lock().faults = vec!["panic"];
+    handle(&cluster, 0).query(()).await.unwrap_err();
+    let message = cluster.node(0).stopped().await.to_string();
+    assert!(
+        message.contains("panicked while answering a query at index ") && message.ends_with(": bad read"),
+        "{message}"
+    );
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::{NodeId, Role, Status, Time};
 
 use super::{
-    COMPARISON_FORMAT, ComparisonFeed,
+    ComparisonFeed,
     feed::State,
     protocol::{Member, Message, Report, Round, Trigger},
 };
@@ -75,7 +75,7 @@ impl Comparer {
         let state = feed.state();
         self.observe(now, &state);
         let is_member = status.membership.node(status.id).is_some();
-        if status.format() < COMPARISON_FORMAT || status.leader.is_none() || !is_member {
+        if status.format() < feed.format() || status.leader.is_none() || !is_member {
             return None;
         }
         let message = match &state.table.open {

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{
-    Comparison, StateHash,
+    COMPARISON_FORMAT, Comparison, StateHash,
     protocol::{Report, Table, Trigger},
 };
 
@@ -35,6 +35,8 @@ struct Shared {
     changed: watch::Sender<()>,
     /// Index and log time of the last command that was not part of a comparison.
     written: (AtomicU64, AtomicU64),
+    /// First cluster format with comparisons, if it is not the key-value store's.
+    format: Option<u32>,
 }
 
 #[derive(Default)]
@@ -63,6 +65,16 @@ pub enum Pace {
 }
 
 impl ComparisonFeed {
+    /// Creates the feed of a state machine that compares its replicas from cluster format `format` on.
+    pub fn from_format(format: u32) -> ComparisonFeed {
+        ComparisonFeed(Arc::new(Shared { format: Some(format), ..Shared::default() }))
+    }
+
+    /// Returns the first cluster format in which the state machine compares its replicas.
+    pub fn format(&self) -> u32 {
+        self.0.format.unwrap_or(COMPARISON_FORMAT)
+    }
+
     /// Makes the state machine take part in comparisons as `node`. Until then, it neither hashes nor obeys a verdict.
     ///
     /// Call this before the first entry is applied, and run a [`Comparer`](crate::internal::Comparer). `nonce` must be
@@ -115,12 +127,14 @@ impl ComparisonFeed {
         (self.0.written.0.load(Ordering::Relaxed), self.0.written.1.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn set_written(&self, index: u64, time: LogTime) {
+    /// Records the last command that was not part of a comparison.
+    pub fn set_written(&self, index: u64, time: LogTime) {
         self.0.written.0.store(index, Ordering::Relaxed);
         self.0.written.1.store(time.as_millis(), Ordering::Relaxed);
     }
 
-    pub(crate) fn node(&self) -> Option<NodeId> {
+    /// Returns the attached node.
+    pub fn node(&self) -> Option<NodeId> {
         self.state().attached.map(|(node, _)| node)
     }
 
@@ -157,7 +171,7 @@ impl ComparisonFeed {
     }
 
     /// Stops hashing and forgets all about the current copy of the state, which is being replaced or closed.
-    pub(crate) fn forget_copy(&self) {
+    pub fn forget_copy(&self) {
         self.switch_round(&Table::default(), None);
         let mut state = self.state();
         (state.is_hashed, state.damage) = (false, None);

@@ -3,6 +3,7 @@
 //! `protocol` contains the log entries and the replicated table, `feed` is shared between a state machine and its node,
 //! and `comparer` decides what a node proposes. None of them does I/O or reads a clock, so the simulator runs them too.
 
+mod alarm_only;
 mod comparer;
 mod feed;
 mod protocol;
@@ -14,6 +15,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    alarm_only::AlarmOnlyComparisons,
     comparer::{Comparer, ComparerOptions},
     feed::{ComparisonFeed, Pace},
     protocol::encode_comparison_start,
@@ -61,6 +63,9 @@ pub enum Verdict {
     RebuildFailed,
     /// The hashes differ, and no hash is shared by a majority of voters.
     NoMajority,
+    /// The replicas of a typed state machine differ. Nothing is rebuilt, because the cause is usually in the
+    /// application, and the majority need not be right.
+    Diverged,
 }
 
 /// One member's result in a [`Comparison`].
@@ -103,6 +108,15 @@ pub struct StateHash {
     pub digest: u128,
 }
 
+impl Comparison {
+    /// Returns whether replicas of a typed state machine agree only if the order of their sequences and the bytes of
+    /// their custom snapshots are ignored. That is normal for a `HashSet` or a `BinaryHeap`, but not for a `Vec`.
+    pub fn differs_in_order(&self) -> bool {
+        let mut agreeing = self.replicas.iter().filter(|replica| replica.standing == Standing::Agrees);
+        agreeing.next().is_some_and(|first| agreeing.any(|other| other.hash != first.hash))
+    }
+}
+
 impl Verdict {
     /// Returns a stable name, as used in JSON output.
     pub fn name(self) -> &'static str {
@@ -114,6 +128,7 @@ impl Verdict {
             Verdict::Unconfirmed => "unconfirmed",
             Verdict::RebuildFailed => "rebuild-failed",
             Verdict::NoMajority => "no-majority",
+            Verdict::Diverged => "diverged",
         }
     }
 }

@@ -54,6 +54,14 @@ pub(crate) struct Member {
     pub(super) is_outgoing: bool,
 }
 
+/// How a state machine treats replicas that differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Policy {
+    Rebuild,
+    /// See [`AlarmOnlyComparisons`](super::AlarmOnlyComparisons).
+    AlarmOnly,
+}
+
 /// Replicated state of the protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Table {
@@ -137,6 +145,16 @@ impl Table {
 
     /// Applies the entry at `index`. Returns the node and the copy of the state that must be rebuilt, if any.
     pub(crate) fn apply(&mut self, index: u64, time: LogTime, message: Message) -> Option<(u64, u64)> {
+        self.apply_with(index, time, message, Policy::Rebuild)
+    }
+
+    pub(super) fn apply_with(
+        &mut self,
+        index: u64,
+        time: LogTime,
+        message: Message,
+        policy: Policy,
+    ) -> Option<(u64, u64)> {
         match message {
             Message::Start(trigger) => self.start(index, trigger),
             Message::Report { round, node, report } => {
@@ -146,7 +164,7 @@ impl Table {
             Message::Finish { round, leader, members } => {
                 let round = self.open.take_if(|open| open.index == round)?;
                 self.finished_at = time.as_millis();
-                let node = self.finish(&round, leader, &members)?;
+                let node = self.finish(&round, leader, &members, policy)?;
                 return round.reports.get(&node).map(|report| (node, report.copy));
             }
         }
@@ -165,7 +183,7 @@ impl Table {
     }
 
     /// Records the verdict. Returns the node that must rebuild.
-    fn finish(&mut self, round: &Round, leader: u64, members: &[Member]) -> Option<u64> {
+    fn finish(&mut self, round: &Round, leader: u64, members: &[Member], policy: Policy) -> Option<u64> {
         let hash_of = |id: u64| round.reports.get(&id).and_then(|report| report.hash);
         let is_member = |id: &u64| members.iter().any(|member| member.id == *id);
         if self.last.is_none() {
@@ -176,7 +194,10 @@ impl Table {
         self.agreed_copies.retain(|id, _| is_member(id));
         self.rebuilding = self.rebuilding.filter(|id| is_member(id) && hash_of(*id).is_none());
 
-        let mut replicas = standings(members, hash_of);
+        let deciding_bits = if policy == Policy::AlarmOnly { u128::MAX << 64 } else { u128::MAX };
+        let deciding = |id| hash_of(id).map(|hash| StateHash { digest: hash.digest & deciding_bits, ..hash });
+        let mut replicas = standings(members, deciding);
+        replicas.iter_mut().for_each(|replica| replica.hash = hash_of(replica.id));
         let with = |standing| replicas.iter().filter(move |it| it.standing == standing).map(|it| it.id);
         let (agreeing, differing): (Vec<u64>, Vec<u64>) =
             (with(Standing::Agrees).collect(), with(Standing::Differs).collect());
@@ -187,6 +208,7 @@ impl Table {
         let choice = match (&agreeing[..], &differing[..]) {
             (_, []) if agreeing.len() == members.len() => Err(Verdict::Agreed),
             (_, []) => Err(Verdict::Incomplete),
+            _ if policy == Policy::AlarmOnly => Err(Verdict::Diverged),
             ([], _) => Err(Verdict::NoMajority),
             _ => self.choose(&differing, leader, round.trigger),
         };

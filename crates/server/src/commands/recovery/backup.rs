@@ -10,13 +10,14 @@ use clap::Args;
 use coracle::{
     BackupReader,
     client::Client,
-    level::machine::BackupSummary,
     storage::{Result, SnapshotSource},
 };
 use tokio::sync::mpsc;
 
 use super::{
-    LossArgs, as_json, blocking, describe,
+    LossArgs, as_json, blocking,
+    custom::{self, Summary},
+    describe,
     source::{Source, read, unreadable},
 };
 use crate::{
@@ -31,6 +32,7 @@ use crate::{
 const BACKUP_HELP: &str = "\
 A backup holds all keys, TTLs, leases and users at a single revision, including every write acknowledged before the command started.
 It contains password hashes, so a new FILE is readable only by its owner.
+For an application with a custom state machine, it holds a snapshot of that state instead.
 FILE appears only once it is complete and verified. Restore it with `coracle restore`.
 
 Without a quorum, --stale backs up the most up-to-date node in --endpoints. That backup may lack acknowledged writes.
@@ -71,15 +73,19 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     if let (true, Some(file)) = (verify, &file) {
         let name = file.display().to_string();
         let place = name.clone();
-        let checked = blocking(move || Source::open(&place, loss)?.read(|_| Ok(()))).await?;
-        return out::result(cluster, as_json(&checked), format_args!("{name} is complete: {}", describe(&checked)));
+        let (json, text) = blocking(move || {
+            let input = &mut Source::open(&place, loss)?.input;
+            check(&input.name, &mut input.reader, input.bytes)
+        })
+        .await?;
+        return out::result(cluster, json, format_args!("{name} is complete: {text}"));
     }
     let file = file.filter(|file| file != Path::new("-"));
     if file.is_none() && io::stdout().is_terminal() {
         let failure = Failure::new(Code::Usage, "refusing to write a binary backup to a terminal");
         return Err(failure.hint("Specify a file: coracle backup FILE"));
     }
-    let written = match from {
+    let (json, text) = match from {
         Some(place) => {
             let file = file.clone();
             blocking(move || {
@@ -97,11 +103,11 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
         })?,
     };
     let Some(file) = file else { return Ok(()) };
-    out::result(cluster, as_json(&written), format_args!("wrote {}: {}", file.display(), describe(&written)))
+    out::result(cluster, json, format_args!("wrote {}: {text}", file.display()))
 }
 
 /// Copies the data of a running cluster.
-async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Outcome<BackupSummary> {
+async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Outcome<Summary> {
     let client = match is_stale {
         true => connect::connect(&cluster.endpoints, connect::survey_options(cluster)?)?,
         false => connect::client(cluster)?,
@@ -159,16 +165,22 @@ impl SnapshotSource for Pieces {
     }
 }
 
+/// Reads a backup of any state machine to its end.
+fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<Summary> {
+    let (is_custom, from) = custom::detect(name, from)?;
+    if is_custom {
+        return custom::check(name, from);
+    }
+    let summary = read(from, bytes, |_| Ok(())).map_err(|error| unreadable(name, &error))?;
+    Ok((as_json(&summary), describe(&summary)))
+}
+
 /// Writes a backup, and checks it meanwhile.
-fn write(from: &mut dyn Read, to: Output) -> Outcome<BackupSummary> {
+fn write(from: &mut dyn Read, to: Output) -> Outcome<Summary> {
     let mut writer = Writer { from, to, failure: None };
-    let read = read(&mut writer, None, |_| Ok(()));
+    let checked = check("the data", &mut writer, None);
     let Writer { to, failure, .. } = writer;
-    let read = match failure {
-        Some(failure) => Err(failure),
-        None => read.map_err(|error| unreadable("the data", &error)),
-    };
-    match read {
+    match failure.map_or(checked, Err) {
         Ok(summary) => to.publish().map(|()| summary),
         Err(failure) => {
             to.discard();

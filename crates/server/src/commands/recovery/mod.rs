@@ -1,6 +1,7 @@
 //! Commands for backups, and for the data of stopped nodes.
 
 mod backup;
+mod custom;
 mod doctor;
 mod exchange;
 mod import;

@@ -7,7 +7,9 @@ use coracle::{BuildError, RecoveryError, RestoredCluster, StorageUrl, StoreOptio
 use serde_json::json;
 
 use super::{
-    LossArgs, RevisionArgs, as_json, blocking, describe, give_to_owner, load, origin,
+    LossArgs, RevisionArgs, as_json, blocking,
+    custom::{self, Summary},
+    describe, give_to_owner, load, origin,
     source::{Source, unreadable},
 };
 use crate::{
@@ -70,15 +72,19 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
             "cannot restore to `memory:` storage: the data would be lost when the command exits",
         ));
     }
+    let (json, text) = blocking(move || create(&backup, storage, &name, revision, loss)).await?;
+    out::result(cluster, json, text)
+}
+
+/// Describes a restored key-value store, and how to start it.
+fn summary(restored: &RestoredCluster, storage: Option<&StorageUrl>, name: &str) -> Summary {
     let mut start = "coracle serve /ip4/127.0.0.1/tcp/9490".to_owned();
-    if let Some(storage) = &storage {
+    if let Some(storage) = storage {
         start.push_str(&format!(" --storage {}", quote(&storage.to_string())));
     }
     if name != "coracle" {
-        start.push_str(&format!(" --cluster {}", quote(&name)));
+        start.push_str(&format!(" --cluster {}", quote(name)));
     }
-    let restored = blocking(move || create(&backup, storage, &name, revision, loss)).await?;
-    revision.warn_if_repeatable(restored.revision);
     let (new, node) = (id(restored.cluster.0), id(restored.node.0));
     let text = format!(
         "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address.",
@@ -86,22 +92,18 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
         restored.revision
     );
     let backup = as_json(&restored.backup);
-    out::result(
-        cluster,
-        json!({ "cluster": new, "node": node, "backup": backup, "revision": restored.revision.0 }),
-        text,
-    )
+    (json!({ "cluster": new, "node": node, "backup": backup, "revision": restored.revision.0 }), text)
 }
 
 fn create(
     backup: &str,
-    storage: Option<StorageUrl>,
+    given: Option<StorageUrl>,
     name: &str,
     start: RevisionArgs,
     loss: LossArgs,
-) -> Outcome<RestoredCluster> {
+) -> Outcome<Summary> {
     let mut source = Source::open(backup, loss)?;
-    let storage = match storage {
+    let storage = match given.clone() {
         Some(storage) => storage,
         None => StorageUrl::found_or_default().map_err(RecoveryError::from)?,
     };
@@ -112,19 +114,31 @@ fn create(
     // An existing directory keeps its owner. A new one gets that of the directory around it.
     let existing = directory.and_then(|path| path.ancestors().find(|path| path.exists())).unwrap_or(Path::new("."));
     let bar = progress::of_file(source.input.bytes);
-    let mut reader = bar.wrap_read(&mut source.input.reader);
-    let restored = coracle::restore_at(&storage, &StoreOptions::default(), name, &mut reader, start.requested());
-    bar.finish_and_clear();
-    let restored = restored.map_err(|error| match error {
-        RecoveryError::Store(BuildError::Storage(ref error @ StorageError::Damaged { ref place, .. }))
-            if directory.is_none_or(|path| !place.contains(&path.display().to_string())) =>
+    let (is_custom, mut reader) = custom::detect(&source.input.name, bar.wrap_read(&mut source.input.reader))?;
+    let restored = match (is_custom, start.requested()) {
+        (true, Some(_)) => Err(Failure::new(Code::Usage, "--revision needs a backup of the key-value store")),
+        (true, None) => custom::restore(&source.input.name, reader, &storage, name),
+        (false, revision) => match coracle::restore_at(&storage, &StoreOptions::default(), name, &mut reader, revision)
         {
-            unreadable(&source.input.name, error)
-        }
-        error => error.into(),
-    })?;
+            Ok(restored) => {
+                bar.finish_and_clear();
+                start.warn_if_repeatable(restored.revision);
+                Ok(summary(&restored, given.as_ref(), name))
+            }
+            Err(RecoveryError::Store(BuildError::Storage(ref error @ StorageError::Damaged { ref place, .. })))
+                if directory.is_none_or(|path| !place.contains(&path.display().to_string())) =>
+            {
+                Err(unreadable(&source.input.name, error))
+            }
+            Err(error) => Err(error.into()),
+        },
+    };
+    bar.finish_and_clear();
+    let restored = restored?;
     if let Some(path) = directory {
-        origin::record(path, None).map_err(RecoveryError::from)?;
+        if !is_custom {
+            origin::record(path, None).map_err(RecoveryError::from)?;
+        }
         let given = give_to_owner(path, existing);
         given.map_err(|error| Failure::io(format_args!("could not change the owner of {}", path.display()), &error))?;
     }

@@ -1,6 +1,6 @@
 //! The check and repair of Redis collections.
 
-use coracle::level::Level;
+use coracle::level::{Error, Level};
 use coracle_redis::check::{self, Name, Problem, Repair};
 use serde_json::{Value as Json, json};
 
@@ -21,7 +21,11 @@ pub(super) async fn verify(cluster: &ClusterArgs, repairs: bool, json: &mut Json
 
 async fn run(cluster: &ClusterArgs, level: &Level, repairs: bool, json: &mut Json) -> Outcome {
     let print = |text: String| if cluster.json { Ok(()) } else { out::line(text) };
-    let report = check::check(level).await?;
+    let report = match check::check(level).await {
+        // A typed state machine has no keys.
+        Err(Error::Unsupported(_)) if matches!(level.get("any").await, Err(Error::Unsupported(_))) => return Ok(()),
+        report => report?,
+    };
     let skipped: Vec<Json> = report.skipped.iter().map(name_json).collect();
     json["collections"] =
         json!({ "revision": report.revision.0, "total": report.collections, "damaged": [], "skipped": skipped });

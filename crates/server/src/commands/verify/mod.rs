@@ -5,7 +5,7 @@ mod collections;
 use clap::Args;
 use coracle::{
     client::{Client, NodeView, pb},
-    level::machine::Verdict,
+    level::machine::{Standing, Verdict},
 };
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
@@ -32,7 +32,7 @@ pub(crate) struct VerifyArgs {
 }
 
 /// The next step after each verdict with an alarm.
-const NEXT_STEPS: [(Verdict, &str); 5] = [
+const NEXT_STEPS: [(Verdict, &str); 6] = [
     (
         Verdict::Rebuilding,
         "The marked replica is setting its data aside and rebuilding from the others. Run `coracle verify` again once it has caught up.",
@@ -53,6 +53,10 @@ const NEXT_STEPS: [(Verdict, &str); 5] = [
         Verdict::NoMajority,
         "Nothing was changed, because no majority of the voters agrees on a hash. Start any missing nodes and retry. Otherwise, inspect each node's data with `coracle scan --consistency stale`, remove the bad nodes with `coracle leave` and add empty ones.",
     ),
+    (
+        Verdict::Diverged,
+        "Nothing was changed. The application's state machine is probably not deterministic, or the nodes run different releases with the same VERSION. Fix that, decide which nodes are right, remove the others with `coracle leave` and add empty ones.",
+    ),
 ];
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
@@ -60,6 +64,13 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
     let (mut json, alarm) = (as_json(&comparison), alarm(&comparison));
     if !cluster.json {
         out::line(table(&comparison))?;
+    }
+    let mut agreeing = comparison.replicas.iter().filter(|replica| replica.standing == Standing::Agrees.name());
+    if agreeing.next().is_some_and(|first| agreeing.any(|other| other.hash != first.hash)) {
+        json["differs_in_order"] = true.into();
+        out::message(format_args!(
+            "warning: the replicas differ in the order of a sequence, or in the bytes of a custom or external snapshot. That is harmless for sets, heaps and database files, but may also hide a divergence; see compare_exactly."
+        ));
     }
     // A diverged replica's rows prove nothing, and a repair from them would spread its damage.
     let mut checked = Ok(());

@@ -294,8 +294,7 @@ fn c27_idle_group_writes_two_entries_a_minute_until_its_last_deadline() {
     let times = idle.cluster.log_times(leader);
     idle.cluster.delivered.clear();
     idle.cluster.run_for(100 * SECOND);
-    assert_eq!(idle.cluster.delivered.iter().filter(|message| is_reading(message)).count(), 0);
-    idle.shut_down(&[leader]);
-    idle.run(SECOND);
+    let readings = idle.cluster.delivered.iter().filter(|message| is_reading(message)).count();
+    assert!((400..=404).contains(&readings), "{readings} readings, expected two a second for each follower");
     assert_eq!(idle.cluster.log_times(next), times);
 }

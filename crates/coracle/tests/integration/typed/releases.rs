@@ -1,0 +1,336 @@
+//! Releases of an application that change its commands, and entries that no release can apply.
+
+use std::time::Duration;
+
+use coracle::{
+    Detail, MemoryNetwork, NodeEvent, Observation, Recovery, RequestError, StopReason, StoreOptions, prelude::*,
+    testing::TestCluster, typed::Index,
+};
+use serde::{Deserialize, Serialize};
+
+#[derive(Serialize, Deserialize)]
+enum First {
+    Deposit { cents: u64 },
+}
+
+#[derive(Serialize, Deserialize)]
+enum Second {
+    Deposit {
+        cents: u64,
+        #[serde(default)]
+        memo: String,
+    },
+    Double,
+}
+
+/// Has a new field without a default.
+#[derive(Serialize, Deserialize)]
+enum Incompatible {
+    Deposit { cents: u64, currency: String },
+}
+
+/// Defines a release whose state is one balance.
+macro_rules! release {
+    ($name:ident, $version:literal, $command:ty, $apply:expr $(, $item:item)*) => {
+        #[derive(Default, Serialize, Deserialize)]
+        struct $name(u64);
+
+        impl TypedMachine for $name {
+            type Command = $command;
+            type Reply = u64;
+            type Query = ();
+            type Answer = u64;
+            const VERSION: u32 = $version;
+
+            fn apply(&mut self, command: $command, context: &mut ApplyContext) -> u64 {
+                const APPLY: fn(u64, $command, u32) -> u64 = $apply;
+                self.0 = APPLY(self.0, command, context.version());
+                self.0
+            }
+
+            fn query(&self, (): ()) -> u64 {
+                self.0
+            }
+
+            $($item)*
+        }
+    };
+}
+
+fn second(balance: u64, command: Second, version: u32) -> u64 {
+    match command {
+        Second::Deposit { cents, .. } => balance + cents * if version == 3 { 10 } else { 1 },
+        Second::Double => 2 * balance,
+    }
+}
+
+release!(One, 1, First, |balance, First::Deposit { cents }, _| balance + cents);
+release!(
+    Two,
+    2,
+    Second,
+    second,
+    fn command_version(command: &Second) -> u32 {
+        if matches!(command, Second::Double) { 2 } else { 1 }
+    }
+);
+release!(
+    Tenths,
+    3,
+    Second,
+    second,
+    fn migrate(&mut self, version: u32) {
+        self.0 *= if version == 3 { 10 } else { 1 };
+    }
+);
+release!(Broken, 3, Incompatible, |balance, Incompatible::Deposit { cents, .. }, _| balance + cents);
+release!(Unversioned, 1, Second, second);
+release!(Words, 1, String, |count, _, _| count + 1);
+release!(Fragile, 1, First, |balance, First::Deposit { cents }, _| {
+    assert!(cents != 13, "unlucky amount");
+    balance + cents
+});
+
+fn with<M>(_: usize, builder: Builder) -> Builder
+where
+    M: TypedMachine + Default + Serialize + serde::de::DeserializeOwned,
+{
+    builder.state_machine(Typed::new(M::default()))
+}
+
+fn deposit(cents: u64) -> Second {
+    Second::Deposit { cents, memo: String::new() }
+}
+
+async fn balance<M: TypedMachine<Query = (), Answer = u64>>(cluster: &TestCluster, index: usize) -> u64 {
+    cluster.node(index).typed::<M>().unwrap().query(()).await.unwrap()
+}
+
+async fn stop_message(node: Node) -> String {
+    let reason = tokio::time::timeout(Duration::from_secs(60), node.stopped()).await.expect("the node keeps running");
+    assert!(matches!(reason, StopReason::Application(_)), "{reason:?}");
+    reason.to_string()
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_three_releases_with_a_rollback_and_an_incompatible_build_lose_nothing() {
+    let cluster = TestCluster::start_with(3, with::<One>).await;
+    let on_one = async |cents| cluster.node(2).typed::<One>().unwrap().propose(First::Deposit { cents }).await.unwrap();
+    on_one(100).await;
+
+    // The second release reaches two nodes, is rolled back, and then reaches all three.
+    cluster.reconfigure(with::<Two>);
+    for index in 0..2 {
+        let upgraded = cluster.restart(index).await.typed::<Two>().unwrap();
+        upgraded.propose(deposit(10)).await.unwrap();
+        assert!(matches!(upgraded.propose(Second::Double).await, Err(TypedError::UnsupportedVersion { .. })));
+    }
+    cluster.node(0).snapshot().await.unwrap();
+    cluster.reconfigure(with::<One>);
+    for index in 0..2 {
+        cluster.restart(index).await;
+        on_one(1).await;
+    }
+    assert_eq!(balance::<One>(&cluster, 0).await, 122);
+    cluster.reconfigure(with::<Two>);
+    for index in 0..3 {
+        cluster.restart(index).await;
+        cluster.converge().await;
+    }
+    assert_eq!(cluster.node(1).typed::<Two>().unwrap().propose(Second::Double).await, Ok(244));
+
+    // A build that cannot read the log stops on every node, before it could migrate anything.
+    cluster.node(0).typed::<Two>().unwrap().propose(deposit(6)).await.unwrap();
+    cluster.converge().await;
+    for index in 0..3 {
+        cluster.reconfigure(|_, builder| builder.state_machine(Typed::new(Broken::default()).migrate_early()));
+        let message = stop_message(cluster.restart(index).await).await;
+        let parts = ["at index ", "releases::Incompatible", "missing field `currency`", "roll this node back"];
+        assert!(parts.iter().all(|part| message.contains(part)), "{message}");
+        cluster.reconfigure(with::<Two>);
+        cluster.restart(index).await;
+        assert_eq!(balance::<Two>(&cluster, index).await, 250);
+    }
+
+    cluster.reconfigure(|_, builder| builder.state_machine(Typed::new(Tenths::default()).migrate_early()));
+    for index in 0..3 {
+        assert_eq!(balance::<Two>(&cluster, index).await, 250);
+        cluster.restart(index).await;
+        cluster.converge().await;
+    }
+    let account = cluster.node(0).typed::<Tenths>().unwrap();
+    cluster.wait_until("the state is migrated", async || account.cluster_version().await == Ok(3)).await;
+    assert_eq!(account.query(()).await, Ok(2500));
+    assert_eq!(account.propose(deposit(1)).await, Ok(2510));
+    cluster.converge().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_upgrade_can_be_rolled_back_until_the_first_new_command_by_default() {
+    let cluster = TestCluster::start_with(1, with::<One>).await;
+    cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 5 }).await.unwrap();
+    cluster.reconfigure(with::<Tenths>);
+    let account = cluster.restart(0).await.typed::<Tenths>().unwrap();
+    cluster.wait_until("the version is announced", async || account.cluster_version().await == Ok(3)).await;
+    cluster.reconfigure(with::<One>);
+    cluster.restart(0).await;
+    assert_eq!(balance::<One>(&cluster, 0).await, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_forgotten_version_stops_the_old_nodes_until_they_are_upgraded() {
+    let cluster = TestCluster::start_with(3, with::<One>).await;
+    cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
+    let upgraded = cluster.follower().await;
+    cluster.reconfigure(with::<Unversioned>);
+    let account = cluster.restart(upgraded).await.typed::<Unversioned>().unwrap();
+    // The upgraded node replies if it is elected before the last old one stops.
+    assert!(matches!(account.propose(Second::Double).await, Ok(200) | Err(TypedError::Unknown(_))));
+    for index in (0..3).filter(|index| *index != upgraded) {
+        let message = stop_message(cluster.node(index)).await;
+        assert!(message.contains("unknown variant `Double`") && message.contains("upgrade this node"), "{message}");
+        cluster.restart(index).await;
+    }
+    for index in 0..3 {
+        assert_eq!(balance::<Unversioned>(&cluster, index).await, 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c28_unrelated_machine_runs_neither_from_the_log_nor_from_a_snapshot() {
+    for has_snapshot in [false, true] {
+        let cluster = TestCluster::start_with(1, with::<One>).await;
+        cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
+        if has_snapshot {
+            cluster.node(0).snapshot().await.unwrap();
+        }
+        cluster.reconfigure(with::<Words>);
+        match cluster.try_restart(0).await {
+            Ok(node) => assert!(!has_snapshot && stop_message(node).await.contains("owns the data")),
+            Err(error) => {
+                assert!(error.to_string().contains("releases::One wrote it after a command"), "{error}")
+            }
+        }
+        cluster.reconfigure(with::<One>);
+        cluster.restart(0).await;
+        assert_eq!(balance::<One>(&cluster, 0).await, 100);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_undecodable_command_of_an_older_format_raises_an_alarm_and_keeps_the_log() {
+    let older = |builder: Builder| builder.options(|it| (it.replica.format_max, it.replica.log_entries_kept) = (9, 0));
+    let cluster = TestCluster::start_with(3, move |index, builder| older(with::<One>(index, builder))).await;
+    cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
+    cluster.converge().await;
+    cluster.stop(1).await;
+    cluster.reconfigure(move |index, builder| older(with::<Words>(index, builder)));
+    let node = cluster.restart(1).await;
+    let mut events = node.observe(Detail::Changes);
+    cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 1 }).await.unwrap();
+    let last = cluster.node(0).typed::<One>().unwrap().query_with_index(()).await.unwrap().0;
+    loop {
+        match events.next().await.unwrap() {
+            Observation::Error(NodeEvent::CommandSkipped { index, reason }) if index == last => {
+                break assert!(reason.contains(&format!("accept_undecodable_up_to(Index({last}))")), "{reason}");
+            }
+            _ => {}
+        }
+    }
+    for _ in 0..2 {
+        assert!(matches!(node.snapshot().await, Err(RequestError::SnapshotRefused(why)) if why.contains("skipped")));
+    }
+    assert!(node.metrics().to_string().contains("coracle_compaction_blocked 1"));
+
+    cluster.reconfigure(move |index, builder| older(with::<One>(index, builder)));
+    cluster.restart(1).await;
+    assert_eq!(balance::<One>(&cluster, 1).await, 101);
+    let accepting = move || Typed::new(Words::default()).accept_undecodable_up_to(last);
+    cluster.reconfigure(move |_, builder| older(builder.state_machine(accepting())));
+    let node = cluster.restart(1).await;
+    assert_eq!(balance::<Words>(&cluster, 1).await, 0);
+    assert!(node.snapshot().await.unwrap() >= last);
+}
+
+/// Returns the index that a panic's message tells the operator to skip.
+fn index_to_skip(message: &str) -> Index {
+    assert!(message.contains("releases::Fragile panicked at index ") && message.contains("unlucky"), "{message}");
+    Index(message.split_once("skip_entry(Index(").unwrap().1.trim_end_matches(')').parse().unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_skip_gets_past_a_command_that_has_stopped_every_node() {
+    let cluster = TestCluster::start_with(3, with::<Fragile>).await;
+    let account = cluster.node(0).typed::<Fragile>().unwrap();
+    account.propose(First::Deposit { cents: 100 }).await.unwrap();
+    let leader = cluster.node(cluster.leader().await);
+    assert!(account.propose(First::Deposit { cents: 13 }).await.unwrap_err().has_unknown_outcome());
+    let index = index_to_skip(&stop_message(leader).await);
+    for node in 0..3 {
+        cluster.stop(node).await;
+    }
+    cluster.reconfigure(move |_, builder| builder.state_machine(Typed::new(Fragile::default()).skip_entry(index)));
+    let alone = cluster.restart(0).await.typed::<Fragile>().unwrap().with_consistency(Consistency::Stale);
+    cluster.restart(1).await;
+    assert_eq!(cluster.node(1).typed::<Fragile>().unwrap().propose(First::Deposit { cents: 1 }).await, Ok(101));
+    cluster.restart(2).await;
+    cluster.converge().await;
+    assert_eq!(alone.query(()).await, Ok(101));
+
+    cluster.node(2).snapshot().await.unwrap();
+    cluster.reconfigure(with::<Fragile>);
+    cluster.restart(2).await;
+    assert_eq!(balance::<Fragile>(&cluster, 2).await, 101);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_replicas_that_applied_a_skipped_command_rebuild() {
+    let cluster = TestCluster::start_with(3, |index, builder| match index {
+        0 => with::<Fragile>(index, builder),
+        1 => with::<One>(index, builder),
+        _ => with::<One>(index, builder).options(|options| options.replica.log_entries_kept = 0),
+    })
+    .await;
+    let account = cluster.node(1).typed::<One>().unwrap();
+    for cents in [100, 13, 1] {
+        account.propose(First::Deposit { cents }).await.unwrap();
+    }
+    let index = index_to_skip(&stop_message(cluster.node(0)).await);
+    // One replica can replay its own log, and the other needs a snapshot.
+    assert_eq!(balance::<One>(&cluster, 2).await, 114);
+    cluster.node(2).snapshot().await.unwrap();
+    if cluster.leader().await == 2 {
+        cluster.node(2).transfer(Some(cluster.node(1).id())).await.unwrap();
+    }
+    cluster.reconfigure(move |_, builder| builder.state_machine(Typed::new(Fragile::default()).skip_entry(index)));
+    cluster.restart(0).await;
+    assert_eq!(balance::<Fragile>(&cluster, 0).await, 101);
+    for _ in 0..2 {
+        for node in 1..3 {
+            let account = cluster.node(node).typed::<One>().unwrap().with_timeout(Duration::from_secs(60));
+            assert_eq!(account.query(()).await, Ok(101));
+        }
+        // The log alone leads to the same state again.
+        cluster.reconfigure(with::<One>);
+        cluster.restart(1).await;
+        cluster.restart(2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_recovery_from_quorum_loss_can_skip_an_entry() {
+    let folder = tempfile::tempdir().unwrap();
+    let storage = format!("file:{}", folder.path().display());
+    let builder = || Node::builder().address("/memory/1").network(&MemoryNetwork::new()).storage(&storage);
+    let node = with::<Fragile>(0, builder()).build().await.unwrap();
+    for cents in [100, 13] {
+        let _ = node.typed::<Fragile>().unwrap().propose(First::Deposit { cents }).await;
+    }
+    let index = index_to_skip(&stop_message(node).await);
+    let mut recovery = Recovery::open(&storage.parse().unwrap(), &StoreOptions::default()).unwrap();
+    recovery.recover_with(1, Typed::new(Fragile::default()).skip_entry(index)).unwrap();
+    drop(recovery);
+    let node = with::<Fragile>(0, builder()).build().await.unwrap();
+    assert_eq!(node.typed::<Fragile>().unwrap().query(()).await, Ok(100));
+    node.shutdown().await;
+}

@@ -1,0 +1,149 @@
+//! The decoders of typed state machines: values, log entries, queries, snapshots and fixtures.
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use bytes::Bytes;
+use coracle::typed::{ApplyContext, Typed, TypedMachine};
+use coracle_core::{Entry, EntryBatch, EntryKind, FORMAT_MAX, Index, LogTime, Membership, NodeId, Term};
+use coracle_level::{
+    store::{IdempotencyKey, SessionId, SessionLimits},
+    wire::encode_comparison_start,
+};
+use coracle_storage::{StateMachine, StorageError};
+use coracle_typed::{
+    internal::{Dump, Encoding, Fixture},
+    wire::{Command, Query, Response},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::source::Source;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Value {
+    Unit,
+    Scalars(i128, u8, char, Bytes),
+    Maybe(Option<Option<Box<Value>>>),
+    List(Vec<Value>),
+    Map { by_number: BTreeMap<u32, Value>, by_text: BTreeMap<String, ()> },
+    Tagged(Tagged),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Tagged {
+    Address { address: IpAddr, note: Option<Option<bool>> },
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Register {
+    value: Option<Value>,
+}
+
+impl TypedMachine for Register {
+    type Command = Value;
+    type Reply = Option<Value>;
+    type Query = Value;
+    type Answer = bool;
+    const VERSION: u32 = 2;
+
+    fn apply(&mut self, value: Value, context: &mut ApplyContext) -> Option<Value> {
+        context.cancel_wake(context.time() + Duration::from_secs(1));
+        context.wake_at(context.time() + Duration::from_secs(2));
+        self.value.replace(value)
+    }
+
+    fn query(&self, value: Value) -> bool {
+        self.value == Some(value)
+    }
+}
+
+/// The first byte selects the decoder.
+pub(crate) fn typed(data: &[u8]) {
+    let mut source = Source::new(data);
+    let (which, data, mut machine) = (source.below(5), source.rest(), started());
+    let before = dump(&mut machine);
+    match which {
+        0 => return value(data),
+        1 => match apply(&mut machine, [Entry::command(data.to_vec()), Entry::time(LogTime::from_millis(9000))]) {
+            Ok(()) => {}
+            Err(error) => return assert!(!error.to_string().contains("panicked"), "{error}"),
+        },
+        2 => {
+            let response = machine.query(data).expect("a query cannot fail");
+            assert!(!matches!(Response::decode(&response), None | Some(Response::Panicked(_))));
+            let _ = (Response::decode(data), Dump::from_response(data).map(|it| it.index));
+        }
+        3 if machine.install(Index(9), &mut &data[..]).is_err() => return,
+        3 => {}
+        _ => return drop(Fixture::decode(data).and_then(|it| it.replay(|| Typed::new(Register::default())))),
+    }
+    if let (Some(before), Some(after)) = (before, dump(&mut machine)) {
+        assert_eq!(before.difference(&after).is_some(), after.difference(&before).is_some());
+    }
+    machine.state_hash();
+}
+
+/// Whatever decodes must round-trip.
+fn value(data: &[u8]) {
+    for encoding in [Encoding::Legacy, Encoding::Lossless] {
+        if let Ok(value) = encoding.decode::<Value>(data) {
+            // An alternative form can be shallower than the canonical one.
+            let Ok(encoded) = Encoding::Lossless.encode_checked(&value) else { continue };
+            assert_eq!(Encoding::Lossless.decode(&encoded), Ok(value));
+        }
+    }
+}
+
+fn dump(machine: &mut Typed<Register>) -> Option<Dump> {
+    Dump::from_response(&machine.query(&Query::Dump.encode()).ok()?)
+}
+
+fn apply(machine: &mut Typed<Register>, entries: impl IntoIterator<Item = Entry>) -> Result<(), StorageError> {
+    machine.apply(&[EntryBatch::new(machine.applied().applied.next(), Term(1), entries)], &mut Vec::new())
+}
+
+fn some_value() -> Value {
+    let tagged = Value::Tagged(Tagged::Address { address: [10, 0, 0, 1].into(), note: Some(None) });
+    let map = Value::Map { by_number: [(7, tagged)].into(), by_text: [("k".to_owned(), ())].into() };
+    Value::List(vec![Value::Unit, Value::Scalars(i128::MIN, 1, 'é', "bytes".into()), Value::Maybe(Some(None)), map])
+}
+
+fn encoded(encoding: Encoding) -> Vec<u8> {
+    let mut out = Vec::new();
+    encoding.encode(&some_value(), &mut out).expect("the value is serializable");
+    out
+}
+
+fn command(sequence: Option<u64>, encoding: Encoding) -> Bytes {
+    let once = sequence.map(|sequence| IdempotencyKey { session: SessionId(2), sequence, floor: 0 });
+    Command::Apply { once, version: 1, encoding, payload: &encoded(encoding) }.encode()
+}
+
+fn first_entries() -> [Entry; 4] {
+    let members = Membership::of_voters([NodeId(1)]).with_format(FORMAT_MAX);
+    let commands = [Command::Open(SessionLimits::default()).encode(), command(Some(1), Encoding::Lossless)];
+    let [open, first] = commands.map(Entry::command);
+    let members = Entry { kind: EntryKind::Membership, data: members.encode() };
+    [members, open, first, Entry::command(encode_comparison_start(false))]
+}
+
+fn started() -> Typed<Register> {
+    let mut machine = Typed::new(Register::default());
+    apply(&mut machine, first_entries()).expect("the entries are valid");
+    machine
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let snapshot = started().snapshot().and_then(|mut source| source.read(usize::MAX));
+    let snapshot = snapshot.ok().flatten().expect("the state is serializable");
+    let fixture = Fixture { entries: vec![EntryBatch::new(Index(1), Term(1), first_entries())], snapshot };
+    let others = [Command::Announce(NodeId(1), 2), Command::Migrate(2), Command::Skip(Index(3))].map(|it| it.encode());
+    let commands = [command(Some(2), Encoding::Lossless), command(None, Encoding::Legacy)].into_iter().chain(others);
+    let value = encoded(Encoding::Lossless);
+    let queries = [Query::Ask(&value), Query::Reply(SessionId(2), 1), Query::Ineffective(Index(1), Index(9))];
+    let mut seeds = vec![(0, value.clone()), (0, encoded(Encoding::Legacy))];
+    seeds.extend(commands.map(|command| (1, command.to_vec())));
+    seeds.extend(queries.map(|query| (2, query.encode().to_vec())));
+    seeds.extend([(3, fixture.snapshot.to_vec()), (4, fixture.encode())]);
+    seeds.into_iter().map(|(which, bytes)| [vec![which], bytes].concat()).collect()
+}

@@ -1,0 +1,359 @@
+//! The deserializer for [`Encoding::Lossless`](super::Encoding::Lossless). It walks options and containers, and leaves
+//! all scalars to `rmp-serde`.
+
+use std::any::type_name;
+
+use rmp_serde::decode::{Error, ReadRefReader};
+use serde::{
+    Deserializer, Serialize,
+    de::{DeserializeOwned, DeserializeSeed, EnumAccess, Error as _, MapAccess, SeqAccess, VariantAccess, Visitor},
+    forward_to_deserialize_any,
+};
+
+use super::{
+    Decoded, Encoding,
+    token::{MARK, NIL, Token, take_value},
+};
+
+type Result<T> = std::result::Result<T, Error>;
+type Scalar<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
+
+/// Maximum number of nested options for each level of containers. Options take no bytes, so they need their own limit.
+const OPTIONS_PER_LEVEL: usize = 4;
+/// Stands for the buffers behind `tag`, `untagged` and `flatten`, which hide the types that they are read into.
+const BUFFERED: &str = "";
+
+/// Decodes a value with up to `depth_max` levels.
+///
+/// A field like `Option<Option<T>>` is often read with a `deserialize_with` function that handles only the inner
+/// option, because JSON drops the outer one. Such a type misreads a marked `nil`: it fails, or yields a value with
+/// other marks. Decoding then starts again, and ignores the marks for that type.
+pub(super) fn decode<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Decoded<T>, String>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let (mut unmarked, mut first_error) = (Vec::new(), None);
+    let (decoded, marked) = loop {
+        match attempt::<T>(bytes, depth_max, &unmarked) {
+            (Ok(decoded), decoder) => break (decoded, decoder.marked),
+            (Err(error), Decoder { blamed: None, .. }) => return Err(first_error.unwrap_or(error)),
+            (Err(error), Decoder { blamed: Some(blamed), .. }) => {
+                first_error.get_or_insert(error);
+                unmarked.push(blamed);
+            }
+        }
+    };
+    let has_same_marks = |decoded: &Decoded<T>| {
+        let mut again = Vec::new();
+        Encoding::Lossless.encode(&decoded.value, &mut again).is_ok() && count_marks(&again) == count_marks(bytes)
+    };
+    if marked.is_empty() || has_same_marks(&decoded) {
+        return Ok(decoded);
+    }
+    // If no attempt matches, the type has changed since the value was written.
+    let others = marked.into_iter().map(|visitor| [&unmarked[..], &[visitor]].concat());
+    Ok(others
+        .filter_map(|unmarked| attempt(bytes, depth_max, &unmarked).0.ok())
+        .find(has_same_marks)
+        .unwrap_or(decoded))
+}
+
+fn attempt<'de, T: DeserializeOwned>(
+    bytes: &'de [u8],
+    depth_max: usize,
+    unmarked: &[&'static str],
+) -> (std::result::Result<Decoded<T>, String>, Decoder<'de>) {
+    let mut decoder = Decoder {
+        bytes,
+        levels_left: depth_max,
+        options_left: depth_max.saturating_mul(OPTIONS_PER_LEVEL),
+        key: &[],
+        ignored: None,
+        unmarked: unmarked.to_vec(),
+        marked: Vec::new(),
+        blamed: None,
+    };
+    let decoded = match T::deserialize(&mut decoder) {
+        Ok(value) if decoder.bytes.is_empty() => Ok(Decoded { value, ignored: decoder.ignored.map(str::to_owned) }),
+        Ok(_) => Err("unexpected bytes follow the value".to_owned()),
+        Err(error) => Err(error.to_string()),
+    };
+    (decoded, decoder)
+}
+
+fn count_marks(mut bytes: &[u8]) -> usize {
+    std::iter::from_fn(|| Token::take(&mut bytes)).filter(|token| *token == Token::Mark).count()
+}
+
+struct Decoder<'de> {
+    bytes: &'de [u8],
+    levels_left: usize,
+    options_left: usize,
+    /// The bytes from the latest map key on.
+    key: &'de [u8],
+    /// The first field with a value that the type has no place for.
+    ignored: Option<&'de str>,
+    /// The visitors that read a marked `nil` as a plain one.
+    unmarked: Vec<&'static str>,
+    /// The other visitors that have met a mark.
+    marked: Vec<&'static str>,
+    /// The visitor to ignore the marks for if this attempt fails.
+    blamed: Option<&'static str>,
+}
+
+impl<'de> Decoder<'de> {
+    #[inline]
+    fn token(&mut self) -> Result<Token<'de>> {
+        Token::take(&mut self.bytes).ok_or_else(|| Error::custom("the value is truncated"))
+    }
+
+    /// Removes the next value if it is a scalar.
+    #[inline]
+    fn scalar(&mut self) -> Option<Scalar<'de>> {
+        let mut rest = self.bytes;
+        let Token::Scalar(scalar) = Token::take(&mut rest)? else { return None };
+        self.bytes = rest;
+        Some(Scalar::from_read_ref(scalar))
+    }
+
+    /// Removes the next value if it is a map key that `convert` accepts. JSON stores all keys as strings, so a type may
+    /// write numbers and read strings, or the reverse.
+    #[inline]
+    fn key<T>(&mut self, convert: impl FnOnce(&'de [u8]) -> Option<T>) -> Option<T> {
+        let mut rest = Some(self.bytes).filter(|bytes| self.key.len() == bytes.len())?;
+        let Token::Scalar(scalar) = Token::take(&mut rest)? else { return None };
+        convert(scalar).inspect(|_| self.bytes = rest)
+    }
+
+    /// Visits the `len` elements or pairs of a container.
+    #[inline]
+    fn nested<T>(&mut self, len: u32, visit: impl FnOnce(&mut Elements<'_, 'de>) -> Result<T>) -> Result<T> {
+        let levels = usize::from(len > 0);
+        self.levels_left = self.levels_left.checked_sub(levels).ok_or_else(|| Error::custom(super::too_deep()))?;
+        let mut elements = Elements { decoder: self, left: len };
+        let (value, left) = (visit(&mut elements), elements.left);
+        self.levels_left += levels;
+        match value {
+            Ok(_) if left > 0 => Err(Error::custom(format!("invalid length {len}, expected {}", len - left))),
+            value => value,
+        }
+    }
+
+    fn some<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
+        self.options_left = self.options_left.checked_sub(1).ok_or_else(|| Error::custom(super::too_deep()))?;
+        let value = visitor.visit_some(&mut *self);
+        self.options_left += 1;
+        value
+    }
+
+    /// Records that a visitor has met a mark, and returns the one that did before.
+    fn blame(&mut self, visitor: &'static str) -> Option<&'static str> {
+        if !self.marked.contains(&visitor) {
+            self.marked.push(visitor);
+        }
+        self.blamed.replace(visitor)
+    }
+
+    /// Removes the marks before a `nil` if they are ignored for `visitor`.
+    fn skip_marks(&mut self, visitor: &'static str) {
+        if self.bytes.first() == Some(&MARK) && self.unmarked.contains(&visitor) {
+            self.bytes = &self.bytes[self.bytes.iter().take_while(|byte| **byte == MARK).count()..];
+        }
+    }
+}
+
+macro_rules! integers {
+    ($($method:ident: $type:ty => $visit:ident),*) => {$(
+        #[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+            if let Some(number) = self.key(|key| rmp::decode::read_str_from_slice(key).ok()?.0.parse::<$type>().ok()) {
+                return visitor.$visit(number);
+            }
+            match self.scalar() {
+                Some(mut scalar) => scalar.$method(visitor),
+                None => self.deserialize_any(visitor),
+            }
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for &mut Decoder<'de> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.skip_marks(BUFFERED);
+        match self.token()? {
+            Token::Scalar(scalar) => Scalar::from_read_ref(scalar).deserialize_any(visitor),
+            Token::Array(len) => self.nested(len, |elements| visitor.visit_seq(elements)),
+            Token::Map(len) => self.nested(len, |elements| visitor.visit_map(elements)),
+            Token::Mark => {
+                self.blame(BUFFERED);
+                self.some(visitor)
+            }
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.skip_marks(type_name::<V>());
+        match self.bytes.split_first() {
+            Some((&NIL, rest)) => {
+                self.bytes = rest;
+                visitor.visit_none()
+            }
+            Some((&MARK, rest)) => {
+                self.bytes = rest;
+                let earlier = self.blame(type_name::<V>());
+                self.some(visitor).inspect(|_| self.blamed = earlier)
+            }
+            _ => self.some(visitor),
+        }
+    }
+
+    integers!(deserialize_i8: i8 => visit_i8, deserialize_i16: i16 => visit_i16, deserialize_i32: i32 => visit_i32);
+    integers!(deserialize_u8: u8 => visit_u8, deserialize_u16: u16 => visit_u16, deserialize_u32: u32 => visit_u32);
+    integers!(deserialize_i64: i64 => visit_i64, deserialize_i128: i128 => visit_i128);
+    integers!(deserialize_u64: u64 => visit_u64, deserialize_u128: u128 => visit_u128);
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match self.key(|mut key| rmp::decode::read_int::<i128, _>(&mut key).ok()) {
+            Some(number) => visitor.visit_string(number.to_string()),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.deserialize_str(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value> {
+        // These names stand for MessagePack extensions, and for `serde_json`'s `RawValue`, which writes a struct.
+        if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME || name.starts_with("$serde_json::") {
+            return self.deserialize_any(visitor);
+        }
+        visitor.visit_newtype_struct(self)
+    }
+
+    /// Also accepts binary data.
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match self.scalar() {
+            Some(mut scalar) => scalar.deserialize_seq(visitor),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {
+        self.deserialize_seq(visitor)
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(self, _: &'static str, _: usize, visitor: V) -> Result<V::Value> {
+        self.deserialize_seq(visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(self, _: &'static str, _: &[&'static str], visitor: V) -> Result<V::Value> {
+        let mut rest = self.bytes;
+        if Token::take(&mut rest) != Some(Token::Map(1)) {
+            return visitor.visit_enum(Variant { decoder: self, has_contents: false });
+        }
+        self.bytes = rest;
+        self.nested(1, |elements| {
+            elements.left = 0;
+            visitor.visit_enum(Variant { decoder: elements.decoder, has_contents: true })
+        })
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.ignored.is_none() && self.bytes.first() != Some(&NIL) {
+            self.ignored = rmp::decode::read_str_from_slice(self.key).ok().map(|(name, _)| name);
+        }
+        take_value(&mut self.bytes).ok_or_else(|| Error::custom("the value is truncated"))?;
+        visitor.visit_unit()
+    }
+
+    forward_to_deserialize_any! {
+        bool f32 f64 char bytes byte_buf unit unit_struct map struct identifier
+    }
+}
+
+/// The remaining elements of an array, or pairs of a map.
+struct Elements<'a, 'de> {
+    decoder: &'a mut Decoder<'de>,
+    left: u32,
+}
+
+impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        self.left = left;
+        seed.deserialize(&mut *self.decoder).map(Some)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.decoder.bytes.len().min(self.left as usize))
+    }
+}
+
+impl<'de> MapAccess<'de> for Elements<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        if self.left > 0 {
+            self.decoder.key = self.decoder.bytes;
+        }
+        self.next_element_seed(seed)
+    }
+
+    #[inline]
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
+        seed.deserialize(&mut *self.decoder)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        SeqAccess::size_hint(self)
+    }
+}
+
+/// An enum's variant: its name alone, or a map from its name to its contents.
+struct Variant<'a, 'de> {
+    decoder: &'a mut Decoder<'de>,
+    has_contents: bool,
+}
+
+impl<'a, 'de> Variant<'a, 'de> {
+    fn contents(self) -> Result<&'a mut Decoder<'de>> {
+        let missing = || Error::custom("invalid type: unit variant, expected a variant with fields");
+        self.has_contents.then_some(self.decoder).ok_or_else(missing)
+    }
+}
+
+impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
+        Ok((seed.deserialize(&mut *self.decoder)?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<()> {
+        if self.has_contents { serde::Deserialize::deserialize(self.decoder) } else { Ok(()) }
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
+        seed.deserialize(self.contents()?)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {
+        self.contents()?.deserialize_seq(visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value> {
+        self.contents()?.deserialize_any(visitor)
+    }
+}

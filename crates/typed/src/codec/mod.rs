@@ -1,0 +1,132 @@
+//! The encodings of applications' values. Both are MessagePack with field and variant names.
+
+mod decoder;
+mod encoder;
+#[cfg(test)]
+mod tests;
+pub(crate) mod token;
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use self::{encoder::Encoder, token::Token};
+
+/// Maximum nesting depth of a value. Deserializers recurse, so a deeper command could overflow every replica's stack.
+const DEPTH_MAX: usize = 128;
+
+/// First cluster format with [`Encoding::Lossless`], and with all entries and rows that version 0.1.2 lacks.
+pub const CHECKED_FORMAT: u32 = 10;
+
+/// An encoding of values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// The defaults of `rmp-serde`, as in version 0.1.2.
+    Legacy,
+    /// Differs in what serde needs to restore every value:
+    ///
+    /// - Types use their human-readable form, which serde assumes inside `tag`, `untagged` and `flatten`.
+    /// - A `Some` whose contents encode as `nil` is marked.
+    /// - Unit structs are `nil`, and 128-bit integers are plain integers if they fit.
+    Lossless,
+}
+
+/// A decoded value.
+pub(crate) struct Decoded<T> {
+    pub(crate) value: T,
+    /// The first field that the type has no place for, if that is known. Its contents are lost.
+    pub(crate) ignored: Option<String>,
+}
+
+impl Encoding {
+    /// Returns the encoding that all members of a cluster with this format can read.
+    pub fn of_format(format: u32) -> Encoding {
+        if format >= CHECKED_FORMAT { Encoding::Lossless } else { Encoding::Legacy }
+    }
+
+    /// Appends a value.
+    ///
+    /// # Errors
+    /// Returns the serializer's message.
+    pub fn encode<T: Serialize + ?Sized>(self, value: &T, out: &mut Vec<u8>) -> Result<(), String> {
+        let encoded = match self {
+            Encoding::Legacy => rmp_serde::encode::write_named(out, value),
+            Encoding::Lossless => value.serialize(Encoder { out, marks_tuples: false }),
+        };
+        encoded.map_err(|error| error.to_string())
+    }
+
+    /// Encodes a request, and checks that it decodes again.
+    ///
+    /// # Errors
+    /// Returns a description of the problem.
+    pub fn encode_checked<T: Serialize + DeserializeOwned>(self, value: &T) -> Result<Vec<u8>, String> {
+        let mut out = Vec::with_capacity(DEPTH_MAX);
+        self.encode(value, &mut out)?;
+        self.decode::<T>(&out).map_err(|why| format!("it does not deserialize again: {why}"))?;
+        Ok(out)
+    }
+
+    /// Decodes a request or a response.
+    ///
+    /// # Errors
+    /// Returns a description of the problem. It depends on the application's version, so it must not reach the state.
+    pub fn decode<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
+        self.decode_command(bytes).map(|decoded| decoded.value)
+    }
+
+    pub(crate) fn decode_command<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<Decoded<T>, String> {
+        if self == Encoding::Lossless {
+            return decoder::decode(bytes, DEPTH_MAX);
+        }
+        check_depth(bytes)?;
+        rmp_serde::from_slice(bytes).map(|value| Decoded { value, ignored: None }).map_err(|error| error.to_string())
+    }
+
+    /// Decodes a state. Any depth that could be saved must also load.
+    pub(crate) fn decode_state<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<Decoded<T>, String> {
+        if self == Encoding::Lossless {
+            return decoder::decode(bytes, usize::MAX);
+        }
+        let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
+        deserializer.set_max_depth(usize::MAX);
+        T::deserialize(&mut deserializer)
+            .map(|value| Decoded { value, ignored: None })
+            .map_err(|error| error.to_string())
+    }
+}
+
+/// Encodes a state for a comparison: like [`Encoding::Lossless`], with a mark before each tuple. The order of a tuple
+/// always matters, whereas any other sequence may be a set.
+pub(crate) fn encode_comparable<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
+    let mut out = Vec::new();
+    value.serialize(Encoder { out: &mut out, marks_tuples: true }).map_err(|error| error.to_string())?;
+    Ok(out)
+}
+
+fn too_deep() -> String {
+    format!("value nested too deeply: maximum {DEPTH_MAX} levels")
+}
+
+/// Checks the depth without recursion. The limit in `rmp-serde` does not count enums.
+fn check_depth(mut bytes: &[u8]) -> Result<(), String> {
+    // Each level takes at least one byte.
+    if bytes.len() <= DEPTH_MAX {
+        return Ok(());
+    }
+    // The number of values left at the current level, and at each level around it.
+    let (mut left, mut outer, mut depth) = (1, [0; DEPTH_MAX], 0);
+    loop {
+        while left == 0 {
+            if depth == 0 {
+                return Ok(());
+            }
+            depth -= 1;
+            left = outer[depth];
+        }
+        left -= 1;
+        let token = Token::take(&mut bytes).ok_or("the value is truncated")?;
+        if token != Token::Mark && token.children() > 0 {
+            *outer.get_mut(depth).ok_or_else(too_deep)? = left;
+            (left, depth) = (token.children(), depth + 1);
+        }
+    }
+}

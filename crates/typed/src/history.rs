@@ -1,0 +1,134 @@
+//! The latest changes to a state, with the replies that the log lacks. They are local to a replica.
+
+use std::collections::VecDeque;
+
+use coracle_core::{Index, LogTime};
+
+use crate::{ApplyContext, codec::Encoding};
+
+/// Limits of one read.
+const READ_CHANGES_MAX: usize = 256;
+const READ_BYTES_MAX: usize = 256 << 10;
+/// Capacity up to which a buffer is kept for the next batch.
+const SPARE_BYTES_MAX: usize = 64 << 10;
+
+/// The call that changed a state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// A command, whose reply has the same encoding.
+    Command(Encoding),
+    /// A wake-up.
+    Wake,
+    /// A migration.
+    Migration,
+}
+
+/// A change, without its command and response.
+#[derive(Clone, Copy, Debug)]
+pub struct Record {
+    /// The entry's index.
+    pub index: Index,
+    /// The log time at the entry.
+    pub time: LogTime,
+    /// The command's version, or else the state's.
+    pub version: u32,
+    /// The call.
+    pub cause: Cause,
+    command_len: usize,
+    response_len: usize,
+}
+
+/// A change, with its encoded command and [`Response`](crate::wire::Response).
+pub type RawChange = (Record, Vec<u8>, Vec<u8>);
+
+/// The changes of a batch that is not committed yet.
+#[derive(Default)]
+pub(crate) struct Staged {
+    records: Vec<Record>,
+    bytes: Vec<u8>,
+}
+
+impl Staged {
+    #[inline]
+    pub(crate) fn push(&mut self, context: &ApplyContext, cause: Cause, command: &[u8], response: &[u8]) {
+        let (index, time, version) = (context.index(), context.time(), context.version());
+        self.records.push(Record {
+            index,
+            time,
+            version,
+            cause,
+            command_len: command.len(),
+            response_len: response.len(),
+        });
+        self.bytes.extend_from_slice(command);
+        self.bytes.extend_from_slice(response);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct History {
+    /// Each record comes with the offset of its bytes, counted from the first record ever.
+    records: VecDeque<(u64, Record)>,
+    bytes: VecDeque<u8>,
+    end: u64,
+    /// First index from which no change is missing.
+    known_from: Index,
+}
+
+impl History {
+    /// Creates the history of a state that starts at `applied`.
+    pub(crate) fn after(applied: Index) -> History {
+        History { known_from: if applied == Index::ZERO { applied } else { applied.next() }, ..History::default() }
+    }
+
+    /// Appends a batch. The older changes are first reduced to `bytes_max`, so the latest batch is always complete.
+    pub(crate) fn append(&mut self, staged: &mut Staged, bytes_max: usize) {
+        let mut evicted = 0;
+        while self.bytes.len() - evicted + self.records.len() * size_of::<(u64, Record)>() > bytes_max
+            && let Some((_, oldest)) = self.records.pop_front()
+        {
+            evicted += oldest.command_len + oldest.response_len;
+            self.known_from = oldest.index.next();
+        }
+        self.bytes.drain(..evicted);
+        for record in staged.records.drain(..) {
+            self.records.push_back((self.end, record));
+            self.end += (record.command_len + record.response_len) as u64;
+        }
+        self.bytes.extend(&staged.bytes);
+        staged.bytes.clear();
+        staged.bytes.shrink_to(SPARE_BYTES_MAX);
+        if self.bytes.capacity() / 4 > self.bytes.len().max(bytes_max) {
+            self.bytes.shrink_to_fit();
+        }
+    }
+
+    /// Returns some of the first changes in `from..below`, and never only a part of an entry's. Fails with the first
+    /// available index.
+    pub(crate) fn read(&self, from: Index, below: Index) -> Result<Vec<RawChange>, Index> {
+        if from < self.known_from {
+            return Err(self.known_from);
+        }
+        let (mut changes, mut size) = (Vec::<RawChange>::new(), 0);
+        let first = self.records.partition_point(|(_, record)| record.index < from);
+        for &(offset, record) in self.records.range(first..).take_while(|(_, record)| record.index < below) {
+            let is_full = changes.len() >= READ_CHANGES_MAX || size >= READ_BYTES_MAX;
+            if is_full && changes.last().is_some_and(|(last, ..)| last.index < record.index) {
+                break;
+            }
+            let start = self.bytes.len() - (self.end - offset) as usize;
+            let copy = |start, len| self.bytes.range(start..start + len).copied().collect();
+            changes.push((
+                record,
+                copy(start, record.command_len),
+                copy(start + record.command_len, record.response_len),
+            ));
+            size += record.command_len + record.response_len;
+        }
+        Ok(changes)
+    }
+}

@@ -1,0 +1,314 @@
+//! Applies log entries, except for the part that needs the application.
+
+use std::{any::type_name, collections::btree_map, ops::RangeInclusive, sync::atomic::Ordering};
+
+use bytes::{Bytes, BytesMut};
+use coracle_core::{Entry, EntryKind, Index, LogTime, Membership};
+use coracle_level::{Error, machine::session_table::Admission, store::IdempotencyKey};
+use coracle_storage::{Result, StorageError};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{Ledger, accept_hint, check_version, rows::Row, skip_hint};
+use crate::{
+    ApplyContext,
+    codec::{Decoded, Encoding},
+    history::Cause,
+    wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response},
+};
+
+/// Number of commands without an effect that are remembered for change data capture.
+const INEFFECTIVE_MAX: usize = 1 << 16;
+
+/// The work that an entry leaves to the caller.
+pub enum Step<'a, C> {
+    /// The entry is not a command, and is done.
+    Nothing,
+    /// The entry is a command with this reply.
+    Reply(Bytes),
+    /// Migrate the state to these versions, in order. The entry has this reply.
+    Migrate(RangeInclusive<u32>, Bytes),
+    /// Migrate the state, execute the command, and pass its reply to [`Ledger::finish`].
+    Apply(C, Call<'a>),
+    /// Wake the state machine, and pass the context to [`Ledger::finish_wake`].
+    Wake(ApplyContext),
+}
+
+/// A command in progress.
+pub struct Call<'a> {
+    /// The versions to migrate to first, in order.
+    pub migrations: RangeInclusive<u32>,
+    /// The command's context.
+    pub context: ApplyContext,
+    /// `None` for a command without a session.
+    once: Option<IdempotencyKey>,
+    pub(crate) encoding: Encoding,
+    pub(crate) payload: &'a [u8],
+}
+
+impl Ledger {
+    /// Applies an entry.
+    ///
+    /// # Errors
+    /// Fails if this code cannot apply a command that the group has accepted, or if it has applied one that the group
+    /// has since skipped (C20).
+    pub fn step<'a, C: Serialize + DeserializeOwned>(&mut self, index: Index, entry: &'a Entry) -> Result<Step<'a, C>> {
+        let is_skipped = self.options.skips.contains(&index);
+        if is_skipped {
+            self.status.unconfirmed.insert(index);
+            self.note(Row::Skip(index));
+        }
+        Ok(match entry.kind {
+            EntryKind::Command => return self.command(index, &entry.data, is_skipped),
+            EntryKind::Noop if entry.log_time().is_some_and(|time| self.advance(time)) && !is_skipped => {
+                Step::Wake(self.context(index, self.version()))
+            }
+            EntryKind::Noop => Step::Nothing,
+            EntryKind::Membership => {
+                if let Ok(membership) = Membership::decode(entry.data.clone()) {
+                    self.set_members(&membership);
+                }
+                Step::Nothing
+            }
+        })
+    }
+
+    fn context(&self, index: Index, version: u32) -> ApplyContext {
+        ApplyContext::new(index, self.time, version).with_pending(self.deadlines.len())
+    }
+
+    fn set_members(&mut self, membership: &Membership) {
+        let members = &mut self.status.versions.members;
+        *members = membership.nodes.iter().map(|node| (node.id, members.get(&node.id).copied().unwrap_or(1))).collect();
+        self.note(Row::Versions);
+        if self.encoding == Encoding::Legacy && Encoding::of_format(membership.format()) == Encoding::Lossless {
+            self.encoding = Encoding::Lossless;
+            self.note(Row::Format);
+        }
+    }
+
+    /// Advances the time, and returns whether a deadline has passed.
+    fn advance(&mut self, time: LogTime) -> bool {
+        self.time = self.time.max(time);
+        self.note(Row::Clock);
+        let pending = self.deadlines.len();
+        while let Some(due) = self.next_deadline().filter(|deadline| *deadline <= self.time) {
+            self.deadlines.pop_first();
+            self.note(Row::Deadline(due.as_millis()));
+        }
+        self.deadlines.len() < pending
+    }
+
+    fn command<'a, C: Serialize + DeserializeOwned>(
+        &mut self,
+        index: Index,
+        data: &'a [u8],
+        is_skipped: bool,
+    ) -> Result<Step<'a, C>> {
+        let done = || Response::Done(&[]).encode();
+        let has_format = self.encoding == Encoding::Lossless;
+        // Before its format, a new kind of entry gets the response that version 0.1.2 gives.
+        let reply = match Command::decode(data).filter(|command| has_format || command.is_legacy()) {
+            Some(Command::Apply { once, version, encoding, payload }) => {
+                let rejection = match once.and_then(|once| self.admit(index, once)) {
+                    Some(reply) => reply,
+                    None => match self.decode(index, version, encoding, payload, is_skipped)? {
+                        Ok(command) => {
+                            let (migrations, context) = (self.migrate(index, version), self.context(index, version));
+                            return Ok(Step::Apply(command, Call { migrations, context, once, encoding, payload }));
+                        }
+                        Err(response) => self.reject(index, once, response),
+                    },
+                };
+                self.note_ineffective(index);
+                self.unless_unconfirmed(rejection)
+            }
+            Some(Command::Open(limits)) => {
+                self.sessions.open(index, limits);
+                done()
+            }
+            Some(Command::Touch(once)) => self.admit(index, once).unwrap_or_else(done),
+            Some(Command::Announce(node, version)) => {
+                self.status.versions.members.entry(node).and_modify(|recorded| *recorded = version);
+                self.note(Row::Versions);
+                done()
+            }
+            Some(Command::Migrate(version)) => match self.check_accepted(index, version, is_skipped)? {
+                Some(rejection) => rejection.encode(),
+                None => return Ok(Step::Migrate(self.migrate(index, version), done())),
+            },
+            Some(Command::Skip(skipped)) => self.confirm_skip(index, skipped).map(|()| done())?,
+            None => match has_format.then(|| self.comparisons.apply(index, self.time, data)).flatten() {
+                Some(reply) => {
+                    self.has_new_comparisons = true;
+                    self.note(Row::Comparisons);
+                    reply
+                }
+                None => Response::Undecodable.encode(),
+            },
+        };
+        Ok(Step::Reply(reply))
+    }
+
+    /// Returns the reply to a command that must not be executed.
+    fn admit(&mut self, index: Index, once: IdempotencyKey) -> Option<Bytes> {
+        Some(match self.sessions.admit(index, once) {
+            Admission::Execute => return None,
+            Admission::Repeated(reply) => direct(reply),
+            Admission::Rejected(Error::SessionExpired(_)) => Response::SessionExpired.encode(),
+            Admission::Rejected(Error::LimitExceeded { .. }) => Response::SessionFull.encode(),
+            Admission::Rejected(_) => Response::Undecodable.encode(),
+        })
+    }
+
+    /// Returns the rejection of an entry that requires `version`, if there is one.
+    fn check_accepted(&self, index: Index, version: u32, is_skipped: bool) -> Result<Option<Response<'static>>> {
+        if version > self.version() {
+            let (supported, node) = self.status.versions.accepted();
+            if version > supported {
+                return Ok(Some(Response::Unsupported { node, supported }));
+            }
+            if !is_skipped {
+                check_version(&format!("the command at index {index}"), version, self.link.supported())?;
+            }
+        }
+        Ok(is_skipped.then_some(Response::Skipped))
+    }
+
+    /// Decodes a new command, or returns its rejection.
+    fn decode<C: Serialize + DeserializeOwned>(
+        &mut self,
+        index: Index,
+        version: u32,
+        encoding: Encoding,
+        payload: &[u8],
+        is_skipped: bool,
+    ) -> Result<std::result::Result<C, Response<'static>>> {
+        if let Some(rejection) = self.check_accepted(index, version, is_skipped)? {
+            return Ok(Err(rejection));
+        }
+        let why = match encoding.decode_command(payload) {
+            Ok(Decoded { value, ignored }) => {
+                if let Some(field) = ignored.filter(|_| !std::mem::replace(&mut self.has_ignored_field, true)) {
+                    let name = type_name::<C>();
+                    tracing::warn!(%index, field, "{name} has ignored a field in a committed command; if another release uses it, the replicas diverge");
+                }
+                return Ok(Ok(value));
+            }
+            Err(why) => format!("cannot decode the command at index {index} as {}: {why}", type_name::<C>()),
+        };
+        if encoding == Encoding::Lossless {
+            return Err(StorageError::Application(format!(
+                "{why}; nothing is lost: if an older release wrote the command, roll this node back; if a newer one did, upgrade this node; otherwise start the state machine that owns the data, or {}",
+                skip_hint(index)
+            )));
+        }
+        if index > self.options.accepted {
+            self.status.held = Some((self.status.held.map_or(index, |(first, _)| first), index));
+            self.note(Row::Held);
+            self.link.report(index, || format!("{why}; {}", accept_hint(index)));
+        }
+        Ok(Err(Response::Undecodable))
+    }
+
+    /// The session keeps a rejection, so that it holds for every attempt.
+    fn reject(&mut self, index: Index, once: Option<IdempotencyKey>, response: Response<'_>) -> Bytes {
+        let reply = response.encode();
+        if let Some(once) = once {
+            self.sessions.keep_reply(index, once, &reply);
+        }
+        reply
+    }
+
+    /// Raises the state's version, and returns the versions to migrate to.
+    fn migrate(&mut self, index: Index, version: u32) -> RangeInclusive<u32> {
+        let state = self.version();
+        if version > state {
+            self.status.versions.state = version;
+            self.note(Row::Versions);
+            self.staged.push(&self.context(index, version), Cause::Migration, &[], &[]);
+            self.written = Some(index);
+        }
+        state.saturating_add(1)..=version
+    }
+
+    fn confirm_skip(&mut self, index: Index, skipped: Index) -> Result<()> {
+        // In a recovery, the option without an effect means that the only state left already includes the entry.
+        let is_unavoidable = self.link.is_recovering.load(Ordering::Relaxed) && self.options.skips.contains(&skipped);
+        if self.status.unconfirmed.remove(&skipped) || is_unavoidable {
+            self.confirmed.insert(skipped);
+            self.note(Row::Skip(skipped));
+        } else if !self.confirmed.contains(&skipped) && (Index(1)..index).contains(&skipped) {
+            // A rebuild replays the entry, and must skip it then.
+            self.configure(|options| options.skips.extend([skipped]));
+            self.wrongly_applied = Some(skipped);
+            let what = format!(
+                "it includes entry {skipped}, which the group has skipped at index {index}; if this node stops, set skip_entry(Index({skipped})), then remove it and add it again with empty storage, or use Recovery::recover_with if no quorum is left"
+            );
+            return Err(StorageError::damaged("the state", what));
+        }
+        Ok(())
+    }
+
+    /// Withholds a reply that depends on a skip which the log may never confirm. The client retries.
+    #[inline]
+    fn unless_unconfirmed(&self, reply: Bytes) -> Bytes {
+        if self.status.unconfirmed.is_empty() { reply } else { Response::Unconfirmed.encode() }
+    }
+
+    fn note_ineffective(&mut self, index: Index) {
+        self.ineffective.insert(index.0);
+        self.note(Row::Ineffective(index.0));
+        if self.ineffective.len() > INEFFECTIVE_MAX
+            && let Some(oldest) = self.ineffective.pop_first()
+        {
+            self.ineffective_from = oldest.saturating_add(1);
+            self.note(Row::Ineffective(oldest));
+            self.note(Row::Clock);
+        }
+    }
+
+    /// Records an executed command, and returns its encoded reply. The replies of a batch share `buffer`.
+    pub fn finish(&mut self, call: Call<'_>, reply: &impl Serialize, buffer: &mut BytesMut) -> Bytes {
+        let (index, bytes_max) = (call.context.index(), call.once.map_or(DIRECT_REPLY_BYTES_MAX, |_| REPLY_BYTES_MAX));
+        let reply = self.respond(call.encoding, reply, bytes_max, buffer);
+        self.record(&call.context, Cause::Command(call.encoding), call.payload, &reply);
+        if let Some(once) = call.once {
+            self.sessions.keep_reply(index, once, &reply);
+            if let Some(observer) = self.link.observer.get() {
+                observer(index, once);
+            }
+        }
+        self.unless_unconfirmed(direct(reply))
+    }
+
+    /// Records a wake-up.
+    pub fn finish_wake(&mut self, context: &ApplyContext) {
+        self.record(context, Cause::Wake, &[], &[]);
+    }
+
+    /// Records a call into the application, and the deadlines that it has requested and withdrawn.
+    #[inline]
+    fn record(&mut self, context: &ApplyContext, cause: Cause, command: &[u8], response: &[u8]) {
+        self.staged.push(context, cause, command, response);
+        self.written = Some(context.index());
+        let is_counted = self.encoding == Encoding::Lossless;
+        for at in context.cancelled().iter().map(|deadline| deadline.as_millis()) {
+            match self.deadlines.entry(at) {
+                btree_map::Entry::Occupied(count) if *count.get() == 1 => _ = count.remove(),
+                count => _ = count.and_modify(|count| *count = count.saturating_sub(1)),
+            }
+            self.note(Row::Deadline(at));
+        }
+        for at in context.deadlines().iter().map(|deadline| deadline.as_millis()) {
+            let count = self.deadlines.entry(at).and_modify(|count| *count += u64::from(*count > 0));
+            count.or_insert(is_counted.into());
+            self.note(Row::Deadline(at));
+        }
+    }
+}
+
+/// Replaces a large reply with a note that the client should fetch it from its own replica.
+#[inline]
+fn direct(reply: Bytes) -> Bytes {
+    if reply.len() <= DIRECT_REPLY_BYTES_MAX { reply } else { Response::Stored.encode() }
+}

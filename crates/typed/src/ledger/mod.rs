@@ -1,0 +1,217 @@
+//! The replicated state around an application's own: sessions (C22), time and deadlines (C27), versions and skips
+//! (C20), and comparisons (C29).
+//!
+//! `rows.rs` stores it, `entries.rs` applies the log, `queries.rs` answers queries, and `publish.rs` passes the results
+//! to the node.
+
+mod entries;
+mod publish;
+mod queries;
+mod rows;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
+
+use bytes::{Bytes, BytesMut};
+use coracle_core::{Index, LogTime};
+use coracle_level::{internal::AlarmOnlyComparisons, machine::session_table::SessionTable};
+use coracle_storage::{Result, StorageError};
+use serde::Serialize;
+
+pub use self::{
+    entries::{Call, Step},
+    queries::Asked,
+    rows::Rows,
+};
+use crate::{
+    codec::Encoding,
+    history::Staged,
+    link::{Link, Status},
+    options::Options,
+    wire::Response,
+};
+
+/// Capacity up to which the buffer for encoding a reply is kept.
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
+
+/// Decides which entries reach the application, and records what they did.
+pub struct Ledger {
+    link: Arc<Link>,
+    options: Options,
+    status: Status,
+    /// Depends on the cluster format at the applied index.
+    encoding: Encoding,
+    sessions: SessionTable,
+    time: LogTime,
+    /// Number of requests for each deadline, or 0 if it cannot be withdrawn because they were not counted.
+    deadlines: BTreeMap<u64, u64>,
+    /// Indexes of the commands from `ineffective_from` on that had no effect.
+    ineffective: BTreeSet<u64>,
+    ineffective_from: u64,
+    /// Entries that the log says are skipped.
+    confirmed: BTreeSet<Index>,
+    /// An entry that this replica has applied, although the log says that it is skipped.
+    wrongly_applied: Option<Index>,
+    comparisons: AlarmOnlyComparisons,
+    /// Changed rows, or `None` if the ledger is stored only in snapshots.
+    changes: Option<BTreeMap<Bytes, Option<Bytes>>>,
+    /// Results that the node does not know yet.
+    staged: Staged,
+    has_new_comparisons: bool,
+    written: Option<Index>,
+    has_ignored_field: bool,
+    scratch: Vec<u8>,
+}
+
+impl Ledger {
+    /// Creates the ledger of an empty state. With `tracks_changes`, it collects rows for [`Ledger::take_changes`].
+    pub(crate) fn new(link: Arc<Link>, tracks_changes: bool) -> Ledger {
+        Ledger {
+            options: link.options(),
+            link,
+            status: Status::default(),
+            encoding: Encoding::Legacy,
+            sessions: SessionTable::new(tracks_changes),
+            time: LogTime::ZERO,
+            deadlines: BTreeMap::new(),
+            ineffective: BTreeSet::new(),
+            ineffective_from: 0,
+            confirmed: BTreeSet::new(),
+            wrongly_applied: None,
+            comparisons: AlarmOnlyComparisons::default(),
+            changes: tracks_changes.then(BTreeMap::new),
+            staged: Staged::default(),
+            has_new_comparisons: true,
+            written: None,
+            has_ignored_field: false,
+            scratch: Vec::new(),
+        }
+    }
+
+    /// Changes the node's options.
+    pub fn configure(&mut self, change: impl FnOnce(&mut Options)) {
+        change(&mut self.options);
+        self.link.options.lock().clone_from(&self.options);
+        self.release_accepted();
+        self.publish_status();
+    }
+
+    /// Returns the link to the node.
+    pub fn link(&self) -> &Arc<Link> {
+        &self.link
+    }
+
+    /// Returns the state's version.
+    pub(crate) fn version(&self) -> u32 {
+        self.status.versions.state
+    }
+
+    /// Returns the encoding of snapshots.
+    pub(crate) fn encoding(&self) -> Encoding {
+        self.encoding
+    }
+
+    /// Returns whether any difference between replicas counts.
+    pub fn is_exact(&self) -> bool {
+        self.options.is_exact
+    }
+
+    /// Returns the time of the last time entry.
+    pub fn time(&self) -> LogTime {
+        self.time
+    }
+
+    /// Returns the earliest deadline.
+    pub fn next_deadline(&self) -> Option<LogTime> {
+        self.deadlines.first_key_value().map(|(at, _)| LogTime::from_millis(*at))
+    }
+
+    /// Returns the entry without which this replica has to rebuild its state.
+    pub(crate) fn wrongly_applied(&self) -> Option<Index> {
+        self.wrongly_applied
+    }
+
+    /// Returns the last index that may be compacted, for a durable state at `applied`.
+    pub fn compactable(&self, applied: Index) -> Index {
+        let held = self.status.held.map(|(first, _)| first).into_iter().chain(self.status.unconfirmed.first().copied());
+        held.min().map_or(applied, |first| first.prev().min(applied))
+    }
+
+    /// Checks that a snapshot would not make the loss of a command permanent, or spread it.
+    ///
+    /// # Errors
+    /// Refuses the snapshot.
+    pub fn check_snapshot(&self) -> Result<()> {
+        let reason = match (self.status.held, self.status.unconfirmed.first()) {
+            (Some((first, last)), _) => self.describe_held(first, last),
+            (None, Some(index)) => format!("the skip of entry {index} is not recorded in the log yet"),
+            (None, None) => return Ok(()),
+        };
+        Err(StorageError::SnapshotRefused(reason))
+    }
+
+    fn describe_held(&self, first: Index, last: Index) -> String {
+        let commands = match first == last {
+            true => format!("the command at index {first}"),
+            false => format!("commands from index {first} to {last}"),
+        };
+        format!("{} has skipped {commands}, which it cannot decode; {}", self.link.type_name(), accept_hint(last))
+    }
+
+    /// Returns the error that stops a group because the application has panicked at `index`.
+    pub fn panicked(&self, index: Index, message: &str) -> StorageError {
+        StorageError::Application(format!(
+            "{} panicked at index {index}: {message}; nothing is lost: restart with a release that can apply this entry, or {}",
+            self.link.type_name(),
+            skip_hint(index)
+        ))
+    }
+
+    /// Encodes a result as a response. The responses of a batch share `buffer`.
+    fn respond(
+        &mut self,
+        encoding: Encoding,
+        result: &impl Serialize,
+        bytes_max: usize,
+        buffer: &mut BytesMut,
+    ) -> Bytes {
+        self.scratch.clear();
+        Response::Done(&[]).put(&mut self.scratch);
+        let response = match encoding.encode(result, &mut self.scratch) {
+            Ok(()) if self.scratch.len() > bytes_max => {
+                let reason = format!("reply too large: {} bytes, maximum {bytes_max}", self.scratch.len());
+                Response::Unencodable(&reason).encode()
+            }
+            Ok(()) if self.scratch.len() > SCRATCH_BYTES_MAX => std::mem::take(&mut self.scratch).into(),
+            Ok(()) => {
+                buffer.extend_from_slice(&self.scratch);
+                return buffer.split().freeze();
+            }
+            Err(reason) => Response::Unencodable(&reason).encode(),
+        };
+        self.scratch = Vec::new();
+        response
+    }
+}
+
+fn skip_hint(index: Index) -> String {
+    format!("discard it on all replicas by restarting with skip_entry(Index({index}))")
+}
+
+fn accept_hint(index: Index) -> String {
+    format!(
+        "if that is unexpected, restart with a release that can decode it, and with an empty database if the state is external; otherwise restart with accept_undecodable_up_to(Index({index})), so that the log can be compacted"
+    )
+}
+
+/// Returns the error that stops a node whose code is too old for `what`.
+pub(crate) fn check_version(what: &str, version: u32, supported: u32) -> Result<()> {
+    if version <= supported {
+        return Ok(());
+    }
+    let reason = format!("it has version {version}, but this node supports up to {supported}; upgrade the application");
+    Err(StorageError::io(format!("cannot use {what}"), io::Error::new(io::ErrorKind::Unsupported, reason)))
+}

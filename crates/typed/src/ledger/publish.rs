@@ -1,0 +1,106 @@
+//! Passes the results of applied entries to the node, once they are final on this replica.
+
+use std::{borrow::Cow, sync::atomic::Ordering};
+
+use coracle_core::{EntryBatch, EntryKind, Index};
+use coracle_level::internal::AlarmOnlyComparisons;
+
+use super::Ledger;
+use crate::{
+    codec::Encoding,
+    compare::{self, StateCopy},
+    history::History,
+};
+
+impl Ledger {
+    /// Splits entries so that each comparison which still needs a hash starts at the end of a part. A replay thus
+    /// copies the state for none of the finished ones.
+    pub fn parts(entries: &[EntryBatch]) -> impl Iterator<Item = Cow<'_, [EntryBatch]>> {
+        let mut ends = Vec::new();
+        for (index, entry) in entries.iter().flat_map(EntryBatch::iter).filter(|it| it.1.kind == EntryKind::Command) {
+            if AlarmOnlyComparisons::is_start(&entry.data) {
+                ends.push(index);
+            } else if let Some(round) = AlarmOnlyComparisons::finished_by(&entry.data) {
+                ends.retain(|start| *start != round);
+            }
+        }
+        let (whole, mut from) = (ends.is_empty().then_some(Cow::Borrowed(entries)), Index::ZERO);
+        let last = whole.is_none().then_some(Index::MAX);
+        let parts = ends.into_iter().chain(last).map(move |to| {
+            let part: Vec<_> =
+                entries.iter().filter_map(|run| run.slice(from.max(run.first()), to.min(run.last()))).collect();
+            from = Index(to.0.saturating_add(1));
+            Cow::Owned(part)
+        });
+        whole.into_iter().chain(parts).filter(|part| !part.is_empty())
+    }
+
+    /// Returns whether the entry at `applied` has started a comparison, for which [`Ledger::publish`] needs a copy.
+    pub fn needs_copy(&self, applied: Index) -> bool {
+        self.comparisons.open_round() == Some(applied)
+            && self.status.unconfirmed.is_empty()
+            && self.link.comparisons().node().is_some()
+    }
+
+    /// Returns whether an operator has requested the comparison in progress.
+    pub fn is_comparison_requested(&self) -> bool {
+        self.comparisons.is_requested()
+    }
+
+    /// Gives up hashing the state, and drops the copy.
+    pub fn drop_copy(&self) {
+        if self.link.comparisons().hashing().is_some() {
+            self.comparisons.publish_without_hash(self.link.comparisons());
+        }
+    }
+
+    /// Publishes the results of the entries since the last call. Without `copy`, the replica reports no hash in a
+    /// comparison that has started.
+    pub fn publish(&mut self, copy: Option<StateCopy>) {
+        let is_changed = self.publish_status() || !self.staged.is_empty();
+        if !self.staged.is_empty() {
+            self.link.history.lock().append(&mut self.staged, self.options.history_bytes);
+        }
+        if is_changed && self.link.history_changed.receiver_count() > 0 {
+            self.link.history_changed.send_replace(());
+        }
+        let (feed, is_exact) = (self.link.comparisons(), self.options.is_exact);
+        if let Some(index) = self.written.take() {
+            feed.set_written(index.0, self.time);
+        }
+        match (std::mem::take(&mut self.has_new_comparisons), copy) {
+            (_, Some(copy)) => {
+                let version = compare::hash_version(self.link.supported(), is_exact);
+                self.comparisons.publish_start(feed, version, compare::in_pieces(copy, self.hash(), is_exact));
+            }
+            (true, None) => self.comparisons.publish(feed),
+            (false, None) => {}
+        }
+    }
+
+    /// Publishes a state at `applied` that was opened, installed or reset.
+    pub fn publish_new(&mut self, applied: Index) {
+        *self.link.history.lock() = History::after(applied);
+        self.link.history_changed.send_replace(());
+        self.link.comparisons().forget_copy();
+        self.link.take_reports();
+        if let Some((first, last)) = self.status.held {
+            self.link.report(last, || self.describe_held(first, last));
+        }
+        self.publish(None);
+    }
+
+    /// Returns whether the status has changed.
+    pub(super) fn publish_status(&self) -> bool {
+        let is_checked = self.encoding == Encoding::Lossless;
+        let has_switched = is_checked && !self.link.is_checked.load(Ordering::Relaxed);
+        if has_switched {
+            self.link.is_checked.store(true, Ordering::Relaxed);
+        }
+        let is_changed = has_switched || *self.link.status.borrow() != self.status;
+        if is_changed {
+            self.link.status.send_replace(self.status.clone());
+        }
+        is_changed
+    }
+}

@@ -1,0 +1,178 @@
+//! The ledger as rows, so that an external state writes only those that change. Integers are big-endian.
+//!
+//! | Key | Value |
+//! |---|---|
+//! | `C` | log time (u64), first index covered by the `K` rows (u64) |
+//! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 10 |
+//! | `F` | empty; exists from cluster format 10 on |
+//! | `K`, index of a command that had no effect (u64) | empty |
+//! | `R` | the table of replica comparisons |
+//! | `S`, index of a skipped entry (u64) | 1 if the log confirms the skip, or else 0 (u8) |
+//! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
+//! | `z` | first and last undecodable command that is not accepted (u64 each) |
+//! | another lowercase letter, and more | a row of the session table |
+//!
+//! `z` and unconfirmed `S` rows are local, and in no snapshot. Version 0.1.2 ignores `z`, and refuses a state with `S`.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::{Buf, BufMut, Bytes};
+use coracle_core::{Index, LogTime, NodeId};
+use coracle_level::{internal::AlarmOnlyComparisons, machine::session_table::SessionTable};
+use coracle_storage::{KvBatch, KvOp, Result, StorageError};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::{Ledger, check_version};
+use crate::{codec::Encoding, link::Link};
+
+/// A ledger's rows, by key.
+pub type Rows = BTreeMap<Bytes, Bytes>;
+
+/// A row that is not the session table's.
+#[derive(Clone, Copy)]
+pub(super) enum Row {
+    Clock,
+    Deadline(u64),
+    Format,
+    Ineffective(u64),
+    Comparisons,
+    Skip(Index),
+    Versions,
+    Held,
+}
+
+impl Row {
+    fn key(self) -> Bytes {
+        let numbered = |kind: u8, number: u64| [&[kind][..], &number.to_be_bytes()].concat().into();
+        match self {
+            Row::Clock => "C".into(),
+            Row::Deadline(at) => numbered(b'D', at),
+            Row::Format => "F".into(),
+            Row::Ineffective(index) => numbered(b'K', index),
+            Row::Comparisons => "R".into(),
+            Row::Skip(index) => numbered(b'S', index.0),
+            Row::Versions => "V".into(),
+            Row::Held => "z".into(),
+        }
+    }
+}
+
+impl Ledger {
+    /// Loads a ledger. With `tracks_changes`, it collects changed rows for [`Ledger::take_changes`].
+    ///
+    /// # Errors
+    /// Fails if a row is corrupt, or the state's version is above this code's.
+    pub fn load(link: Arc<Link>, rows: Rows, tracks_changes: bool) -> Result<Ledger> {
+        let mut ledger = Ledger::new(link, tracks_changes);
+        for (key, value) in rows.iter().filter(|(key, _)| !matches!(key.first(), Some(b'a'..=b'y'))) {
+            let place = || format!("the record \"{}\"", key[..key.len().min(64)].escape_ascii());
+            ledger.load_row(key, value).ok_or_else(|| StorageError::damaged(place(), "it cannot be decoded"))?;
+        }
+        check_version("the state", ledger.version(), ledger.link.supported())?;
+        ledger.sessions = SessionTable::load(rows, tracks_changes)?;
+        ledger.release_accepted();
+        Ok(ledger)
+    }
+
+    fn load_row(&mut self, key: &[u8], mut value: &[u8]) -> Option<()> {
+        let (&kind, mut number) = key.split_first()?;
+        match (kind, number.len(), value.len()) {
+            (b'C', 0, 16) => {
+                (self.time, self.ineffective_from) = (LogTime::from_millis(value.get_u64()), value.get_u64())
+            }
+            (b'D', 8, 0 | 8) => self.deadlines.extend([(number.get_u64(), value.try_get_u64().unwrap_or(0))]),
+            (b'F', 0, 0) => self.encoding = Encoding::Lossless,
+            (b'K', 8, 0) => self.ineffective.extend([number.get_u64()]),
+            (b'R', 0, _) => self.comparisons = AlarmOnlyComparisons::decode(value)?,
+            (b'S', 8, 1) if value == [0] => self.status.unconfirmed.extend([Index(number.get_u64())]),
+            (b'S', 8, 1) => self.confirmed.extend([Index(number.get_u64())]),
+            (b'V', 0, len) if len % 12 == 4 => {
+                self.status.versions.state = value.get_u32();
+                while value.has_remaining() {
+                    self.status.versions.members.insert(NodeId(value.get_u64()), value.get_u32());
+                }
+            }
+            (b'z', 0, 16) => self.status.held = Some((Index(value.get_u64()), Index(value.get_u64()))),
+            (b'z', 1.., _) => {}
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Returns a row's value, or `None` if the row does not exist.
+    fn value(&self, row: Row) -> Option<Bytes> {
+        let numbers = |numbers: &[u64]| numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
+        Some(match row {
+            Row::Clock => numbers(&[self.time.as_millis(), self.ineffective_from]),
+            Row::Deadline(at) => numbers(Some(*self.deadlines.get(&at)?).filter(|count| *count > 0).as_slice()),
+            Row::Format => (self.encoding == Encoding::Lossless).then(Bytes::new)?,
+            Row::Ineffective(index) => self.ineffective.contains(&index).then(Bytes::new)?,
+            Row::Comparisons => self.comparisons.encode()?,
+            Row::Skip(index) => Bytes::from(vec![u8::from(self.confirmed.contains(&index))]),
+            Row::Versions => {
+                let mut value = self.version().to_be_bytes().to_vec();
+                for (node, version) in &self.status.versions.members {
+                    value.put_u64(node.0);
+                    value.put_u32(*version);
+                }
+                value.into()
+            }
+            Row::Held => self.status.held.map(|(first, last)| numbers(&[first.0, last.0]))?,
+        })
+    }
+
+    /// Returns the rows that the log alone determines, except for the session table's.
+    fn own_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let rows = [Row::Clock, Row::Versions, Row::Format, Row::Comparisons].into_iter();
+        let rows = rows.chain(self.deadlines.keys().copied().map(Row::Deadline));
+        let rows = rows.chain(self.ineffective.iter().copied().map(Row::Ineffective));
+        let rows = rows.chain(self.confirmed.iter().copied().map(Row::Skip));
+        rows.filter_map(|row| Some((row.key(), self.value(row)?)))
+    }
+
+    /// Returns the rows of a snapshot.
+    pub(crate) fn rows(&self) -> Vec<(Bytes, Bytes)> {
+        self.own_rows().chain(self.sessions.rows()).collect()
+    }
+
+    /// Returns the hash that replicas compare. It omits the sessions, because a new release may word a reply
+    /// differently when it replays the log.
+    pub(crate) fn hash(&self) -> u64 {
+        self.own_rows().fold(0, |hash, (key, value)| xxh3_64_with_seed(&value, xxh3_64_with_seed(&key, hash)))
+    }
+
+    /// Hashes the sessions regardless of the order of their bytes, because a reply may contain a `HashMap`.
+    pub(crate) fn session_hash(&self) -> u64 {
+        let bytes = self.sessions.rows().into_iter().flat_map(|(key, value)| key.into_iter().chain(value));
+        bytes.fold(0, |hash, byte| xxh3_64(&[byte]).wrapping_add(hash))
+    }
+
+    /// Returns the rows that have changed since the last call.
+    pub fn take_changes(&mut self) -> KvBatch {
+        let own = self.changes.as_mut().map(std::mem::take).unwrap_or_default();
+        let own = own.into_iter().map(|(key, value)| match value {
+            Some(value) => KvOp::Put(key, value),
+            None => KvOp::Delete(key),
+        });
+        own.chain(self.sessions.take_changes()).collect()
+    }
+
+    /// Records that a row has changed.
+    #[inline]
+    pub(super) fn note(&mut self, row: Row) {
+        if let Some(value) = self.changes.is_some().then(|| self.value(row))
+            && let Some(changes) = &mut self.changes
+        {
+            changes.insert(row.key(), value);
+        }
+    }
+
+    /// Stops holding the undecodable commands whose loss the application has accepted.
+    pub(super) fn release_accepted(&mut self) {
+        let accepted = self.options.accepted;
+        if let Some((_, last)) = self.status.held.filter(|(first, _)| *first <= accepted) {
+            self.status.held = (accepted < last).then(|| (accepted.next(), last));
+            self.note(Row::Held);
+        }
+    }
+}

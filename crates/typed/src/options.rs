@@ -1,0 +1,79 @@
+//! The options that in-memory and external state machines share.
+
+use std::collections::BTreeSet;
+
+use coracle_core::Index;
+
+/// One node's options for a typed state machine.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Entries whose calls into the application are left out.
+    pub skips: BTreeSet<Index>,
+    /// Last index up to which undecodable commands may be compacted.
+    pub accepted: Index,
+    /// Whether the state is migrated without waiting for a command.
+    pub migrates_early: bool,
+    /// Whether any difference between replicas raises the alarm.
+    pub is_exact: bool,
+    /// Size of the recent changes that are kept in memory.
+    pub history_bytes: usize,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        let (skips, accepted) = (BTreeSet::new(), Index::ZERO);
+        Options { skips, accepted, migrates_early: false, is_exact: false, history_bytes: 4 << 20 }
+    }
+}
+
+/// Defines the setters for [`Options`], in a type that has a method `configure`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! option_setters {
+    () => {
+        /// Migrates the state as soon as all members support this code's `VERSION`, so that queries need not wait for
+        /// the first new command. The upgrade can then no longer be rolled back once it has reached the last member.
+        #[must_use]
+        pub fn migrate_early(self) -> Self {
+            self.configure(|options| options.migrates_early = true)
+        }
+
+        /// Makes replica comparisons treat every difference as a divergence. Set it on all nodes.
+        ///
+        /// By default, a difference in the order of a sequence is only a warning, because serde cannot tell a `Vec`
+        /// from a `HashSet` or a `BinaryHeap`. The same goes for the bytes of a custom or external snapshot. The order
+        /// of a map never matters.
+        #[must_use]
+        pub fn compare_exactly(self) -> Self {
+            self.configure(|options| options.is_exact = true)
+        }
+
+        /// Sets how many bytes of recent commands, replies and wake-ups are kept in memory for `TypedHandle::changes`.
+        /// Default: 4 MiB.
+        #[must_use]
+        pub fn change_history(self, bytes: usize) -> Self {
+            self.configure(|options| options.history_bytes = bytes)
+        }
+
+        /// Skips the command or wake-up at `index` **on every replica**, even if it has already been acknowledged. This
+        /// is the last resort for an entry that stops the group, and that no fixed release can apply.
+        ///
+        /// Restart each stopped node with this option. Such a node answers nothing until it has recorded the skip in
+        /// the log, which needs a quorum and cluster format 10. A replica that has applied the entry then rebuilds its
+        /// state without it, or stops and explains how to do so.
+        ///
+        /// Remove the option once all logs are compacted past the entry. Never set it for another group or a restored
+        /// cluster, where the index names another entry.
+        #[must_use]
+        pub fn skip_entry(self, index: $crate::internal::Index) -> Self {
+            self.configure(|options| options.skips.extend([index]))
+        }
+
+        /// Accepts the loss of all commands up to `index` that this code cannot decode, and that were proposed before
+        /// cluster format 10. Until then, each of them raises an alarm, and keeps the log from being compacted.
+        #[must_use]
+        pub fn accept_undecodable_up_to(self, index: $crate::internal::Index) -> Self {
+            self.configure(|options| options.accepted = index)
+        }
+    };
+}

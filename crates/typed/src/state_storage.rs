@@ -1,0 +1,113 @@
+//! The two ways to serialize an in-memory state: with serde, or with the application's own code.
+
+use std::io::{Cursor, Read};
+
+use coracle_storage::StorageError;
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{
+    CustomSnapshot,
+    codec::{Decoded, Encoding, encode_comparable},
+    compare::StateCopy,
+    related,
+};
+
+/// The version and the encoding of a serialized state.
+pub(crate) type Form = (u32, Encoding);
+/// The form of an initial state.
+pub(crate) const INITIAL: Form = (1, Encoding::Lossless);
+
+/// Loads a serialized state into a separate value, and drops it.
+pub(crate) type Trial = Box<dyn FnOnce(&[u8]) -> Result<(), String> + Send>;
+
+pub(crate) trait StateStorage<M>: Send + Sync {
+    fn save(&self, machine: &M, form: Form, out: &mut Vec<u8>) -> Result<(), StorageError>;
+    fn load(&self, machine: &mut M, form: Form, state: &mut dyn Read) -> Result<(), String>;
+    /// Returns `None` if there is no separate value to load into.
+    fn trial(&self, machine: &M, form: Form) -> Option<Trial>;
+    fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String>;
+    /// Returns the serialized initial state, if it is known.
+    fn initial(&self, machine: &M) -> Option<Vec<u8>>;
+}
+
+pub(crate) struct WithSerde {
+    initial: Option<Vec<u8>>,
+}
+
+impl WithSerde {
+    pub(crate) fn new(machine: &impl Serialize) -> WithSerde {
+        let mut initial = Vec::new();
+        WithSerde { initial: INITIAL.1.encode(machine, &mut initial).ok().map(|()| initial) }
+    }
+}
+
+impl<M: Serialize + DeserializeOwned> StateStorage<M> for WithSerde {
+    fn save(&self, machine: &M, (_, encoding): Form, out: &mut Vec<u8>) -> Result<(), StorageError> {
+        let refused = |why| StorageError::SnapshotRefused(format!("cannot serialize the state: {why}"));
+        encoding.encode(machine, out).map_err(refused)
+    }
+
+    fn load(&self, machine: &mut M, (_, encoding): Form, state: &mut dyn Read) -> Result<(), String> {
+        // Some types borrow their text, which needs all bytes at once.
+        let mut bytes = Vec::new();
+        state.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+        let Decoded { value, ignored } = decode(encoding, &bytes)?;
+        if let Some(field) = ignored {
+            let name = std::any::type_name::<M>();
+            tracing::warn!(
+                field,
+                "{name} has ignored a field in a snapshot; unless it was removed on purpose, roll back before the next snapshot erases it"
+            );
+        }
+        *machine = value;
+        Ok(())
+    }
+
+    fn trial(&self, _: &M, (_, encoding): Form) -> Option<Trial> {
+        let load: fn(Encoding, &[u8]) -> Result<(), String> = |encoding, bytes| decode::<M>(encoding, bytes).map(drop);
+        Some(Box::new(move |bytes| load(encoding, bytes)))
+    }
+
+    fn copy(&self, machine: &M, _: Form) -> Result<StateCopy, String> {
+        encode_comparable(machine).map(StateCopy::Value)
+    }
+
+    fn initial(&self, _: &M) -> Option<Vec<u8>> {
+        self.initial.clone()
+    }
+}
+
+fn decode<M: Serialize + DeserializeOwned>(encoding: Encoding, bytes: &[u8]) -> Result<Decoded<M>, String> {
+    let decoded = encoding.decode_state(bytes)?;
+    related::check_fields(bytes, &decoded.value).map(|()| decoded)
+}
+
+pub(crate) struct WithCustom;
+
+impl<M: CustomSnapshot + Send + 'static> StateStorage<M> for WithCustom {
+    fn save(&self, machine: &M, (version, _): Form, out: &mut Vec<u8>) -> Result<(), StorageError> {
+        machine
+            .save(version, out)
+            .map_err(|error| StorageError::io("serialize the state", std::io::Error::other(error)))
+    }
+
+    fn load(&self, machine: &mut M, (version, _): Form, state: &mut dyn Read) -> Result<(), String> {
+        machine.load(version, state).map_err(|error| error.to_string())
+    }
+
+    fn trial(&self, machine: &M, form: Form) -> Option<Trial> {
+        let mut spare = machine.spare()?;
+        Some(Box::new(move |mut bytes| WithCustom.load(&mut spare, form, &mut bytes)))
+    }
+
+    fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String> {
+        let mut bytes = Vec::new();
+        self.save(machine, form, &mut bytes).map_err(|error| error.to_string())?;
+        Ok(StateCopy::Opaque(Box::new(Cursor::new(bytes))))
+    }
+
+    fn initial(&self, machine: &M) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.save(&machine.spare()?, INITIAL, &mut bytes).ok().map(|()| bytes)
+    }
+}
