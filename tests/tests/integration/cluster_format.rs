@@ -91,7 +91,8 @@ fn works_with_newer_nodes(release: Release, query: &str) {
     let mut cluster = Cluster::configured(3, &[], |nodes| {
         let data = nodes[0].data.clone();
         nodes[0].store_in_files(data, query);
-        nodes[0].program = Some(released.clone());
+        // The second such node keeps the cluster from switching its format.
+        nodes[..2].iter_mut().for_each(|node| node.program = Some(released.clone()));
     });
     cluster.cli(&["put", "before", "1"]).expect(0);
     for program in [None, Some(released)] {
@@ -101,9 +102,9 @@ fn works_with_newer_nodes(release: Release, query: &str) {
         cluster.nodes[0].start();
         cluster.nodes[0].expect_ready();
     }
-    // Without node 2, a majority needs the node of the released version.
-    cluster.nodes[2].kill();
-    cluster.nodes[2].wait();
+    // Without node 1, a majority needs both versions.
+    cluster.nodes[1].kill();
+    cluster.nodes[1].wait();
     eventually("a majority with both versions accepts writes", || {
         let output = cluster.cli(&["put", "after", "2"]);
         if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }

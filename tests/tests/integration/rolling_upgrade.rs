@@ -76,7 +76,7 @@ async fn upgrade_and_replace_under_load(release: Release) {
         if granted.code == Some(0) { Ok(()) } else { Err(granted.stderr) }
     });
     check_ledger(&cluster, ledger).await;
-    check_downgrade(&mut cluster, release, &released);
+    check_downgrade(&mut cluster, &released);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,13 +106,9 @@ async fn check_ledger(cluster: &Cluster, ledger: Ledger) {
     }
 }
 
-/// Checks that a release opens a directory in the latest format if it supports that, and otherwise leaves it usable.
+/// Checks that a release refuses a directory in the latest format, and leaves it usable.
 #[track_caller]
-fn check_downgrade(cluster: &mut Cluster, release: Release, older: &Path) {
-    if release.format == FORMAT_MAX {
-        restart_with(cluster, 0, Some(older));
-        return;
-    }
+fn check_downgrade(cluster: &mut Cluster, older: &Path) {
     let node = &mut cluster.nodes[0];
     stop(node);
     node.program = Some(older.to_owned());
@@ -205,7 +201,7 @@ async fn keeps_format_until_the_last_upgrade(release: Release) {
     check_redis_ports(&cluster, &addresses, &[2], FORMAT_MAX);
     ledger.wait_for_progress();
     check_ledger(&cluster, ledger).await;
-    check_downgrade(&mut cluster, release, &previous);
+    check_downgrade(&mut cluster, &previous);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -36,6 +36,7 @@ fn options(group: u64, of: u64) -> GroupOptions {
     options.replica.raft.heartbeat_interval = Duration::from_millis(50);
     options.replica.raft.election_timeout_min = Duration::from_millis(300);
     options.replica.raft.election_timeout_max = Duration::from_millis(600);
+    options.replica.raft.disk_write_max = DEADLINE;
     options
 }
 
@@ -66,6 +67,24 @@ async fn propose(node: &Node) -> String {
             Ok(reply) => return String::from_utf8(reply.data.to_vec()).unwrap(),
             Err(error) => assert!(tokio::time::Instant::now() < deadline, "deadline missed: {error}"),
         }
+    }
+}
+
+/// Waits for a leader, and lengthens the timeouts so that neither a busy machine nor a hung disk deposes it.
+async fn keep_leader(nodes: &[Node]) {
+    let usual = options(1, 1).replica.raft;
+    let set = |min, max| nodes.iter().for_each(|node| node.set_timeouts(usual.heartbeat_interval, min..=max).unwrap());
+    loop {
+        propose(&nodes[0]).await;
+        set(2 * DEADLINE, 3 * DEADLINE);
+        let mut are_led = true;
+        for node in nodes {
+            are_led = are_led && node.query("", Consistency::Linearizable).await.is_ok();
+        }
+        if are_led {
+            return;
+        }
+        set(usual.election_timeout_min, usual.election_timeout_max);
     }
 }
 
@@ -234,7 +253,7 @@ async fn a_hundred_groups_on_three_processes_share_a_few_syncs() {
     let processes = open_all(&network, &stores).await;
     let groups = start_all(&processes, 1..=GROUPS).await;
     for nodes in &groups {
-        propose(&nodes[0]).await;
+        keep_leader(nodes).await;
     }
     let are_equal = || {
         let index = |node: &Node| (node.status().last_index, node.status().durable_index);

@@ -39,7 +39,7 @@ async fn start_with(
     timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_bootstrap_times_out_and_names_the_nodes_without_an_answer() {
     let elsewhere = || vec![Address::memory(8), Address::memory(9)];
     let cases = [

@@ -31,7 +31,11 @@ fn forty_seeds_hold_every_invariant() {
 fn check_setting(setting: &str, milestone: &str) {
     let mut sum = Report::default();
     let factor = std::env::var("CORACLE_TEST_FACTOR").map_or(1, |factor| factor.parse().unwrap());
-    for seed in 0..20 * factor {
+    for seed in 0..200 * factor {
+        // A rare milestone may need more seeds.
+        if seed >= 20 * factor && sum.milestones.of(milestone) > 0 {
+            break;
+        }
         let nodes = if seed < 20 { Nodes::Exactly(3) } else { Nodes::Mixed };
         let drawn = Plan::draw(seed, &options(nodes)).to_string();
         let changed = drawn.replace(&format!("{setting} = false"), &format!("{setting} = true"));
