@@ -95,6 +95,7 @@ impl Builder {
         };
         let kv = settings.kv.resolve(settings.start.command_timeout);
         let (group, limits, mut start) = (options.group, kv.limits.clone(), settings.start);
+        let mode = options.founding.clone();
         let (store, machine, new_store, start) = blocking(move || {
             let (store, new_store) = match process.store {
                 Some(store) => (store.open(&process.store_options)?, None),
@@ -105,7 +106,7 @@ impl Builder {
                     (store, Some(url).filter(|url| is_new && *url != StorageUrl::Memory))
                 }
             };
-            let machine = Machine::open(settings.machine, &*store, group, limits, &mut start)?;
+            let machine = Machine::open(settings.machine, &*store, group, limits, &mode, &mut start)?;
             Ok((store, machine, new_store, start))
         })
         .await?;

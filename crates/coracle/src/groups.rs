@@ -298,9 +298,10 @@ impl GroupBuilder {
         let _reservation = process.groups.reserve(options.group)?;
         let (store, group, limits) = (process.groups.store()?, options.group, kv.limits.clone());
         let (id, custom, mut start) = (process.id(), settings.machine, settings.start);
+        let mode = options.founding.clone();
         let turn = process.opening.acquire().await;
         let (Machine { machine, changes, .. }, space, start) = blocking(move || {
-            let machine = Machine::open(custom, &*store, group, limits, &mut start)?.on_node(id);
+            let machine = Machine::open(custom, &*store, group, limits, &mode, &mut start)?.on_node(id);
             let space = Space::new(&store, group, &machine, kv.disk_reserve, &mut start);
             Ok((machine, space, start))
         })

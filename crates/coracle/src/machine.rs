@@ -6,14 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{GroupId, NodeId};
+use coracle_core::{GroupId, Index, NodeId};
 use coracle_level::{
     internal::{ComparisonFeed, SizeFeed},
     machine::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, UserFeed},
     procedure::ProcedureFeed,
     store::Limits,
 };
-use coracle_node::{Configuration, StartOptions};
+use coracle_node::{BootstrapMode, Configuration, StartOptions};
 use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
 use coracle_typed::internal::Link;
 
@@ -75,6 +75,7 @@ impl Machine {
         store: &dyn Store,
         group: GroupId,
         limits: Limits,
+        mode: &BootstrapMode,
         start: &mut StartOptions,
     ) -> Result<Machine, BuildError> {
         let kind = custom.as_ref().map_or(MachineKind::KeyValue, |custom| custom.machine.kind());
@@ -89,6 +90,7 @@ impl Machine {
         }
         if let Some(Machine { changes: MachineChanges::Typed(link), .. }) = &custom {
             start.command_check = Some(link.command_check());
+            check_skips(link, store, group, mode)?;
         }
         let options = LevelOptions { limits, ..LevelOptions::default() };
         match custom {
@@ -96,4 +98,18 @@ impl Machine {
             None => Ok(Machine::new(LevelMachine::open(store.kv(group)?, options)?)),
         }
     }
+}
+
+/// Refuses to skip an entry that may not exist yet. It would otherwise be whichever command comes to have that index.
+fn check_skips(link: &Link, store: &dyn Store, group: GroupId, mode: &BootstrapMode) -> Result<(), BuildError> {
+    let Some(index) = link.options().skips.pop_last() else { return Ok(()) };
+    let last = store.log().recover(group, 0)?.last_index;
+    let will_join = last == Index::ZERO && !matches!(mode, BootstrapMode::Alone | BootstrapMode::Peers(_));
+    if index <= last || will_join {
+        return Ok(());
+    }
+    let what = format!(
+        "cannot skip entry {index}: this node's log ends at index {last}; start it without skip_entry, and add the option if it stops at that entry"
+    );
+    Err(Configuration::Invalid { what }.into())
 }

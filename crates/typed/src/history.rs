@@ -80,9 +80,9 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Creates the history of a state that starts at `applied`.
-    pub(crate) fn after(applied: Index) -> History {
-        History { known_from: if applied == Index::ZERO { applied } else { applied.next() }, ..History::default() }
+    /// Creates the history of a state whose last change was at index `changed`.
+    pub(crate) fn after(changed: Index) -> History {
+        History { known_from: if changed == Index::ZERO { changed } else { changed.next() }, ..History::default() }
     }
 
     /// Appends a batch. The older changes are first reduced to `bytes_max`, so the latest batch is always complete.

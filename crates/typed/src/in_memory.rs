@@ -238,19 +238,24 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
         let unusable = |why| {
             StorageError::Application(format!(
-                "cannot load the snapshot at index {index} as {}: {why}; nothing is lost: start the state machine and the release that wrote it",
+                "cannot load the snapshot at index {index} as {}: {why}; the snapshot is untouched: start the state machine that owns it, in a release that can load it",
                 type_name::<M>()
             ))
         };
         let mut snapshot = BufReader::new(snapshot);
         let mut rows = snapshot::read_head(&mut snapshot, M::VERSION)?;
         let sample = Sample::take::<M>(&mut rows).map_err(unusable)?;
-        let ledger = Ledger::load(self.ledger.link().clone(), rows, false)?;
-        self.storage.load(&mut self.machine, (ledger.version(), ledger.encoding()), &mut snapshot).map_err(unusable)?;
+        let mut ledger = Ledger::load(self.ledger.link().clone(), rows, false)?;
+        let form = (ledger.version(), ledger.encoding());
+        let ignored = self.storage.load(&mut self.machine, form, &mut snapshot).map_err(unusable)?;
         // The last read verifies the checksum.
         io::copy(&mut snapshot, &mut io::sink()).map_err(snapshot::unreadable)?;
+        ledger.publish_new(index);
+        if let Some(ignored) = ignored {
+            ledger.note_ignored(index, "the snapshot", ignored);
+            ledger.publish(None);
+        }
         (self.ledger, self.sample, self.applied) = (ledger, sample, Applied { applied: index, flushed: index });
-        self.ledger.publish_new(index);
         Ok(())
     }
 

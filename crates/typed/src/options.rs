@@ -62,15 +62,16 @@ macro_rules! option_setters {
         /// the log, which needs a quorum and cluster format 10. A replica that has applied the entry then rebuilds its
         /// state without it, or stops and explains how to do so.
         ///
-        /// Remove the option once all logs are compacted past the entry. Never set it for another group or a restored
-        /// cluster, where the index names another entry.
+        /// A node refuses to start if its log does not reach `index`, unless it is empty and joins a cluster. Remove
+        /// the option once all logs are compacted past the entry, and never set it for another group.
         #[must_use]
         pub fn skip_entry(self, index: $crate::internal::Index) -> Self {
             self.configure(|options| options.skips.extend([index]))
         }
 
-        /// Accepts the loss of all commands up to `index` that this code cannot decode, and that were proposed before
-        /// cluster format 10. Until then, each of them raises an alarm, and keeps the log from being compacted.
+        /// Accepts the loss of the data up to `index` that this code has skipped: commands from before cluster format
+        /// 10 that it cannot decode, and fields that seem to have been renamed. Until then, such data raises an alarm,
+        /// and keeps the log from being compacted.
         #[must_use]
         pub fn accept_undecodable_up_to(self, index: $crate::internal::Index) -> Self {
             self.configure(|options| options.accepted = index)

@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     CustomSnapshot,
-    codec::{Decoded, Encoding, encode_comparable},
+    codec::{Decoded, Encoding, Ignored, encode_comparable},
     compare::StateCopy,
     related,
 };
@@ -22,7 +22,7 @@ pub(crate) type Trial = Box<dyn FnOnce(&[u8]) -> Result<(), String> + Send>;
 
 pub(crate) trait StateStorage<M>: Send + Sync {
     fn save(&self, machine: &M, form: Form, out: &mut Vec<u8>) -> Result<(), StorageError>;
-    fn load(&self, machine: &mut M, form: Form, state: &mut dyn Read) -> Result<(), String>;
+    fn load(&self, machine: &mut M, form: Form, state: &mut dyn Read) -> Result<Option<Ignored>, String>;
     /// Returns `None` if there is no separate value to load into.
     fn trial(&self, machine: &M, form: Form) -> Option<Trial>;
     fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String>;
@@ -47,20 +47,13 @@ impl<M: Serialize + DeserializeOwned> StateStorage<M> for WithSerde {
         encoding.encode(machine, out).map_err(refused)
     }
 
-    fn load(&self, machine: &mut M, (_, encoding): Form, state: &mut dyn Read) -> Result<(), String> {
+    fn load(&self, machine: &mut M, (_, encoding): Form, state: &mut dyn Read) -> Result<Option<Ignored>, String> {
         // Some types borrow their text, which needs all bytes at once.
         let mut bytes = Vec::new();
         state.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
         let Decoded { value, ignored } = decode(encoding, &bytes)?;
-        if let Some(field) = ignored {
-            let name = std::any::type_name::<M>();
-            tracing::warn!(
-                field,
-                "{name} has ignored a field in a snapshot; unless it was removed on purpose, roll back before the next snapshot erases it"
-            );
-        }
         *machine = value;
-        Ok(())
+        Ok(ignored)
     }
 
     fn trial(&self, _: &M, (_, encoding): Form) -> Option<Trial> {
@@ -91,13 +84,13 @@ impl<M: CustomSnapshot + Send + 'static> StateStorage<M> for WithCustom {
             .map_err(|error| StorageError::io("serialize the state", std::io::Error::other(error)))
     }
 
-    fn load(&self, machine: &mut M, (version, _): Form, state: &mut dyn Read) -> Result<(), String> {
-        machine.load(version, state).map_err(|error| error.to_string())
+    fn load(&self, machine: &mut M, (version, _): Form, state: &mut dyn Read) -> Result<Option<Ignored>, String> {
+        machine.load(version, state).map(|()| None).map_err(|error| error.to_string())
     }
 
     fn trial(&self, machine: &M, form: Form) -> Option<Trial> {
         let mut spare = machine.spare()?;
-        Some(Box::new(move |mut bytes| WithCustom.load(&mut spare, form, &mut bytes)))
+        Some(Box::new(move |mut bytes| WithCustom.load(&mut spare, form, &mut bytes).map(drop)))
     }
 
     fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String> {

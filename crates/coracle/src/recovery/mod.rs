@@ -74,7 +74,7 @@ pub enum RecoveryError {
     },
     /// The data belongs to a custom state machine.
     #[error(
-        "{place} contains no key-value data: it belongs to {machine}; use the application that wrote it, which can call coracle::Recovery::recover_with, or run `coracle backup` while it is running"
+        "{place} contains no key-value data: it belongs to {machine}; use the application that wrote it, which can call coracle::Recovery::restore or recover_with, and serves `coracle backup` while it runs"
     )]
     CustomMachine {
         /// Location of the data.

@@ -181,9 +181,14 @@ impl<S: TypedExternalState> TypedExternal<S> {
     fn apply_part(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
         let end = ExternalDriver::position_after(self.stored.position, entries);
         let (mut is_retry, mut own, at) = (false, Vec::new(), Cell::new(None));
-        let attempt = async || match std::mem::replace(&mut is_retry, true) {
-            false => self.stored.transact(entries, end, &mut own, &at).await,
-            true => self.stored.repeat(entries, end, &mut own, &at).await,
+        let attempt = async || {
+            let attempt = match std::mem::replace(&mut is_retry, true) {
+                false => self.stored.transact(entries, end, &mut own, &at).await,
+                true => self.stored.repeat(entries, end, &mut own, &at).await,
+            };
+            // The driver only knows the end of the batch, which is the wrong entry to skip.
+            attempt
+                .map_err(|error| at.get().map(|index| format!("entry {index} failed: {error}").into()).unwrap_or(error))
         };
         match catch_unwind(AssertUnwindSafe(|| self.driver.retry("apply", end.index, attempt))) {
             Ok(applied) => applied??,

@@ -11,7 +11,7 @@ use serde::{
 };
 
 use super::{
-    Decoded, Encoding,
+    Decoded, Encoding, Ignored,
     token::{MARK, NIL, Token, take_value},
 };
 
@@ -21,13 +21,16 @@ type Scalar<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
 /// Maximum number of nested options for each level of containers. Options take no bytes, so they need their own limit.
 const OPTIONS_PER_LEVEL: usize = 4;
 /// Stands for the buffers behind `tag`, `untagged` and `flatten`, which hide the types that they are read into.
-const BUFFERED: &str = "";
+const BUFFERED: &str = "marks";
+/// Stands for binary data in those buffers, which JSON has as a list. A `String` would accept it as text.
+const BINARY: &str = "binary";
 
 /// Decodes a value with up to `depth_max` levels.
 ///
 /// A field like `Option<Option<T>>` is often read with a `deserialize_with` function that handles only the inner
 /// option, because JSON drops the outer one. Such a type misreads a marked `nil`: it fails, or yields a value with
-/// other marks. Decoding then starts again, and ignores the marks for that type.
+/// other marks. Decoding then starts again, and ignores the marks for that type. Buffered binary data is retried as a
+/// list in the same way.
 pub(super) fn decode<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Decoded<T>, String>
 where
     T: Serialize + DeserializeOwned,
@@ -68,21 +71,29 @@ fn attempt<'de, T: DeserializeOwned>(
         levels_left: depth_max,
         options_left: depth_max.saturating_mul(OPTIONS_PER_LEVEL),
         key: &[],
+        unread: (0, None),
         ignored: None,
         unmarked: unmarked.to_vec(),
         marked: Vec::new(),
         blamed: None,
     };
     let decoded = match T::deserialize(&mut decoder) {
-        Ok(value) if decoder.bytes.is_empty() => Ok(Decoded { value, ignored: decoder.ignored.map(str::to_owned) }),
+        Ok(value) if decoder.bytes.is_empty() => Ok(Decoded { value, ignored: decoder.ignored.take() }),
         Ok(_) => Err("unexpected bytes follow the value".to_owned()),
         Err(error) => Err(error.to_string()),
     };
     (decoded, decoder)
 }
 
-fn count_marks(mut bytes: &[u8]) -> usize {
-    std::iter::from_fn(|| Token::take(&mut bytes)).filter(|token| *token == Token::Mark).count()
+/// Counts the marks, and the binary values.
+fn count_marks(mut bytes: &[u8]) -> (usize, usize) {
+    std::iter::from_fn(|| Token::take(&mut bytes)).fold((0, 0), |(marks, binaries), token| {
+        (marks + usize::from(token == Token::Mark), binaries + usize::from(is_binary(token)))
+    })
+}
+
+fn is_binary(token: Token<'_>) -> bool {
+    matches!(token, Token::Scalar([0xc4..=0xc6, ..]))
 }
 
 struct Decoder<'de> {
@@ -91,8 +102,9 @@ struct Decoder<'de> {
     options_left: usize,
     /// The bytes from the latest map key on.
     key: &'de [u8],
-    /// The first field with a value that the type has no place for.
-    ignored: Option<&'de str>,
+    /// The number of fields that the current struct has no place for, and the first of them that has a value.
+    unread: (usize, Option<&'de str>),
+    ignored: Option<Ignored>,
     /// The visitors that read a marked `nil` as a plain one.
     unmarked: Vec<&'static str>,
     /// The other visitors that have met a mark.
@@ -183,6 +195,13 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         self.skip_marks(BUFFERED);
         match self.token()? {
+            token @ Token::Scalar(scalar) if is_binary(token) => {
+                if self.unmarked.contains(&BINARY) {
+                    return Scalar::from_read_ref(scalar).deserialize_seq(visitor);
+                }
+                self.blame(BINARY);
+                Scalar::from_read_ref(scalar).deserialize_any(visitor)
+            }
             Token::Scalar(scalar) => Scalar::from_read_ref(scalar).deserialize_any(visitor),
             Token::Array(len) => self.nested(len, |elements| visitor.visit_seq(elements)),
             Token::Map(len) => self.nested(len, |elements| visitor.visit_map(elements)),
@@ -233,6 +252,35 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         visitor.visit_newtype_struct(self)
     }
 
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match self.scalar() {
+            Some(mut scalar) => scalar.deserialize_any(visitor),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.deserialize_bytes(visitor)
+    }
+
+    fn deserialize_struct<V>(self, _: &'static str, fields: &'static [&'static str], visitor: V) -> Result<V::Value>
+    where
+        V: Visitor<'de>,
+    {
+        let mut rest = self.bytes;
+        let Some(Token::Map(len)) = Token::take(&mut rest) else { return self.deserialize_any(visitor) };
+        self.bytes = rest;
+        let outer = std::mem::take(&mut self.unread);
+        let value = self.nested(len, |elements| visitor.visit_map(elements));
+        if let (count, Some(field)) = std::mem::replace(&mut self.unread, outer) {
+            let is_renamed = (len as usize).saturating_sub(count) < fields.len();
+            if self.ignored.as_ref().is_none_or(|earlier| is_renamed && !earlier.is_renamed) {
+                self.ignored = Some(Ignored { field: field.to_owned(), is_renamed });
+            }
+        }
+        value
+    }
+
     /// Also accepts binary data.
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.scalar() {
@@ -262,15 +310,16 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.ignored.is_none() && self.bytes.first() != Some(&NIL) {
-            self.ignored = rmp::decode::read_str_from_slice(self.key).ok().map(|(name, _)| name);
+        self.unread.0 += 1;
+        if self.unread.1.is_none() && self.bytes.first() != Some(&NIL) {
+            self.unread.1 = rmp::decode::read_str_from_slice(self.key).ok().map(|(name, _)| name);
         }
         take_value(&mut self.bytes).ok_or_else(|| Error::custom("the value is truncated"))?;
         visitor.visit_unit()
     }
 
     forward_to_deserialize_any! {
-        bool f32 f64 char bytes byte_buf unit unit_struct map struct identifier
+        bool f32 f64 char unit unit_struct map identifier
     }
 }
 
@@ -353,7 +402,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         self.contents()?.deserialize_seq(visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value> {
-        self.contents()?.deserialize_any(visitor)
+    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value> {
+        self.contents()?.deserialize_struct("", fields, visitor)
     }
 }

@@ -32,8 +32,16 @@ pub enum Encoding {
 /// A decoded value.
 pub(crate) struct Decoded<T> {
     pub(crate) value: T,
-    /// The first field that the type has no place for, if that is known. Its contents are lost.
-    pub(crate) ignored: Option<String>,
+    /// Unknown for the legacy encoding, and inside `tag`, `untagged` and `flatten`.
+    pub(crate) ignored: Option<Ignored>,
+}
+
+/// A field whose contents are lost, because the type has no place for it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Ignored {
+    pub(crate) field: String,
+    /// Whether the same struct also has a field that received no value.
+    pub(crate) is_renamed: bool,
 }
 
 impl Encoding {

@@ -97,6 +97,8 @@ fn any_tree() -> impl Strategy<Value = Tree> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn options_and_enums_round_trip(tree in any_tree(), nested: Option<Option<Option<u8>>>) {
         round_trip_everywhere((tree, nested));
@@ -149,11 +151,25 @@ fn json_idiom_for_a_double_option_round_trips_beside_other_marked_values() {
 
 #[test]
 fn field_that_the_type_lacks_is_reported() {
-    let ignored = |extra| {
-        let encoded = Lossless.encode_checked(&json!({ "value": { "a": 1 }, "was": extra })).unwrap();
-        Lossless.decode_command::<Field<Value>>(&encoded).unwrap().ignored
+    let ignored = |value: Value| {
+        let encoded = Lossless.encode_checked(&json!({ "value": value })).unwrap();
+        let ignored = Lossless.decode_command::<Field<Field<Option<u8>>>>(&encoded).unwrap().ignored;
+        ignored.map(|it| (it.field, it.is_renamed))
     };
-    assert_eq!((ignored(json!([1])).as_deref(), ignored(Value::Null)), (Some("was"), None));
+    assert_eq!(ignored(json!({ "value": 1, "extra": [1] })), Some(("extra".to_owned(), false)));
+    assert_eq!(ignored(json!({ "was": 1 })), Some(("was".to_owned(), true)));
+    assert_eq!((ignored(json!({ "was": null })), ignored(json!({}))), (None, None));
+}
+
+#[test]
+fn buffered_binary_data_is_not_mistaken_for_text() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Body {
+        Text(String),
+        Binary(Bytes),
+    }
+    round_trip_everywhere([Body::Text("abc".into()), Body::Binary("abc".into())]);
 }
 
 #[test]

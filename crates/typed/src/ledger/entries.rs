@@ -65,7 +65,7 @@ impl Ledger {
             EntryKind::Noop => Step::Nothing,
             EntryKind::Membership => {
                 if let Ok(membership) = Membership::decode(entry.data.clone()) {
-                    self.set_members(&membership);
+                    self.set_members(index, &membership);
                 }
                 Step::Nothing
             }
@@ -76,12 +76,12 @@ impl Ledger {
         ApplyContext::new(index, self.time, version).with_pending(self.deadlines.len())
     }
 
-    fn set_members(&mut self, membership: &Membership) {
+    fn set_members(&mut self, index: Index, membership: &Membership) {
         let members = &mut self.status.versions.members;
         *members = membership.nodes.iter().map(|node| (node.id, members.get(&node.id).copied().unwrap_or(1))).collect();
         self.note(Row::Versions);
         if self.encoding == Encoding::Legacy && Encoding::of_format(membership.format()) == Encoding::Lossless {
-            self.encoding = Encoding::Lossless;
+            (self.encoding, self.changed) = (Encoding::Lossless, index);
             self.note(Row::Format);
         }
     }
@@ -134,7 +134,10 @@ impl Ledger {
             }
             Some(Command::Migrate(version)) => match self.check_accepted(index, version, is_skipped)? {
                 Some(rejection) => rejection.encode(),
-                None => return Ok(Step::Migrate(self.migrate(index, version), done())),
+                None => {
+                    self.early_migration = Some(index);
+                    return Ok(Step::Migrate(self.migrate(index, version), done()));
+                }
             },
             Some(Command::Skip(skipped)) => self.confirm_skip(index, skipped).map(|()| done())?,
             None => match has_format.then(|| self.comparisons.apply(index, self.time, data)).flatten() {
@@ -188,10 +191,7 @@ impl Ledger {
         }
         let why = match encoding.decode_command(payload) {
             Ok(Decoded { value, ignored }) => {
-                if let Some(field) = ignored.filter(|_| !std::mem::replace(&mut self.has_ignored_field, true)) {
-                    let name = type_name::<C>();
-                    tracing::warn!(%index, field, "{name} has ignored a field in a committed command; if another release uses it, the replicas diverge");
-                }
+                ignored.into_iter().for_each(|ignored| self.note_ignored(index, "a committed command", ignored));
                 return Ok(Ok(value));
             }
             Err(why) => format!("cannot decode the command at index {index} as {}: {why}", type_name::<C>()),
@@ -202,9 +202,7 @@ impl Ledger {
                 skip_hint(index)
             )));
         }
-        if index > self.options.accepted {
-            self.status.held = Some((self.status.held.map_or(index, |(first, _)| first), index));
-            self.note(Row::Held);
+        if self.hold(index) {
             self.link.report(index, || format!("{why}; {}", accept_hint(index)));
         }
         Ok(Err(Response::Undecodable))
@@ -226,7 +224,7 @@ impl Ledger {
             self.status.versions.state = version;
             self.note(Row::Versions);
             self.staged.push(&self.context(index, version), Cause::Migration, &[], &[]);
-            self.written = Some(index);
+            self.changed = index;
         }
         state.saturating_add(1)..=version
     }
@@ -242,7 +240,7 @@ impl Ledger {
             self.configure(|options| options.skips.extend([skipped]));
             self.wrongly_applied = Some(skipped);
             let what = format!(
-                "it includes entry {skipped}, which the group has skipped at index {index}; if this node stops, set skip_entry(Index({skipped})), then remove it and add it again with empty storage, or use Recovery::recover_with if no quorum is left"
+                "it includes entry {skipped}, which the group has skipped at index {index}; if this node stops, restart it with skip_entry(Index({skipped})) and an empty database, if it has one; if it stops again, replace it, or use Recovery::recover_with if no quorum is left"
             );
             return Err(StorageError::damaged("the state", what));
         }
@@ -290,7 +288,7 @@ impl Ledger {
     #[inline]
     fn record(&mut self, context: &ApplyContext, cause: Cause, command: &[u8], response: &[u8]) {
         self.staged.push(context, cause, command, response);
-        self.written = Some(context.index());
+        self.changed = context.index();
         let is_counted = self.encoding == Encoding::Lossless;
         for at in context.cancelled().iter().map(|deadline| deadline.as_millis()) {
             match self.deadlines.entry(at) {

@@ -21,13 +21,14 @@ use coracle_level::{internal::AlarmOnlyComparisons, machine::session_table::Sess
 use coracle_storage::{Result, StorageError};
 use serde::Serialize;
 
+use self::rows::Row;
 pub use self::{
     entries::{Call, Step},
     queries::Asked,
     rows::Rows,
 };
 use crate::{
-    codec::Encoding,
+    codec::{Encoding, Ignored},
     history::Staged,
     link::{Link, Status},
     options::Options,
@@ -56,13 +57,16 @@ pub struct Ledger {
     /// An entry that this replica has applied, although the log says that it is skipped.
     wrongly_applied: Option<Index>,
     comparisons: AlarmOnlyComparisons,
+    /// The last entry that has called the application, or else the switch to cluster format 10.
+    changed: Index,
     /// Changed rows, or `None` if the ledger is stored only in snapshots.
     changes: Option<BTreeMap<Bytes, Option<Bytes>>>,
     /// Results that the node does not know yet.
     staged: Staged,
     has_new_comparisons: bool,
-    written: Option<Index>,
     has_ignored_field: bool,
+    /// The latest entry that only migrates. Skipping it would not help, because the node would propose another.
+    early_migration: Option<Index>,
     scratch: Vec<u8>,
 }
 
@@ -85,8 +89,9 @@ impl Ledger {
             changes: tracks_changes.then(BTreeMap::new),
             staged: Staged::default(),
             has_new_comparisons: true,
-            written: None,
+            changed: Index::ZERO,
             has_ignored_field: false,
+            early_migration: None,
             scratch: Vec::new(),
         }
     }
@@ -154,19 +159,46 @@ impl Ledger {
     }
 
     fn describe_held(&self, first: Index, last: Index) -> String {
-        let commands = match first == last {
-            true => format!("the command at index {first}"),
-            false => format!("commands from index {first} to {last}"),
-        };
-        format!("{} has skipped {commands}, which it cannot decode; {}", self.link.type_name(), accept_hint(last))
+        let place = if first == last { format!("index {first}") } else { format!("indexes {first} to {last}") };
+        let name = self.link.type_name();
+        format!(
+            "{name} has skipped commands or renamed fields that it cannot decode, at {place}; {}",
+            accept_hint(last)
+        )
+    }
+
+    /// Keeps the log from `index` on, unless the application has accepted what was lost there. Returns whether it has
+    /// not.
+    fn hold(&mut self, index: Index) -> bool {
+        if index > self.options.accepted {
+            self.status.held = Some((self.status.held.map_or(index, |(first, _)| first), index));
+            self.note(Row::Held);
+        }
+        index > self.options.accepted
+    }
+
+    /// Reports a field that serde has ignored in `what`. Removing a field is an ordinary change, and so is reading one
+    /// from a newer release, so only a field that looks renamed keeps the log.
+    pub(crate) fn note_ignored(&mut self, index: Index, what: &str, Ignored { field, is_renamed }: Ignored) {
+        let (name, was_held) = (self.link.type_name(), self.status.held.is_some());
+        if is_renamed && self.hold(index) {
+            if !was_held {
+                tracing::error!(%index, field, "{name} has lost a field in {what} that seems to have been renamed; the log is not compacted until you restore its name with #[serde(rename)], or accept the loss with accept_undecodable_up_to");
+            }
+        } else if !std::mem::replace(&mut self.has_ignored_field, true) {
+            tracing::warn!(%index, field, "{name} has ignored a field in {what}; if another release still uses it, the replicas diverge");
+        }
     }
 
     /// Returns the error that stops a group because the application has panicked at `index`.
     pub fn panicked(&self, index: Index, message: &str) -> StorageError {
+        let fix = match self.early_migration == Some(index) {
+            true => "whose `migrate` does not panic".to_owned(),
+            false => format!("that can apply this entry, or {}", skip_hint(index)),
+        };
+        let name = self.link.type_name();
         StorageError::Application(format!(
-            "{} panicked at index {index}: {message}; nothing is lost: restart with a release that can apply this entry, or {}",
-            self.link.type_name(),
-            skip_hint(index)
+            "{name} panicked at index {index}: {message}; nothing is lost: restart with a release {fix}"
         ))
     }
 
@@ -198,7 +230,9 @@ impl Ledger {
 }
 
 fn skip_hint(index: Index) -> String {
-    format!("discard it on all replicas by restarting with skip_entry(Index({index}))")
+    format!(
+        "as a last resort, if no replica can apply it, discard it on all of them by restarting with skip_entry(Index({index}))"
+    )
 }
 
 fn accept_hint(index: Index) -> String {

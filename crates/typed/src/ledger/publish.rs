@@ -60,14 +60,12 @@ impl Ledger {
         let is_changed = self.publish_status() || !self.staged.is_empty();
         if !self.staged.is_empty() {
             self.link.history.lock().append(&mut self.staged, self.options.history_bytes);
+            self.link.comparisons().set_written(self.changed.0, self.time);
         }
         if is_changed && self.link.history_changed.receiver_count() > 0 {
             self.link.history_changed.send_replace(());
         }
         let (feed, is_exact) = (self.link.comparisons(), self.options.is_exact);
-        if let Some(index) = self.written.take() {
-            feed.set_written(index.0, self.time);
-        }
         match (std::mem::take(&mut self.has_new_comparisons), copy) {
             (_, Some(copy)) => {
                 let version = compare::hash_version(self.link.supported(), is_exact);
@@ -80,7 +78,8 @@ impl Ledger {
 
     /// Publishes a state at `applied` that was opened, installed or reset.
     pub fn publish_new(&mut self, applied: Index) {
-        *self.link.history.lock() = History::after(applied);
+        let changed = if self.encoding == Encoding::Lossless { self.changed } else { applied };
+        *self.link.history.lock() = History::after(changed);
         self.link.history_changed.send_replace(());
         self.link.comparisons().forget_copy();
         self.link.take_reports();

@@ -4,12 +4,12 @@
 //! |---|---|
 //! | `C` | log time (u64), first index covered by the `K` rows (u64) |
 //! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 10 |
-//! | `F` | empty; exists from cluster format 10 on |
+//! | `F` | last index that has changed the application's state (u64); exists from cluster format 10 on |
 //! | `K`, index of a command that had no effect (u64) | empty |
 //! | `R` | the table of replica comparisons |
 //! | `S`, index of a skipped entry (u64) | 1 if the log confirms the skip, or else 0 (u8) |
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
-//! | `z` | first and last undecodable command that is not accepted (u64 each) |
+//! | `z` | first and last index with undecodable data whose loss is not accepted (u64 each) |
 //! | another lowercase letter, and more | a row of the session table |
 //!
 //! `z` and unconfirmed `S` rows are local, and in no snapshot. Version 0.1.2 ignores `z`, and refuses a state with `S`.
@@ -81,7 +81,7 @@ impl Ledger {
                 (self.time, self.ineffective_from) = (LogTime::from_millis(value.get_u64()), value.get_u64())
             }
             (b'D', 8, 0 | 8) => self.deadlines.extend([(number.get_u64(), value.try_get_u64().unwrap_or(0))]),
-            (b'F', 0, 0) => self.encoding = Encoding::Lossless,
+            (b'F', 0, 8) => (self.encoding, self.changed) = (Encoding::Lossless, Index(value.get_u64())),
             (b'K', 8, 0) => self.ineffective.extend([number.get_u64()]),
             (b'R', 0, _) => self.comparisons = AlarmOnlyComparisons::decode(value)?,
             (b'S', 8, 1) if value == [0] => self.status.unconfirmed.extend([Index(number.get_u64())]),
@@ -105,7 +105,7 @@ impl Ledger {
         Some(match row {
             Row::Clock => numbers(&[self.time.as_millis(), self.ineffective_from]),
             Row::Deadline(at) => numbers(Some(*self.deadlines.get(&at)?).filter(|count| *count > 0).as_slice()),
-            Row::Format => (self.encoding == Encoding::Lossless).then(Bytes::new)?,
+            Row::Format => (self.encoding == Encoding::Lossless).then(|| numbers(&[self.changed.0]))?,
             Row::Ineffective(index) => self.ineffective.contains(&index).then(Bytes::new)?,
             Row::Comparisons => self.comparisons.encode()?,
             Row::Skip(index) => Bytes::from(vec![u8::from(self.confirmed.contains(&index))]),
@@ -149,6 +149,9 @@ impl Ledger {
 
     /// Returns the rows that have changed since the last call.
     pub fn take_changes(&mut self) -> KvBatch {
+        if self.encoding == Encoding::Lossless && !self.staged.is_empty() {
+            self.note(Row::Format);
+        }
         let own = self.changes.as_mut().map(std::mem::take).unwrap_or_default();
         let own = own.into_iter().map(|(key, value)| match value {
             Some(value) => KvOp::Put(key, value),

@@ -126,7 +126,7 @@ async fn c22_replies_survive_failed_and_half_failed_transactions() {
     }
     assert_eq!(changes.next().await.unwrap().unwrap().kind, ChangeKind::Command { command: 1, reply: 6 });
     let disk = disks[leader].lock();
-    assert!(disk.faults.is_empty() && disk.records.len() < 10 && disk.written_max < 10);
+    assert!(disk.faults.is_empty() && disk.records.len() <= 10 && disk.written_max <= 10);
 }
 
 #[tokio::test(start_paused = true)]

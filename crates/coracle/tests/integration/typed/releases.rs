@@ -252,6 +252,24 @@ async fn c20_undecodable_command_of_an_older_format_raises_an_alarm_and_keeps_th
     assert!(node.snapshot().await.unwrap() >= last);
 }
 
+#[tokio::test(start_paused = true)]
+async fn c20_renamed_optional_field_keeps_the_log_until_it_is_restored() {
+    #[derive(Serialize, Deserialize)]
+    enum Renamed {
+        Deposit { amount: Option<u64> },
+    }
+    release!(Forgetful, 1, Renamed, |balance, Renamed::Deposit { amount }, _| balance + amount.unwrap_or(0));
+    let cluster = TestCluster::start_with(1, with::<One>).await;
+    cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
+    cluster.reconfigure(with::<Forgetful>);
+    let node = cluster.restart(0).await;
+    assert_eq!(balance::<Forgetful>(&cluster, 0).await, 0);
+    assert!(matches!(node.snapshot().await, Err(RequestError::SnapshotRefused(why)) if why.contains("renamed")));
+    cluster.reconfigure(with::<One>);
+    cluster.restart(0).await;
+    assert_eq!(balance::<One>(&cluster, 0).await, 100);
+}
+
 /// Returns the index that a panic's message tells the operator to skip.
 fn index_to_skip(message: &str) -> Index {
     assert!(message.contains("releases::Fragile panicked at index ") && message.contains("unlucky"), "{message}");
@@ -269,6 +287,8 @@ async fn c20_skip_gets_past_a_command_that_has_stopped_every_node() {
     for node in 0..3 {
         cluster.stop(node).await;
     }
+    cluster.reconfigure(|_, builder| builder.state_machine(Typed::new(Fragile::default()).skip_entry(Index(4711))));
+    assert!(cluster.try_restart(0).await.unwrap_err().to_string().contains("cannot skip entry 4711"));
     cluster.reconfigure(move |_, builder| builder.state_machine(Typed::new(Fragile::default()).skip_entry(index)));
     let alone = cluster.restart(0).await.typed::<Fragile>().unwrap().with_consistency(Consistency::Stale);
     cluster.restart(1).await;

@@ -303,3 +303,24 @@ async fn fixture_reveals_an_incompatible_release() {
     let message = panic_of(async { drop(replay_fixture(&path, || Typed::new(List::<String>(Vec::new())))) }).await;
     assert!(message.contains("cannot decode the command at index"), "{message}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn c07_snapshot_with_a_renamed_field_is_not_replaced_until_the_loss_is_accepted() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Before {
+        memo: Option<u8>,
+    }
+    #[derive(Clone, Serialize, Deserialize)]
+    struct After {
+        note: Option<u8>,
+    }
+    let (cluster, values) = list::<Before>(10).await;
+    values.propose(Before { memo: Some(1) }).await.unwrap();
+    cluster.converge().await;
+    let index = cluster.node(0).snapshot().await.unwrap();
+    for accepted in [Index::ZERO, index] {
+        let open = move || Typed::new(List::<After>(Vec::new())).accept_undecodable_up_to(accepted);
+        cluster.reconfigure(move |_, builder| builder.state_machine(open()));
+        assert_eq!(cluster.restart(0).await.snapshot().await.is_ok(), accepted == index);
+    }
+}

@@ -128,8 +128,13 @@ async fn changes_report_what_is_no_longer_in_memory() {
         panic!("the history is unbounded");
     };
     assert!(timer.changes(first_available).next().await.unwrap().is_ok());
-    let snapshot = cluster.node(0).snapshot().await.unwrap();
-    let mut changes = cluster.restart(0).await.typed::<Timer>().unwrap().changes(snapshot);
-    let compacted = TypedError::Compacted { requested: snapshot, first_available: snapshot.next() };
-    assert_eq!((changes.next().await, changes.next().await), (Some(Err(compacted)), None));
+    let last = timer.query_with_index(()).await.unwrap().0;
+    cluster.restart(0).await.typed::<Timer>().unwrap().query(()).await.unwrap();
+    assert!(cluster.node(0).snapshot().await.unwrap() > last);
+    let timer = cluster.restart(0).await.typed::<Timer>().unwrap();
+    let (mut behind, mut current) = (timer.changes(last), timer.changes(last.next()));
+    let compacted = TypedError::Compacted { requested: last, first_available: last.next() };
+    assert_eq!((behind.next().await, behind.next().await), (Some(Err(compacted)), None));
+    let reply = timer.propose(Command::Now).await.unwrap();
+    assert_eq!(current.next().await.unwrap().unwrap().kind, ChangeKind::Command { command: Command::Now, reply });
 }

@@ -1,6 +1,6 @@
 //! Backups of custom state machines. The commands check and copy them without looking inside.
 
-use std::io::{BufReader, Cursor, Read};
+use std::io::{self, BufReader, Cursor, Read};
 
 use coracle::{Recovery, RecoveryError, RestoredGroup, StorageUrl, StoreOptions};
 use serde_json::{Value as Json, json};
@@ -23,6 +23,34 @@ pub(super) fn detect<R: Read>(name: &str, mut from: R) -> Outcome<(bool, impl Re
     let read = from.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
     read.map_err(|error| Failure::io(format_args!("could not read {name}"), &error))?;
     Ok((coracle::is_custom_backup(&head), Cursor::new(head).chain(from)))
+}
+
+/// A reader that can start again, as long as it has not gone far beyond a backup's header.
+///
+/// A restore marks its destination before it reads anything, so it cannot [`detect`] the kind of backup first.
+pub(super) struct Rewindable<R> {
+    from: R,
+    head: Vec<u8>,
+}
+
+impl<R: Read> Rewindable<R> {
+    pub(super) fn new(from: R) -> Rewindable<R> {
+        Rewindable { from, head: Vec::new() }
+    }
+
+    pub(super) fn rewind(self) -> impl Read {
+        Cursor::new(self.head).chain(self.from)
+    }
+}
+
+impl<R: Read> Read for Rewindable<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let len = self.from.read(out)?;
+        if self.head.len() < PIECE_BYTES {
+            self.head.extend_from_slice(&out[..len]);
+        }
+        Ok(len)
+    }
 }
 
 /// Reads a backup to its end, and checks it.

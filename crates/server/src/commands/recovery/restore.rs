@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     LossArgs, RevisionArgs, as_json, blocking,
-    custom::{self, Summary},
+    custom::{self, Rewindable, Summary},
     describe, give_to_owner, load, origin,
     source::{Source, unreadable},
 };
@@ -114,24 +114,25 @@ fn create(
     // An existing directory keeps its owner. A new one gets that of the directory around it.
     let existing = directory.and_then(|path| path.ancestors().find(|path| path.exists())).unwrap_or(Path::new("."));
     let bar = progress::of_file(source.input.bytes);
-    let (is_custom, mut reader) = custom::detect(&source.input.name, bar.wrap_read(&mut source.input.reader))?;
-    let restored = match (is_custom, start.requested()) {
-        (true, Some(_)) => Err(Failure::new(Code::Usage, "--revision needs a backup of the key-value store")),
-        (true, None) => custom::restore(&source.input.name, reader, &storage, name),
-        (false, revision) => match coracle::restore_at(&storage, &StoreOptions::default(), name, &mut reader, revision)
+    let mut reader = Rewindable::new(bar.wrap_read(&mut source.input.reader));
+    let restored = coracle::restore_at(&storage, &StoreOptions::default(), name, &mut reader, start.requested());
+    let is_custom = matches!(restored, Err(RecoveryError::CustomMachine { .. }));
+    let restored = match restored {
+        Ok(restored) => {
+            bar.finish_and_clear();
+            start.warn_if_repeatable(restored.revision);
+            Ok(summary(&restored, given.as_ref(), name))
+        }
+        Err(_) if is_custom && start.requested().is_some() => {
+            Err(Failure::new(Code::Usage, "--revision needs a backup of the key-value store"))
+        }
+        Err(_) if is_custom => custom::restore(&source.input.name, reader.rewind(), &storage, name),
+        Err(RecoveryError::Store(BuildError::Storage(ref error @ StorageError::Damaged { ref place, .. })))
+            if directory.is_none_or(|path| !place.contains(&path.display().to_string())) =>
         {
-            Ok(restored) => {
-                bar.finish_and_clear();
-                start.warn_if_repeatable(restored.revision);
-                Ok(summary(&restored, given.as_ref(), name))
-            }
-            Err(RecoveryError::Store(BuildError::Storage(ref error @ StorageError::Damaged { ref place, .. })))
-                if directory.is_none_or(|path| !place.contains(&path.display().to_string())) =>
-            {
-                Err(unreadable(&source.input.name, error))
-            }
-            Err(error) => Err(error.into()),
-        },
+            Err(unreadable(&source.input.name, error))
+        }
+        Err(error) => Err(error.into()),
     };
     bar.finish_and_clear();
     let restored = restored?;
