@@ -160,5 +160,8 @@ async fn c32_deleting_a_replica_on_disk_reclaims_its_space() {
     node.db().put("later", "yes").await.unwrap();
     let back = second.group(7).join(THREE).start().await.unwrap();
     node.wait_until_voter(back.id(), crate::common::DEADLINE).await.unwrap();
+    // A voter has the log, but may still need longer than a request's timeout to apply it.
+    let applied = node.status().applied_index;
+    crate::common::wait_until("the replica has applied the log", || back.status().applied_index >= applied).await;
     assert_eq!(back.db().get_many(["0", "later"]).await.unwrap(), [None, Some("yes".into())]);
 }
