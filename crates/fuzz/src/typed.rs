@@ -83,7 +83,7 @@ pub(crate) fn typed(data: &[u8]) {
     machine.state_hash();
 }
 
-/// Whatever decodes must round-trip.
+/// Checks that every decoded value round-trips.
 fn value(data: &[u8]) {
     for encoding in [Encoding::Legacy, Encoding::Lossless] {
         if let Ok(value) = encoding.decode::<Value>(data) {

@@ -54,7 +54,7 @@ pub(crate) struct Member {
     pub(super) is_outgoing: bool,
 }
 
-/// How a state machine treats replicas that differ.
+/// The response of a state machine to replicas that differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
     Rebuild,
