@@ -56,6 +56,8 @@ use tempfile::TempDir;
 const FIXTURES: [&str; 7] =
     ["file", "file-killed", "file-memory", "file-memory-killed", "sled", "sled-killed", "redis"];
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
+/// Option for commands that sync or check a password, which can exceed the default of 10 s on a busy machine.
+const PATIENT: &str = "--timeout=50s";
 /// Password of all users.
 const PASSWORD: &str = "fixture-password";
 
@@ -119,7 +121,7 @@ impl Single {
         let credentials = self.cluster.folder().join("admin");
         fs::write(&credentials, format!("admin:{PASSWORD}")).unwrap();
         let mut command = Command::new(node.program.as_ref().unwrap());
-        run(command.args(["--endpoints", &node.endpoint(), "--credentials"]).arg(credentials).args(args));
+        run(command.args(["--endpoints", &node.endpoint(), PATIENT, "--credentials"]).arg(credentials).args(args));
     }
 }
 
@@ -191,7 +193,7 @@ async fn write_base(single: &Single) {
     let mut redis = single.redis(None);
     REDIS_WRITES.iter().for_each(|line| command(line).exec(&mut redis).unwrap());
     let password = text(&single.cluster.folder().join("password"));
-    let add = |name, role| ["user", "add", name, "--role", role, "--password-file", &password];
+    let add = |name, role| ["user", "add", name, "--role", role, "--password-file", &password, PATIENT];
     single.cluster.cli(&add("admin", "admin")).expect(0);
     for name in ["app", "demoted", "removed"] {
         single.admin(&add(name, "write:app:"));
@@ -368,7 +370,7 @@ async fn check_backup(release: Release) {
     });
     check_all(release, &restored).await;
     let single = Single::start(|_| {});
-    single.cluster.cli(&["restore", &backup, "--prefix", ""]).expect(0);
+    single.cluster.cli(&["restore", &backup, "--prefix", "", PATIENT]).expect(0);
     check_keys(release, &single, None).await;
 }
 
@@ -378,7 +380,7 @@ async fn check_dumps(release: Release) {
         let single = Single::start(|_| {});
         command("ZADD app:zset 9 two 10 extra").exec(&mut single.redis(None)).unwrap();
         let dump = fs::read(folder.path().join(file)).unwrap();
-        coracle_with(["load", "--endpoints", &single.cluster.endpoints()], &dump).expect(0);
+        coracle_with(["load", PATIENT, "--endpoints", &single.cluster.endpoints()], &dump).expect(0);
         check_keys(release, &single, None).await;
     }
 }

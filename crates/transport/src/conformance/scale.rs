@@ -189,7 +189,12 @@ pub(super) async fn questions_share_connections(factory: &dyn Factory) -> Verdic
             }
         });
     }
-    ends("all questions are answered", questions.join_all()).await;
+    // The time limit applies to each answer: together they take seconds of CPU time in a debug build.
+    while let Some(asked) = ends("another question is answered", questions.join_next()).await {
+        if let Err(error) = asked {
+            std::panic::resume_unwind(error.into_panic());
+        }
+    }
     let connections = proxy.map_or(1, |proxy| proxy.accepted());
     assert!(connections <= 30, "{GROUPS} questions took {connections} connections");
     Verdict::Passed
