@@ -12,6 +12,8 @@ use self::{encoder::Encoder, token::Token};
 
 /// Maximum nesting depth of a value. Deserializers recurse, so a deeper command could overflow every replica's stack.
 const DEPTH_MAX: usize = 128;
+/// Initial room for an encoded request.
+const REQUEST_BYTES: usize = 128;
 
 /// First cluster format with [`Encoding::Lossless`], and with all entries and rows that version 0.1.2 lacks.
 pub const CHECKED_FORMAT: u32 = 10;
@@ -67,7 +69,7 @@ impl Encoding {
     /// # Errors
     /// Returns a description of the problem.
     pub fn encode_checked<T: Serialize + DeserializeOwned>(self, value: &T) -> Result<Vec<u8>, String> {
-        let mut out = Vec::with_capacity(DEPTH_MAX);
+        let mut out = Vec::with_capacity(REQUEST_BYTES);
         self.encode(value, &mut out)?;
         self.decode::<T>(&out).map_err(|why| format!("it does not deserialize again: {why}"))?;
         Ok(out)

@@ -24,7 +24,11 @@ impl<'a> Token<'a> {
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Token<'a>> {
         let whole = *bytes;
         let marker = bytes.try_get_u8().ok()?;
-        let mut length = |width: usize| bytes.try_get_uint(width).ok();
+        let mut length = |width: usize| match width {
+            1 => bytes.try_get_u8().ok().map(u64::from),
+            2 => bytes.try_get_u16().ok().map(u64::from),
+            _ => bytes.try_get_u32().ok().map(u64::from),
+        };
         let skipped = match marker {
             MARK => return Some(Token::Mark),
             0x80..=0x8f => return Some(Token::Map(u32::from(marker & 0x0f))),
