@@ -12,7 +12,10 @@ use std::{
     thread,
 };
 
-use coracle_tests::{cluster::Cluster, wait::wait_until};
+use coracle_tests::{
+    cluster::Cluster,
+    wait::{eventually, wait_until},
+};
 use redis::{Commands, Connection, Value, from_redis_value};
 
 use super::{
@@ -86,12 +89,20 @@ fn record_step(replies: &mut Replies, step: u64, answers: &[Value]) {
     }
 }
 
+/// A restarted node refuses commands if it takes more than a few seconds to catch up.
+fn connect_when_caught_up(address: &str) -> Connection {
+    eventually("the node serves a read", || {
+        let mut connection = connect(address).map_err(|error| error.to_string())?;
+        redis::cmd("EXISTS").arg("any").exec(&mut connection).map(|()| connection).map_err(|error| error.to_string())
+    })
+}
+
 fn run_client(run: &Run, node: usize, address: &str) -> Replies {
     let (mut replies, mut connected) = (Replies::new(), None::<(usize, Connection)>);
     while !run.is_done.load(Ordering::Relaxed) {
         let restarts = run.restarts[node].read().unwrap();
         connected.take_if(|(known, _)| *known != *restarts);
-        let (_, connection) = connected.get_or_insert_with(|| (*restarts, connect(address).unwrap()));
+        let (_, connection) = connected.get_or_insert_with(|| (*restarts, connect_when_caught_up(address)));
         let (first, mut pipeline) = (run.steps.fetch_add(STEPS, Ordering::Relaxed), redis::pipe());
         (first..first + STEPS).for_each(|step| add_step(&mut pipeline, step));
         let answers: Vec<Value> = pipeline.query(connection).expect("a command has failed");

@@ -30,7 +30,7 @@ use std::{
 
 use coracle::{
     StoppedNode, StorageUrl, StoreOptions,
-    client::{Client, ClientOptions, Credentials},
+    client::{Client, ClientOptions, Credentials, pb},
     level::{
         Error, Expiry, LeaseId, Level, Revision,
         machine::{LevelMachine, LevelOptions, read_backup},
@@ -95,7 +95,6 @@ impl Single {
             nodes[0].peers.clear();
             configure(&mut nodes[0]);
         });
-        fs::write(cluster.folder().join("password"), PASSWORD).unwrap();
         Single { cluster, redis_port }
     }
 
@@ -112,6 +111,14 @@ impl Single {
     fn redis(&self, user: Option<&str>) -> redis::Connection {
         let login = user.map_or_else(String::new, |user| format!("{user}:{PASSWORD}@"));
         redis::Client::open(format!("redis://{login}{}", self.redis_port)).unwrap().get_connection().unwrap()
+    }
+
+    /// Does not use the CLI, which abandons each attempt after 3 s. A busy machine may need longer for the hashes.
+    async fn add_user(&self, caller: Option<&str>, name: &str, (right, prefix): (&str, &'static str)) {
+        let roles = Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.into(), prefix: prefix.into() }] });
+        let user =
+            pb::SetUserRequest { name: name.into(), roles, password: Some(PASSWORD.into()), ..Default::default() };
+        self.client(caller).set_user(user).await.unwrap();
     }
 
     /// Runs a command as the admin, with the node's own binary.
@@ -192,11 +199,9 @@ async fn write_base(single: &Single) {
     db.put_with("expiring", "1", YEAR).await.unwrap();
     let mut redis = single.redis(None);
     REDIS_WRITES.iter().for_each(|line| command(line).exec(&mut redis).unwrap());
-    let password = text(&single.cluster.folder().join("password"));
-    let add = |name, role| ["user", "add", name, "--role", role, "--password-file", &password, PATIENT];
-    single.cluster.cli(&add("admin", "admin")).expect(0);
+    single.add_user(None, "admin", ("admin", "")).await;
     for name in ["app", "demoted", "removed"] {
-        single.admin(&add(name, "write:app:"));
+        single.add_user(Some("admin"), name, ("write", "app:")).await;
     }
     let (db, app) = (Level::new(single.client(Some("admin"))), single.client(Some("app")));
     let (lease, session) = (grant(&app).await, app.open_session().await.unwrap());

@@ -68,8 +68,7 @@ pub(super) async fn write(single: &Single, needs_journal: bool) {
     let (db, mut redis) = (Level::new(single.client(Some("admin"))), single.redis(Some("admin")));
     single.admin(&["user", "change", "demoted", "--role", "write:other:"]);
     single.admin(&["user", "remove", "removed"]);
-    let password = text(&single.cluster.folder().join("password"));
-    single.admin(&["user", "add", "copier", "--role", "backup", "--password-file", &password]);
+    single.add_user(Some("admin"), "copier", ("backup", "")).await;
     single.admin(&["quota", "set", &QUOTA_BYTES.to_string()]);
     FLUSHED.iter().for_each(|line| command(line).exec(&mut redis).unwrap());
     command("FUNCTION LOAD").arg(LIBRARY).exec(&mut redis).unwrap();
