@@ -36,4 +36,5 @@ pub mod small_disk;
 pub mod state;
 pub mod tools;
 pub mod trace;
-pub mod wait;
+
+pub use coracle_wait as wait;

@@ -11,6 +11,7 @@ use coracle_transport::{
     Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Transport, links::HTTP2_PREFACE,
     session::Greeting,
 };
+use coracle_wait::until;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -82,14 +83,6 @@ fn frames(frames: &[Frame]) -> pb::Envelope {
     envelope(frames.iter().cloned().map(encode_frame).collect())
 }
 
-async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !condition() {
-        assert!(Instant::now() < deadline, "deadline missed: {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
 /// Node 1, which listens.
 struct Node {
     transport: GrpcTransport,
@@ -108,7 +101,7 @@ impl Node {
     /// Waits for a fault, and checks that it is the only one and of this kind.
     async fn counts(&self, fault: Fault) {
         let faults = self.transport.faults();
-        eventually("a fault is counted", || faults.total() > 0).await;
+        until("a fault is counted", || faults.total() > 0).await;
         assert_eq!((faults.of(fault), faults.total()), (1, 1), "{fault:?}");
     }
 
@@ -245,7 +238,7 @@ async fn a_further_hello_is_answered_with_a_hello() {
     client.send(greeting(Greeting::Hello(hello(3).into()))).await;
     assert_eq!(client.receive().await, greeting(Greeting::Hello(hello(1).into())));
     client.send(frames(&[frame(3, 1, 1)])).await;
-    eventually("a frame of the new node arrives", || node.received() == [frame(3, 1, 1)]).await;
+    until("a frame of the new node arrives", || node.received() == [frame(3, 1, 1)]).await;
 }
 
 #[tokio::test]
@@ -294,7 +287,7 @@ async fn a_second_stream_on_a_connection_is_rejected() {
     assert_eq!(second.unwrap_err().code(), Code::ResourceExhausted);
     node.counts(Fault::Overload).await;
     client.send(frames(&[frame(2, 1, 1)])).await;
-    eventually("a frame arrives on the first stream", || node.received().len() == 1).await;
+    until("a frame arrives on the first stream", || node.received().len() == 1).await;
 }
 
 #[tokio::test]
@@ -406,7 +399,7 @@ async fn a_peer_that_reads_nothing_is_unreachable() {
         let body = Body::Propose { nonce: 0, sequence: 0, commands: vec![vec![0; MAX].into()] };
         Frame { group: GroupId(1), message: Message { body, ..frame(1, 2, 1).message } }
     };
-    eventually("the peer is reported as unreachable", || {
+    until("the peer is reported as unreachable", || {
         node.transport.send(large());
         *node.host.lost.lock() > 0
     })

@@ -10,10 +10,11 @@ use std::{
 use coracle::{MemoryNetwork, Node as CoracleNode, level::Level};
 use coracle_presence::{Event, Node, Observer, Options, Presence, Store};
 use coracle_tests::{binary::binary, cli::coracle, cluster::Cluster, redis::Redis, wait::TIMEOUT};
+use coracle_wait::until;
 use tokio::{
     sync::{Mutex, mpsc},
     task::JoinSet,
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 const PROCESSES: usize = 50;
@@ -30,16 +31,6 @@ fn options(id: &str) -> Options {
 
 async fn join(store: &Store, id: &str) -> Presence {
     Presence::join(store, options(id)).await.unwrap()
-}
-
-/// Waits until a condition holds.
-async fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
-    let wait = async {
-        while !holds() {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(timeout(TIMEOUT, wait).await.is_ok(), "deadline missed: {condition}");
 }
 
 /// Processes of `coracle presence beat`, which are killed when this is dropped.
@@ -114,16 +105,16 @@ async fn expect_each_death_once<S>(
         seen.extend(observer.nodes().into_iter().map(|node| node.id).filter(|node| *node >= id(0)));
         seen.len() == PROCESSES
     };
-    wait_until("all processes were up", all_were_up).await;
+    until("all processes were up", all_were_up).await;
     processes.kill(0..20);
-    wait_until("20 deaths are declared", || up(0) == up(20)).await;
+    until("20 deaths are declared", || up(0) == up(20)).await;
     stop(server);
     processes.kill(20..30);
     start(server);
-    wait_until("30 deaths are declared", || up(0) == up(30)).await;
+    until("30 deaths are declared", || up(0) == up(30)).await;
     disturb(server);
     processes.kill(30..PROCESSES);
-    wait_until("all deaths are declared", || up(0) == 0).await;
+    until("all deaths are declared", || up(0) == 0).await;
     drop(observer);
     // On a busy machine, a process may be silent for too long, and return with another incarnation. Each incarnation
     // has one death.
@@ -251,7 +242,7 @@ async fn presence_continues_at_other_nodes_of_a_cluster_in_the_process() {
     first.shutdown().await;
     let death = timeout(TIMEOUT, other.next_death()).await.unwrap().unwrap();
     assert_eq!(death.node(), &one.node());
-    wait_until("the other process is alone", || other.nodes() == [other.node()]).await;
+    until("the other process is alone", || other.nodes() == [other.node()]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

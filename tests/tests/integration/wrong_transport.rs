@@ -1,9 +1,6 @@
 //! A node connects to an address of the other transport. Both nodes report the mistake, and nothing else happens.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::{Duration, Instant},
-};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
@@ -12,6 +9,7 @@ use coracle_transport::{
 };
 use coracle_transport_grpc::{GrpcOptions, GrpcTransport};
 use coracle_transport_tcp::{TcpOptions, TcpTransport};
+use coracle_wait::until;
 
 const GROUP: GroupId = GroupId(1);
 
@@ -76,27 +74,18 @@ impl Side {
     }
 }
 
-async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !condition() {
-        assert!(Instant::now() < deadline, "deadline missed: {description}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
 /// Connects `a` to `b` with the address `mistaken`, which has the transport of `a`.
 async fn check_mistake(a: Side, b: Side, mistaken: Address, expected: &str) {
     let response = a.transport.ask(&mistaken, Bytes::new()).await;
     let error = response.unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
-    eventually("the other node counts the mistake", || b.faults.of(Fault::Garbage) == 1).await;
+    until("the other node counts the mistake", || b.faults.of(Fault::Garbage) == 1).await;
     let id = b.host.node;
     a.transport.set_peer(Peer { group: GROUP, id, incarnation: Incarnation(id.0), addresses: vec![mistaken] });
     let body = Body::HeartbeatResponse { round: 1, promise: 0 };
     a.transport.send(Frame { group: GROUP, message: Message { from: a.host.node, to: id, term: Term(1), body } });
-    eventually("the host gets the peer as unreachable", || *a.host.lost.lock().unwrap()).await;
-    eventually("both nodes count the mistake", || a.faults.of(Fault::Garbage) > 0 && b.faults.of(Fault::Garbage) > 1)
-        .await;
+    until("the host gets the peer as unreachable", || *a.host.lost.lock().unwrap()).await;
+    until("both nodes count the mistake", || a.faults.of(Fault::Garbage) > 0 && b.faults.of(Fault::Garbage) > 1).await;
     assert!(b.host.received.lock().unwrap().is_empty());
 }
 

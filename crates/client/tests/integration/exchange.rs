@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::common::{Mode, Node, Streams, eventually, leader, put};
+use crate::common::{Mode, Node, Streams, leader, put};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, status};
 use coracle_level::{
@@ -10,6 +10,7 @@ use coracle_level::{
     store::{IdempotencyKey, Kv, SessionId},
     wire::{Op, Txn},
 };
+use coracle_wait::until_async;
 use tonic::Status;
 
 fn txn() -> Txn {
@@ -60,7 +61,7 @@ async fn slow_call_does_not_delay_others() {
         let client = client.clone();
         async move { client.commit(Txn { ops: vec![put("slow", "v")] }, None).await }
     });
-    eventually("the slow commit has arrived", async || node.commits() == 1).await;
+    until_async("the slow commit has arrived", async || node.commits() == 1).await;
     commit_concurrently(&client, 3).await;
     let keys = vec![Bytes::from_static(b"k")];
     let read = client.get_many(ReadAt::Linearizable, keys).await.unwrap();
@@ -79,7 +80,7 @@ async fn error_ends_its_own_call_only() {
         let client = client.clone();
         async move { client.commit(Txn { ops: vec![put("slow", "v")] }, None).await }
     });
-    eventually("the slow commit has arrived", async || node.commits() == 1).await;
+    until_async("the slow commit has arrived", async || node.commits() == 1).await;
     let error = Error::NotAnInteger { key: "k".to_owned() };
     node.set(Mode::Fail(error.clone()));
     assert_eq!(client.commit(txn(), None).await, Err(error));
@@ -123,7 +124,7 @@ async fn answer_over_the_limit_ends_its_own_call_only() {
         let client = client.clone();
         async move { client.commit(Txn { ops: vec![put("slow", "v")] }, None).await }
     });
-    eventually("the slow commit has arrived", async || node.commits() == 1).await;
+    until_async("the slow commit has arrived", async || node.commits() == 1).await;
     let error = client.get_many(ReadAt::Linearizable, vec![Bytes::from_static(b"large")]).await.unwrap_err();
     assert!(matches!(&error, Error::Protocol(why) if why.contains("too large")), "{error:?}");
     assert_eq!(node.reads(), 1, "a retry would give the same answer");
@@ -195,7 +196,7 @@ async fn c21_unreadable_answers_leave_the_outcome_of_their_calls_unknown() {
     // The status resembles that of a node without support for streams, which had executed nothing.
     let error = client.commit(txn(), None).await.unwrap_err();
     assert!(matches!(error, Error::Unknown(_)), "{error:?}");
-    eventually("the commit took effect", async || node.commits() == 1).await;
+    until_async("the commit took effect", async || node.commits() == 1).await;
 }
 
 #[tokio::test]
@@ -204,7 +205,7 @@ async fn c22_commit_with_a_session_is_repeated_after_its_stream_broke() {
     *node.state.streams.lock().unwrap() = Streams::End(Status::unavailable("a proxy"));
     let client = connect(&node).await;
     let commit = tokio::spawn(async move { client.commit(txn(), once()).await });
-    eventually("the stream broke twice", async || node.exchanges() > 1).await;
+    until_async("the stream broke twice", async || node.exchanges() > 1).await;
     *node.state.streams.lock().unwrap() = Streams::Serve;
     commit.await.unwrap().unwrap();
 }
@@ -220,7 +221,7 @@ async fn cancelled_calls_do_not_break_the_stream() {
             let client = client.clone();
             async move { client.commit(txn(), None).await }
         });
-        eventually("the commit has arrived", async || node.commits() == arrived).await;
+        until_async("the commit has arrived", async || node.commits() == arrived).await;
         dropped.abort();
         assert!(dropped.await.unwrap_err().is_cancelled());
     }
@@ -235,5 +236,5 @@ async fn dropped_client_closes_its_stream() {
     let client = connect(&node).await;
     client.commit(txn(), None).await.unwrap();
     drop(client);
-    eventually("the stream is closed", async || node.state.closed_streams.load(Ordering::SeqCst) == 1).await;
+    until_async("the stream is closed", async || node.state.closed_streams.load(Ordering::SeqCst) == 1).await;
 }

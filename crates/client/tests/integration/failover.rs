@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Mode, Node, eventually, follower, leader, put, unused_address};
+use crate::common::{Mode, Node, follower, leader, put, unused_address};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, ConnectError, pb};
 use coracle_level::{
@@ -13,6 +13,7 @@ use coracle_level::{
     store::{IdempotencyKey, Kv, SessionId},
     wire::{Op, Txn},
 };
+use coracle_wait::until_async;
 
 fn options() -> ClientOptions {
     let mut options = ClientOptions::default();
@@ -139,7 +140,7 @@ async fn c21_commit_without_a_session_is_unknown_after_the_connection_broke() {
     first.set_status(leader(4, 1));
     let client = Client::connect([first.address(), second.address()], options()).await.unwrap();
     let commit = tokio::spawn(async move { client.commit(txn(), None).await });
-    eventually("the commit has arrived", async || first.commits() == 1).await;
+    until_async("the commit has arrived", async || first.commits() == 1).await;
     first.kill();
     let error = commit.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Unknown(_)), "{error:?}");
@@ -153,7 +154,7 @@ async fn c22_commit_with_a_session_is_repeated_after_the_connection_broke() {
     first.set_status(leader(4, 1));
     let client = Client::connect([first.address(), second.address()], options()).await.unwrap();
     let commit = tokio::spawn(async move { client.commit(txn(), once()).await });
-    eventually("the commit has arrived", async || first.commits() == 1).await;
+    until_async("the commit has arrived", async || first.commits() == 1).await;
     first.kill();
     assert_eq!(commit.await.unwrap().unwrap().revision, Revision(7));
     assert_eq!(second.commits(), 1);
@@ -180,7 +181,7 @@ async fn c21_commit_stays_unknown_after_an_error_from_another_node() {
         second.set(Mode::Fail(error));
         let client = Client::connect([first.address(), second.address()], options()).await.unwrap();
         let commit = tokio::spawn(async move { client.commit(txn(), once()).await });
-        eventually("the commit has arrived", async || first.commits() == 1).await;
+        until_async("the commit has arrived", async || first.commits() == 1).await;
         first.kill();
         let error = commit.await.unwrap().unwrap_err();
         assert!(matches!(error, Error::Unknown(_)), "{error:?}");
@@ -225,7 +226,7 @@ async fn busy_node_is_retried() {
     node.set(Mode::Fail(Error::Busy { retry_after: Duration::from_millis(20) }));
     let client = Client::connect_lazy([node.address()], options()).unwrap();
     let commit = tokio::spawn(async move { client.commit(txn(), None).await });
-    eventually("the client retried", async || node.commits() > 1).await;
+    until_async("the client retried", async || node.commits() > 1).await;
     node.set(Mode::Serve);
     commit.await.unwrap().unwrap();
 }
@@ -237,7 +238,7 @@ async fn c18_node_without_space_is_retried_until_the_deadline() {
     node.set(Mode::Fail(Error::NoSpace(no_space.to_owned())));
     let client = Client::connect_lazy([node.address()], options()).unwrap();
     let commit = tokio::spawn(async move { client.commit(txn(), None).await });
-    eventually("the client retried", async || node.commits() > 1).await;
+    until_async("the client retried", async || node.commits() > 1).await;
     node.set(Mode::Serve);
     commit.await.unwrap().unwrap();
 
@@ -245,7 +246,7 @@ async fn c18_node_without_space_is_retried_until_the_deadline() {
     let options = options().with_deadline(Duration::from_millis(200));
     let client = Client::connect_lazy([node.address()], options).unwrap();
     // On a busy machine, an attempt may still be in progress at the deadline.
-    eventually(
+    until_async(
         "the client reports the lack of space",
         async || matches!(client.commit(txn(), None).await, Err(Error::NoSpace(text)) if text.contains(no_space)),
     )
@@ -313,7 +314,7 @@ async fn commit_moves_on_from_a_hung_leader_to_its_successor() {
     patient.attempt = Duration::from_secs(300);
     let client = Client::connect([old.address(), new.address()], patient).await.unwrap();
     let commit = tokio::spawn(async move { client.commit(txn(), once()).await });
-    eventually("the commit has arrived", async || old.commits() == 1).await;
+    until_async("the commit has arrived", async || old.commits() == 1).await;
     new.set_status(leader(5, 1));
     let committed = tokio::time::timeout(Duration::from_secs(20), commit).await;
     committed.expect("the commit reaches the new leader").unwrap().unwrap();

@@ -7,9 +7,10 @@ use coracle_level::{
     KeyRange, ReadAt, Result,
     store::{Kv, ReadRequest, ReadResponse},
 };
+use coracle_wait::until_async;
 use tokio::task::JoinHandle;
 
-use crate::common::{Mode, Node, eventually};
+use crate::common::{Mode, Node};
 
 const ATTEMPT: Duration = Duration::from_secs(2);
 
@@ -37,7 +38,7 @@ async fn running_count_is_not_retried() {
     let pinned = ReadAt::Revision(client.snapshot(Duration::from_secs(600)).await.unwrap());
     let counts = [ReadAt::Linearizable, pinned].map(|at| count(&client, at));
     // Each count probes at most every 400 ms, so this takes longer than an attempt.
-    eventually("the client probes the node", async || node.reads() >= 14 || node.state.lookups.load(SeqCst) > 2).await;
+    until_async("the client probes the node", async || node.reads() >= 14 || node.state.lookups.load(SeqCst) > 2).await;
     assert_eq!(node.state.lookups.load(SeqCst), 2);
     node.state.slow.notify_waiters();
     for counted in counts {
@@ -51,13 +52,13 @@ async fn count_moves_on_from_a_node_that_hangs_or_dies() {
         let (mut first, second) = (start(), start());
         second.state.slow.notify_one();
         let counted = count(&connect(&[&first, &second]), ReadAt::Linearizable);
-        eventually("the count has arrived", async || first.state.lookups.load(SeqCst) == 1).await;
+        until_async("the count has arrived", async || first.state.lookups.load(SeqCst) == 1).await;
         if is_killed {
             first.kill()
         } else {
             first.set(Mode::Hang)
         }
-        eventually("the count has moved", async || counted.is_finished()).await;
+        until_async("the count has moved", async || counted.is_finished()).await;
         assert_eq!(counted.await.unwrap(), Ok(ReadResponse::Count(5)));
     }
 }
@@ -67,7 +68,7 @@ async fn dropped_count_is_cancelled_on_its_node() {
     let node = start();
     let client = connect(&[&node]);
     let counted = count(&client, ReadAt::Linearizable);
-    eventually("the count has arrived", async || node.state.running_lookups.load(SeqCst) == 1).await;
+    until_async("the count has arrived", async || node.state.running_lookups.load(SeqCst) == 1).await;
     counted.abort();
-    eventually("the count is cancelled", async || node.state.running_lookups.load(SeqCst) == 0).await;
+    until_async("the count is cancelled", async || node.state.running_lookups.load(SeqCst) == 0).await;
 }

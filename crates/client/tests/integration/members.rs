@@ -2,9 +2,10 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use crate::common::{Node, eventually, leader, put, unused_address};
+use crate::common::{Node, leader, put, unused_address};
 use coracle_client::{Client, ClientOptions, pb};
 use coracle_level::{ReadAt, store::Kv, wire::Txn};
+use coracle_wait::until_async;
 
 fn options() -> ClientOptions {
     let mut options = ClientOptions::default().with_deadline(Duration::from_secs(60));
@@ -23,7 +24,7 @@ fn lead(node: &Node, id: u64, members: &[(u64, String)]) {
 async fn refreshed(node: &Node) {
     let statuses = || node.state.statuses.load(Ordering::SeqCst);
     let before = statuses();
-    eventually("the client refreshes its members", async || statuses() > before + 4).await;
+    until_async("the client refreshes its members", async || statuses() > before + 4).await;
 }
 
 async fn write_and_read(client: &Client) {
@@ -83,7 +84,7 @@ async fn disabled_refresh_contacts_no_other_member() {
     let mut options = options().with_deadline(Duration::from_millis(600));
     options.member_refresh = None;
     let client = Client::connect_lazy([given.address()], options).unwrap();
-    eventually("the client connects", async || client.get_many(ReadAt::Stale, vec![]).await.is_ok()).await;
+    until_async("the client connects", async || client.get_many(ReadAt::Stale, vec![]).await.is_ok()).await;
     given.kill();
     client.get_many(ReadAt::Stale, vec![]).await.unwrap_err();
     assert_eq!(other.state.statuses.load(Ordering::SeqCst), 0);

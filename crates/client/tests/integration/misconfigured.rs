@@ -17,9 +17,10 @@ use coracle_level::{
     store::{IdempotencyKey, Kv, SessionId},
     wire::Txn,
 };
+use coracle_wait::until_async;
 use tokio::time::timeout;
 
-use crate::common::{Node, eventually, put};
+use crate::common::{Node, put};
 
 /// Behaviour of a port for new connections.
 #[derive(Clone)]
@@ -151,7 +152,7 @@ async fn call_waits_for_a_node_that_starts_beside_a_wrong_endpoint() {
     let (wrong, starting) = (Port::open(Behaviour::OtherProtocol), Port::open(Behaviour::Close));
     let client = Client::connect_lazy([&wrong.address, &starting.address], options()).unwrap();
     let commit = tokio::spawn(async move { client.commit(txn(), None).await });
-    eventually("the client has tried both endpoints again", async || {
+    until_async("the client has tried both endpoints again", async || {
         wrong.connections() > 2 && starting.connections() > 2
     })
     .await;
@@ -168,7 +169,7 @@ async fn call_waits_by_default_until_a_wrong_endpoint_is_replaced() {
     options.rejects_wrong_endpoints = false;
     let client = Client::connect_lazy([&port.address], options).unwrap();
     let commit = tokio::spawn(async move { client.commit(txn(), None).await });
-    eventually("the client has tried the endpoint again", async || port.connections() > 2).await;
+    until_async("the client has tried the endpoint again", async || port.connections() > 2).await;
     let node = Node::start();
     port.set(Behaviour::Forward(node.address()));
     early(commit).await.unwrap().unwrap();
@@ -186,7 +187,7 @@ async fn client_that_has_reached_its_cluster_waits_for_it_to_return() {
     let before = port.connections();
     let once = IdempotencyKey { session: SessionId(3), sequence: 1, floor: 0 };
     let commit = tokio::spawn(async move { client.commit(txn(), Some(once)).await });
-    eventually("the client has tried the endpoint again", async || port.connections() > before + 2).await;
+    until_async("the client has tried the endpoint again", async || port.connections() > before + 2).await;
     let node = Node::start();
     port.set(Behaviour::Forward(node.address()));
     early(commit).await.unwrap().unwrap();

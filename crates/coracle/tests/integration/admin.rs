@@ -1,8 +1,9 @@
 //! Administration from any node, for one of several groups.
 
 use coracle::{Groups, JoinError, JoinRole, MemoryNetwork, Node, NodeRole};
+use coracle_wait::until;
 
-use crate::common::{DEADLINE, leader, wait_until};
+use crate::common::{DEADLINE, leader};
 
 const PEERS: [&str; 2] = ["/memory/1", "/memory/2"];
 
@@ -29,7 +30,7 @@ async fn forwarded_calls_change_only_their_own_group() {
     added.wait_until_voter(id, DEADLINE).await.unwrap();
     assert_eq!(added.transfer(Some(id)).await, Ok(id));
     follower.leave(follower.id()).await.unwrap();
-    wait_until("the follower is removed", || follower.status().role() == Some(NodeRole::Removed)).await;
+    until("the follower is removed", || follower.status().role() == Some(NodeRole::Removed)).await;
     other[0].db().put("key", "value").await.unwrap();
     assert!(other.iter().all(|node| node.status().members.iter().all(|member| member.id != id)));
     assert!(other.iter().all(|node| node.status().members.len() == 2));

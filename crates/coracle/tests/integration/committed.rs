@@ -6,12 +6,10 @@ use coracle::{
     Builder, CommittedCommand, MemoryNetwork, Node, Subscription, SubscriptionError, core::Index, storage::InMemory,
     testing::TestCluster,
 };
+use coracle_wait::until;
 use tokio::time::timeout;
 
-use crate::{
-    any_backup::Text,
-    common::{DEADLINE, wait_until},
-};
+use crate::{any_backup::Text, common::DEADLINE};
 
 fn with_text(builder: Builder) -> Builder {
     builder.state_machine(InMemory::new(Text::default())).options(|options| options.replica.log_entries_kept = 2)
@@ -73,7 +71,7 @@ async fn compaction_ends_a_slow_or_late_subscription_with_the_first_available_in
         node.propose("x").await.unwrap();
     }
     node.snapshot().await.unwrap();
-    wait_until("the log is compacted", || node.status().base_index > slow.next_index()).await;
+    until("the log is compacted", || node.status().base_index > slow.next_index()).await;
     let first_available = node.status().base_index.next();
     for mut subscription in [slow, node.subscribe(Index(1))] {
         let requested = subscription.next_index();

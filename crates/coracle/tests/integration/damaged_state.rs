@@ -9,8 +9,9 @@ use coracle::{
     open_store,
     storage::{KvOp, ScanRange},
 };
+use coracle_wait::until;
 
-use crate::common::{build_all, get, wait_until};
+use crate::common::{build_all, get};
 
 const ADDRESSES: [&str; 3] = ["/memory/7201", "/memory/7202", "/memory/7203"];
 
@@ -74,7 +75,7 @@ async fn c31_running_node_replaces_a_wrong_row_in_every_store() {
         kv.write(vec![KvOp::Put(row, "\x7f".into())], kv.applied().unwrap().unwrap()).unwrap();
         // The handle retries until the rebuild is complete.
         assert_eq!(get(&db, "key-17").await.as_deref(), Some("right"), "{url}");
-        wait_until("the rebuild is reported", || !node.status().is_state_behind).await;
+        until("the rebuild is reported", || !node.status().is_state_behind).await;
         assert_eq!(node.measurements().state_rebuilds, 1, "{url}");
     }
     for node in nodes {

@@ -3,9 +3,10 @@
 
 use std::{path::Path, sync::Arc};
 
-use crate::common::{DEADLINE, get, wait_until};
+use crate::common::{DEADLINE, get};
 use coracle::{BuildError, Groups, Node, level::Error, transport::Fault};
 use coracle_transport_tcp::{TcpOptions, TcpTransport};
+use coracle_wait::until;
 use tokio::{task::JoinSet, time::timeout};
 
 /// Returns the address of process `at`: a Unix socket, which needs no free port.
@@ -110,8 +111,7 @@ async fn the_shutdown_of_a_group_does_not_close_the_connections_of_the_others() 
     put(&groups[1][0], "group", "goes on").await;
     put(&groups[0][0], "group", "goes on").await;
     assert_eq!(get(&groups[0][2].db(), "group").await.as_deref(), Some("goes on"));
-    wait_until("the process receives frames for the first group", || received(0) + received(1) > before.0 + before.1)
-        .await;
+    until("the process receives frames for the first group", || received(0) + received(1) > before.0 + before.1).await;
     let closing = [Fault::Sender, Fault::Impossible, Fault::Malformed, Fault::RefusedThere];
     assert!(closing.iter().all(|fault| faults.of(*fault) == 0), "no connection was closed for a fault");
     let again = processes[2].group(2).peers(&peers).start().await.unwrap();
@@ -134,7 +134,7 @@ async fn a_process_can_join_one_of_several_groups() {
     assert_eq!(get(&joined.db(), "group").await.as_deref(), Some("2"));
     put(&joined, "from", "the fourth").await;
     assert_eq!(get(&groups[1][0].db(), "from").await.as_deref(), Some("the fourth"));
-    wait_until("the process is a member", || groups[1][0].status().members.len() == 4).await;
+    until("the process is a member", || groups[1][0].status().members.len() == 4).await;
     assert_eq!(groups[0][0].status().members.len(), 3, "the other group is unchanged");
     assert_eq!(get(&groups[0][0].db(), "from").await, None);
 }

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{DEADLINE, get, leader, wait_until};
+use crate::common::{DEADLINE, get, leader};
 use coracle::{
     BuildError, Builder, Groups, JoinError, JoinRefusal, JoinRole, MemoryNetwork, Node, RequestError, StartError,
     StopReason,
@@ -20,6 +20,7 @@ use coracle::{
     transport::Address,
 };
 use coracle_storage_memory::MemoryStore;
+use coracle_wait::until;
 use tokio::task::JoinHandle;
 
 /// Runs `act` on the leader until it returns a result. It returns `None` while the leadership moves or a change is in
@@ -70,7 +71,7 @@ async fn leave(nodes: &[Node], id: NodeId) {
 
 /// Waits until all nodes have a membership of `count` voters and no other members.
 async fn wait_for_voters(nodes: &[Node], count: usize) {
-    wait_until(&format!("all nodes know {count} voters"), || {
+    until(&format!("all nodes know {count} voters"), || {
         let is_settled = |node: &Node| {
             let status = node.status();
             let voters = status.members.iter().filter(|member| member.role == "voter").count();
@@ -114,7 +115,7 @@ impl Load {
     /// Waits until the cluster has acknowledged further writes.
     async fn wait_for_writes(&self) {
         let before = self.acknowledged.load(Ordering::Relaxed);
-        wait_until("further writes are acknowledged", || self.acknowledged.load(Ordering::Relaxed) > before + 20).await;
+        until("further writes are acknowledged", || self.acknowledged.load(Ordering::Relaxed) > before + 20).await;
     }
 
     /// Checks that acknowledged writes took effect once, and the others at most once.
@@ -159,7 +160,7 @@ async fn grow_and_shrink(builder: impl Fn(usize) -> Builder, addresses: &[String
         load.remove(removed.id()).await;
         let everyone: Vec<Node> = nodes.iter().chain([&removed]).cloned().collect();
         leave(&everyone, removed.id()).await;
-        wait_until("the node knows its removal", || removed.status().role == "removed").await;
+        until("the node knows its removal", || removed.status().role == "removed").await;
         wait_for_voters(&nodes, left).await;
         load.wait_for_writes().await;
         assert_eq!(removed.shutdown().await, StopReason::Shutdown);

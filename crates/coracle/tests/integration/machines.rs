@@ -21,9 +21,10 @@ use coracle::{
 };
 use coracle_node::recorded_machine;
 use coracle_replica::{Envelope, Inquiry, JoinAnswer, Wire};
+use coracle_wait::until;
 use tokio::{sync::watch, time::timeout};
 
-use crate::common::{DEADLINE, build_all, get, wait_until};
+use crate::common::{DEADLINE, build_all, get};
 
 const GROUP: GroupId = GroupId(1);
 
@@ -303,7 +304,7 @@ async fn c28_node_with_a_different_state_machine_neither_joins_nor_is_invited() 
 
     let store = open_store(&StorageUrl::Memory).unwrap();
     let unnamed = start(custom(member(&network, 6)).store(store.clone()).join(["/memory/1"])).await;
-    wait_until("the unnamed node is a member", || leader.status().members.len() == 2).await;
+    until("the unnamed node is a member", || leader.status().members.len() == 2).await;
     unnamed.shutdown().await;
     let record = recorded_machine(&*store.log(), GROUP).unwrap();
     assert_eq!(record, Some(MachineId::new(MachineKind::Custom, None)));

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{DEADLINE, build_all, get, leader, wait_until};
+use crate::common::{DEADLINE, build_all, get, leader};
 use coracle::{
     BuildError, Builder, Detail, FoundingRefusal, MemoryNetwork, Node, NodeEvent, Observation, RequestError,
     StartError, StopReason,
@@ -25,6 +25,7 @@ use coracle::{
     storage::Store,
 };
 use coracle_storage_memory::MemoryStore;
+use coracle_wait::until;
 use futures_util::FutureExt;
 
 /// Returns a builder of the node at `/memory/AT` in a cluster of `of` nodes.
@@ -192,7 +193,7 @@ async fn c14_a_leader_transfers_its_leadership_at_shutdown() {
     let mut events: Vec<_> = others.iter().map(|node| node.observe(Detail::Changes)).collect();
     let term = nodes[first].status().term;
     nodes[first].shutdown().await;
-    wait_until("another node is the leader", || others.iter().any(|node| node.status().role == "leader")).await;
+    until("another node is the leader", || others.iter().any(|node| node.status().role == "leader")).await;
     let next = others.iter().position(|node| node.status().role == "leader").unwrap();
     let mut roles = Vec::new();
     while roles.len() < 2
@@ -218,7 +219,7 @@ async fn writes_go_on_without_an_isolated_leader_which_then_catches_up() {
     }
     network.heal();
     assert_eq!(get(&nodes[first].db(), "key-19").await.as_deref(), Some("value"));
-    wait_until("all nodes have applied the same index", || {
+    until("all nodes have applied the same index", || {
         let applied: Vec<_> = nodes.iter().map(|node| node.status().applied_index).collect();
         applied.iter().all(|index| *index == applied[0])
     })
@@ -277,8 +278,7 @@ async fn h54_two_of_three_nodes_do_not_bootstrap_a_cluster() {
     let stores = stores(3);
     let mut two: Vec<_> =
         (0..2).map(|at| tokio::spawn(builder(&network, &stores[at], at as u64 + 1, 3).build())).collect();
-    wait_until("both nodes have an identity", || stores[..2].iter().all(|store| store.identity().unwrap().is_some()))
-        .await;
+    until("both nodes have an identity", || stores[..2].iter().all(|store| store.identity().unwrap().is_some())).await;
     let started = tokio::time::timeout(Duration::from_secs(2), &mut two[0]).await;
     assert!(started.is_err() && !two[1].is_finished(), "both nodes wait for the third one");
     assert!(stores[..2].iter().all(|store| store.identity().unwrap().unwrap().clusters.is_empty()));
@@ -305,7 +305,7 @@ async fn the_status_lists_the_members_and_the_leader() {
     let first = leader(&nodes).await;
     nodes[0].db().put("a", "b").await.unwrap();
     let id = nodes[first].id();
-    wait_until("all nodes know the leader", || nodes.iter().all(|node| node.status().leader == Some(id))).await;
+    until("all nodes know the leader", || nodes.iter().all(|node| node.status().leader == Some(id))).await;
     for (at, node) in nodes.iter().enumerate() {
         let status = node.status();
         assert!(status.is_founded && status.cluster.is_some() && status.stopped.is_none());

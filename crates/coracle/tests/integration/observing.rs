@@ -6,10 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{DEADLINE, build_all, get, leader, reserve, try_build_all, wait_until};
+use crate::common::{DEADLINE, build_all, get, leader, reserve, try_build_all};
 use coracle::{
     BuildError, Builder, Detail, Groups, MemoryNetwork, Node, Observation, StartError, StopReason, level::Level,
 };
+use coracle_wait::until;
 use tokio::{runtime, time::timeout};
 
 fn builder(network: &MemoryNetwork, at: u64, of: u64) -> Builder {
@@ -39,10 +40,8 @@ async fn keeps_its_term() -> bool {
     let nodes = build_all((1..=3).map(|at| builder(&network, at, 3).election_timeout(longer.clone())).collect()).await;
     let leading = leader(&nodes).await;
     let term = nodes[leading].status().term;
-    wait_until("all nodes follow the leader", || {
-        nodes.iter().all(|node| node.status().leader == Some(nodes[leading].id()))
-    })
-    .await;
+    until("all nodes follow the leader", || nodes.iter().all(|node| node.status().leader == Some(nodes[leading].id())))
+        .await;
     let count = write_for_three_seconds(nodes[leading].db());
     assert_eq!(get(&nodes[leading].db(), "count").await, Some(count.to_string()));
     nodes.iter().all(|node| {
@@ -127,7 +126,7 @@ async fn peers_on_sockets_count_the_bytes_in_both_directions() {
             Err(error) => panic!("{error}"),
         };
         nodes[0].db().put("boat", "coracle").await.unwrap();
-        wait_until("both nodes have sent and received", || {
+        until("both nodes have sent and received", || {
             nodes
                 .iter()
                 .flat_map(|node| node.peers())

@@ -2,9 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::common::{DEADLINE, build_all, get, leader, wait_until};
+use crate::common::{DEADLINE, build_all, get, leader};
 use coracle::{BuildError, Builder, Groups, MemoryNetwork, Node, RequestError, core::NodeId};
 use coracle_storage_memory::MemoryStore;
+use coracle_wait::until;
 use tokio::time::timeout;
 
 fn builder(network: &MemoryNetwork, at: u64, of: u64) -> Builder {
@@ -76,7 +77,7 @@ async fn a_command_without_a_majority_ends_with_the_command_timeout() {
 async fn metadata_of_the_builder_reaches_all_nodes() {
     let network = MemoryNetwork::new();
     let nodes = build_all(vec![builder(&network, 1, 2).metadata("rack 1"), builder(&network, 2, 2)]).await;
-    wait_until("both nodes have the metadata", || {
+    until("both nodes have the metadata", || {
         nodes.iter().all(|node| node.metadata(nodes[0].id()).is_some_and(|metadata| metadata == "rack 1"))
     })
     .await;

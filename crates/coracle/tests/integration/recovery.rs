@@ -17,8 +17,9 @@ use coracle::{
     },
     restore, restore_at,
 };
+use coracle_wait::until;
 
-use crate::common::{DEADLINE, get, wait_until};
+use crate::common::{DEADLINE, get};
 
 fn url(folder: &Path, name: &str) -> StorageUrl {
     format!("file:{}", folder.join(name).display()).parse().unwrap()
@@ -66,7 +67,7 @@ async fn restored_cluster_has_all_data_as_of_the_backup_and_accepts_members() {
         assert_eq!(status.keys, ["leased"]);
         assert!(node.kv().users().unwrap().table().contains_key("ada"));
     }
-    wait_until("the new cluster records the address of its first node", || {
+    until("the new cluster records the address of its first node", || {
         first.status().members.iter().all(|member| !member.addresses.is_empty())
     })
     .await;

@@ -14,9 +14,8 @@ use coracle::{
     External, ExternalError, ExternalState, MemoryNetwork, core::Index, prelude::*, storage::StatePosition,
     testing::TestCluster,
 };
+use coracle_wait::until;
 use parking_lot::{Condvar, Mutex};
-
-use crate::common::wait_until;
 
 /// Blocks the threads that pass it while it is closed.
 #[derive(Default)]
@@ -39,7 +38,7 @@ impl Gate {
     }
 
     async fn wait_for(&self, threads: usize) {
-        wait_until("the calls have begun", || self.waiting.load(Ordering::Relaxed) >= threads).await;
+        until("the calls have begun", || self.waiting.load(Ordering::Relaxed) >= threads).await;
     }
 }
 

@@ -6,6 +6,7 @@ use std::net::TcpListener;
 
 use crate::common::{get, leader, reserve, try_build_all};
 use coracle::{BuildError, Builder, Node, RequestError, StartError, StopReason};
+use coracle_wait::until;
 
 /// Starts a cluster. Tries again with other ports if another process has taken one of them.
 async fn cluster(storage: &dyn Fn(usize) -> String, count: usize) -> (Vec<Node>, Vec<String>) {
@@ -92,10 +93,7 @@ mod sled {
 
     use coracle::{FoundingRefusal, storage::StorageError};
 
-    use super::{
-        common::{build_all, wait_until},
-        *,
-    };
+    use super::{common::build_all, *};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_cluster_keeps_its_data_on_disk_after_a_restart() {
@@ -147,7 +145,7 @@ mod sled {
         }
         let back = builders(&addresses, &storage).swap_remove(0).build().await.unwrap();
         let applied = nodes[0].status().applied_index;
-        wait_until("the node has caught up", || back.status().applied_index >= applied).await;
+        until("the node has caught up", || back.status().applied_index >= applied).await;
         assert_eq!(get(&back.db(), "key-19").await.as_deref(), Some("value"));
     }
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use coracle::{MemoryNetwork, Node, level::machine::Verdict};
+use coracle_wait::until;
 
-use crate::common::{DEADLINE, build_all, wait_until};
+use crate::common::{DEADLINE, build_all};
 
 #[cfg(feature = "file")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,6 +51,6 @@ async fn embedded_node_compares_periodically() {
     let written = node.db().put("key", "value").await.unwrap();
     let is_compared =
         || node.last_comparison().is_some_and(|it| it.revision > written && it.verdict == Verdict::Agreed);
-    wait_until("the write is compared", is_compared).await;
+    until("the write is compared", is_compared).await;
     node.shutdown().await;
 }

@@ -3,13 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    common::{Count, cluster, options, start, stores, wait_until},
+    common::{Count, cluster, options, start, stores},
     join::spawn_start,
 };
 use coracle_node::{BootstrapMode, DiscoveredNodes, Node, NodeOptions, NodeRuntime, StartError, StartOptions};
 use coracle_storage::InMemory;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 use tokio::{runtime::Handle, sync::watch};
 
 /// Returns the options of a node at `/memory/AT` that searches at the addresses in the channel.
@@ -23,7 +24,7 @@ async fn wait_for_voters(node: &Node, count: usize) {
         let members = node.status().members;
         members.len() == count && members.iter().all(|member| member.role == "voter")
     };
-    wait_until(&format!("there are {count} voters"), is_complete).await;
+    until(&format!("there are {count} voters"), is_complete).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +62,7 @@ async fn members_that_have_all_moved_find_each_other_by_discovery() {
     found.send_replace((11..14).map(Address::memory).collect());
     let is_new = |address: &String| address.len() == "/memory/11".len();
     let is_recorded = || moved[0].status().members.iter().all(|member| member.addresses.iter().all(is_new));
-    wait_until("the new addresses are recorded", is_recorded).await;
+    until("the new addresses are recorded", is_recorded).await;
     assert_eq!(moved[0].propose("x").await.unwrap().data, "2");
 }
 

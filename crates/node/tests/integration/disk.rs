@@ -9,9 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{DEADLINE, Mode, cluster, options, start, stores, wait_until};
+use crate::common::{DEADLINE, Mode, cluster, options, start, stores};
 use coracle_node::{Consistency, Detail, Node, Observation, RequestError, StopReason};
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 
 /// Starts a single node, which is the leader and idle.
 async fn single_node() -> (Node, Arc<common::DiskStore>) {
@@ -44,7 +45,7 @@ async fn commands_that_arrive_during_a_write_share_the_next_one() {
             tokio::spawn(async move { node.propose("x").await })
         })
         .collect();
-    wait_until("all commands are appended", || node.status().last_index.0 > 100).await;
+    until("all commands are appended", || node.status().last_index.0 > 100).await;
     let before = store.disk.writes.load(Ordering::SeqCst);
     store.disk.set(Mode::Works);
     for proposal in proposals {
@@ -62,7 +63,7 @@ async fn commands_that_arrive_during_a_write_share_their_message() {
     // The delay of the commands has a time limit, which a busy machine can exceed in an attempt.
     loop {
         assert!(start.elapsed() < DEADLINE, "each command has a message of its own");
-        wait_until("a node is the leader", || nodes.iter().any(|node| node.status().role == "leader")).await;
+        until("a node is the leader", || nodes.iter().any(|node| node.status().role == "leader")).await;
         let Some(at) = nodes.iter().position(|node| node.status().role == "leader") else { continue };
         let (leader, disk) = (&nodes[at], &stores[at].disk);
         // The follower is up to date after this, and gets each batch at once.
@@ -93,14 +94,14 @@ async fn c18_a_hung_disk_does_not_stop_heartbeats() {
     let stores = stores(3);
     let nodes = cluster(&MemoryNetwork::new(), &stores).await;
     nodes[0].propose("x").await.unwrap();
-    wait_until("all nodes know the leader", || nodes.iter().all(|node| node.status().leader.is_some())).await;
+    until("all nodes know the leader", || nodes.iter().all(|node| node.status().leader.is_some())).await;
     let leader = nodes.iter().position(|node| node.status().role == "leader").expect("there is a leader");
     let follower = (leader + 1) % 3;
     let mut events = nodes[leader].observe(Detail::Changes);
     stores[follower].disk.set(Mode::Hangs);
     // The follower's disk hangs for several election timeouts.
-    let until = Instant::now() + Duration::from_secs(2);
-    while Instant::now() < until {
+    let end = Instant::now() + Duration::from_secs(2);
+    while Instant::now() < end {
         nodes[leader].propose("x").await.unwrap();
     }
     for event in common::published(&mut events).await {
@@ -109,7 +110,7 @@ async fn c18_a_hung_disk_does_not_stop_heartbeats() {
     assert_eq!(nodes[follower].status().leader, Some(nodes[leader].id()), "the follower still has its leader");
     stores[follower].disk.set(Mode::Works);
     let applied = nodes[leader].status().applied_index;
-    wait_until("the follower has caught up", || nodes[follower].status().applied_index >= applied).await;
+    until("the follower has caught up", || nodes[follower].status().applied_index >= applied).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,7 +163,7 @@ async fn a_shutdown_does_not_wait_forever_for_a_hung_disk() {
         let node = node.clone();
         async move { node.propose("x").await }
     });
-    wait_until("the command is appended", || node.status().last_index.0 > 2).await;
+    until("the command is appended", || node.status().last_index.0 > 2).await;
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
     assert_eq!(proposal.await.unwrap().unwrap_err(), RequestError::Unknown);
     store.disk.set(Mode::Works);
@@ -177,7 +178,7 @@ async fn a_hung_store_that_can_be_closed_is_released() {
         let node = node.clone();
         async move { node.propose("x").await }
     });
-    wait_until("the command is appended", || node.status().last_index.0 > 2).await;
+    until("the command is appended", || node.status().last_index.0 > 2).await;
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
     assert_eq!(proposal.await.unwrap().unwrap_err(), RequestError::Unknown);
     assert_eq!((Arc::strong_count(&store), Arc::strong_count(&store.disk)), (1, 1), "no thread still uses the store");
@@ -192,7 +193,7 @@ async fn an_aborted_start_releases_the_store() {
         let store = store.clone();
         async move { start(&MemoryNetwork::new(), &store, options(1, 1)).await.map(drop) }
     });
-    wait_until("the start waits for the log", || store.disk.hanging.load(Ordering::SeqCst) > 0).await;
+    until("the start waits for the log", || store.disk.hanging.load(Ordering::SeqCst) > 0).await;
     starting.abort();
-    wait_until("the store is released", || Arc::strong_count(&store.disk) == 1).await;
+    until("the store is released", || Arc::strong_count(&store.disk) == 1).await;
 }

@@ -14,9 +14,10 @@ use coracle_node::{
 };
 use coracle_storage::{LoadedState, StatePosition};
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 use tokio::{runtime::Handle, time::timeout};
 
-use crate::common::{DEADLINE, DiskStore, options, stores, wait_until};
+use crate::common::{DEADLINE, DiskStore, options, stores};
 
 /// Text on a server, to which each command is appended. The server can be down.
 #[derive(Clone, Default)]
@@ -139,7 +140,7 @@ async fn entries_are_committed_while_external_states_fail_and_are_applied_in_ord
     keep_leader(&nodes);
     servers.iter().for_each(|server| server.data().is_down = true);
     let repair = async {
-        wait_until("all states fail, and the entries are committed", || {
+        until("all states fail, and the entries are committed", || {
             nodes.iter().all(|node| {
                 let status = node.status();
                 let is_repeated = node.state_failure().is_some_and(|failure| failure.attempts > 2);
@@ -152,9 +153,9 @@ async fn entries_are_committed_while_external_states_fail_and_are_applied_in_ord
     let (second, third, ()) = tokio::join!(nodes[0].propose("b"), nodes[0].propose("c"), repair);
     assert_eq!(second.unwrap().data, "b");
     assert_eq!(third.unwrap().data, "c");
-    wait_until("all states have three commands", || servers.iter().all(|server| server.text().len() >= 3)).await;
+    until("all states have three commands", || servers.iter().all(|server| server.text().len() >= 3)).await;
     servers.iter().for_each(|server| assert_eq!(server.text(), "abc"));
-    wait_until("no state fails any more", || nodes.iter().all(|node| node.state_failure().is_none())).await;
+    until("no state fails any more", || nodes.iter().all(|node| node.state_failure().is_none())).await;
     let failure = warning(&mut observer, |event| match event {
         NodeEvent::StateFailing(failure) => Some(failure),
         _ => None,
@@ -195,7 +196,7 @@ async fn a_restart_applies_each_command_once_to_an_external_state() {
     node.propose("a").await.unwrap();
     server.data().is_down = true;
     let stop = async {
-        wait_until("the state fails", || node.state_failure().is_some()).await;
+        until("the state fails", || node.state_failure().is_some()).await;
         // The command would be repeated forever.
         timeout(DEADLINE, node.shutdown()).await.expect("the node shuts down in time")
     };
@@ -232,7 +233,7 @@ async fn return_with_backup(cluster: Option<ClusterId>) -> (StatePosition, Vec<S
     let (first, second, third) = tokio::join!(start(0), start(1), start(2));
     let nodes = [first.unwrap().0, second.unwrap().0, third.unwrap().0];
     let mut leading = None;
-    wait_until("there is a leader", || {
+    until("there is a leader", || {
         leading = nodes.iter().position(|node| node.status().role == "leader");
         leading.is_some()
     })
@@ -246,13 +247,13 @@ async fn return_with_backup(cluster: Option<ClusterId>) -> (StatePosition, Vec<S
     for _ in 0..60 {
         nodes[leading].propose("a").await.unwrap();
     }
-    wait_until("the leader has compacted its log", || nodes[leading].status().base_index > end).await;
+    until("the leader has compacted its log", || nodes[leading].status().base_index > end).await;
     let (state, mut position) = (servers[leading].text().into(), servers[leading].data().position);
     position.cluster = cluster.unwrap_or(position.cluster);
     servers[behind].data().backup = Some(LoadedState { position, state });
     nodes[leading].propose("b").await.unwrap();
     let (_restarted, observer) = start(behind).await.unwrap();
-    wait_until("the state is complete", || servers[behind].text().len() >= servers[leading].text().len()).await;
+    until("the state is complete", || servers[behind].text().len() >= servers[leading].text().len()).await;
     assert_eq!(servers[behind].text(), servers[leading].text());
     let loaded = servers[behind].data().loaded.clone();
     (position, loaded, observer)

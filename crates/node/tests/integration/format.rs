@@ -10,8 +10,9 @@ use coracle_node::{
 use coracle_storage::Store;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 
-use self::common::{DiskStore, cluster, cluster_with, options, start, stores, wait_until};
+use self::common::{DiskStore, cluster, cluster_with, options, start, stores};
 
 /// Returns the options of a version that only supports format 1.
 fn earlier(at: u64, of: u64) -> NodeOptions {
@@ -53,7 +54,7 @@ async fn c26_a_cluster_switches_its_format_when_its_last_node_is_upgraded() {
         nodes.iter().all(|node| node.format() == FORMAT_MAX)
             && stores.iter().all(|store| format_of(store) == FORMAT_MAX)
     };
-    wait_until("every node and its store have the later format", has_switched).await;
+    until("every node and its store have the later format", has_switched).await;
     common::wait_for_event(&mut events, "the node publishes the switch", |event| {
         matches!(event, NodeEvent::Replica(Event::FormatCommitted { format: FORMAT_MAX, .. }))
     })
@@ -88,7 +89,7 @@ async fn c26_nodes_without_the_clusters_format_cannot_join() {
     let mut new = options(3, 1);
     new.founding = old.founding;
     let joined = start(&network, &stores[2], new).await.unwrap();
-    wait_until("the joined node and its store have the format", || {
+    until("the joined node and its store have the format", || {
         joined.format() == FORMAT_MAX && format_of(&stores[2]) == FORMAT_MAX
     })
     .await;
@@ -98,7 +99,7 @@ async fn c26_nodes_without_the_clusters_format_cannot_join() {
 async fn c26_a_new_cluster_switches_at_once() {
     let (network, stores) = (MemoryNetwork::new(), stores(3));
     let nodes = cluster(&network, &stores).await;
-    wait_until("every node has the latest format", || nodes.iter().all(|node| node.format() == FORMAT_MAX)).await;
+    until("every node has the latest format", || nodes.iter().all(|node| node.format() == FORMAT_MAX)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,7 +109,7 @@ async fn c26_a_single_node_of_an_earlier_version_switches_after_its_upgrade() {
     node.propose("1").await.unwrap();
     assert_eq!((node.format(), format_of(&store)), (1, 1));
     let node = restart(&network, &store, node, options(1, 1)).await;
-    wait_until("the node and its store have the latest format", || {
+    until("the node and its store have the latest format", || {
         node.format() == FORMAT_MAX && format_of(&store) == FORMAT_MAX
     })
     .await;

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{DEADLINE, cluster_with, options, start, wait_until};
+use crate::common::{DEADLINE, cluster_with, options, start};
 use coracle_core::{Event, RejectReason};
 use coracle_node::{Consistency, Detail, Node, NodeEvent, NodeOptions, RequestError, StopReason};
 use coracle_storage::{
@@ -14,6 +14,7 @@ use coracle_storage::{
 };
 use coracle_storage_memory::MemoryStore;
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 
 const NO_SPACE: RequestError = RequestError::Rejected(RejectReason::NoSpace);
 
@@ -42,14 +43,12 @@ async fn single_node() -> (Node, Arc<FaultyStore>) {
 /// Returns the position of the leader, once all nodes have applied its first entry.
 async fn leader(nodes: &[Node]) -> usize {
     let is_leader = |node: &Node| node.status().role == "leader";
-    wait_until("there is a leader", || nodes.iter().any(is_leader)).await;
+    until("there is a leader", || nodes.iter().any(is_leader)).await;
     let leader = nodes.iter().position(is_leader).unwrap();
     nodes[leader].query("", Consistency::Linearizable).await.unwrap();
     let applied = nodes[leader].status().applied_index;
-    wait_until("all nodes have applied the first entry", || {
-        nodes.iter().all(|node| node.status().applied_index >= applied)
-    })
-    .await;
+    until("all nodes have applied the first entry", || nodes.iter().all(|node| node.status().applied_index >= applied))
+        .await;
     leader
 }
 
@@ -74,11 +73,11 @@ async fn c18_a_single_node_without_space_rejects_writes_answers_reads_and_recove
     let mut events = node.observe(Detail::Changes);
     store.faults().fill();
     let first = spawn_proposal(&node);
-    wait_until("the node reports the missing space", || node.status().no_space.is_some()).await;
+    until("the node reports the missing space", || node.status().no_space.is_some()).await;
     let lacks = node.status().no_space.unwrap();
     assert!(lacks.starts_with("no space left in the faulty store: "), "{lacks}");
     // The write takes longer than the limit, but no other node could be the leader.
-    wait_until("the node reports a slow disk", || node.status().is_disk_slow).await;
+    until("the node reports a slow disk", || node.status().is_disk_slow).await;
     let last_index = node.status().last_index;
     assert_eq!(node.propose("x").await.unwrap_err(), NO_SPACE);
     assert_eq!(node.query("", Consistency::Linearizable).await.unwrap().data, "0");
@@ -86,7 +85,7 @@ async fn c18_a_single_node_without_space_rejects_writes_answers_reads_and_recove
     store.faults().free();
     assert_eq!(first.await.unwrap().unwrap().data, "1");
     assert_eq!(node.propose("x").await.unwrap().data, "2");
-    wait_until("the node has space again", || node.status().no_space.is_none() && !node.status().is_disk_slow).await;
+    until("the node has space again", || node.status().no_space.is_none() && !node.status().is_disk_slow).await;
     let published: Vec<Event> = crate::common::published(&mut events)
         .await
         .into_iter()
@@ -107,7 +106,7 @@ async fn c18_a_leader_without_space_transfers_its_leadership() {
     let old = leader(&nodes).await;
     stores[old].faults().fill();
     let _first = spawn_proposal(&nodes[old]);
-    wait_until("another node is the leader", || {
+    until("another node is the leader", || {
         nodes.iter().enumerate().any(|(at, node)| at != old && node.status().role == "leader")
     })
     .await;
@@ -121,7 +120,7 @@ async fn c18_a_leader_without_space_transfers_its_leadership() {
     assert!(nodes[old].status().no_space.is_some() && nodes[old].status().role == "follower");
     stores[old].faults().free();
     let applied = nodes.iter().map(|node| node.status().applied_index).max().unwrap();
-    wait_until("the node has caught up", || nodes[old].status().applied_index >= applied).await;
+    until("the node has caught up", || nodes[old].status().applied_index >= applied).await;
     assert!(nodes.iter().all(Node::is_running));
 }
 
@@ -138,7 +137,7 @@ async fn c18_a_shutdown_does_not_wait_for_space() {
     let (node, store) = single_node().await;
     store.faults().fill();
     let first = spawn_proposal(&node);
-    wait_until("the node reports the missing space", || node.status().no_space.is_some()).await;
+    until("the node reports the missing space", || node.status().no_space.is_some()).await;
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
     assert_eq!(first.await.unwrap().unwrap_err(), RequestError::Unknown);
     // The thread has ended, and the waiting write is not in the store.
@@ -154,7 +153,7 @@ async fn c18_a_store_that_does_not_respond_affects_only_its_own_node() {
     let faults = stores[old].faults();
     faults.hold(Op::LogWrite);
     let (first, held) = (spawn_proposal(&nodes[old]), nodes[old].status().last_index);
-    wait_until("another node is the leader", || {
+    until("another node is the leader", || {
         nodes.iter().enumerate().any(|(at, node)| at != old && node.status().role == "leader")
     })
     .await;
@@ -174,7 +173,7 @@ async fn c18_a_store_that_does_not_respond_affects_only_its_own_node() {
     let outcome = tokio::time::timeout(DEADLINE, first).await.expect("the request completes").unwrap();
     assert!(matches!(outcome, Ok(_) | Err(RequestError::Unknown)), "{outcome:?}");
     let applied = nodes.iter().map(|node| node.status().applied_index).max().unwrap();
-    wait_until("the node has caught up", || nodes[old].status().applied_index >= applied).await;
+    until("the node has caught up", || nodes[old].status().applied_index >= applied).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -235,7 +234,7 @@ async fn a_snapshot_for_a_follower_without_space_is_sent_again() {
     compacting(&mut options);
     let node = start(&network, &stores[away], options).await.unwrap();
     let applied = others.iter().map(|node| node.status().applied_index).max().unwrap();
-    wait_until("the node has caught up", || node.status().applied_index >= applied).await;
+    until("the node has caught up", || node.status().applied_index >= applied).await;
     assert_eq!(faults.injected() - injected, 3, "three attempts found no space");
     assert!(node.is_running());
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{Count, DEADLINE, DiskStore, Mode, stores, wait_until};
+use crate::common::{Count, DEADLINE, DiskStore, Mode, stores};
 use coracle_core::{GroupId, Index};
 use coracle_node::{
     BootstrapMode, Configuration, Consistency, GroupOptions, Groups, Node, ProcessOptions, StartError, StopReason,
@@ -14,6 +14,7 @@ use coracle_node::{
 use coracle_storage::{InMemory, Store};
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 use tokio::task::JoinSet;
 
 async fn open(network: &MemoryNetwork, store: &Arc<DiskStore>, at: u64) -> Groups {
@@ -163,7 +164,7 @@ async fn a_group_can_restart_while_the_others_go_on() {
     assert_eq!(groups[1][2].shutdown().await, StopReason::Shutdown);
     // The group's other two nodes go on, and the process counts their frames.
     assert_eq!(propose(&groups[1][0]).await, "2");
-    wait_until("a frame for the stopped group arrives", || processes[2].frames_misdirected() > before).await;
+    until("a frame for the stopped group arrives", || processes[2].frames_misdirected() > before).await;
     assert_eq!(propose(&groups[0][2]).await, "2");
     groups[1][2] = start(&processes[2], options(2, 3)).await.unwrap();
     assert_eq!(propose(&groups[1][2]).await, "3");
@@ -207,7 +208,7 @@ async fn a_shutdown_aborts_a_group_that_waits_for_its_peers() {
         let process = process.clone();
         async move { start(&process, options(1, 3)).await }
     });
-    wait_until("the group is hosted", || process.groups() == [GroupId(1)]).await;
+    until("the group is hosted", || process.groups() == [GroupId(1)]).await;
     process.shutdown().await;
     assert!(matches!(starting.await.unwrap(), Err(StartError::Closed)));
 }
@@ -224,7 +225,7 @@ async fn writes_of_all_groups_during_a_write_are_combined() {
         count(&nodes[0]).await;
     }
     let disk = &stores[0].disk;
-    wait_until("the disk is idle", || disk.hanging.load(Ordering::SeqCst) == 0).await;
+    until("the disk is idle", || disk.hanging.load(Ordering::SeqCst) == 0).await;
     disk.set(Mode::Hangs);
     let before = disk.writes.load(Ordering::SeqCst);
     disk.groups_written_max.store(0, Ordering::SeqCst);
@@ -233,11 +234,11 @@ async fn writes_of_all_groups_during_a_write_are_combined() {
         tokio::spawn(async move { node.propose("x").await })
     };
     let mut proposals = vec![propose(&groups[0][0])];
-    wait_until("the first group's write hangs", || disk.hanging.load(Ordering::SeqCst) == 1).await;
+    until("the first group's write hangs", || disk.hanging.load(Ordering::SeqCst) == 1).await;
     let last: Vec<_> = groups[1..].iter().map(|nodes| nodes[0].status().last_index).collect();
     proposals.extend(groups[1..].iter().map(|nodes| propose(&nodes[0])));
     let has_grown = |(nodes, last): (&Vec<Node>, &Index)| nodes[0].status().last_index > *last;
-    wait_until("all commands are appended", || groups[1..].iter().zip(&last).all(has_grown)).await;
+    until("all commands are appended", || groups[1..].iter().zip(&last).all(has_grown)).await;
     disk.set(Mode::Works);
     for proposal in proposals {
         assert_eq!(proposal.await.unwrap().unwrap().data, "1");
@@ -261,7 +262,7 @@ async fn a_hundred_groups_on_three_processes_share_a_few_syncs() {
             .iter()
             .all(|nodes| nodes.iter().all(|node| index(node) == index(&nodes[0]) && index(node).0 == index(node).1))
     };
-    wait_until("all logs are equal and durable", are_equal).await;
+    until("all logs are equal and durable", are_equal).await;
     let writes = || stores.iter().map(|store| store.disk.writes.load(Ordering::SeqCst)).collect::<Vec<_>>();
     let (before, last) = (writes(), groups.iter().map(|nodes| nodes[0].status().last_index).collect::<Vec<_>>());
     stores.iter().for_each(|store| store.disk.set(Mode::Hangs));
@@ -273,7 +274,7 @@ async fn a_hundred_groups_on_three_processes_share_a_few_syncs() {
         })
         .collect();
     let has_all = |(nodes, last): (&Vec<Node>, &Index)| nodes.iter().all(|node| node.status().last_index > *last);
-    wait_until("all nodes have appended the entries", || groups.iter().zip(&last).all(has_all)).await;
+    until("all nodes have appended the entries", || groups.iter().zip(&last).all(has_all)).await;
     stores.iter().for_each(|store| store.disk.set(Mode::Works));
     for proposal in proposals {
         proposal.await.unwrap().unwrap();
@@ -313,7 +314,7 @@ async fn a_group_with_unfinished_writes_cannot_restart_in_the_same_process() {
         let node = node.clone();
         async move { node.propose("x").await }
     });
-    wait_until("the command is appended", || node.status().last_index > last).await;
+    until("the command is appended", || node.status().last_index > last).await;
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
     proposal.await.unwrap().unwrap_err();
     let again = start(&process, options(1, 1)).await.unwrap_err();

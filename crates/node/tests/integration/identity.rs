@@ -3,7 +3,7 @@
 use crate::common;
 use std::{collections::BTreeMap, sync::Arc};
 
-use crate::common::{DEADLINE, options, start, stores, wait_until};
+use crate::common::{DEADLINE, options, start, stores};
 use coracle_core::{
     ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Incarnation, Index, Membership, NodeId, Term,
 };
@@ -12,6 +12,7 @@ use coracle_replica::{Answer, AnswerState, Inquiry, Question, Wire};
 use coracle_storage::{Identity, LogBatch, StorageError, Store};
 use coracle_transport::{Address, Transport};
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 
 /// Bootstraps a cluster of one node, and shuts it down.
 async fn bootstrapped() -> (MemoryNetwork, Arc<common::DiskStore>, Identity) {
@@ -127,7 +128,7 @@ async fn c02_peers_get_the_first_entry_after_its_compaction() {
     for _ in 0..50 {
         node.propose("x").await.unwrap();
     }
-    wait_until("the log is compacted", || node.status().base_index.0 > 1).await;
+    until("the log is compacted", || node.status().base_index.0 > 1).await;
     let id = node.id();
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
     let node = start(&network, &store, small).await.unwrap();

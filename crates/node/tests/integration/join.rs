@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{DEADLINE, DiskStore, Mode, cluster, options, start, stores, wait_until};
+use crate::common::{DEADLINE, DiskStore, Mode, cluster, options, start, stores};
 use coracle_core::{CallOff, Event, GroupId, Incarnation, MembershipChange, NodeId, Recovered, RejectReason};
 use coracle_node::{
     BootstrapMode, Detail, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, NodeRole, PromotionError,
@@ -16,6 +16,7 @@ use coracle_replica::{Answer, AnswerState, Inquiry, Question, Wire};
 use coracle_storage::{Identity, LogBatch, StorageError, Store};
 use coracle_transport::{Address, Transport};
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 use tokio::task::JoinHandle;
 
 fn options_with(at: u64, mode: BootstrapMode) -> NodeOptions {
@@ -42,7 +43,7 @@ pub(crate) fn spawn_start(
 
 pub(crate) async fn leader(nodes: &[Node]) -> Node {
     let mut leader = None;
-    wait_until("there is a leader", || {
+    until("there is a leader", || {
         leader = nodes.iter().find(|node| node.status().role == "leader").cloned();
         leader.is_some()
     })
@@ -82,11 +83,11 @@ async fn wait_for_roles(node: &Node, expected: &[&str]) {
         roles.sort();
         roles
     };
-    wait_until(&format!("the members' roles are {expected:?}"), || roles() == expected).await;
+    until(&format!("the members' roles are {expected:?}"), || roles() == expected).await;
 }
 
 async fn wait_for_role(node: &Node, role: &str) {
-    wait_until(&format!("the node's role is {role}"), || node.status().role == role).await;
+    until(&format!("the node's role is {role}"), || node.status().role == role).await;
 }
 
 async fn propose(node: &Node, count: u64) {
@@ -186,7 +187,7 @@ async fn a_joining_node_catches_up_by_a_snapshot() {
     small.replica.log_entries_kept = 0;
     let first = start(&network, &stores[0], small).await.unwrap();
     propose(&first, 100).await;
-    wait_until("the log is compacted", || first.status().base_index.0 > 1).await;
+    until("the log is compacted", || first.status().base_index.0 > 1).await;
     let second = spawn_start(&network, &stores[1], joiner(2, &[1])).await.unwrap().unwrap();
     wait_for_role(&second, "follower").await;
     assert!(second.status().base_index.0 > 1, "the log begins after a snapshot");
@@ -448,7 +449,7 @@ async fn a_member_with_an_old_membership_accepts_an_unknown_leader() {
     wait_for_role(&last, "follower").await;
     leader(&nodes).await.transfer(Some(last.id())).await.unwrap();
     let back = start(&network, &stores[2], options(3, 3)).await.unwrap();
-    wait_until("the member follows the unknown leader", || {
+    until("the member follows the unknown leader", || {
         let status = back.status();
         status.leader == Some(last.id()) && status.members.len() == 5
     })
@@ -466,7 +467,7 @@ async fn a_member_that_has_moved_joins_again_with_its_address() {
     let moved = moved.await.unwrap();
     let others: Vec<Node> = nodes.iter().filter(|node| node.id() != moved.id()).cloned().collect();
     assert_eq!(join(&others, 9, JoinRole::Voter).await, Ok(moved.id()));
-    wait_until("the cluster has the new address", || {
+    until("the cluster has the new address", || {
         let members = moved.status().members;
         let own = members.iter().find(|member| member.is_self).unwrap();
         own.addresses == ["/memory/9"] && moved.status().leader.is_some()

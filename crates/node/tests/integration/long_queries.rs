@@ -16,9 +16,10 @@ use coracle_storage::{
     Applied, InMemory, Queried, QueryJob, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError,
 };
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::common::{Count, DEADLINE, options, stores, wait_until};
+use crate::common::{Count, DEADLINE, options, stores};
 
 #[derive(Default)]
 struct Jobs {
@@ -100,7 +101,7 @@ async fn start(is_inline: bool, count: usize) -> (Node, Arc<Jobs>, JoinSet<Optio
         let node = node.clone();
         queries.spawn(async move { node.query("long", consistency).await.ok().map(|reply| reply.data) });
     }
-    wait_until("all queries have begun", || jobs.alive.load(SeqCst) == count).await;
+    until("all queries have begun", || jobs.alive.load(SeqCst) == count).await;
     (node, jobs, queries)
 }
 
@@ -121,7 +122,7 @@ async fn long_queries_end_with_their_callers() {
     for is_inline in [true, false] {
         let (node, jobs, queries) = start(is_inline, 50).await;
         drop(queries);
-        wait_until("the queries are dropped", || jobs.alive.load(SeqCst) == 0).await;
+        until("the queries are dropped", || jobs.alive.load(SeqCst) == 0).await;
         jobs.may_end.store(true, SeqCst);
         assert_eq!(timeout(DEADLINE, node.query("long", Consistency::Stale)).await.unwrap().unwrap().data, "1");
         node.shutdown().await;
@@ -134,5 +135,5 @@ async fn storage_error_in_a_long_query_stops_the_node_and_the_other_queries() {
     jobs.fails.store(true, SeqCst);
     assert!(matches!(timeout(DEADLINE, node.stopped()).await.unwrap(), StopReason::Damaged(_)));
     assert_eq!(queries.join_all().await, vec![None; 50]);
-    wait_until("the queries are dropped", || jobs.alive.load(SeqCst) == 0).await;
+    until("the queries are dropped", || jobs.alive.load(SeqCst) == 0).await;
 }

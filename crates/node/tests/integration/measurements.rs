@@ -2,14 +2,15 @@
 
 use coracle_node::{Consistency, Node};
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 
-use crate::common::{cluster, stores, wait_until};
+use crate::common::{cluster, stores};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn latencies_are_measured_from_the_first_call_on() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(3)).await;
     let is_leader = |node: &Node| node.status().role == "leader";
-    wait_until("a node is the leader", || nodes.iter().any(is_leader)).await;
+    until("a node is the leader", || nodes.iter().any(is_leader)).await;
     let leader = nodes.iter().find(|node| is_leader(node)).unwrap();
     leader.propose("before").await.unwrap();
     let before = leader.measurements();
@@ -30,7 +31,7 @@ async fn latencies_are_measured_from_the_first_call_on() {
 async fn voters_report_their_votes() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(3)).await;
     // A leader has the votes of a majority, which includes its own.
-    wait_until("a majority has voted for the leader", || {
+    until("a majority has voted for the leader", || {
         let leader = nodes.iter().find(|node| node.status().role == "leader");
         leader.is_some_and(|leader| nodes.iter().filter(|node| node.vote() == Some(leader.id())).count() >= 2)
     })

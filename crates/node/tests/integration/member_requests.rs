@@ -11,9 +11,10 @@ use coracle_node::{
 use coracle_storage::InMemory;
 use coracle_transport::{Address, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError};
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
+use coracle_wait::until;
 
 use crate::{
-    common::{Count, DEADLINE, cluster, options, start, stores, wait_until},
+    common::{Count, DEADLINE, cluster, options, start, stores},
     join::{spawn_start, standby},
 };
 
@@ -84,7 +85,7 @@ async fn member_request_may_have_had_an_effect_after_a_lost_response_at_another_
 async fn roles(nodes: &[Node]) -> (Node, Vec<Node>) {
     let leads = |leader: &Node| nodes.iter().all(|node| node.status().leader == Some(leader.id()));
     let mut leader = None;
-    wait_until("all nodes know the leader", || {
+    until("all nodes know the leader", || {
         leader = nodes.iter().find(|node| leads(node)).cloned();
         leader.is_some()
     })
@@ -119,7 +120,7 @@ async fn follower_adds_promotes_and_removes_a_node() {
         node.wait_until_voter(id, DEADLINE).await.unwrap();
     }
     follower.leave(id).await.unwrap();
-    wait_until("the node is removed", || learner.status().role() == Some(NodeRole::Removed)).await;
+    until("the node is removed", || learner.status().role() == Some(NodeRole::Removed)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -134,12 +135,12 @@ async fn follower_takes_leadership_removes_the_leader_and_leaves() {
     assert_ne!(old.transfer(None).await.unwrap(), new);
     let (leader, followers) = roles(&nodes).await;
     followers[0].leave(leader.id()).await.unwrap();
-    wait_until("the leader is removed", || leader.status().role() == Some(NodeRole::Removed)).await;
+    until("the leader is removed", || leader.status().role() == Some(NodeRole::Removed)).await;
     let (leader, followers) = roles(&followers).await;
     for follower in followers {
         follower.leave(follower.id()).await.unwrap();
     }
-    wait_until("one member remains", || leader.status().members.len() == 1).await;
+    until("one member remains", || leader.status().members.len() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,7 +152,7 @@ async fn forwarded_calls_survive_the_loss_of_the_leader() {
     let (node, id) = (&followers[0], followers[0].id());
     let (left, transferred) = tokio::join!(followers[1].leave(leader.id()), node.transfer(Some(id)));
     assert_eq!((left.map(drop), transferred), (Ok(()), Ok(id)));
-    wait_until("two members remain", || node.status().members.len() == 2).await;
+    until("two members remain", || node.status().members.len() == 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,7 +187,7 @@ async fn calls_without_a_leader_fail_in_bounded_time() {
     let nodes = cluster(&network, &stores(3)).await;
     let node = &roles(&nodes).await.1[0];
     isolate(&network, &nodes, node);
-    wait_until("the leader is lost", || node.status().leader.is_none()).await;
+    until("the leader is lost", || node.status().leader.is_none()).await;
     let address = Address::memory(9);
     let (joined, left, transferred) =
         tokio::join!(node.join(&address, JoinRole::Voter), node.leave(node.id()), node.transfer(None));
@@ -202,7 +203,7 @@ async fn leader_of_a_released_version_is_named_in_the_error() {
     let first = Node::start(options(1, 2), stores[0].clone(), transport, machine);
     let (first, second) = tokio::try_join!(first, start(&network, &stores[1], options(2, 2))).unwrap();
     let leader = second.transfer(Some(second.id())).await.ok();
-    wait_until("the follower knows the leader", || first.status().leader == leader).await;
+    until("the follower knows the leader", || first.status().leader == leader).await;
     assert_eq!(first.transfer(None).await, Err(TransferError::NotLeader { leader }));
     assert_eq!(first.leave(first.id()).await, Err(RequestError::Rejected(RejectReason::NotLeader { leader })));
     first.wait_until_voter(first.id(), DEADLINE).await.unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    common::{DiskStore, cluster, options, start, stores, wait_until},
+    common::{DiskStore, cluster, options, start, stores},
     join::{join, leader, spawn_start, standby},
 };
 use coracle_core::MemberRole;
@@ -14,6 +14,7 @@ use coracle_node::{
 use coracle_storage::{LogBatch, RecoveredLog, Store};
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 
 /// Returns the options of a node at `/memory/AT` that finds its peers at these addresses.
 fn options_at(at: u64, peers: &[u64]) -> NodeOptions {
@@ -30,7 +31,7 @@ async fn follower(nodes: &[Node]) -> usize {
 /// Waits until a node sees the member `id` at `/memory/AT`.
 async fn wait_for_address(node: &Node, id: NodeId, at: u64) {
     let expected = [format!("/memory/{at}")];
-    wait_until(&format!("node {id} is recorded at {expected:?}"), || {
+    until(&format!("node {id} is recorded at {expected:?}"), || {
         node.status().members.iter().any(|member| member.id == id && member.addresses == expected)
     })
     .await;
@@ -74,7 +75,7 @@ async fn a_learner_that_has_moved_receives_the_log_again() {
     let waiting = spawn_start(&network, &stores[1], standby(2));
     let id = join(&nodes, 2, JoinRole::Learner).await.unwrap();
     let learner = waiting.await.unwrap().unwrap();
-    wait_until("the learner has caught up", || learner.status().role == "learner").await;
+    until("the learner has caught up", || learner.status().role == "learner").await;
     learner.shutdown().await;
     let moved = start(&network, &stores[1], standby(9)).await.unwrap();
     wait_for_address(&moved, id, 9).await;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    common::{Count, DEADLINE, DiskStore, cluster, cluster_with, options, start, stores, wait_until},
+    common::{Count, DEADLINE, DiskStore, cluster, cluster_with, options, start, stores},
     join::{join, leader, leave, spawn_start, standby},
 };
 use coracle_core::{NodeId, Role};
@@ -19,6 +19,7 @@ use coracle_node::{
 use coracle_storage::InMemory;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 use tokio::{runtime::Handle, time::timeout};
 use tracing::{
     Event, Level, Metadata, Subscriber,
@@ -78,7 +79,7 @@ async fn an_operator_continues_a_bootstrap_without_an_absent_node() {
     let command = async {
         for control in &controls {
             let is_missing = || control.missing().iter().any(|(address, _)| *address == absent.to_string());
-            wait_until("the node waits for the absent one", is_missing).await;
+            until("the node waits for the absent one", is_missing).await;
             control.leave_out(slice::from_ref(&absent)).unwrap();
         }
     };
@@ -121,7 +122,7 @@ async fn a_waiting_bootstrap_warns_of_the_peer_without_an_answer() {
     let warnings = Warnings::default();
     let _subscribed = tracing::subscriber::set_default(warnings.clone());
     let (network, store) = (MemoryNetwork::new(), stores(1).remove(0));
-    let warned = wait_until("there is a warning", || warnings.0.lock().unwrap().contains("/memory/2"));
+    let warned = until("there is a warning", || warnings.0.lock().unwrap().contains("/memory/2"));
     tokio::select! {
         started = start(&network, &store, options(1, 2)) => panic!("{started:?}"),
         () = warned => {}
@@ -298,7 +299,7 @@ async fn a_member_is_reported_once_when_it_joins_and_once_when_it_leaves() {
 async fn a_leader_has_the_progress_and_the_round_trip_time_of_its_peers() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(3)).await;
     nodes[0].propose("x").await.unwrap();
-    wait_until("a leader has complete statistics", || {
+    until("a leader has complete statistics", || {
         let leading = nodes.iter().find(|node| node.status().role == "leader");
         leading.is_some_and(|node| {
             let peers = node.peers();
@@ -316,7 +317,7 @@ async fn a_leader_has_the_progress_and_the_round_trip_time_of_its_peers() {
         })
     })
     .await;
-    wait_until("a follower has no progress of its peers", || {
+    until("a follower has no progress of its peers", || {
         let follower = nodes.iter().find(|node| node.status().role == "follower");
         follower.is_some_and(|node| node.peers().iter().all(|peer| peer.match_index.is_none() && peer.lag.is_none()))
     })

@@ -12,13 +12,14 @@ use std::{
     time::Instant,
 };
 
-use crate::common::{DEADLINE, Mode, cluster, cluster_with, options, stores, wait_until};
+use crate::common::{DEADLINE, Mode, cluster, cluster_with, options, stores};
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index, RejectReason};
 use coracle_node::{Consistency, Detail, Node, Observation, Pipeline, Reply, RequestError};
 use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport_memory::MemoryNetwork;
+use coracle_wait::until;
 use tokio::task::JoinSet;
 
 type Completed = (u64, Result<Reply, RequestError>);
@@ -40,7 +41,7 @@ async fn all_completed(pipeline: &mut Pipeline<u64>) -> Vec<Completed> {
 }
 
 async fn leading(nodes: &[Node]) -> &Node {
-    wait_until("a node is the leader", || nodes.iter().any(|node| node.status().role == "leader")).await;
+    until("a node is the leader", || nodes.iter().any(|node| node.status().role == "leader")).await;
     nodes.iter().find(|node| node.status().role == "leader").unwrap()
 }
 
@@ -278,7 +279,7 @@ async fn c21_requests_in_flight_complete_when_the_node_fails() {
         pipeline.propose(context, Bytes::from_static(b"more"));
     }
     pipeline.submit();
-    wait_until("the write hangs", || stores[0].disk.hanging.load(Ordering::SeqCst) == 1).await;
+    until("the write hangs", || stores[0].disk.hanging.load(Ordering::SeqCst) == 1).await;
     stores[0].disk.set(Mode::Fails);
     let all = all_completed(&mut pipeline).await;
     assert!(all.iter().all(|(_, outcome)| *outcome == Err(RequestError::Unknown)), "{all:?}");
@@ -300,7 +301,7 @@ async fn a_dropped_pipeline_makes_room_for_other_requests() {
         pipeline.propose(context, Bytes::from_static(b"more"));
     }
     pipeline.submit();
-    wait_until("the write hangs", || stores[0].disk.hanging.load(Ordering::SeqCst) == 1).await;
+    until("the write hangs", || stores[0].disk.hanging.load(Ordering::SeqCst) == 1).await;
     drop(pipeline);
     stores[0].disk.set(Mode::Works);
     let one = async { while node.propose("one more").await.is_err() {} };

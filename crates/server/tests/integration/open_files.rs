@@ -8,10 +8,10 @@ use std::{
     io::{BufRead, BufReader, ErrorKind, Read, Write},
     net::TcpStream,
     process::{Child, Command, Output, Stdio},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use coracle_wait::wait_until;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,14 +86,6 @@ impl Drop for Node {
         // The process may have ended already.
         let _ = self.child.kill();
         let _ = self.child.wait();
-    }
-}
-
-fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "deadline missed: {condition}");
-        thread::sleep(Duration::from_millis(20));
     }
 }
 

@@ -5,13 +5,13 @@ use std::{
     path::Path,
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::{Duration, Instant},
 };
 
 use coracle_core::{GroupId, Index};
 use coracle_storage::{KvEngine, KvOp, KvStore, ScanRange, StorageError};
+use coracle_wait::wait_until;
 
-use super::{GROUP, TIME_MAX, disk::SimDisk, new_engine, put};
+use super::{GROUP, disk::SimDisk, new_engine, put};
 use crate::{RedbEngine, RedbOptions, checksums::PAGE, database::Mode, rewrite::Rewrite};
 
 const VALUE_BYTES: usize = 60_000;
@@ -36,14 +36,6 @@ fn len(path: &Path) -> u64 {
     fs::metadata(path).unwrap().len()
 }
 
-fn eventually(what: &str, is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIME_MAX;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "deadline missed: {what}");
-        thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn file_shrinks_by_itself_after_deletes() {
     let (_directory, path, engine) = new_engine();
@@ -51,7 +43,7 @@ fn file_shrinks_by_itself_after_deletes() {
     fill(&*kv, 0..400, 1);
     // The last row keeps redb from truncating the file.
     delete(&*kv, 0..399);
-    eventually("the file shrinks", || len(&path) < 3 << 20);
+    wait_until("the file shrinks", || len(&path) < 3 << 20);
     assert_eq!(count(&*kv), 1);
 }
 
@@ -201,7 +193,7 @@ fn commit_waits_for_space_for_its_checksums() {
     kv.write(vec![put("a", "1")], Index(1)).unwrap();
     assert!(matches!(kv.flush(), Err(StorageError::Full { .. })));
     disk.lock().full_at = None;
-    eventually("the commit continues", || engine.shared.check_space().is_ok());
+    wait_until("the commit continues", || engine.shared.check_space().is_ok());
     assert_eq!(kv.flush().unwrap(), Index(1));
     let image = disk.lock().image();
     assert_eq!(count(&SimDisk::new(image).start(Mode::Inspect, 0).unwrap().1), 1);
@@ -214,6 +206,6 @@ fn file_shrinks_by_itself_after_a_group_is_deleted() {
     let other = engine.kv(GroupId(2)).unwrap();
     fill(&*other, 0..1, 2);
     engine.delete_group(GROUP).unwrap();
-    eventually("the file shrinks", || len(&path) < 3 << 20);
+    wait_until("the file shrinks", || len(&path) < 3 << 20);
     assert_eq!(count(&*other), 1);
 }

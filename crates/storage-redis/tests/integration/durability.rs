@@ -5,11 +5,12 @@ use std::{net::TcpListener, os::unix::net::UnixStream, time::Duration};
 use crate::common::{
     Server, options,
     proxy::Proxy,
-    url_of, wait_for,
+    url_of,
     writer::{append, assert_stopped, checked, weaker, write},
 };
 use coracle_storage::{Durability, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore};
+use coracle_wait::wait_until;
 
 /// Opens a store that must be rejected, and returns the error's text.
 fn refusal(server: &Server, more: &str, options: RedisOptions) -> String {
@@ -24,7 +25,7 @@ fn refusal(server: &Server, more: &str, options: RedisOptions) -> String {
 fn set_durable(server: &Server) {
     server.ask(&["CONFIG", "SET", "appendfsync", "always"]);
     server.ask(&["CONFIG", "SET", "appendonly", "yes"]);
-    wait_for("the first append-only file", || !is_rewriting(server));
+    wait_until("the first append-only file", || !is_rewriting(server));
 }
 
 fn is_rewriting(server: &Server) -> bool {
@@ -72,7 +73,7 @@ fn existing_namespace_opens_with_unsaved_settings() {
     let server = Server::start();
     drop(server.open("n1"));
     server.ask(&["BGREWRITEAOF"]);
-    wait_for("the append-only file", || !server.ask(&["INFO", "persistence"]).contains("last_rewrite_time_sec:-1"));
+    wait_until("the append-only file", || !server.ask(&["INFO", "persistence"]).contains("last_rewrite_time_sec:-1"));
     // The server does not show that this setting has nothing to do with the append-only file.
     server.ask(&["CONFIG", "SET", "maxmemory-samples", "6"]);
     let store = server.open("n1");
@@ -139,7 +140,7 @@ fn open_reports_connection_limit() {
     let ask = |words: &[&str]| server.ask_as("secret", words);
     ask(&["CONFIG", "SET", "maxclients", "1"]);
     let other = UnixStream::connect(server.socket()).unwrap();
-    wait_for("a full server", || server.ask(&["PING"]).contains("max number of clients"));
+    wait_until("a full server", || server.ask(&["PING"]).contains("max number of clients"));
     let url = format!("{}&password=secret", server.url("n1")).parse().unwrap();
     let short = RedisOptions { open_timeout: Duration::from_millis(100), ..options() };
     match RedisStore::open(&url, short) {

@@ -8,12 +8,13 @@ use std::{
 use crate::common::{
     DEADLINE, Server, options,
     proxy::Proxy,
-    url_of, wait_for,
+    url_of,
     writer::{GROUP, Writer, append, assert_lost, assert_stopped, checked, data, weaker, write},
 };
 use coracle_core::{Entry, EntryBatch, Index, LogRead, NodeId, Term};
 use coracle_storage::{KvOp, LogBatch, ScanRange, StorageError, Store};
 use coracle_storage_redis::RedisStore;
+use coracle_wait::wait_until;
 
 #[test]
 fn c18_acknowledged_writes_survive_server_kill() {
@@ -115,7 +116,7 @@ fn c18_requests_wait_for_absent_server() {
     });
     // This is longer than the first pauses between retries.
     let since = Instant::now();
-    wait_for("several retries", || since.elapsed() > Duration::from_millis(500));
+    wait_until("several retries", || since.elapsed() > Duration::from_millis(500));
     assert_eq!((writer.count(), writer.thread.is_finished(), kv.is_finished()), (1, false, false));
     server.start_again();
     writer.wait_for_more(10);
@@ -132,7 +133,7 @@ fn close_ends_waiting_requests() {
     server.kill();
     let writer = Writer::start(&store, 1);
     let since = Instant::now();
-    wait_for("a retry", || since.elapsed() > Duration::from_millis(50));
+    wait_until("a retry", || since.elapsed() > Duration::from_millis(50));
     assert!(!writer.thread.is_finished());
     store.close();
     assert_stopped(writer.thread.join().unwrap(), "closed");
@@ -147,7 +148,7 @@ fn c18_writes_wait_for_server_without_memory() {
     write(&store, 1);
     server.ask(&["CONFIG", "SET", "maxmemory", "1"]);
     let writer = Writer::start(&store, 2);
-    wait_for("a refused write", || server.ask(&["INFO", "errorstats"]).contains("errorstat_OOM:count="));
+    wait_until("a refused write", || server.ask(&["INFO", "errorstats"]).contains("errorstat_OOM:count="));
     assert_eq!((writer.count(), writer.thread.is_finished()), (1, false));
     // Reads still work.
     assert!(matches!(store.log().read(GROUP, Index(1), Index(1), 100), Ok(LogRead::Entries(_))));

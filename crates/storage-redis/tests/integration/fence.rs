@@ -10,12 +10,13 @@ use std::{
 use crate::common::{
     DEADLINE, Server, TAKEOVER, options,
     proxy::Proxy,
-    url_of, wait_for,
+    url_of,
     writer::{GROUP, Writer, append, assert_stopped, checked, write},
 };
 use coracle_core::Index;
 use coracle_storage::{StorageError, Store};
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
+use coracle_wait::wait_until;
 
 /// Takeover time for tests that wait for a takeover.
 const SHORT_TAKEOVER: Duration = Duration::from_millis(500);
@@ -98,9 +99,9 @@ fn holder_without_renewal_completes_no_request() {
     // The takeover time marks renewals. All other requests get a reply.
     proxy.drop_replies(usize::MAX, format!(" {} ", SHORT_TAKEOVER.as_millis()).as_bytes());
     let since = Instant::now();
-    wait_for("the takeover time", || since.elapsed() > SHORT_TAKEOVER);
+    wait_until("the takeover time", || since.elapsed() > SHORT_TAKEOVER);
     let count = writer.count();
-    wait_for("the takeover time again", || since.elapsed() > SHORT_TAKEOVER * 2);
+    wait_until("the takeover time again", || since.elapsed() > SHORT_TAKEOVER * 2);
     assert_eq!((writer.count(), writer.thread.is_finished()), (count, false));
     proxy.drop_replies(0, b"");
     writer.wait_for_more(10);
@@ -139,7 +140,7 @@ fn namespace_is_free_as_soon_as_its_holder_on_this_machine_has_ended() {
     server.ask(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
     let url = server.url("n1");
     let opening = thread::spawn(move || RedisStore::open(&url, options()).unwrap());
-    wait_for("the next holder", || opening.is_finished());
+    wait_until("the next holder", || opening.is_finished());
     assert_eq!(checked(&*opening.join().unwrap().log()), 1);
 }
 
@@ -166,7 +167,7 @@ fn idle_store_stops_after_losing_fence() {
     assert!(store.may_answer());
     let since = Instant::now();
     server.ask(&["HINCRBY", "coracle:{n1}:owner", "epoch", "1"]);
-    wait_for("the end of the store", || !store.may_answer());
+    wait_until("the end of the store", || !store.may_answer());
     assert!(since.elapsed() < takeover / 2, "the store stopped only because its hold expired");
 }
 
@@ -191,10 +192,10 @@ fn c18_reads_work_while_server_refuses_writes() {
     let (url, patient) = (server.url("n1"), RedisOptions { open_timeout: DEADLINE, ..options() });
     let rival = thread::spawn(move || RedisStore::open(&url, patient));
     let since = Instant::now();
-    wait_for("more than the takeover time", || since.elapsed() > TAKEOVER + SHORT_TAKEOVER);
+    wait_until("more than the takeover time", || since.elapsed() > TAKEOVER + SHORT_TAKEOVER);
     let log = store.log();
     let reader = thread::spawn(move || log.read(GROUP, Index(1), Index(1), 100).unwrap());
-    wait_for("a read", || reader.is_finished());
+    wait_until("a read", || reader.is_finished());
     assert!(store.may_answer());
     assert_eq!((writer.count(), writer.thread.is_finished(), rival.is_finished()), (1, false, false));
     // The other store saw no renewal for a long time, but must not take the fence.
@@ -232,7 +233,7 @@ fn open_waits_for_connection_of_old_version() {
     let url = server.url("n1");
     let opening = thread::spawn(move || RedisStore::open_with_takeover(&url, options(), SHORT_TAKEOVER));
     let since = Instant::now();
-    wait_for("more than the takeover time", || since.elapsed() > SHORT_TAKEOVER * 2);
+    wait_until("more than the takeover time", || since.elapsed() > SHORT_TAKEOVER * 2);
     assert!(!opening.is_finished());
     drop(holder);
     write(&opening.join().unwrap().unwrap(), 1);
@@ -252,7 +253,7 @@ fn renewals_need_no_sync_and_no_memory() {
     let (size, before) = (info("persistence", "aof_current_size:"), renewal());
     for _ in 0..3 {
         let last = renewal();
-        wait_for("a renewal", || renewal() != last);
+        wait_until("a renewal", || renewal() != last);
     }
     assert_ne!(renewal(), before);
     assert_eq!(info("persistence", "aof_current_size:"), size);

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use coracle_transport::{Sent, Transport};
 use coracle_transport_grpc::GrpcOptions;
+use coracle_wait::until;
 
-use crate::common::{Process, eventually, options, silent_peer};
+use crate::common::{Process, options, silent_peer};
 
 #[tokio::test]
 async fn three_processes_exchange_frames() {
@@ -18,7 +19,7 @@ async fn three_processes_exchange_frames() {
         }
     }
     for this in &all {
-        eventually("all frames of both others arrive", || this.rounds().len() == 200).await;
+        until("all frames of both others arrive", || this.rounds().len() == 200).await;
     }
 }
 
@@ -34,5 +35,5 @@ async fn a_peer_that_answers_no_ping_is_unreachable() {
     let (_listener, peer) = silent_peer().await;
     a.transport.set_peer(peer);
     a.send(9, 1);
-    eventually("the peer is reported as unreachable", || a.lost() > 0).await;
+    until("the peer is reported as unreachable", || a.lost() > 0).await;
 }

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use coracle_transport::Fault;
+use coracle_wait::until;
 
-use crate::common::{Process, eventually, fails_with, listener_with, pair, unanswered};
+use crate::common::{Process, fails_with, listener_with, pair, unanswered};
 
 const PREAMBLE: &[u8] = b"\xC0RACLE\r\n\x00\x00\x00\x03\x01";
 
@@ -29,7 +30,7 @@ async fn oversized_and_foreign_answers_are_rejected() {
     let b = Process::start(2).await;
     let own = unanswered(&b.address, vec![0; 1 << 20].into()).await;
     assert!(own.contains("closed"), "the answer is too large: {own}");
-    eventually("the oversized answer is counted", || b.transport.faults().of(Fault::Oversized) == 1).await;
+    until("the oversized answer is counted", || b.transport.faults().of(Fault::Oversized) == 1).await;
     let forged = listener_with([PREAMBLE, &[0xff; 4]].concat()).await;
     let answer = unanswered(&forged, Bytes::new()).await;
     assert!(answer.contains("announced"), "{answer}");

@@ -6,12 +6,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use crate::common::{GROUP, Process, eventually, options};
+use crate::common::{GROUP, Process, options};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::NodeId;
 use coracle_transport::{Address, Route, Transport};
 use coracle_transport_tcp::{Resolve, TcpTransport};
+use coracle_wait::until;
 
 /// Resolves every name to the same addresses, which can change.
 #[derive(Default)]
@@ -67,7 +68,7 @@ async fn a_name_is_resolved_again_for_each_connection() {
     b.transport.shutdown().await;
     let before = resolver.lookups();
     let moved = Process::start(2).await;
-    eventually("the name is resolved again without success", || {
+    until("the name is resolved again without success", || {
         a.send(2, 1);
         resolver.lookups() > before + 1
     })
@@ -120,7 +121,7 @@ async fn a_process_waits_until_its_own_name_resolves() {
         let resolver = resolver.clone();
         async move { start_at_name(&resolver).await }
     });
-    eventually("the name is resolved again", || resolver.lookups() > 1).await;
+    until("the name is resolved again", || resolver.lookups() > 1).await;
     assert!(!starting.is_finished());
     resolver.set(&[&Address::tcp("127.0.0.1", 0).unwrap()]);
     let (a, b) = (Process::start(1).await, starting.await.unwrap());
@@ -175,7 +176,7 @@ async fn an_unknown_name_is_an_error_with_the_reason() {
     let asked = a.transport.ask(&name(&b.address, "dns"), Bytes::new()).await.unwrap_err();
     assert!(asked.to_string().contains("the name is unknown"), "{asked}");
     a.add_peer_at(&b, vec![name(&b.address, "dns")]);
-    eventually("the peer is reported as unreachable", || {
+    until("the peer is reported as unreachable", || {
         a.send(2, 1);
         a.lost() > 1
     })

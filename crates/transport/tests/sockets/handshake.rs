@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use coracle_core::{Incarnation, NodeId};
 use coracle_transport::{Address, Fault, Peer, Transport};
+use coracle_wait::until;
 use tokio::net::TcpListener;
 
-use super::{GROUP, Process, address_of, eventually, fails_with, options, pair, unanswered};
+use super::{GROUP, Process, address_of, fails_with, options, pair, unanswered};
 use crate::{Options, PLAIN, Subject};
 
 #[tokio::test]
@@ -13,7 +14,7 @@ async fn a_process_of_another_cluster_is_refused_on_both_sides() {
     let (a, b) = pair().await;
     *a.host.cluster.lock().unwrap() = "other".to_owned();
     fails_with(&a, Fault::RefusedThere).await;
-    eventually("the refusing process counts the fault", || b.transport.faults().of(Fault::Refused) > 0).await;
+    until("the refusing process counts the fault", || b.transport.faults().of(Fault::Refused) > 0).await;
     assert!(b.rounds().is_empty());
     *a.host.cluster.lock().unwrap() = "test".to_owned();
     a.reaches(&b).await;
@@ -26,7 +27,7 @@ async fn c01_another_incarnation_is_refused_on_both_sides() {
         Peer { group: GROUP, id: NodeId(2), incarnation: Incarnation(99), addresses: vec![b.address.clone()] };
     a.transport.set_peer(expected);
     fails_with(&a, Fault::Refused).await;
-    eventually("the other process counts the refusal", || b.transport.faults().of(Fault::RefusedThere) > 0).await;
+    until("the other process counts the refusal", || b.transport.faults().of(Fault::RefusedThere) > 0).await;
     assert!(b.rounds().is_empty());
     a.add_peer(&b);
     a.reaches(&b).await;
@@ -39,7 +40,7 @@ async fn a_process_announces_its_addresses_without_a_frame() {
     a.host.advertised.lock().unwrap().clone_from(&advertised);
     a.transport.greet(GROUP, NodeId(2));
     let introduced = (NodeId(1), advertised);
-    eventually("the other process gets the addresses", || b.host.announced.lock().unwrap().contains(&introduced)).await;
+    until("the other process gets the addresses", || b.host.announced.lock().unwrap().contains(&introduced)).await;
     assert!(b.rounds().is_empty() && a.transport.faults().total() == 0);
     a.reaches(&b).await;
 }

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, NodeId};
 use coracle_transport::{Fault, Peer, Sent, Transport};
+use coracle_wait::until;
 
-use super::{GROUP, Process, connect, eventually, options, pair, silent_peer};
+use super::{GROUP, Process, connect, options, pair, silent_peer};
 use crate::{Options, PLAIN};
 
 #[tokio::test]
@@ -16,11 +17,11 @@ async fn frames_arrive_in_order_both_ways_and_are_counted() {
         assert_eq!((a.send(2, round), b.send(1, round)), (Sent::Queued, Sent::Queued));
     }
     let all: Vec<u64> = (1..=1000).collect();
-    eventually("all frames arrive", || a.rounds() == all && b.rounds() == all).await;
+    until("all frames arrive", || a.rounds() == all && b.rounds() == all).await;
     let (sent, received) = (a.transport.stats(GROUP, NodeId(2)), b.transport.stats(GROUP, NodeId(1)));
     assert!(sent.is_connected && sent.bytes_sent > received.bytes_received, "sent bytes include headers");
     assert_eq!((sent.frames_sent, sent.frames_dropped), (1000, 0));
-    eventually("all frames are counted", || b.transport.stats(GROUP, NodeId(1)).frames_received == 1000).await;
+    until("all frames are counted", || b.transport.stats(GROUP, NodeId(1)).frames_received == 1000).await;
     assert_eq!((a.transport.faults().total(), a.lost()), (0, 0));
     assert_eq!(a.transport.stats(GROUP, NodeId(9)), Default::default());
 }
@@ -36,7 +37,7 @@ async fn a_peer_that_was_down_for_longer_than_the_idle_timeout_is_reachable_agai
     let bind = b.address.to_string();
     b.transport.shutdown().await;
     let down = Instant::now();
-    eventually("connecting still fails after the timeout", || {
+    until("connecting still fails after the timeout", || {
         a.send(2, 1);
         down.elapsed() > 4 * idle_timeout && a.lost() > 2
     })
@@ -71,14 +72,14 @@ async fn a_new_group_is_introduced_before_its_first_frame() {
     let b = Process::start(2).await;
     a.add_peer(&b);
     a.send(2, 0);
-    eventually("the first frame arrives", || !b.host.received.lock().unwrap().is_empty()).await;
+    until("the first frame arrives", || !b.host.received.lock().unwrap().is_empty()).await;
     let later = GroupId(7);
     a.host.groups.lock().unwrap().push(later);
     b.host.groups.lock().unwrap().push(later);
     a.add_peer(&b);
-    eventually("the group is introduced", || a.transport.stats(later, NodeId(2)).is_connected).await;
+    until("the group is introduced", || a.transport.stats(later, NodeId(2)).is_connected).await;
     a.send_body(later, 2, Body::HeartbeatResponse { round: 1, promise: 0 });
-    eventually("the first frame of the group arrives", || b.host.received.lock().unwrap().len() == 2).await;
+    until("the first frame of the group arrives", || b.host.received.lock().unwrap().len() == 2).await;
 }
 
 #[tokio::test]
@@ -90,10 +91,8 @@ async fn connections_above_the_limit_are_closed() {
     c.add_peer(&b);
     a.reaches(&b).await;
     assert_eq!(c.send(2, 1), Sent::Queued);
-    eventually("the connection above the limit is closed", || {
-        b.transport.faults().of(Fault::Overload) > 0 && c.lost() > 0
-    })
-    .await;
+    until("the connection above the limit is closed", || b.transport.faults().of(Fault::Overload) > 0 && c.lost() > 0)
+        .await;
     a.transport.shutdown().await;
     b.host.received.lock().unwrap().clear();
     c.reaches(&b).await;
@@ -116,7 +115,7 @@ async fn unfinished_handshakes_are_limited() {
     a.reaches(&b).await;
     let c = Process::start(3).await;
     c.add_peer(&b);
-    eventually("another process is rejected", || {
+    until("another process is rejected", || {
         c.send(2, 1);
         c.lost() > 0
     })
@@ -131,10 +130,10 @@ async fn idle_connections_are_closed_and_reopened_for_frames() {
     let (a, b) = (Process::start_at(1, 1, PLAIN, short).await, Process::start(2).await);
     a.add_peer(&b);
     a.reaches(&b).await;
-    eventually("the idle connection is closed", || !a.transport.stats(GROUP, NodeId(2)).is_connected).await;
+    until("the idle connection is closed", || !a.transport.stats(GROUP, NodeId(2)).is_connected).await;
     b.host.received.lock().unwrap().clear();
     assert_eq!(a.send(2, 5), Sent::Queued);
-    eventually("a frame arrives over a new connection", || b.rounds().contains(&5)).await;
+    until("a frame arrives over a new connection", || b.rounds().contains(&5)).await;
     assert_eq!((a.lost(), a.transport.faults().total() + b.transport.faults().total()), (0, 0));
 }
 
@@ -153,7 +152,7 @@ async fn large_frames_arrive() {
     let data = Bytes::from(vec![7; 6 << 20]);
     let body = Body::Propose { nonce: 1, sequence: 1, commands: vec![data] };
     assert_eq!(a.send_body(GROUP, 2, body.clone()), Sent::Queued);
-    eventually("the frame arrives", || !b.host.received.lock().unwrap().is_empty()).await;
+    until("the frame arrives", || !b.host.received.lock().unwrap().is_empty()).await;
     assert_eq!(b.host.received.lock().unwrap()[0].message.body, body);
 }
 

@@ -11,7 +11,7 @@ mod tls;
 
 use std::{
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use coracle_transport::{
     Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Route, Sent, Transport,
     TransportError,
 };
+use coracle_wait::until;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -28,15 +29,6 @@ use tokio::{
 use crate::{Options, PLAIN, Subject};
 
 pub const GROUP: GroupId = GroupId(1);
-
-/// Waits until `condition` holds.
-pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "deadline missed: {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
 
 pub struct TestHost {
     pub node: NodeId,
@@ -178,7 +170,7 @@ impl Process {
 
     pub async fn reaches_in(&self, group: GroupId, other: &Process) {
         let body = || Body::HeartbeatResponse { round: 77, promise: 0 };
-        eventually("a frame arrives", || {
+        until("a frame arrives", || {
             self.send_body(group, other.host.node.0, body());
             other.host.received.lock().unwrap().iter().any(|frame| frame.group == group)
         })
@@ -226,7 +218,7 @@ pub async fn silent_peer() -> (TcpListener, Peer) {
 
 /// Waits until `a` has counted `fault` and reported node 2 as unreachable.
 pub async fn fails_with(a: &Process, fault: Fault) {
-    eventually("a fault", || {
+    until("a fault", || {
         a.send(2, 1);
         a.transport.faults().of(fault) > 0 && a.lost() > 0
     })

@@ -9,10 +9,11 @@ use coracle_transport::{
     conformance::{self, Factory},
     tls::{Tls, TlsFiles},
 };
+use coracle_wait::until;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{GROUP, Process, address_of, connect, eventually, options};
+use super::{GROUP, Process, address_of, connect, options};
 use crate::{Options, PLAIN, Subject, TLS, TLS_HINT, frame_bytes_max};
 
 /// A certificate authority.
@@ -51,7 +52,7 @@ impl Ca {
 
 /// Waits until `a` cannot reach `b`, and both have counted the reason.
 async fn fails_with(a: &Process, b: &Process, ours: Fault, theirs: Fault) {
-    eventually("a fault on both sides", || {
+    until("a fault on both sides", || {
         a.send(2, 1);
         a.lost() > 0 && a.transport.faults().of(ours) > 0 && b.transport.faults().of(theirs) > 0
     })
@@ -147,7 +148,7 @@ async fn frames_larger_than_a_tls_record_arrive_at_once() {
     // There is no later write, so a frame that stays in a buffer never arrives.
     for (sent, len) in [1, 16 << 10, (64 << 10) + 1, 4 << 20].into_iter().enumerate() {
         a.send_body(GROUP, 2, chunk(len));
-        eventually("the chunk arrives", || {
+        until("the chunk arrives", || {
             let received = b.host.received.lock().unwrap();
             let lens = received.iter().filter_map(|frame| match &frame.message.body {
                 Body::InstallSnapshot(chunk) => Some(chunk.data.len()),
@@ -210,7 +211,7 @@ async fn plaintext_and_tls_fail_with_a_reason_on_both_sides() {
     let tls_address = plain.address.over_tls();
     let reason = unanswered(ca.options(&["127.0.0.1"]), &tls_address).await;
     assert!(reason.contains("the peer does not speak TLS"), "{reason}");
-    eventually("the plain side counts the attempt", || plain.transport.faults().of(Fault::Garbage) > 1).await;
+    until("the plain side counts the attempt", || plain.transport.faults().of(Fault::Garbage) > 1).await;
 }
 
 #[tokio::test]
@@ -236,7 +237,7 @@ async fn silence_in_the_tls_handshake_times_out() {
     // An incomplete record does not extend the time.
     let mut slow = connect(&b.address).await;
     slow.write_all(&[0x16, 3, 1, 2, 0, 1]).await.unwrap();
-    eventually("the second timeout is counted", || b.transport.faults().of(Fault::Timeout) == 2).await;
+    until("the second timeout is counted", || b.transport.faults().of(Fault::Timeout) == 2).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent_listener = address_of(&listener).over_tls();
     let hasty = Options { handshake_timeout: Duration::from_millis(50), ..ca.options(&["127.0.0.1"]) };
@@ -250,7 +251,7 @@ async fn tls_handshakes_count_toward_the_limit() {
     let (a, b) = (ca.process(1, &["127.0.0.1"]).await, Process::start_at(2, 2, TLS, narrow).await);
     let silent = connect(&b.address).await;
     a.add_peer(&b);
-    eventually("the connection above the limit is closed", || {
+    until("the connection above the limit is closed", || {
         a.send(2, 1);
         b.transport.faults().of(Fault::Overload) > 0
     })

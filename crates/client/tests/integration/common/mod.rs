@@ -9,7 +9,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -192,15 +192,6 @@ pub(crate) fn follower(term: u64, cluster: u64, leader: &str) -> pb::StatusRespo
         cluster_id: Some(cluster),
         leader_client_address: leader.to_owned(),
         ..Default::default()
-    }
-}
-
-/// Waits until a condition is true.
-pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !condition().await {
-        assert!(Instant::now() < deadline, "deadline missed: {description}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 

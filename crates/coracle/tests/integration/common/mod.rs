@@ -1,25 +1,14 @@
 //! Helpers for the integration tests.
 #![allow(dead_code, reason = "each test uses some of the helpers")]
 
-use std::{
-    net::TcpListener,
-    time::{Duration, Instant},
-};
+use std::{net::TcpListener, time::Duration};
 
 use coracle::{BuildError, Builder, Node, level::Level};
+use coracle_wait::until;
 use tokio::task::JoinSet;
 
 /// Longer than any test needs on a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
-
-/// Waits until `is_true` returns true, and fails after the deadline.
-pub(crate) async fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_true() {
-        assert!(start.elapsed() < DEADLINE, "deadline missed: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
 
 /// Starts all nodes at the same time, as a bootstrap needs it. If one does not start, the others are aborted.
 pub(crate) async fn try_build_all(builders: Vec<Builder>) -> Result<Vec<Node>, BuildError> {
@@ -45,7 +34,7 @@ pub(crate) async fn build_all(builders: Vec<Builder>) -> Vec<Node> {
 /// Waits for a leader, and returns its position.
 pub(crate) async fn leader(nodes: &[Node]) -> usize {
     let mut at = None;
-    wait_until("there is a leader", || {
+    until("there is a leader", || {
         at = nodes.iter().position(|node| node.is_running() && node.status().role == "leader");
         at.is_some()
     })

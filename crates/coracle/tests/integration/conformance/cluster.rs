@@ -10,9 +10,10 @@ use std::{
 
 use coracle::{Builder, MemoryNetwork, Node};
 use coracle_storage_memory::MemoryStore;
+use coracle_wait::until;
 
 use super::case::Handles;
-use crate::common::{build_all, leader, wait_until};
+use crate::common::{build_all, leader};
 
 pub(super) struct Cluster {
     network: MemoryNetwork,
@@ -31,7 +32,7 @@ impl Cluster {
         let cluster =
             Cluster { network: MemoryNetwork::new(), stores, nodes: Mutex::default(), calls: AtomicUsize::new(0) };
         let nodes = build_all((0..count).map(|node| cluster.builder(node)).collect()).await;
-        wait_until("the cluster has the newest format", || nodes.iter().all(|node| node.format() >= 2)).await;
+        until("the cluster has the newest format", || nodes.iter().all(|node| node.format() >= 2)).await;
         *cluster.nodes.lock().unwrap() = nodes.into_iter().map(Some).collect();
         cluster
     }

@@ -1,6 +1,7 @@
 //! Deleting replicas and groups, and rejoining (C32).
 
 use coracle::{BuildError, Configuration, DeleteError, JoinRole, StartError, core::GroupId, level::ReadAt};
+use coracle_wait::until;
 
 use super::*;
 
@@ -152,7 +153,7 @@ async fn c32_deleting_a_replica_on_disk_reclaims_its_space() {
     second.delete_replica(7).await.unwrap();
     // The log keeps its current segment and a spare one.
     let size = || coracle::storage::files::directory_bytes(&path);
-    crate::common::wait_until("the space is free", || size() < 40 * MIB).await;
+    until("the space is free", || size() < 40 * MIB).await;
     second.shutdown().await;
 
     let second = open(THREE[1], format!("file:{}", path.display())).await.unwrap();
@@ -162,6 +163,6 @@ async fn c32_deleting_a_replica_on_disk_reclaims_its_space() {
     node.wait_until_voter(back.id(), crate::common::DEADLINE).await.unwrap();
     // A voter has the log, but may still need longer than a request's timeout to apply it.
     let applied = node.status().applied_index;
-    crate::common::wait_until("the replica has applied the log", || back.status().applied_index >= applied).await;
+    until("the replica has applied the log", || back.status().applied_index >= applied).await;
     assert_eq!(back.db().get_many(["0", "later"]).await.unwrap(), [None, Some("yes".into())]);
 }

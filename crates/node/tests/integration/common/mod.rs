@@ -7,7 +7,7 @@ use std::{
         Arc, Condvar, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -243,15 +243,6 @@ pub(crate) async fn cluster_with<S: Store + 'static>(
 
 pub(crate) fn stores(count: usize) -> Vec<Arc<DiskStore>> {
     (0..count).map(|_| Arc::new(DiskStore::new())).collect()
-}
-
-/// Waits until `is_true` returns true, and fails after the deadline.
-pub(crate) async fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_true() {
-        assert!(start.elapsed() < DEADLINE, "deadline missed: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 /// Waits for an event that `is_wanted` accepts.

@@ -10,11 +10,12 @@ use std::{
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use coracle_storage::conformance;
 use coracle_storage_redis::{RedisOptions, RedisStore, RedisUrl};
+use coracle_wait::wait_until;
 use tempfile::TempDir;
 
 /// Deadline for every condition that a test waits for.
@@ -22,15 +23,6 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Takeover time of the stores that tests open.
 pub(crate) const TAKEOVER: Duration = Duration::from_secs(2);
-
-/// Waits for a condition until the deadline.
-pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < until, "deadline missed: waited {DEADLINE:?} for {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
 
 /// Creates a directory for a server, in which a sync costs no time if possible.
 fn new_dir() -> TempDir {
@@ -113,7 +105,7 @@ impl Server {
         command.stdin(Stdio::null()).stderr(log.try_clone().unwrap()).stdout(log);
         let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
         let mut ended = None;
-        wait_for("the server's reply to PING", || {
+        wait_until("the server's reply to PING", || {
             ended = child.try_wait().unwrap();
             let answers = || ask(&self.socket(), &["PING"]).is_ok_and(|answer| answer.starts_with("+PONG"));
             ended.is_some() || answers()

@@ -11,8 +11,9 @@ use std::{
 use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, NodeId, Term};
 use coracle_storage::{LogBatch, LogStore, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore};
+use coracle_wait::wait_until;
 
-use super::{options, wait_for};
+use super::options;
 
 pub(crate) const GROUP: GroupId = GroupId(1);
 
@@ -82,7 +83,7 @@ impl Writer {
     /// Waits until `more` further writes are acknowledged.
     pub(crate) fn wait_for_more(&self, more: u64) {
         let enough = self.count() + more;
-        wait_for("further acknowledged writes", || self.count() >= enough || self.thread.is_finished());
+        wait_until("further acknowledged writes", || self.count() >= enough || self.thread.is_finished());
         assert!(self.count() >= enough, "the writer ended early");
     }
 
