@@ -85,7 +85,7 @@ enum Task {
     /// The WebAssembly check runs examples/browser. It is skipped without Node.js and the wasm32-unknown-unknown
     /// target.
     CheckNostd,
-    /// Run the deterministic simulator (see `cargo xtask sim --help`)
+    /// Run the Raft simulator, or simulate whole servers with --server (add --help to either)
     #[command(disable_help_flag = true)]
     Sim(Passed),
     /// Run the model checker (see `cargo xtask model --help`)

@@ -14,9 +14,9 @@ use clap::{Args, ValueEnum};
 
 use crate::{
     alone, examples,
-    process::{root, shown, stdout_of},
+    process::{cargo, root, shown, stdout_of, step},
     released::Release,
-    semver,
+    semver, sim,
     test::{self, Counts, Suite, failed, skips},
     tools,
 };
@@ -24,10 +24,10 @@ use crate::{
 /// Sets the duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Duration in minutes, not counting builds and release compatibility checks
+    /// Duration in minutes, not counting builds, release compatibility checks and the search for deliberate bugs
     ///
-    /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds and the model
-    /// checker, and the rest to the simulator.
+    /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds, the model
+    /// checker and the server simulator, and the rest to the Raft simulator.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=10_080))]
     minutes: u64,
 }
@@ -131,18 +131,32 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     } else {
         "SKIPPED release compatibility, which needs the full git history".to_owned()
     };
+    let bugs = simulate_servers("all deliberate bugs in the server were found", &["--bugs"])?;
     soak.start = Instant::now();
-    // The simulator comes last, because it can stop at any time. It makes up for checks that took longer than planned.
+    let (minutes, first_seed) = ((options.minutes / 10).to_string(), (now().as_secs() * 1000).to_string());
+    // The Raft simulator comes last, because it can stop at any time. It makes up for checks that took longer than
+    // planned.
     let results = [
         compatibility,
+        bugs,
         soak.kill_nodes()?,
         soak.repeat_tests()?,
         soak.multiply_rounds()?,
         soak.check_model()?,
+        simulate_servers("simulated servers", &["--minutes", &minutes, "--from", &first_seed])?,
         soak.simulate()?,
     ];
     println!("== all checks passed in {} s:\n   {}", soak.start.elapsed().as_secs(), results.join("\n   "));
     Ok(())
+}
+
+/// Runs the server simulator, and returns `result` if it succeeds.
+fn simulate_servers(result: &str, arguments: &[&str]) -> Result<String> {
+    if !cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")) {
+        return Ok("SKIPPED the server simulator, which needs 64-bit Linux with the GNU C library".to_owned());
+    }
+    let run = step("server simulator", cargo().args(sim::RUN_SERVER_SIMULATOR).args(arguments));
+    run.map(|()| result.to_owned())
 }
 
 impl Soak {

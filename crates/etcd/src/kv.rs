@@ -5,6 +5,7 @@ use std::ops::Bound;
 use coracle_level::{
     Error, ReadAt, Revision,
     history::{HistoryCommand, HistoryStatus, RangePage, RangeQuery, Record, SortBy},
+    internal::simulation::Bug,
     store::WriteRequest,
 };
 use tokio::sync::Semaphore;
@@ -26,7 +27,7 @@ const RESTARTS_MAX: usize = 3;
 
 pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<pb::RangeResponse> {
     let (query, mut restarts) = (convert::query(&request)?, 0);
-    let at = if request.serializable { ReadAt::Stale } else { ReadAt::Linearizable };
+    let at = if request.serializable || Bug::StaleRange.is_on() { ReadAt::Stale } else { ReadAt::Linearizable };
     loop {
         let page = match read_all(store, at, query.clone()).await {
             Err(Error::LimitExceeded { .. }) if query.sort_by != SortBy::Key => read_and_sort(store, at, &query).await,

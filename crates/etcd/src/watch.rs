@@ -14,6 +14,7 @@ use bytes::Bytes;
 use coracle_level::{
     Change, Changes, Error, ReadAt, Revision,
     history::{Event, EventPage, EventQuery, Position},
+    internal::simulation::Bug,
     store::{ReadRequest, WatchSpec},
 };
 use futures_util::{
@@ -167,8 +168,11 @@ impl Watchers {
                 }
                 let id = if request.watch_id == 0 { self.next_id } else { request.watch_id };
                 self.next_id += i64::from(request.watch_id == 0);
-                query.from =
-                    convert::revision(request.start_revision).map_or(Position::after(latest), Position::before);
+                let start = convert::revision(request.start_revision);
+                query.from = start.map_or(Position::after(latest), Position::before);
+                if Bug::WatchOmitsStart.is_on() {
+                    query.from = start.filter(|start| *start <= latest).map_or(query.from, Position::after);
+                }
                 let (signals, responded) = (self.listen(id, &query), (Instant::now(), latest));
                 let watcher =
                     Watcher { query, request, reported: None, is_queued: false, responded, signals, _permit: permit };
@@ -227,7 +231,7 @@ impl Watchers {
             }
             Err(error) => return self.cancel(id, Some(error)).await,
         };
-        if watcher.is_following() {
+        if watcher.is_following() || Bug::WatchSkipsRevision.is_on() && watcher.is_queued {
             let unchanged = if changes.is_empty() { Position::after(revision) } else { Position::before(revision) };
             watcher.query.from = watcher.query.from.max(unchanged);
         }

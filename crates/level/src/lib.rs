@@ -129,6 +129,8 @@ pub mod procedure {
 /// Helpers for other Coracle crates.
 #[doc(hidden)]
 pub mod internal {
+    pub use coracle_storage::simulation;
+
     pub use crate::{
         api::{
             Backoff, RankedScan, index_range,

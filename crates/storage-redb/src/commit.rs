@@ -11,7 +11,7 @@ use std::{
 };
 
 use coracle_core::Index;
-use coracle_storage::Result;
+use coracle_storage::{Result, simulation::limit};
 
 use crate::{
     changes::Changes,
@@ -68,14 +68,14 @@ pub(crate) struct Pacing {
 impl Default for Pacing {
     fn default() -> Pacing {
         Pacing {
-            freeze_bytes: 16 << 20,
+            freeze_bytes: limit(16 << 20, 32 << 10),
             unjournaled_bytes: 4 << 20,
-            merge_rows: 2048,
+            merge_rows: limit(2048, 24),
             merge_bytes: 2 << 20,
-            copy_bytes: 4 << 20,
+            copy_bytes: limit(4 << 20, 48 << 10),
             drop_bytes: 64 << 20,
-            segment_bytes: 8 << 20,
-            garbage_bytes: 2 << 20,
+            segment_bytes: limit(8 << 20, 64 << 10),
+            garbage_bytes: limit(2 << 20, 16 << 10),
         }
     }
 }

@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-use coracle_storage::{Result, StorageError, files};
+use coracle_storage::{Result, StorageError, files, simulation::Bug};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
@@ -250,7 +250,7 @@ impl ValueLog {
         let named = |error: io::Error| {
             io::Error::new(error.kind(), format!("sync {}: {error}", self.path(segment.number).display()))
         };
-        segment.file.sync().map_err(named)
+        if Bug::ValueLogNotSynced.is_on() { Ok(()) } else { segment.file.sync().map_err(named) }
     }
 
     /// Stops appending to the current segment if `is_sealed` accepts its number. No transaction may be running.

@@ -63,6 +63,8 @@ pub mod faulty;
 pub mod files;
 #[cfg(feature = "rows")]
 mod rows;
+#[doc(hidden)]
+pub mod simulation;
 
 #[doc(hidden)]
 pub use error::panic_message;

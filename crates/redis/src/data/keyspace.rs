@@ -5,6 +5,7 @@ use std::{ops::Bound, time::Duration};
 use bytes::Bytes;
 use coracle_level::{
     Error, Expiry, KeyRange,
+    internal::simulation::Bug,
     procedure::{CollectionHead, Effect, KeyCount, elements_prefix},
 };
 
@@ -160,7 +161,7 @@ impl Db<'_> {
 
     /// Returns the log's time for a new deadline. A replica's own estimate can be hours old after a restart.
     fn current_time(&self) -> Result<(Duration, Option<ClockReading>)> {
-        let reading = (self.settings.read_clock)()?;
+        let reading = if Bug::DeadlineFromEstimate.is_on() { None } else { (self.settings.read_clock)()? };
         let time = self.probable_time()?.max(reading.map(|reading| reading.log_time).unwrap_or_default());
         self.time.set(Some(time));
         Ok((time, reading))

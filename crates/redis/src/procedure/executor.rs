@@ -18,6 +18,7 @@ use std::{
 use bytes::Bytes;
 use coracle_level::{
     Condition, Error, Result,
+    internal::simulation::Bug,
     procedure::{Effects, Expected},
     store::{Call, KvPipeline, WriteRequest, WriteResponse},
 };
@@ -203,6 +204,7 @@ impl Executor {
 
     fn execute(&mut self, mut job: Job) {
         match job.invocation.waiter {
+            Some(_) if Bug::PopOutlivesClient.is_on() => {}
             // After a leader change, the news that a client has gone may not reach this node.
             Some(waiter) if self.departed.contains(&waiter) || self.runner.is_outdated(&job) => return,
             // The popped element's client may give up while this job runs.
@@ -279,6 +281,7 @@ impl Executor {
         } else {
             (self.runner.run(job, &self.speculation, &self.turns)?, None)
         };
+        changes.has_scan &= !Bug::ScanUnchecked.is_on();
         job.needs_pin |= changes.has_scan;
         let conditions = match (&outcome, pinned) {
             (Err(Error::SnapshotGone(_)), _) => return Err(Error::Conflict),
@@ -303,6 +306,9 @@ impl Executor {
     fn propose(&mut self, mut job: Job, Draft { outcome, mut changes, mut conditions }: Draft) {
         let (number, attempt) = (self.next_number, fastrand::u64(..));
         self.next_number += 1;
+        if Bug::StagedRowsHidden.is_on() {
+            self.runner.outbox().stage(&mut changes).ok();
+        }
         self.speculation.add(number, &changes.writes);
         let staged = self.runner.outbox().stage(&mut changes);
         let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
@@ -316,7 +322,7 @@ impl Executor {
                 return self.fail(&job, Error::Unavailable(error.to_string()));
             }
         };
-        if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) {
+        if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) && !Bug::WatchedKeysIgnored.is_on() {
             conditions.extend(job.invocation.watches(Layout::Versioned));
         }
         let Changes { expected, mut writes, patches, .. } = changes;

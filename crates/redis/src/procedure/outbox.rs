@@ -9,6 +9,7 @@ use bytes::Bytes;
 use coracle_level::{
     Error, Expiry, Result,
     auth::UserId,
+    internal::simulation::limit,
     procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, elements_prefix, fingerprint},
     store::{Kv, WriteRequest, WriteResponse},
 };
@@ -17,8 +18,6 @@ use tokio::runtime::Handle;
 use super::message::{self, Message, TicketKey};
 use crate::data::Changes;
 
-/// Size above which an entry is split, if possible.
-const ENTRY_BYTES: usize = 2 << 20;
 /// Approximate time to apply a row, expressed in bytes.
 const ROW_BYTES: usize = 40;
 /// Time after which the store removes the rows of a procedure that has not committed.
@@ -33,7 +32,7 @@ pub(super) struct Outbox<'a> {
 impl Outbox<'_> {
     /// Sends a large reply to the client's node.
     pub(super) fn send_reply(&self, key: TicketKey, attempt: u64, reply: &Bytes) -> Result<()> {
-        reply.chunks(ENTRY_BYTES).try_for_each(|part| {
+        reply.chunks(entry_bytes()).try_for_each(|part| {
             let part = message::encode(&Message::Part(key, attempt, reply.slice_ref(part)));
             self.runtime.block_on(self.kv.update(WriteRequest::Signal(part), None)).map(drop)
         })
@@ -41,7 +40,7 @@ impl Outbox<'_> {
 
     /// Writes the rows of new collections ahead if the procedure is large, and removes them from `changes`.
     pub(super) fn stage(&self, changes: &mut Changes) -> Result<()> {
-        if changes.created.is_empty() || changes.writes.iter().map(size).sum::<usize>() <= ENTRY_BYTES {
+        if changes.created.is_empty() || changes.writes.iter().map(size).sum::<usize>() <= entry_bytes() {
             return Ok(());
         }
         let head = |(key, effect): &(Bytes, Effect)| match effect {
@@ -54,7 +53,7 @@ impl Outbox<'_> {
                 continue;
             }
             let is_row = |(row, _): &(Bytes, Effect)| row.starts_with(&prefix);
-            if changes.writes.iter().filter(|write| is_row(write)).map(size).sum::<usize>() >= ENTRY_BYTES / 8 {
+            if changes.writes.iter().filter(|write| is_row(write)).map(size).sum::<usize>() >= entry_bytes() / 8 {
                 let rows = changes.writes.extract_if(.., |write| is_row(write)).collect();
                 let guard = self.write_guarded([GUARDS, &key].concat().into(), version, rows)?;
                 changes.writes.push((guard.key.clone(), Effect::Release));
@@ -69,7 +68,7 @@ impl Outbox<'_> {
         let (mut rows, mut expected, mut part) = (rows.into_iter().peekable(), None, 0_u64);
         loop {
             let (mut writes, mut bytes) = (Vec::new(), 0);
-            while let Some(row) = rows.next_if(|_| bytes < ENTRY_BYTES) {
+            while let Some(row) = rows.next_if(|_| bytes < entry_bytes()) {
                 bytes += size(&row);
                 writes.push(row);
             }
@@ -94,6 +93,11 @@ impl Outbox<'_> {
             }
         }
     }
+}
+
+/// Returns the size above which an entry is split, if possible.
+fn entry_bytes() -> usize {
+    limit(2 << 20, 8 << 10)
 }
 
 /// Returns the approximate cost of a write in an entry.

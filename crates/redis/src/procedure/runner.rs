@@ -9,6 +9,7 @@ use std::{
 
 use coracle_level::{
     Error, Level, ReadAt, Result, Revision,
+    internal::simulation::Bug,
     procedure::{LocalReplica, StateReader},
     store::Kv,
 };
@@ -85,7 +86,7 @@ impl Runner {
             Ok(self.execute(
                 job,
                 turns,
-                Site { may_scan: false, ..Site::new(&self.services, &source, Layout::Versioned) },
+                Site { may_scan: Bug::ScanUnchecked.is_on(), ..Site::new(&self.services, &source, Layout::Versioned) },
             ))
         })
     }

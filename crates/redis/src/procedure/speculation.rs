@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_level::{Revision, procedure::Effect};
+use coracle_level::{Revision, internal::simulation::Bug, procedure::Effect};
 
 use super::outbox;
 use crate::data::Overlay;
@@ -40,7 +40,7 @@ pub(super) struct Speculation {
 impl Speculation {
     /// Returns the overlay for a replica that has applied this revision, or `None` if the replica has gone back.
     pub(super) fn over(&self, applied: Revision) -> Option<&Overlay> {
-        (applied >= self.floor).then_some(&self.overlay)
+        (applied >= self.floor || Bug::RowsRetiredOnAnswer.is_on()).then_some(&self.overlay)
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -67,7 +67,7 @@ impl Speculation {
         if self.entries.front().is_none_or(|entry| entry.revision.is_none()) {
             return;
         }
-        let applied = applied();
+        let applied = if Bug::RowsRetiredOnAnswer.is_on() { Revision(u64::MAX) } else { applied() };
         while let Some(revision) = self.entries.front().and_then(|entry| entry.revision).filter(|it| *it <= applied)
             && let Some(Entry { number, written, bytes, .. }) = self.entries.pop_front()
         {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle::{
     Node, NodeRole,
     core::Index,
-    level::{Error, ReadAt, Result, wire::is_user_command},
+    level::{Error, ReadAt, Result, internal::simulation::Bug, wire::is_user_command},
 };
 use tokio::{
     sync::watch,
@@ -48,6 +48,9 @@ impl Default for Completeness {
 impl Completeness {
     /// Follows a node with a task on `tasks`, until its table is complete.
     pub(crate) fn follow(node: &Node, tasks: &mut JoinSet<()>) -> Completeness {
+        if Bug::IncompleteUserTable.is_on() {
+            return Completeness::default();
+        }
         if node.kv().users().is_none() || has_replayed(node) && continues_stored_users(node) {
             return Completeness::default();
         }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, future::pending, io, net::SocketAddr, sync
 
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
-use coracle::{BootstrapControl, Node};
+use coracle::{BootstrapControl, Node, storage::simulation::Bug};
 use futures_util::future::{join_all, select_all};
 use tokio::{net::TcpListener, task::JoinSet};
 
@@ -329,7 +329,7 @@ impl Listeners {
         }
         if let Some(port) = self.redis {
             ports.push((Port::Redis, port.start(&local, &access)));
-        } else {
+        } else if !Bug::RowsRetiredOnAnswer.is_on() && !Bug::StagedRowsHidden.is_on() {
             feed.spawn(redis::serve_peers(node, &self.redis_settings));
         }
         Ok(Server { addresses: self.addresses, ports, feed, _local: local })

@@ -7,7 +7,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::{LogEnd, Result, StorageError, files::is_full};
+use coracle_storage::{LogEnd, Result, StorageError, files::is_full, simulation::Bug};
 use parking_lot::MutexGuard;
 
 use super::{FileLog, Groups, LogOptions, PlannedWrite};
@@ -175,7 +175,9 @@ impl Writer {
         file.write_at(&header.encode(), 0).map_err(write_error)?;
         file.sync().map_err(io)?;
         self.disk.rename(self.allocator.name(), &Segment::name(number)).map_err(write_error)?;
-        self.disk.sync_names().map_err(io)?;
+        if !Bug::SegmentNameNotSynced.is_on() {
+            self.disk.sync_names().map_err(io)?;
+        }
         drop(spare);
         self.segments.push_back(Arc::new(Segment::new(header, file)));
         self.position = BLOCKS as u64;
@@ -240,7 +242,9 @@ impl Writer {
             self.leftover = len;
             return Err(self.write_error(&name(), len, error));
         }
-        segment.file.sync().map_err(|error| StorageError::io(format!("sync {}", name()), error))?;
+        if !Bug::LogNotSynced.is_on() {
+            segment.file.sync().map_err(|error| StorageError::io(format!("sync {}", name()), error))?;
+        }
         self.mark.set_durable(self.sequence);
         let data = self.position + encoder.data_offset();
         self.position += len;

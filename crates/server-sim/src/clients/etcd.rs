@@ -1,0 +1,102 @@
+//! A client of one node's etcd API.
+
+use std::time::Duration;
+
+use coracle_etcd::{Client, pb};
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+use tonic::{Code, Status, Streaming, transport::Endpoint};
+
+use super::{Clients, Failure, Outcome, User};
+use crate::{node::grpc_address, os::Host, trace::violation};
+
+pub(crate) struct Etcd {
+    clients: Clients,
+    client: Client,
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Failure {
+        let text = status.message().to_owned();
+        let is_refusal = ["no leader", "too many requests", "space exceeded"].iter().any(|end| text.ends_with(end));
+        match status.code() {
+            Code::Unauthenticated | Code::PermissionDenied => Failure::Denied(text),
+            Code::NotFound | Code::OutOfRange => Failure::Rejected(text),
+            Code::InvalidArgument if text.contains("authentication failed") || text.contains("user name") => {
+                Failure::Denied(text)
+            }
+            Code::InvalidArgument | Code::FailedPrecondition | Code::Unimplemented => {
+                violation(format_args!("no fault explains this error: {status}"))
+            }
+            _ if is_refusal => Failure::Rejected(text),
+            _ => Failure::Unknown(text),
+        }
+    }
+}
+
+/// Returns the end of the range of keys that start with `prefix`, which must end with a slash.
+pub(crate) fn prefix_end(prefix: &str) -> String {
+    format!("{}0", prefix.trim_end_matches('/'))
+}
+
+impl Etcd {
+    pub(crate) fn connect(clients: &Clients, user: User, host: Host) -> Outcome<Etcd> {
+        let endpoint = Endpoint::from_shared(format!("http://{}", grpc_address(host))).expect("a valid address");
+        let client = clients.block_on(async {
+            let mut client = Client::new(endpoint.timeout(clients.shape.client_timeout).connect_lazy());
+            if let Some(token) = clients.token(user) {
+                client.authenticate(user.0.to_owned(), token).await?;
+            }
+            Ok::<_, Status>(client)
+        });
+        let client = client.map_err(|status| Failure::from(status).before_request())?;
+        Ok(Etcd { clients: clients.clone(), client })
+    }
+
+    pub(crate) fn range(&self, request: pb::RangeRequest) -> Outcome<pb::RangeResponse> {
+        Ok(self.clients.block_on(self.client.call("kv/range", request))?)
+    }
+
+    /// Returns the write's revision.
+    pub(crate) fn put(&self, key: &str, value: &str, lease: i64) -> Outcome<i64> {
+        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let put = self.client.call("kv/put", pb::PutRequest { key, value, lease, ..Default::default() });
+        let pb::PutResponse { header, .. } = self.clients.block_on(put)?;
+        Ok(header.unwrap_or_default().revision)
+    }
+
+    pub(crate) fn txn(&self, request: pb::TxnRequest) -> Outcome<pb::TxnResponse> {
+        Ok(self.clients.block_on(self.client.call("kv/txn", request))?)
+    }
+
+    /// Returns the new lease's ID.
+    pub(crate) fn grant(&self, seconds: i64) -> Outcome<i64> {
+        let grant = self.client.call("lease/grant", pb::LeaseGrantRequest { ttl: seconds, id: 0 });
+        Ok(self.clients.block_on(grant).map(|pb::LeaseGrantResponse { id, .. }| id)?)
+    }
+
+    pub(crate) fn renew(&self, id: i64) -> Outcome<bool> {
+        let renew = self.client.stream("lease/keepalive", stream::iter([pb::LeaseKeepAliveRequest { id }]));
+        let response = self.receive(&mut self.clients.block_on(renew)?, self.clients.shape.client_timeout)?;
+        Ok(response.is_some_and(|pb::LeaseKeepAliveResponse { ttl, .. }| ttl > 0))
+    }
+
+    pub(crate) fn compact(&self, revision: i64) -> Outcome<pb::CompactionResponse> {
+        let request = pb::CompactionRequest { revision, physical: false };
+        Ok(self.clients.block_on(self.client.call("kv/compaction", request))?)
+    }
+
+    pub(crate) fn watch(&self, request: pb::WatchCreateRequest) -> Outcome<Streaming<pb::WatchResponse>> {
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(request));
+        let requests = stream::iter([pb::WatchRequest { request_union }]).chain(stream::pending());
+        Ok(self.clients.block_on(self.client.stream("watch", requests))?)
+    }
+
+    /// Returns a stream's next message, or `None` if it does not arrive in time.
+    pub(crate) fn receive<T>(&self, stream: &mut Streaming<T>, patience: Duration) -> Outcome<Option<T>> {
+        let Ok(message) = self.clients.runtime.block_on(async { timeout(patience, stream.message()).await }) else {
+            return Ok(None);
+        };
+        message?.map(Some).ok_or_else(|| Failure::Unknown("the stream has ended".to_owned()))
+    }
+}

@@ -1,0 +1,156 @@
+//! The nodes' processes and disks, as an operator and a service manager handle them.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, thread::sleep, time::Duration};
+
+use anyhow::{Result, bail};
+use fastrand::Rng;
+
+use crate::{
+    clients::{ADMIN, Clients, eventually},
+    node::{self, Arguments, Control, grpc_address},
+    os::{self, Disk, Host, ProcessId},
+    shape::{Shape, millis},
+    trace::{count, note},
+};
+
+/// The smallest size at which the default disk reserve leaves room for the workloads.
+const DISK_BYTES: u64 = 128 << 20;
+/// Time that a node may take to shut down. Its Redis port drains for up to 20 s, on a clock that may be slow.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Default)]
+pub(crate) struct Machine {
+    process: Option<(ProcessId, Arc<Control>)>,
+    is_joining: bool,
+    /// Whether the disk may have returned an error since the last start.
+    pub(crate) may_fail: bool,
+}
+
+pub(crate) struct Cluster {
+    pub(crate) shape: Shape,
+    pub(crate) machines: BTreeMap<Host, Machine>,
+    folder: PathBuf,
+    clients: Clients,
+    rng: Rng,
+}
+
+impl Cluster {
+    /// Starts all nodes on empty disks.
+    pub(crate) fn start(shape: Shape, folder: PathBuf, clients: Clients, rng: Rng) -> Result<Cluster> {
+        let mut cluster = Cluster { shape, machines: BTreeMap::new(), folder, clients, rng };
+        for host in 1..=cluster.shape.nodes {
+            cluster.install(host, false)?;
+        }
+        cluster.supervise().map(|()| cluster)
+    }
+
+    pub(crate) fn machine(&mut self, host: Host) -> &mut Machine {
+        self.machines.entry(host).or_default()
+    }
+
+    pub(crate) fn process(&self, host: Host) -> Option<ProcessId> {
+        self.machines.get(&host)?.process.as_ref().map(|(process, _)| *process)
+    }
+
+    fn disk_path(&self, host: Host) -> PathBuf {
+        self.folder.join(format!("n{host}"))
+    }
+
+    fn install(&mut self, host: Host, is_joining: bool) -> Result<()> {
+        os::insert_disk(host, Disk::new(self.disk_path(host), DISK_BYTES, self.shape.sync_time_max, self.rng.fork())?);
+        self.machines.insert(host, Machine { is_joining, ..Machine::default() });
+        Ok(())
+    }
+
+    pub(crate) fn kill(&mut self, host: Host) {
+        if let Some((process, _)) = self.machine(host).process.take() {
+            os::kill(process);
+        }
+    }
+
+    /// Shuts a node down as SIGTERM does, and waits for its end.
+    pub(crate) fn terminate(&mut self, host: Host) -> Result<()> {
+        let Some((_, control)) = self.machine(host).process.clone() else { return Ok(()) };
+        control.terminate.notify_one();
+        let deadline = os::now() + SHUTDOWN_TIMEOUT;
+        while control.exit.get().is_none() {
+            if os::now() > deadline {
+                bail!("n{host} has not shut down within {SHUTDOWN_TIMEOUT:?}");
+            }
+            sleep(millis(10));
+        }
+        self.reap(host)
+    }
+
+    /// Removes a member, and gives its machine an empty disk with which it joins again.
+    pub(crate) fn replace(&mut self, host: Host) -> Result<()> {
+        self.kill(host);
+        self.install(host, true)?;
+        let (clients, address) = (self.clients.clone(), grpc_address(host).to_string());
+        eventually(&format!("n{host} is removed"), || {
+            self.supervise_all_but(Some(host))?;
+            let admin = clients.native(ADMIN, None);
+            clients.block_on(async {
+                let members = admin.members().await?.members;
+                let Some(member) = members.iter().find(|it| it.client_address == address) else { return Ok(()) };
+                Ok(admin.leave(member.node_id).await?)
+            })
+        });
+        Ok(())
+    }
+
+    /// Starts every node that is not running. Fails if one has ended without a cause.
+    pub(crate) fn supervise(&mut self) -> Result<()> {
+        self.supervise_all_but(None)
+    }
+
+    fn supervise_all_but(&mut self, excluded: Option<Host>) -> Result<()> {
+        for host in (1..=self.shape.nodes).filter(|host| Some(*host) != excluded) {
+            self.reap(host)?;
+            if self.process(host).is_none() {
+                self.launch(host)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Supervises the nodes until all have opened their ports.
+    pub(crate) fn wait_until_serving(&mut self) {
+        let is_serving = |control: &Control| control.is_serving.get().is_some() && control.exit.get().is_none();
+        eventually("all nodes are serving", || {
+            self.supervise()?;
+            let starting = self.machines.iter().find(|(_, it)| it.process.as_ref().is_none_or(|it| !is_serving(&it.1)));
+            starting.map_or(Ok(()), |(host, _)| bail!("n{host} has not opened its ports"))
+        });
+    }
+
+    fn reap(&mut self, host: Host) -> Result<()> {
+        let process = self.machine(host).process.as_ref();
+        let Some(exit) = process.and_then(|(_, control)| control.exit.get().cloned()) else { return Ok(()) };
+        self.kill(host);
+        let Err(reason) = exit else { return Ok(()) };
+        note(format_args!("n{host} has exited: {reason}"));
+        if self.machine(host).may_fail && reason.contains("Input/output error") {
+            count("nodes stopped by a disk error");
+            return Ok(());
+        }
+        if !(os::with_disk(host, |disk| disk.is_damaged) && reason.contains("damaged")) {
+            crate::trace::violation(format_args!("n{host} exited unexpectedly: {reason}"));
+        }
+        count("nodes replaced because of damage");
+        self.replace(host)
+    }
+
+    fn launch(&mut self, host: Host) -> Result<()> {
+        let (shape, disk, is_embedded) = (self.shape.clone(), self.disk_path(host), self.rng.u8(..4) == 0);
+        let clock_percent = self.rng.u32(shape.clock_percents.0..=shape.clock_percents.1);
+        note(format_args!("start n{host}: clock at {clock_percent} %, embedded: {is_embedded}"));
+        self.machine(host).may_fail = os::with_disk(host, |disk| disk.failure_after.is_some());
+        let arguments = Arguments { host, shape, disk, is_joining: self.machine(host).is_joining, is_embedded };
+        let control = Arc::<Control>::default();
+        let shared = control.clone();
+        let process = os::spawn(host, clock_percent, move || node::main(&arguments, &shared))?;
+        self.machine(host).process = Some((process, control));
+        Ok(())
+    }
+}

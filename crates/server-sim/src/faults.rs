@@ -1,0 +1,185 @@
+//! Injects faults at random. Each seed uses its own subset, so that rare combinations repeat often.
+
+use std::{sync::Arc, thread::sleep, time::Duration};
+
+use anyhow::Result;
+use fastrand::Rng;
+
+use crate::{
+    clients::{ADMIN, Clients},
+    cluster::Cluster,
+    network::{Link, Network},
+    node::grpc_address,
+    os::{self, CLIENTS, Host, Slowdown},
+    shape::{Profile, millis, pick, up_to},
+    trace::{count, note},
+    workloads::Pace,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Kill,
+    KillAll,
+    PowerCut,
+    PowerCutAll,
+    Restart,
+    Replace,
+    Isolate,
+    CutLinks,
+    LosePackets,
+    ResetConnections,
+    Stall,
+    SlowThread,
+    DiskError,
+    FlipBit,
+    FillDisk,
+    ClockJump,
+    Transfer,
+    Snapshot,
+    Defragment,
+    Verify,
+}
+
+use Fault::*;
+
+/// Frequent faults are listed more than once.
+#[rustfmt::skip]
+const FAULTS: [Fault; 25] = [
+    Kill, KillAll, PowerCut, PowerCut, PowerCutAll, Restart, Restart, Replace, Isolate, CutLinks, LosePackets,
+    ResetConnections, Stall, SlowThread, SlowThread, SlowThread, DiskError, FlipBit, FillDisk, ClockJump, Transfer,
+    Transfer, Snapshot, Defragment, Verify,
+];
+
+pub(crate) struct Faults<'a> {
+    pub(crate) cluster: &'a mut Cluster,
+    pub(crate) network: Arc<Network>,
+    pub(crate) clients: Clients,
+    pub(crate) pace: Arc<Pace>,
+    pub(crate) rng: Rng,
+}
+
+impl Faults<'_> {
+    /// Injects faults until `end`, and waits until they are over.
+    pub(crate) fn inject_until(&mut self, end: Duration) -> Result<()> {
+        let shape = self.cluster.shape.clone();
+        let is_possible = |fault| match fault {
+            FillDisk => shape.profile == Profile::FullDisks,
+            ClockJump => !shape.has_exact_clocks(),
+            _ => true,
+        };
+        let mut faults = vec![Transfer];
+        faults
+            .extend(FAULTS.into_iter().filter(|fault| is_possible(*fault) && (*fault == FillDisk || self.rng.bool())));
+        note(format_args!("faults: {faults:?}"));
+        // Only one node loses data. On two, that could destroy every copy of an entry.
+        let (fragile, mut over_at) = (self.rng.u8(1..=shape.nodes), end);
+        while os::now() < end {
+            sleep(up_to(&mut self.rng, shape.duration / 4));
+            self.pace.burst();
+            sleep(up_to(&mut self.rng, millis(10) + shape.link_delay_max * 8));
+            let (fault, outage) = (pick(&mut self.rng, &faults), up_to(&mut self.rng, shape.outage_max));
+            let host = if [FlipBit, Replace].contains(&fault) { fragile } else { self.rng.u8(1..=shape.nodes) };
+            note(format_args!("fault: {fault:?} at n{host} for {outage:.3?}"));
+            count(&format!("faults: {fault:?}"));
+            over_at = over_at.max(os::now() + outage);
+            self.inject(fault, host, outage)?;
+            self.cluster.supervise()?;
+        }
+        sleep(over_at.saturating_sub(os::now()));
+        for host in 1..=shape.nodes {
+            os::with_disk(host, |disk| (disk.failure_after, disk.taken) = (None, 0));
+        }
+        Ok(())
+    }
+
+    /// Cuts the power of one node after the other in an idle cluster, so that each has only what its disk holds.
+    pub(crate) fn restart_all(&mut self) -> Result<()> {
+        sleep(Duration::from_secs(3));
+        for host in 1..=self.cluster.shape.nodes {
+            note(format_args!("rolling restart: n{host}"));
+            self.inject(PowerCut, host, Duration::ZERO)?;
+            self.cluster.wait_until_serving();
+            sleep(millis(700));
+        }
+        Ok(())
+    }
+
+    fn inject(&mut self, fault: Fault, host: Host, outage: Duration) -> Result<()> {
+        let (until, nodes) = (os::now() + outage, self.cluster.shape.nodes);
+        match fault {
+            Kill | KillAll | PowerCut | PowerCutAll => {
+                let hosts = if [KillAll, PowerCutAll].contains(&fault) { 1..=nodes } else { host..=host };
+                for host in hosts {
+                    self.cluster.kill(host);
+                    if [PowerCut, PowerCutAll].contains(&fault) {
+                        // Nobody learns that the connections are gone until the machine is back.
+                        self.change_links(host, false, |link| link.down_until = link.down_until.max(until));
+                        os::with_disk(host, os::Disk::cut_power)?;
+                    }
+                }
+                sleep(outage);
+            }
+            Restart => self.cluster.terminate(host).map(|()| sleep(outage / 4))?,
+            Replace => self.cluster.replace(host)?,
+            Isolate | CutLinks => self.change_links(host, fault == CutLinks, |link| link.down_until = until),
+            LosePackets => self.change_links(host, true, |link| link.lossy_until = until),
+            ResetConnections => self.change_links(host, true, |link| link.reset.notify_waiters()),
+            Stall | SlowThread | ClockJump => self.disturb_process(fault, host, until),
+            DiskError => {
+                let operations = self.rng.u32(..30);
+                os::with_disk(host, |disk| disk.failure_after = Some(operations));
+                self.cluster.machine(host).may_fail = true;
+            }
+            FlipBit => note(format_args!("flipped a bit in {}", os::with_disk(host, os::Disk::flip_bit)?)),
+            FillDisk => {
+                let left = pick(&mut self.rng, &[0, 1 << 20, 30 << 20, u64::MAX]);
+                os::with_disk(host, |disk| {
+                    disk.taken = 0;
+                    disk.taken = disk.free_bytes().saturating_sub(left);
+                });
+            }
+            Transfer | Snapshot | Defragment | Verify => self.administer(fault, host),
+        }
+        Ok(())
+    }
+
+    /// Changes all links from and to a host, or a random half of them.
+    fn change_links(&mut self, host: Host, is_partial: bool, change: impl Fn(&mut Link)) {
+        let others = (1..=self.cluster.shape.nodes).chain([CLIENTS]).filter(|other| *other != host);
+        for hosts in others.flat_map(|other| [(host, other), (other, host)]) {
+            if !is_partial || self.rng.bool() {
+                self.network.with_link(hosts, &change);
+            }
+        }
+    }
+
+    fn disturb_process(&mut self, fault: Fault, host: Host, until: Duration) {
+        let Some(process) = self.cluster.process(host) else { return };
+        if fault == ClockJump {
+            return os::set_wall_clock(process, self.rng.i64(-3_600_000..3_600_000));
+        }
+        let threads = self.rng.choice(os::thread_names(process)).filter(|_| fault == SlowThread);
+        let delay_max = pick(&mut self.rng, &[Some(millis(20)), Some(millis(300)), None]).filter(|_| threads.is_some());
+        let slowdown = Slowdown { threads, delay_max, until };
+        note(format_args!("{slowdown:?}"));
+        os::slow_down(Some(process), &slowdown);
+    }
+
+    /// Starts an operator's command, which may fail.
+    fn administer(&self, command: Fault, host: Host) {
+        let (admin, address) = (self.clients.native(ADMIN, None), grpc_address(host).to_string());
+        self.clients.runtime.spawn(async move {
+            let run = async {
+                let members = admin.members().await?.members;
+                let id = members.iter().find(|member| member.client_address == address).map(|member| member.node_id);
+                match command {
+                    Transfer => admin.transfer(id).await.map(drop),
+                    Snapshot => admin.take_snapshot(id).await.map(drop),
+                    Defragment => admin.defragment(&address).await.map(drop),
+                    _ => admin.verify(false).await.map(drop),
+                }
+            };
+            note(format_args!("{command:?} at n{host}: {:?}", run.await));
+        });
+    }
+}

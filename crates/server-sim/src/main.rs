@@ -1,0 +1,23 @@
+//! Simulates whole Coracle servers. See "The server simulator" in `docs/internals/testing.md`.
+
+cfg_if::cfg_if! {
+    if #[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))] {
+        mod batch;
+        mod clients;
+        mod cluster;
+        mod faults;
+        mod network;
+        mod node;
+        mod os;
+        mod run;
+        mod shape;
+        mod trace;
+        mod workloads;
+
+        use batch::main;
+    } else {
+        fn main() -> Result<(), &'static str> {
+            Err("the server simulator needs 64-bit Linux with the GNU C library")
+        }
+    }
+}

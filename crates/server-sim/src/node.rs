@@ -1,0 +1,95 @@
+//! A node's process. It starts and stops the library in the same order as `coracle serve`.
+
+use std::{
+    net::{Ipv4Addr, SocketAddrV4},
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
+
+use anyhow::Result;
+use coracle::{Node, StopReason, StoreOptions};
+use coracle_service::Server;
+use tokio::{runtime, sync::Notify};
+
+use crate::{os::Host, shape::Shape};
+
+pub(crate) fn grpc_address(host: Host) -> SocketAddrV4 {
+    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9590)
+}
+
+pub(crate) fn redis_address(host: Host) -> SocketAddrV4 {
+    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9690)
+}
+
+/// The command line of one process.
+pub(crate) struct Arguments {
+    pub(crate) host: Host,
+    pub(crate) shape: Shape,
+    pub(crate) disk: PathBuf,
+    pub(crate) is_joining: bool,
+    /// Whether the node has a runtime of its own, as in an application, instead of the server's.
+    pub(crate) is_embedded: bool,
+}
+
+/// What the simulator sees of a process.
+#[derive(Default)]
+pub(crate) struct Control {
+    pub(crate) terminate: Notify,
+    /// Set once the ports are open.
+    pub(crate) is_serving: OnceLock<()>,
+    pub(crate) exit: OnceLock<Result<(), String>>,
+}
+
+pub(crate) fn main(arguments: &Arguments, control: &Arc<Control>) {
+    let runtime = runtime::Builder::new_multi_thread().worker_threads(2).thread_name("runtime").enable_all().build();
+    let served = runtime
+        .as_ref()
+        .map_err(ToString::to_string)
+        .and_then(|runtime| runtime.block_on(serve(arguments, control)).map_err(|error| format!("{error:#}")));
+    control.exit.get_or_init(|| served);
+}
+
+async fn serve(arguments: &Arguments, control: &Control) -> Result<()> {
+    let Arguments { host, shape, .. } = arguments;
+    let mut server = Server::builder().name(format!("n{host}")).insecure(true).connections_max(256);
+    server = server.grpc(grpc_address(*host)).etcd(shape.has_etcd);
+    if shape.without_redis != Some(*host) {
+        server = server.redis(redis_address(*host));
+    }
+    let listeners = server.bind().await?;
+    let node = tokio::select! {
+        node = listeners.configure(builder(arguments)).build() => node?,
+        () = control.terminate.notified() => return Ok(()),
+    };
+    let mut server = listeners.serve(&node).await?;
+    control.is_serving.get_or_init(|| ());
+    tokio::select! {
+        () = control.terminate.notified() => {}
+        _ = node.stopped() => {}
+        error = server.failed() => return Err(error.into()),
+    }
+    server.drain().await;
+    let reason = node.shutdown().await;
+    server.shutdown().await;
+    if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
+}
+
+fn builder(Arguments { host, shape, disk, is_joining, is_embedded }: &Arguments) -> coracle::Builder {
+    let address = |host| format!("/ip4/10.0.0.{host}/tcp/9490{}", if shape.has_grpc_peers { "/http" } else { "" });
+    let builder = Node::builder()
+        .address(address(*host))
+        // Procedures take a longer way if the leader has no Redis port.
+        .leader_priority((shape.prefers_leader_without_redis && shape.without_redis == Some(*host)).into())
+        .storage(format!("file:{}/data", disk.display()))
+        .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
+        .options(|options| {
+            options.replica.log_entries_max = shape.log_entries_max;
+            options.replica.log_entries_kept = shape.log_entries_max / 2;
+            if shape.has_small_limits {
+                options.replica.snapshot_chunk_bytes = 16 << 10;
+            }
+        });
+    let others = (1..=shape.nodes).filter(|other| other != host).map(address);
+    let builder = if *is_joining { builder.join(others) } else { builder.peers(others) };
+    if *is_embedded { builder } else { builder.runtime(runtime::Handle::current()) }
+}

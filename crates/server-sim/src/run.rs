@@ -1,0 +1,126 @@
+//! One seed: starts a cluster, runs the workloads under faults, lets it recover, and checks everything.
+
+use std::{
+    path::PathBuf,
+    process::ExitCode,
+    sync::Arc,
+    thread::{self, sleep},
+    time::Duration,
+};
+
+use anyhow::{Result, bail};
+use coracle::{
+    client::pb,
+    storage::simulation::{self, Bug},
+};
+use fastrand::Rng;
+use tokio::{runtime, sync::mpsc};
+
+use crate::{
+    clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, User, eventually},
+    cluster::Cluster,
+    faults::Faults,
+    network::Network,
+    os,
+    shape::{Profile, Shape},
+    trace::{self, note, violation},
+    workloads::{self, Client, Pace},
+};
+
+/// Virtual time after which a seed counts as stuck.
+const TIME_MAX: Duration = Duration::from_secs(1000);
+const SUPERVISION_INTERVAL: Duration = Duration::from_millis(300);
+
+pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Bug>, folder: PathBuf) -> Result<ExitCode> {
+    let mut rng = Rng::with_seed(seed);
+    let (shape, (dials, dialed)) = (Shape::new(&mut rng, profile), mpsc::unbounded_channel());
+    simulation::configure(bug, shape.has_small_limits);
+    os::boot(rng.fork(), dials);
+    trace::start();
+    note(format_args!("seed {seed}: {shape:?}"));
+    let network = Arc::new(Network::new(shape.clone(), rng.fork()));
+    let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    runtime.spawn(network.clone().run(dialed));
+    let clients = Clients { runtime: runtime.handle().clone(), shape };
+    thread::Builder::new().stack_size(8 << 20).spawn(move || or_violation(scenario(clients, network, folder, rng)))?;
+    sleep(TIME_MAX);
+    violation("the seed timed out")
+}
+
+fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: Rng) -> Result<()> {
+    let shape = clients.shape.clone();
+    let mut cluster = Cluster::start(shape.clone(), folder, clients.clone(), rng.fork())?;
+    set_up(&clients);
+    let (workloads, pace) = (workloads::all(&shape), Arc::new(Pace::until(os::now() + shape.duration)));
+    let mut faults =
+        Faults { cluster: &mut cluster, network, clients: clients.clone(), pace: pace.clone(), rng: rng.fork() };
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for workload in &workloads {
+            for number in 0..workload.clients() {
+                let mut client = Client::new(clients.clone(), number, rng.fork(), pace.clone());
+                threads.push(scope.spawn(move || workload.run(&mut client)));
+            }
+        }
+        or_violation(faults.inject_until(pace.end));
+        note("the faults are over");
+        while !threads.iter().all(|thread| thread.is_finished()) {
+            or_violation(faults.cluster.supervise());
+            sleep(SUPERVISION_INTERVAL);
+        }
+    });
+    faults.cluster.wait_until_serving();
+    if rng.bool() {
+        faults.restart_all()?;
+    }
+    thread::scope(|scope| {
+        // Damage may still be found, and end a node.
+        scope.spawn(|| {
+            loop {
+                or_violation(cluster.supervise());
+                sleep(SUPERVISION_INTERVAL);
+            }
+        });
+        let mut client = Client::new(clients.clone(), 0, rng.fork(), pace);
+        workloads.iter().for_each(|workload| workload.check(&mut client));
+        check_replicas(&clients);
+        trace::finish(0)
+    })
+}
+
+/// Ends the seed after an error, without waiting for other threads.
+fn or_violation(result: Result<()>) {
+    result.unwrap_or_else(|error| violation(format_args!("{error:#}")));
+}
+
+/// Adds the users and the quota, and waits until every node has applied them.
+fn set_up(clients: &Clients) {
+    let users = [(ADMIN, "admin", ""), (APPLICATION, "write", ""), (READER, "read", ""), (STRANGER, "write", "other/")];
+    for (user, right, prefix) in users.into_iter().filter(|_| clients.shape.has_users) {
+        let roles =
+            Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.to_owned(), prefix: prefix.into() }] });
+        let request =
+            pb::SetUserRequest { name: user.0.to_owned(), roles, token: Some(User::token(user)), ..Default::default() };
+        let add = || Ok(clients.block_on(clients.native(ADMIN, None).set_user(request.clone()))?);
+        eventually("a user is added", add);
+    }
+    let quota = clients.shape.quota_bytes;
+    eventually("the quota is set", || Ok(clients.block_on(clients.native(ADMIN, None).set_quota(quota))?));
+    check_replicas(clients);
+}
+
+fn check_replicas(clients: &Clients) {
+    eventually("all replicas are compared", || {
+        let comparison = clients.block_on(clients.native(ADMIN, None).verify(false))?;
+        match &*comparison.verdict {
+            "agreed" if comparison.replicas.len() == usize::from(clients.shape.nodes) => Ok(()),
+            "agreed" | "incomplete" => bail!("{comparison:?}"),
+            _ => violation(format_args!("the replicas differ: {comparison:?}")),
+        }
+    });
+    let check = || Ok(clients.block_on(coracle_redis::check::check(&clients.level(ADMIN, None)))?);
+    let damaged = eventually("the collections are checked", check).damaged;
+    if !damaged.is_empty() {
+        violation(format_args!("collections are damaged: {damaged:?}"));
+    }
+}

@@ -1,0 +1,101 @@
+//! The settings that a seed chooses before it starts.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use fastrand::Rng;
+
+/// Conditions beyond the usual faults.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Profile {
+    /// Links and disks as in one data center
+    #[default]
+    Usual,
+    /// Links with up to 300 ms of delay and as little as 5 Mbit/s
+    SlowLinks,
+    /// Syncs of up to 3 s
+    SlowDisks,
+    /// Disks that other programs fill for a while
+    FullDisks,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Shape {
+    pub(crate) profile: Profile,
+    pub(crate) nodes: u8,
+    /// The time for which faults are injected.
+    pub(crate) duration: Duration,
+    /// The longest pause of a client between two requests.
+    pub(crate) think_time: Duration,
+    /// The longest time for which a fault lasts, or a node is down.
+    pub(crate) outage_max: Duration,
+    /// The time after which a Redis or etcd client gives up. Only a long one lets it see a node's own timeouts.
+    pub(crate) client_timeout: Duration,
+    pub(crate) has_users: bool,
+    pub(crate) has_etcd: bool,
+    pub(crate) has_grpc_peers: bool,
+    /// The node without a Redis port, if any.
+    pub(crate) without_redis: Option<u8>,
+    pub(crate) prefers_leader_without_redis: bool,
+    /// Whether the product's thresholds for large values and buffers are small.
+    pub(crate) has_small_limits: bool,
+    pub(crate) quota_bytes: Option<u64>,
+    pub(crate) log_entries_max: u64,
+    pub(crate) memory_bytes: u64,
+    /// The slowest and the fastest clock, in percent of the normal speed. Unless both are 100, wall clocks jump too.
+    pub(crate) clock_percents: (u32, u32),
+    pub(crate) link_delay_max: Duration,
+    pub(crate) link_bits_per_second_min: u64,
+    pub(crate) sync_time_max: Duration,
+}
+
+/// Returns one of `choices`, which must not be empty.
+pub(crate) fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.usize(..choices.len())].clone()
+}
+
+/// Returns a time of up to `max`. Short times are more likely.
+pub(crate) fn up_to(rng: &mut Rng, max: Duration) -> Duration {
+    max.mul_f64(rng.f64().powi(2))
+}
+
+pub(crate) const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+impl Shape {
+    pub(crate) fn new(rng: &mut Rng, profile: Profile) -> Shape {
+        let (nodes, has_slow_links) = (pick(rng, &[3, 3, 3, 4, 5]), profile == Profile::SlowLinks);
+        let think_time = millis(pick(rng, &[100, 300, 600]));
+        Shape {
+            profile,
+            nodes,
+            duration: Duration::from_secs(5) + think_time * 20,
+            think_time,
+            outage_max: Duration::from_secs(pick(rng, &[1, 4, 4, 4, 30])),
+            client_timeout: Duration::from_secs(pick(rng, &[5, 45])),
+            has_users: rng.u8(..4) > 0,
+            has_etcd: rng.u8(..4) > 0,
+            has_grpc_peers: rng.u8(..5) == 0,
+            without_redis: rng.bool().then(|| rng.u8(1..=nodes)),
+            prefers_leader_without_redis: rng.bool(),
+            has_small_limits: rng.u8(..5) > 0,
+            quota_bytes: (rng.u8(..5) == 0).then_some(250 << 10),
+            log_entries_max: pick(rng, &[50, 300, 10_000]),
+            memory_bytes: pick(rng, &[256 << 10, 1 << 20, 32 << 20]),
+            clock_percents: pick(rng, &[(100, 100), (100, 100), (100, 100), (95, 105), (50, 200)]),
+            link_delay_max: millis(pick(rng, if has_slow_links { &[60, 150, 300] } else { &[0, 2, 10] })),
+            link_bits_per_second_min: if has_slow_links { 5_000_000 } else { 1_000_000_000 },
+            sync_time_max: millis(pick(rng, if profile == Profile::SlowDisks { &[500, 3000] } else { &[2, 40] })),
+        }
+    }
+
+    /// Returns whether a write may be refused for lack of space.
+    pub(crate) fn may_be_full(&self) -> bool {
+        self.quota_bytes.is_some() || self.profile == Profile::FullDisks
+    }
+
+    pub(crate) fn has_exact_clocks(&self) -> bool {
+        self.clock_percents == (100, 100)
+    }
+}

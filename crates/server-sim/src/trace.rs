@@ -1,0 +1,87 @@
+//! A seed's trace on standard output: the nodes' logs, the faults, the clients' requests, and the result.
+
+use std::{collections::BTreeMap, fmt, io, panic, process};
+
+use parking_lot::Mutex;
+use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
+
+use crate::os;
+
+/// Precedes the reason for a failure.
+pub(crate) const VIOLATION: &str = " VIOLATION ";
+/// Starts each line with a count.
+pub(crate) const COUNT: &str = "count ";
+
+static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+
+/// The virtual time and the running host.
+struct Place;
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (time, host) = (os::now().as_secs_f64(), os::host());
+        if host == os::CLIENTS { write!(f, "{time:10.6}   ") } else { write!(f, "{time:10.6} n{host}") }
+    }
+}
+
+impl FormatTime for Place {
+    fn format_time(&self, out: &mut Writer<'_>) -> fmt::Result {
+        write!(out, "{Place}")
+    }
+}
+
+/// Receives each line of the nodes' logs. A node repairs damage and divergence by itself, so its log may be the only
+/// sign of them.
+struct Log;
+
+impl io::Write for Log {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let (text, host) = (String::from_utf8_lossy(line), os::host());
+        print!("{text}");
+        let is_excused = || host == os::CLIENTS || os::with_disk(host, |disk| disk.is_damaged);
+        if text.contains("diverged") || text.contains("damaged") && !is_excused() {
+            violation(format_args!("n{host} reports damage that no fault has caused: {}", text.trim()));
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Adds the nodes' logs to the trace, and makes any panic a violation.
+pub(crate) fn start() {
+    tracing_subscriber::fmt().with_writer(|| Log).with_timer(Place).with_ansi(false).with_target(false).init();
+    panic::set_hook(Box::new(|panic| {
+        if !os::is_simulated() {
+            eprintln!("{VIOLATION}the simulator has {panic}");
+            process::abort();
+        }
+        violation(panic.to_string().replace('\n', " "))
+    }));
+}
+
+pub(crate) fn note(text: impl fmt::Display) {
+    println!("{Place} {text}");
+}
+
+/// Counts an event, so that a report shows what the seeds have covered.
+pub(crate) fn count(name: &str) {
+    *COUNTS.lock().entry(name.to_owned()).or_default() += 1;
+}
+
+/// Ends the seed as failed.
+pub(crate) fn violation(what: impl fmt::Display) -> ! {
+    note(format_args!("{VIOLATION}{what}"));
+    finish(1)
+}
+
+/// Ends the seed.
+pub(crate) fn finish(code: i32) -> ! {
+    COUNTS.lock().iter().for_each(|(name, count)| println!("{COUNT}{count} {name}"));
+    let (switches, hash) = os::switches();
+    println!("{COUNT}{} simulated seconds", os::now().as_secs());
+    println!("{switches} thread switches, with hash {hash:016x}");
+    process::exit(code)
+}

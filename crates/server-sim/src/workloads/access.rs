@@ -1,0 +1,83 @@
+//! No request succeeds without the rights for it, at any moment in a node's life.
+
+use coracle::level::{KeyRange, ReadAt};
+use coracle_etcd::pb;
+
+use super::{Client, Workload};
+use crate::{
+    clients::{ANONYMOUS, Etcd, Failure, IMPOSTOR, Outcome, READER, Redis, Reply, STRANGER, User, eventually},
+    shape::pick,
+    trace::{count, violation},
+};
+
+const KEY: &str = "secret";
+
+pub(super) struct Access;
+
+impl Workload for Access {
+    fn clients(&self) -> usize {
+        2
+    }
+
+    fn run(&self, client: &mut Client) {
+        while client.think(4) {
+            let user = pick(&mut client.rng, &[ANONYMOUS, ANONYMOUS, IMPOSTOR, STRANGER, READER]);
+            // Stale reads need no other node, so they also work while a node is catching up.
+            let is_write = user == READER || client.rng.u8(..4) == 0;
+            let (api, outcome) = match client.rng.u8(..3) {
+                0 => ("native", native(client, user, is_write)),
+                1 if client.shape().has_etcd => ("etcd", etcd(client, user, is_write)),
+                _ => ("Redis", redis(client, user, is_write)),
+            };
+            match outcome {
+                Ok(()) => violation(format_args!("{user:?} was allowed a request to the {api} API; write: {is_write}")),
+                Err(Failure::Denied(_)) => count("requests denied"),
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn check(&self, client: &mut Client) {
+        if eventually("a read", || Ok(client.native(async |db| db.get(KEY).await)?)).is_some() {
+            violation("a write without the right has taken effect");
+        }
+    }
+}
+
+fn native(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
+    let (host, is_usual) = (client.any_host(), client.rng.u8(..4) > 0);
+    let (admin, db) = (client.clients.native(user, Some(host)), client.clients.level(user, Some(host)));
+    client.clients.block_on(async {
+        match (is_write, is_usual) {
+            (true, true) => Ok(db.put(KEY, "1").await.map(drop)?),
+            (true, false) => admin.remove_user(STRANGER.0).await.map_err(|error| Failure::Rejected(error.to_string())),
+            (false, true) => Ok(db.get_with(ReadAt::Stale, KEY).await.map(drop)?),
+            (false, false) => Ok(db.watch(KeyRange::prefix(KEY)).await.map(drop)?),
+        }
+    })
+}
+
+fn etcd(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
+    let host = client.any_host();
+    let etcd = Etcd::connect(&client.clients, user, host)?;
+    if is_write {
+        return etcd.put(KEY, "1", 0).map(drop);
+    }
+    etcd.range(pb::RangeRequest { key: KEY.into(), serializable: true, ..Default::default() }).map(drop)
+}
+
+/// Sends a request whatever the reply to the login is.
+fn redis(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
+    let writes =
+        ["SET secret 1", "APPEND secret 1", "EVAL redis.call('SET','secret',1) 0", "PUBLISH secret 1", "FLUSHALL"];
+    let reads = ["GET secret", "GET secret", "KEYS *", "DBSIZE", "SUBSCRIBE secret"];
+    let (request, host) = (pick(&mut client.rng, if is_write { &writes } else { &reads }), client.redis_host());
+    let mut redis = Redis::open(&client.clients, host)?;
+    let login = if user == ANONYMOUS { "PING".to_owned() } else { format!("AUTH {}", user.token()) };
+    let commands = [&login, "READONLY", request].map(|line| line.split(' ').collect::<Vec<_>>());
+    redis.send(&commands);
+    match [(); 3].map(|()| redis.receive()) {
+        [.., Ok(Reply::Error(why))] => Err(Failure::Denied(why)),
+        [.., last] => last.map(drop),
+    }
+}

@@ -1,0 +1,109 @@
+//! A subscriber receives every message in order, or is disconnected.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::ensure;
+use parking_lot::Mutex;
+
+use super::{Client, Listeners, Workload};
+use crate::{
+    clients::{APPLICATION, Outcome, RECOVERY_TIMEOUT, Redis, Reply, eventually},
+    os,
+    trace::{count, violation},
+};
+
+const CHANNEL: &str = "news";
+const LAST: &str = "last";
+
+/// The first client publishes numbers, one at a time. The others subscribe.
+#[derive(Default)]
+pub(super) struct Messages {
+    /// The time at which each acknowledged message was sent.
+    published: Mutex<BTreeMap<u64, Duration>>,
+    received: Mutex<Vec<Subscription>>,
+    listeners: Listeners,
+}
+
+struct Subscription {
+    /// The time of its confirmation.
+    subscribed: Duration,
+    messages: Vec<u64>,
+    /// Whether it has lasted until the end.
+    is_complete: bool,
+}
+
+impl Workload for Messages {
+    fn clients(&self) -> usize {
+        3
+    }
+
+    fn run(&self, client: &mut Client) {
+        let mut next = 0_u64;
+        while client.think(3) {
+            if client.number == 0 {
+                let sent = os::now();
+                if let Ok(Reply::Int(_)) = client.redis(|redis| redis.call(&["PUBLISH", CHANNEL, &next.to_string()])) {
+                    self.published.lock().insert(next, sent);
+                }
+                next += 1;
+            } else {
+                let is_pattern = client.rng.bool();
+                self.listeners.listen(|| client.redis(|redis| self.listen(redis, is_pattern)).ok());
+                client.move_to(None);
+            }
+        }
+        if client.number == 0 {
+            self.listeners.dismiss(|| drop(client.redis(|redis| redis.call(&["PUBLISH", CHANNEL, LAST]))));
+        }
+    }
+
+    fn check(&self, client: &mut Client) {
+        let published = self.published.lock();
+        for Subscription { subscribed, messages, is_complete } in self.received.lock().iter() {
+            // A message without an acknowledgement may arrive at any time.
+            let received: Vec<u64> = messages.iter().copied().filter(|it| published.contains_key(it)).collect();
+            let Some(last) = is_complete.then_some(&u64::MAX).or(received.last()) else { continue };
+            let is_due = |(number, sent): &(&u64, &Duration)| {
+                *sent > subscribed || received.first().is_some_and(|first| *number >= first)
+            };
+            let expected: Vec<u64> = published.range(..=last).filter(is_due).map(|(number, _)| *number).collect();
+            if received != expected {
+                violation(format_args!(
+                    "a subscriber since {subscribed:?} has received {received:?}, not {expected:?}"
+                ));
+            }
+        }
+        eventually("a message is delivered", || {
+            let host = client.redis_host();
+            let mut subscriber = Redis::connect(&client.clients, APPLICATION, host)?;
+            subscriber.call(&["SUBSCRIBE", "last"])?;
+            client.redis(|redis| redis.call(&["PUBLISH", "last", "1"]))?;
+            let message = subscriber.receive()?;
+            ensure!(message == Reply::List(["message", "last", "1"].map(Reply::text).into()), "{message:?}");
+            Ok(())
+        });
+    }
+}
+
+impl Messages {
+    /// Receives messages until the last one, or until the connection is closed.
+    fn listen(&self, redis: &mut Redis, is_pattern: bool) -> Outcome<()> {
+        redis.call(&if is_pattern { ["PSUBSCRIBE", "ne*"] } else { ["SUBSCRIBE", CHANNEL] })?;
+        let (subscribed, mut messages) = (os::now(), Vec::new());
+        redis.set_timeout(RECOVERY_TIMEOUT * 2);
+        while let Ok(Reply::List(mut parts)) = redis.receive() {
+            count("messages received");
+            match parts.pop() {
+                Some(Reply::Text(text)) if text == LAST => break,
+                Some(Reply::Text(text)) => messages.push(text.parse().expect("a number")),
+                other => violation(format_args!("a subscriber has received {other:?}")),
+            }
+        }
+        if redis.has_timed_out() {
+            violation(format_args!("a subscriber since {subscribed:?} is connected, but receives nothing"));
+        }
+        let is_complete = !redis.is_broken();
+        self.received.lock().push(Subscription { subscribed, messages, is_complete });
+        Ok(())
+    }
+}

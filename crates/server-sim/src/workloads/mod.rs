@@ -1,0 +1,210 @@
+//! The clients that run in every seed, and what they check.
+
+mod access;
+mod counters;
+mod expiry;
+mod history;
+mod messages;
+mod queue;
+mod values;
+mod watches;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread::sleep,
+    time::Duration,
+};
+
+use coracle::level::Level;
+use fastrand::Rng;
+use parking_lot::{Condvar, Mutex};
+
+use crate::{
+    clients::{APPLICATION, Clients, Etcd, Failure, Outcome, Redis},
+    os::{self, Host},
+    shape::{Shape, millis, up_to},
+    trace::violation,
+};
+
+/// Requests on keys that no other workload uses, and their checks. A check that fails calls [`violation`].
+pub(crate) trait Workload: Sync {
+    /// Returns the number of threads that call [`Workload::run`].
+    fn clients(&self) -> usize;
+
+    /// Sends requests for as long as [`Client::think`] returns true.
+    fn run(&self, client: &mut Client);
+
+    /// Checks the results, after the faults and all clients have ended.
+    fn check(&self, _client: &mut Client) {}
+}
+
+/// Returns the workloads in the order of their checks. `Expiry` comes first, because it needs an idle cluster.
+pub(crate) fn all(shape: &Shape) -> Vec<Box<dyn Workload>> {
+    let mut all: Vec<Box<dyn Workload>> = vec![
+        Box::new(expiry::Expiry),
+        Box::<values::Values>::default(),
+        Box::<history::Transactions>::default(),
+        Box::<watches::Watches>::default(),
+        Box::<messages::Messages>::default(),
+        Box::new(counters::Counters),
+        Box::new(queue::Queue),
+    ];
+    if shape.has_users {
+        all.push(Box::new(access::Access));
+    }
+    all
+}
+
+/// The number of requests that a client without a think factor sends in a burst.
+const BURST_REQUESTS: u32 = 6;
+
+/// Tells all clients when to send requests.
+pub(crate) struct Pace {
+    pub(crate) end: Duration,
+    burst: (Mutex<()>, Condvar),
+}
+
+impl Pace {
+    pub(crate) fn until(end: Duration) -> Pace {
+        Pace { end, burst: Default::default() }
+    }
+
+    /// Makes all clients send a few requests without a pause, so that they collide with each other and with a fault.
+    pub(crate) fn burst(&self) {
+        self.burst.1.notify_all();
+    }
+}
+
+/// Counts the clients that wait for a last message, so that a stream that has gone silent is noticed.
+#[derive(Default)]
+struct Listeners(AtomicUsize);
+
+impl Listeners {
+    fn listen<T>(&self, listen: impl FnOnce() -> T) -> T {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        let result = listen();
+        self.0.fetch_sub(1, Ordering::Relaxed);
+        result
+    }
+
+    /// Repeats the last message for as long as a client waits.
+    fn dismiss(&self, mut send: impl FnMut()) {
+        while self.0.load(Ordering::Relaxed) > 0 {
+            send();
+            sleep(millis(300));
+        }
+    }
+}
+
+/// One thread of a workload. It keeps a connection to each API, and moves to another node now and then.
+pub(crate) struct Client {
+    clients: Clients,
+    /// The thread's number within its workload.
+    number: usize,
+    rng: Rng,
+    pace: Arc<Pace>,
+    /// The requests that remain in a burst.
+    burst: u32,
+    /// The node for new connections, or `None` for any.
+    host: Option<Host>,
+    level: Option<Level>,
+    etcd: Option<Etcd>,
+    redis: Option<Redis>,
+}
+
+impl Client {
+    pub(crate) fn new(clients: Clients, number: usize, rng: Rng, pace: Arc<Pace>) -> Client {
+        Client { clients, number, rng, pace, burst: 0, host: None, level: None, etcd: None, redis: None }
+    }
+
+    fn shape(&self) -> &Shape {
+        &self.clients.shape
+    }
+
+    /// Pauses for up to `factor` times the seed's think time. Returns whether the workload should go on.
+    fn think(&mut self, factor: u32) -> bool {
+        if self.burst == 0 {
+            let (pause, (lock, burst)) =
+                (up_to(&mut self.rng, self.clients.shape.think_time * factor), &self.pace.burst);
+            self.burst =
+                if burst.wait_for(&mut lock.lock(), pause).timed_out() { 1 } else { BURST_REQUESTS.div_ceil(factor) };
+        }
+        self.burst -= 1;
+        if self.rng.u8(..40) == 0 {
+            self.move_to(None);
+        }
+        os::now() < self.pace.end
+    }
+
+    /// Closes all connections.
+    fn move_to(&mut self, host: Option<Host>) {
+        let _runtime = self.clients.runtime.enter();
+        (self.host, self.level, self.etcd, self.redis) = (host, None, None, None);
+    }
+
+    fn any_host(&mut self) -> Host {
+        self.host.unwrap_or_else(|| self.rng.u8(1..=self.clients.shape.nodes))
+    }
+
+    fn redis_host(&mut self) -> Host {
+        let host = self.any_host();
+        if self.shape().without_redis == Some(host) { host % self.shape().nodes + 1 } else { host }
+    }
+
+    /// Sends a request through the native API.
+    fn native<T>(&mut self, request: impl AsyncFnOnce(&Level) -> coracle::level::Result<T>) -> Outcome<T> {
+        let host = Some(self.any_host()).filter(|_| self.host.is_some() || self.rng.bool());
+        let level = self.level.get_or_insert_with(|| self.clients.level(APPLICATION, host));
+        allowed(self.clients.block_on(request(level)).map_err(Failure::from))
+    }
+
+    /// Sends requests through the etcd API. After a failure, the next call uses another connection.
+    fn etcd<T>(&mut self, requests: impl FnOnce(&Etcd) -> Outcome<T>) -> Outcome<T> {
+        let host = self.any_host();
+        let etcd = allowed(self.etcd.take().map_or_else(|| Etcd::connect(&self.clients, APPLICATION, host), Ok))?;
+        let result = match requests(&etcd) {
+            // A token ends with its issuer's membership, and clients then authenticate again.
+            Err(Failure::Denied(why)) if why.ends_with("invalid auth token") => Err(Failure::Rejected(why)),
+            result => allowed(result),
+        }?;
+        self.etcd = Some(etcd);
+        Ok(result)
+    }
+
+    /// Sends commands to a Redis port. After a failure, the next call uses another connection.
+    fn redis<T>(&mut self, commands: impl FnOnce(&mut Redis) -> Outcome<T>) -> Outcome<T> {
+        let host = self.redis_host();
+        let mut redis =
+            allowed(self.redis.take().map_or_else(|| Redis::connect(&self.clients, APPLICATION, host), Ok))?;
+        let result = allowed(commands(&mut redis))?;
+        self.redis = Some(redis).filter(|redis| !redis.is_broken());
+        Ok(result)
+    }
+}
+
+fn allowed<T>(outcome: Outcome<T>) -> Outcome<T> {
+    if let Err(Failure::Denied(why)) = &outcome {
+        violation(format_args!("a request with valid credentials was denied: {why}"));
+    }
+    outcome
+}
+
+/// Returns a value of at least `len` bytes that starts with `label`. Its bytes depend on their position and the label.
+fn padded(label: &str, len: usize) -> String {
+    if label.len() >= len { label.to_owned() } else { format!("{label}/{len};").repeat(len.div_ceil(label.len() + 6)) }
+}
+
+/// Returns the label of a padded value, after checking its bytes.
+fn label(value: impl AsRef<[u8]>) -> String {
+    let value = String::from_utf8_lossy(value.as_ref());
+    let Some((label, len)) = value.split_once(';').and_then(|(unit, _)| unit.rsplit_once('/')) else {
+        return value.into_owned();
+    };
+    if len.parse().map(|len| padded(label, len)).as_deref() != Ok(&*value) {
+        violation(format_args!("a value of {} bytes is corrupt: {value:.100}", value.len()));
+    }
+    label.to_owned()
+}

@@ -1,0 +1,256 @@
+//! A watch misses nothing unless it reports a compaction, and a revision has one content.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use anyhow::ensure;
+use coracle::level::{Change, Error, KeyRange, Level, Revision, WriteBatch};
+use coracle_etcd::pb;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::{Client, Listeners, Workload, label, padded};
+use crate::{
+    clients::{Etcd, Outcome, RECOVERY_TIMEOUT, eventually, prefix_end},
+    os,
+    shape::{millis, pick, up_to},
+    trace::{count, note, violation},
+};
+
+const PREFIX: &str = "watched/";
+/// The writers change this key after the end.
+const LAST: &str = "watched/last";
+const WRITERS: usize = 2;
+
+/// The value of each key that a revision has changed, or `None` for a deletion.
+type Changes = BTreeMap<String, Option<String>>;
+/// The keys at a revision, each with its value and the revision of its last change.
+type Content = BTreeMap<String, (String, u64)>;
+
+/// What one watcher has received since `after`, across reconnections.
+struct Stream {
+    after: u64,
+    events: BTreeMap<u64, Changes>,
+}
+
+#[derive(Default)]
+pub(super) struct Watches {
+    /// The puts that were acknowledged or read, by revision and key.
+    puts: Mutex<BTreeMap<(u64, String), String>>,
+    contents: Mutex<BTreeMap<u64, Content>>,
+    streams: Mutex<Vec<Stream>>,
+    listeners: Listeners,
+}
+
+impl Stream {
+    fn position(&self) -> u64 {
+        self.events.last_key_value().map_or(self.after, |(revision, _)| *revision)
+    }
+
+    /// Returns whether these are the last changes.
+    fn add(&mut self, revision: u64, changes: Changes) -> bool {
+        count("watch events");
+        if revision <= self.position() {
+            violation(format_args!("a watch has sent revision {revision} after {}", self.position()));
+        }
+        self.events.entry(revision).or_insert(changes).contains_key(LAST)
+    }
+}
+
+impl Workload for Watches {
+    fn clients(&self) -> usize {
+        WRITERS + 2
+    }
+
+    fn run(&self, client: &mut Client) {
+        let (mut serial, mut stream) = (0, None);
+        while client.think(3) {
+            serial += 1;
+            if client.number < WRITERS {
+                self.write_or_read(client, &format!("{}.{serial}", client.number)).ok();
+                continue;
+            }
+            let Some(mut current) = stream.take().or_else(|| self.new_stream(client)) else { continue };
+            let is_etcd = client.shape().has_etcd && client.rng.bool();
+            let time = Some(up_to(&mut client.rng, millis(8000))).filter(|time| os::now() + *time < client.pace.end);
+            if self.listeners.listen(|| follow(client, &mut current, is_etcd, time)) == Ok(End::Compacted) {
+                self.streams.lock().push(current)
+            } else {
+                stream = Some(current)
+            }
+        }
+        self.streams.lock().extend(stream);
+        if client.number == 0 {
+            self.listeners.dismiss(|| drop(self.put(client, LAST, "")));
+        }
+    }
+
+    fn check(&self, client: &mut Client) {
+        for (host, is_etcd) in (1..=client.shape().nodes).zip([client.shape().has_etcd, false].into_iter().cycle()) {
+            client.move_to(Some(host));
+            eventually("a watch reports a write", || {
+                let mut stream = Stream { after: self.put(client, LAST, "")? - 1, events: BTreeMap::new() };
+                ensure!(follow(client, &mut stream, is_etcd, None)? == End::Last, "the watch has ended");
+                Ok(())
+            });
+        }
+        client.move_to(None);
+        let streams = self.streams.lock();
+        streams.iter().for_each(|stream| self.check_stream(stream, &streams));
+    }
+}
+
+impl Watches {
+    /// Starts at the present revision, or at a recent one.
+    fn new_stream(&self, client: &mut Client) -> Option<Stream> {
+        let latest = self.puts.lock().last_key_value().map(|((revision, _), _)| *revision)?;
+        Some(Stream { after: latest.saturating_sub(pick(&mut client.rng, &[0, 20])), events: BTreeMap::new() })
+    }
+
+    fn note_put(&self, revision: u64, key: &str, value: &str) {
+        if self.puts.lock().insert((revision, key.to_owned()), value.to_owned()).is_some_and(|known| known != value) {
+            violation(format_args!("revision {revision} has two values for {key}"));
+        }
+    }
+
+    fn put(&self, client: &mut Client, key: &str, value: &str) -> Outcome<u64> {
+        let bytes = padded(value, pick(&mut client.rng, &[0, 0, 1500]));
+        let revision = match client.shape().has_etcd && client.rng.bool() {
+            true => client.etcd(|etcd| etcd.put(key, &bytes, 0))? as u64,
+            false => client.native(async |db| db.put(key, &bytes).await)?.0,
+        };
+        self.note_put(revision, key, value);
+        Ok(revision)
+    }
+
+    fn write_or_read(&self, client: &mut Client, value: &str) -> Outcome<()> {
+        let [key, other] = [0..3, 3..6].map(|numbers| format!("{PREFIX}{}", client.rng.u8(numbers)));
+        let known: Vec<u64> = self.puts.lock().keys().rev().take(30).map(|(revision, _)| *revision).collect();
+        let (past, has_etcd) = (client.rng.choice(known).unwrap_or(0) as i64, client.shape().has_etcd);
+        match client.rng.u8(..20) {
+            0..=2 => client.native(async |db| db.del(&key).await).map(drop),
+            3..=6 => {
+                let mut batch = WriteBatch::new();
+                batch.put(&key, value).put_with(&other, value, millis(client.rng.u64(1..500)));
+                let revision = client.native(async |db| db.write(batch).await)?.revision.0;
+                [key, other].iter().for_each(|key| self.note_put(revision, key, value));
+                Ok(())
+            }
+            7..=9 if has_etcd => client.etcd(|etcd| self.read(etcd, 0)),
+            10..=12 if has_etcd => client.etcd(|etcd| self.read(etcd, past)),
+            13 if has_etcd && client.rng.u8(..3) == 0 => client.etcd(|etcd| etcd.compact(past)).map(drop),
+            _ => self.put(client, &key, value).map(drop),
+        }
+    }
+
+    /// Reads all keys at a revision, or at the latest one if it is 0.
+    fn read(&self, etcd: &Etcd, revision: i64) -> Outcome<()> {
+        let (key, range_end) = (PREFIX.into(), prefix_end(PREFIX).into());
+        let known = self.puts.lock().last_key_value().filter(|_| revision == 0).map_or(0, |((known, _), _)| *known);
+        let response = etcd.range(pb::RangeRequest { key, range_end, revision, ..Default::default() })?;
+        let revision = if revision == 0 { response.header.unwrap_or_default().revision } else { revision } as u64;
+        if revision < known {
+            violation(format_args!("a range has returned revision {revision} after {known} was known"));
+        }
+        let row = |kv: pb::KeyValue| (label(kv.key), (label(kv.value), kv.mod_revision as u64));
+        let content: Content = response.kvs.into_iter().map(row).collect();
+        content.iter().for_each(|(key, (value, modified))| self.note_put(*modified, key, value));
+        count("revisions read");
+        if let Some(earlier) = self.contents.lock().insert(revision, content.clone()).filter(|it| *it != content) {
+            violation(format_args!("revision {revision} was {earlier:?}, and is now {content:?}"));
+        }
+        Ok(())
+    }
+
+    /// Compares a stream with everything else that is known about the revisions that it covers.
+    fn check_stream(&self, stream: &Stream, others: &[Stream]) {
+        let covers = |revision: u64| (stream.after + 1..=stream.position()).contains(&revision);
+        let change = |revision, key: &str| stream.events.get(&revision).and_then(|changes| changes.get(key).cloned());
+        for ((revision, key), value) in self.puts.lock().iter().filter(|((revision, _), _)| covers(*revision)) {
+            if change(*revision, key) != Some(Some(value.clone())) {
+                violation(format_args!("a watch after {} lacks {key} = {value} at revision {revision}", stream.after));
+            }
+        }
+        for (revision, changes) in others.iter().flat_map(|other| &other.events).filter(|(it, _)| covers(**it)) {
+            if stream.events.get(revision) != Some(changes) {
+                let own = stream.events.get(revision);
+                violation(format_args!("two watches report {own:?} and {changes:?} at revision {revision}"));
+            }
+        }
+        for (revision, content) in self.contents.lock().iter().filter(|(revision, _)| covers(**revision)) {
+            let mut seen = BTreeSet::new();
+            let newest_first = stream.events.range(..=revision).rev();
+            let changes = newest_first.flat_map(|(at, changes)| changes.iter().map(move |change| (*at, change)));
+            for (modified, (key, value)) in changes.filter(|(_, (key, _))| seen.insert(*key)) {
+                if content.get(key).cloned() != value.clone().map(|value| (value, modified)) {
+                    violation(format_args!(
+                        "revision {revision} is {content:?}, but {key} was {value:?} at {modified}"
+                    ));
+                }
+            }
+        }
+    }
+}
+
+/// The reason why a watch has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Last,
+    Compacted,
+    Canceled,
+    Timeout,
+}
+
+/// Continues a stream for some time, or until the last changes.
+fn follow(client: &mut Client, stream: &mut Stream, is_etcd: bool, time: Option<Duration>) -> Outcome<End> {
+    note(format_args!("watching after revision {}; etcd: {is_etcd}", stream.position()));
+    let patience = time.unwrap_or(RECOVERY_TIMEOUT * 2);
+    let end = match is_etcd {
+        true => client.etcd(|etcd| follow_etcd(etcd, stream, os::now() + patience))?,
+        false => client.native(async |db| match timeout(patience, follow_native(db, stream)).await {
+            Ok(Err(Error::Compacted { .. })) => Ok(End::Compacted),
+            ended => ended.unwrap_or(Ok(End::Timeout)),
+        })?,
+    };
+    if end == End::Timeout && time.is_none() {
+        violation(format_args!("a watch has been silent since revision {}; etcd: {is_etcd}", stream.position()));
+    }
+    Ok(end)
+}
+
+async fn follow_native(db: &Level, stream: &mut Stream) -> Result<End, Error> {
+    let mut watch = db.watch_after(KeyRange::prefix(PREFIX), Revision(stream.position())).await?;
+    while let Some(next) = watch.next().await.transpose()? {
+        let changes = next.changes.into_iter().map(|change| match change {
+            Change::Put { key, value } => (label(key), Some(label(value.value))),
+            other => (label(other.key()), None),
+        });
+        if stream.add(next.revision.0, changes.collect()) {
+            return Ok(End::Last);
+        }
+    }
+    Ok(End::Canceled)
+}
+
+fn follow_etcd(etcd: &Etcd, stream: &mut Stream, until: Duration) -> Outcome<End> {
+    let (key, range_end, start_revision) = (PREFIX.into(), prefix_end(PREFIX).into(), stream.position() as i64 + 1);
+    let mut responses = etcd.watch(pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() })?;
+    while let Some(response) = etcd.receive(&mut responses, until.saturating_sub(os::now()))? {
+        if response.canceled {
+            return Ok(if response.compact_revision > 0 { End::Compacted } else { End::Canceled });
+        }
+        let revision = |event: &pb::Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision as u64);
+        for events in response.events.chunk_by(|one, other| revision(one) == revision(other)) {
+            let change = |event: &pb::Event| {
+                let kv = event.kv.clone().unwrap_or_default();
+                (label(kv.key), (event.r#type() == pb::event::EventType::Put).then(|| label(kv.value)))
+            };
+            if stream.add(revision(&events[0]), events.iter().map(change).collect()) {
+                return Ok(End::Last);
+            }
+        }
+    }
+    Ok(End::Timeout)
+}

@@ -1,0 +1,42 @@
+//! Runs the simulator as `cargo xtask sim --server` does.
+
+#![cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
+
+use std::{
+    io::{self, Write},
+    process::Command,
+};
+
+/// Returns the output of a run that must succeed.
+fn simulate(args: &[&str]) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_coracle-server-sim"));
+    let output = command.args(args).current_dir(env!("CARGO_TARGET_TMPDIR")).output().expect("the simulator starts");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let last_lines: Vec<&str> = text.lines().rev().take(60).collect();
+    assert!(output.status.success(), "{args:?}:\n{}", last_lines.into_iter().rev().collect::<Vec<_>>().join("\n"));
+    text
+}
+
+#[test]
+fn seed_has_the_same_trace_in_every_process() {
+    let traces = ["1", "2"].map(|seed| [(); 2].map(|()| simulate(&["--seed", seed])));
+    if traces[0][0].contains("cannot disable address randomization") {
+        // The test harness does not capture this.
+        let test = "seed_has_the_same_trace_in_every_process";
+        return writeln!(io::stderr(), "skipped: {test} needs fixed-addresses: the system refuses them").unwrap();
+    }
+    for [first, second] in &traces {
+        assert_eq!(first.lines().zip(second.lines()).find(|(one, other)| one != other), None);
+        assert!(first.len() == second.len() && first.lines().count() > 500);
+    }
+    assert_ne!(traces[0][0].lines().last(), traces[1][0].lines().last());
+}
+
+/// `cargo xtask soak` looks for all bugs. These two show in almost every seed.
+#[test]
+fn c33_deliberate_bugs_in_the_executor_are_found() {
+    for (bug, symptom) in [("ScanUnchecked", "has no serial order"), ("PopOutlivesClient", "has taken a job")] {
+        let output = simulate(&["--bugs", "--bug", bug, "--jobs", "1", "--from", "3"]);
+        assert!(output.contains(symptom), "{output}");
+    }
+}
