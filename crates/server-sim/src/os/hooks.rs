@@ -77,6 +77,7 @@ hooks! {
 
     fn pthread_setname_np(handle: pthread_t, name: *const c_char) -> c_int {
         kernel().scheduler.set_name(CStr::from_ptr(name).to_string_lossy().into_owned());
+        scheduler::apply_slowdown();
         Ok(pthread_setname_np(handle, name))
     }
 

@@ -193,11 +193,16 @@ pub(super) fn new_gate() -> Gate {
 /// Lets other threads run until `event` happens or `deadline` has passed. Returns whether it was the event.
 pub(super) fn wait(event: Option<Event>, deadline: Option<Duration>) -> bool {
     let has_happened = suspend(event, deadline);
+    apply_slowdown();
+    has_happened
+}
+
+/// Delays the running thread if a slowdown covers it.
+pub(super) fn apply_slowdown() {
     let delayed_until = kernel().scheduler.delayed_until();
     if delayed_until.is_some() {
         suspend(None, delayed_until);
     }
-    has_happened
 }
 
 /// Lets other threads run for `duration` of virtual time, and a little longer.
