@@ -14,7 +14,9 @@ cfg_if::cfg_if! {
         mod trace;
         mod workloads;
 
-        use batch::main;
+        fn main() -> anyhow::Result<std::process::ExitCode> {
+            batch::main()
+        }
     } else {
         fn main() -> Result<(), &'static str> {
             Err("the server simulator needs 64-bit Linux with the GNU C library")
