@@ -52,13 +52,17 @@ fn c01_wiped_node_is_rejected_and_the_others_continue() {
 async fn c22_clients_stay_with_their_cluster_when_one_of_its_nodes_bootstraps_another() {
     let mut cluster = Cluster::start(&[]);
     let client = cluster.client(Duration::from_secs(30));
-    let session = client.open_session().await.unwrap();
-    let put = |key: &'static str, sequence| {
+    // A session's ID is a log index. In the other cluster, a time entry may take any one of them.
+    let open = async || client.open_session().await.unwrap();
+    let sessions: [_; 4] = tokio::join!(open(), open(), open(), open()).into();
+    let put = |key: &'static str, session, sequence| {
         let ops = vec![Op::Put { key: key.into(), value: "1".into() }];
         (Txn { ops }, Some(IdempotencyKey { session, sequence, floor: 0 }))
     };
-    let (txn, once) = put("before", 1);
-    client.commit(txn, once).await.unwrap();
+    for session in sessions {
+        let (txn, once) = put("before", session, 1);
+        client.commit(txn, once).await.unwrap();
+    }
     // The current leader is restarted on an empty directory and without peers, so that it bootstraps another cluster.
     let separate = cluster.leader();
     cluster.nodes[separate].kill();
@@ -69,10 +73,16 @@ async fn c22_clients_stay_with_their_cluster_when_one_of_its_nodes_bootstraps_an
     cluster.nodes[separate].expect_ready();
     // In the other cluster, the client's session ID belongs to another client, which has written just as much.
     let other_client = cluster.client_at(separate);
-    while other_client.open_session().await.unwrap() < session {}
-    let (txn, once) = put("separate", 2);
+    let session = loop {
+        let opened = other_client.open_session().await.unwrap();
+        assert!(sessions.iter().any(|session| opened <= *session), "no session ID is in both clusters");
+        if sessions.contains(&opened) {
+            break opened;
+        }
+    };
+    let (txn, once) = put("separate", session, 2);
     other_client.commit(txn, once).await.unwrap();
-    let (txn, once) = put("after", 2);
+    let (txn, once) = put("after", session, 2);
     client.commit(txn, once).await.unwrap();
     // A new client finds the original cluster too, even if the separate node is its first endpoint.
     let others = cluster.others(separate);
