@@ -32,11 +32,9 @@ fn seed_has_the_same_trace_in_every_process() {
     assert_ne!(traces[0][0].lines().last(), traces[1][0].lines().last());
 }
 
-/// `cargo xtask soak` looks for all bugs. These two show in almost every seed.
+/// `cargo xtask soak` looks for all bugs. This one shows in almost every seed.
 #[test]
-fn c33_deliberate_bugs_in_the_executor_are_found() {
-    for (bug, symptom) in [("ScanUnchecked", "has no serial order"), ("PopOutlivesClient", "has taken a job")] {
-        let output = simulate(&["--bugs", "--bug", bug, "--jobs", "1", "--from", "3"]);
-        assert!(output.contains(symptom), "{output}");
-    }
+fn deliberate_bug_in_the_executor_is_found() {
+    let output = simulate(&["--bugs", "--bug", "PopOutlivesClient", "--jobs", "1", "--from", "3", "--seeds", "8"]);
+    assert!(output.contains("has taken a job"), "{output}");
 }

@@ -17,7 +17,7 @@ const COLLECTIONS: [&[&str]; 6] = [
     &["XADD @x 0-* v $", "XLEN @x", "XRANGE @x - +"],
 ];
 /// The group that each family prefers. Families with odd numbers also get large hashes.
-const FAVORITES: [usize; 8] = [4, 1, 2, 1, 0, 5, 3, 2];
+const FAVORITES: [usize; 8] = [0, 1, 4, 1, 0, 5, 2, 3];
 /// These may fail, which would end a script.
 const GROUPS: [&str; 2] = ["XGROUP CREATE @x g 0 MKSTREAM", "XREADGROUP GROUP g c COUNT 1 STREAMS @x >"];
 pub(super) const EVERYTHING: &str = "GET @a, GET @b, GET @n, HKEYS @h, HGET @h n0, HGET @h n1, HGET @h n2, HGET @h f0, \
