@@ -66,7 +66,9 @@ impl World {
         self.report.messages += 1;
         self.nodes[node].disk.log.durable(|durable| check::check_message(node, &message, durable))?;
         let Some(to) = self.slot_of(message.to).filter(|to| self.accept_each_other(node, *to)) else {
-            if self.operator.is_lost(message.to) {
+            // A replica that has rejoined answers old requests, whose candidate may be gone by now.
+            let is_vote = matches!(message.body, Body::RequestVoteResponse { .. } | Body::PreVoteResponse { .. });
+            if is_vote || self.operator.is_lost(message.to) {
                 self.network.dropped += 1;
                 return Ok(());
             }
