@@ -31,7 +31,7 @@ pub(crate) struct Arguments {
     pub(crate) is_embedded: bool,
 }
 
-/// What the simulator sees of a process.
+/// The shutdown signal and the status of a process.
 #[derive(Default)]
 pub(crate) struct Control {
     pub(crate) terminate: Notify,

@@ -29,7 +29,7 @@ type Changes = BTreeMap<String, Option<String>>;
 /// The keys at a revision, each with its value and the revision of its last change.
 type Content = BTreeMap<String, (String, u64)>;
 
-/// What one watcher has received since `after`, across reconnections.
+/// One watcher's events since `after`, across reconnections.
 struct Stream {
     after: u64,
     events: BTreeMap<u64, Changes>,
