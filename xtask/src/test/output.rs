@@ -1,5 +1,8 @@
 //! Reads the output of test binaries.
 
+/// Panics of one suite that the final error repeats.
+const PANICS_MAX: usize = 10;
+
 /// Numbers of tests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
@@ -41,6 +44,12 @@ pub(crate) fn failed(output: &str) -> Vec<String> {
     names.map(|name| name.trim_end_matches(" - should panic").to_owned()).collect()
 }
 
+/// Returns the place and the start of the message of each panic, one per line.
+pub(super) fn panics(output: &str) -> String {
+    let pairs = output.lines().zip(output.lines().skip(1)).filter(|(line, _)| line.contains(" panicked at "));
+    pairs.take(PANICS_MAX).map(|(place, message)| format!("\n    {place:.250} {message:.300}")).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,6 +68,13 @@ test result: ok. 10 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
     fn result_lines_are_summed() {
         assert_eq!(Counts::read(OUTPUT), Counts { passed: 11, failed: 2, ignored: 4 });
         assert_eq!(Counts::read("error: could not compile"), Counts::default());
+    }
+
+    #[test]
+    fn panics_are_listed_with_their_messages() {
+        let output = "log\nthread 'a' panicked at a.rs:1:2:\nwrong\nmore\nthread 'b' panicked at b.rs:3:4:\nlate\n";
+        let expected = "\n    thread 'a' panicked at a.rs:1:2: wrong\n    thread 'b' panicked at b.rs:3:4: late";
+        assert_eq!(panics(output), expected);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::{
     deadline::late_tests,
-    output::{Counts, failed},
+    output::{Counts, failed, panics},
     skips::{Skip, skips},
     suite::Suite,
 };
@@ -88,7 +88,7 @@ fn run_with(
             counts.failed -= counts.failed.min(tests.len() as u64);
             unstable.push(name);
         } else {
-            broken.push(name);
+            broken.push(name + &panics(&outcome.output));
         }
     }
     for name in &unstable {
