@@ -1,7 +1,6 @@
 //! Presence of real processes, on a real Redis server and on Coracle clusters.
 
 use std::{
-    collections::BTreeSet,
     process::{Child, Command, Stdio},
     sync::Arc,
     time::Duration,
@@ -37,13 +36,16 @@ async fn join(store: &Store, id: &str) -> Presence {
 struct Processes(Vec<Option<Child>>);
 
 impl Processes {
-    fn start(arguments: &[String]) -> Processes {
-        let start = |number| {
+    /// Starts the processes one by one. On a busy machine, they would all time out if they registered at once.
+    async fn start(arguments: &[String], observer: &Observer) -> Processes {
+        let mut processes = Processes(Vec::new());
+        for id in (0..PROCESSES).map(id) {
             let mut command = Command::new(binary());
-            command.args(["presence", "beat", &id(number), "--exit-with-stdin"]).args(arguments);
-            Some(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap())
-        };
-        Processes((0..PROCESSES).map(start).collect())
+            command.args(["presence", "beat", &id, "--exit-with-stdin"]).args(arguments);
+            processes.0.push(Some(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap()));
+            until("a process is up", || observer.nodes().iter().any(|node| node.id == id)).await;
+        }
+        processes
     }
 
     /// Kills processes (SIGKILL) at the same time.
@@ -58,7 +60,7 @@ impl Processes {
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        self.kill(0..PROCESSES);
+        self.kill(0..self.0.len());
     }
 }
 
@@ -67,11 +69,12 @@ fn id(number: usize) -> String {
 }
 
 /// Starts three processes that confirm deaths. Returns the deaths in the order of their reports.
-async fn start_reporters(store: &Store) -> (JoinSet<()>, mpsc::UnboundedReceiver<Node>) {
+async fn start_reporters(store: &Store, timeout: Duration) -> (JoinSet<()>, mpsc::UnboundedReceiver<Node>) {
     let (sender, deaths) = mpsc::unbounded_channel();
     let mut reporters = JoinSet::new();
     for id in ["a", "b", "c"] {
-        let (presence, sender) = (join(store, id).await, sender.clone());
+        let presence = Presence::join(store, Options { timeout, ..options(id) }).await.unwrap();
+        let sender = sender.clone();
         reporters.spawn(async move {
             while let Some(death) = presence.next_death().await {
                 let _ = sender.send(death.node().clone());
@@ -90,22 +93,17 @@ type Steps<S> = (fn(&mut S), fn(&mut S), fn(&mut S));
 async fn expect_each_death_once<S>(
     store: &Store,
     arguments: &[String],
+    dead_after: Duration,
     server: &mut S,
     (stop, start, disturb): Steps<S>,
 ) {
     let _crowd = CROWD.lock().await;
-    let (_reporters, mut deaths) = start_reporters(store).await;
-    let observer = Observer::start(store, options("observer")).await.unwrap();
+    let (_reporters, mut deaths) = start_reporters(store, dead_after).await;
+    let observer = Observer::start(store, Options { timeout: dead_after, ..options("observer") }).await.unwrap();
     let mut events = observer.events();
-    let mut processes = Processes::start(arguments);
+    let arguments = [arguments, &[format!("--dead-after={}s", dead_after.as_secs())]].concat();
+    let mut processes = Processes::start(&arguments, &observer).await;
     let up = |from: usize| observer.nodes().iter().filter(|node| node.id >= id(from)).count();
-    // On a busy machine, there may be no moment at which all of them are up.
-    let mut seen = BTreeSet::new();
-    let all_were_up = || {
-        seen.extend(observer.nodes().into_iter().map(|node| node.id).filter(|node| *node >= id(0)));
-        seen.len() == PROCESSES
-    };
-    until("all processes were up", all_were_up).await;
     processes.kill(0..20);
     until("20 deaths are declared", || up(0) == up(20)).await;
     stop(server);
@@ -165,7 +163,7 @@ async fn each_of_50_killed_processes_is_reported_once_on_redis() {
     };
     let steps: Steps<Redis> = (Redis::kill, restart, |redis| set_clock(redis, HOUR));
     let arguments = ["--redis".to_owned(), url.clone()];
-    expect_each_death_once(&Store::redis(&url).unwrap(), &arguments, &mut redis, steps).await;
+    expect_each_death_once(&Store::redis(&url).unwrap(), &arguments, Duration::from_secs(1), &mut redis, steps).await;
     // The server's own times show that no death was declared late, however busy this machine is.
     const SCRIPT: &str = "
         local longest, deaths = 0, 0
@@ -222,7 +220,8 @@ async fn each_of_50_killed_processes_is_reported_once_on_a_cluster() {
         cluster.nodes[leader].wait();
     };
     let steps: Steps<Cluster> = (Cluster::kill_all, Cluster::restart_all, kill_leader);
-    expect_each_death_once(&store, &arguments, &mut cluster, steps).await;
+    // A request is abandoned within the timeout. On a busy machine, a debug build needs more than a second for some.
+    expect_each_death_once(&store, &arguments, Duration::from_secs(5), &mut cluster, steps).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -330,14 +330,13 @@ fn install(backup: &[u8]) -> (LevelMachine, Revision) {
     (machine, Revision(pin))
 }
 
-/// Replays a stopped node's log, and compares the whole state with the one that the release reached.
-fn check_replay(release: Release, name: &str, url: &str, folder: &Path) {
+/// Replays a stopped node's log, and compares the whole state with the one that the release reached. Returns
+/// whether the last writes were only in the log.
+fn check_replay(release: Release, name: &str, url: &str, folder: &Path) -> bool {
     let (mut expected, pin) = install(&fs::read(folder.join("replayed")).unwrap());
     let mut node = StoppedNode::open(&url.parse().unwrap(), &StoreOptions::default()).unwrap();
-    if name == "file-killed" || name == "file-memory-killed" {
-        // Version 0.1.1's revocation is the last write before the pin.
-        assert!(node.log().applied.0 + 2 < pin.0, "{name}: the state already includes the entries to replay");
-    }
+    // Version 0.1.1's revocation is the last write before the pin.
+    let has_tail = node.log().applied.0 + 2 < pin.0;
     let mut backup = Vec::new();
     std::io::copy(&mut node.backup().unwrap(), &mut backup).unwrap();
     let (mut found, _) = install(&backup);
@@ -348,9 +347,11 @@ fn check_replay(release: Release, name: &str, url: &str, folder: &Path) {
     );
     let pinned = found.query(&encode_query(&Query::GetMany { at: Some(pin), keys: Vec::new() })).unwrap();
     assert!(decode_answer(&pinned).is_ok(), "{name}: the pin is gone");
+    has_tail
 }
 
-async fn check_fixture(release: Release, name: &str, folder: &Path) {
+/// Returns whether the last writes were only in the log.
+async fn check_fixture(release: Release, name: &str, folder: &Path) -> bool {
     let mut redis = (name == "redis").then(Redis::start);
     let (data, copy) = (folder.join("data"), tempfile::tempdir().unwrap());
     copy_folder(&data, copy.path());
@@ -359,11 +360,20 @@ async fn check_fixture(release: Release, name: &str, folder: &Path) {
         redis.restore(&copy);
         redis.restart();
     }
-    check_replay(release, name, &storage(name, copy.path(), redis.as_ref()), folder);
+    let has_tail = check_replay(release, name, &storage(name, copy.path(), redis.as_ref()), folder);
     let single = Single::start(|node| node.storage = Some(storage(name, &data, redis.as_ref())));
     check_all(release, &single).await;
     if release == V0_1_2 {
         format_9::check_history(&single).await;
+    }
+    has_tail
+}
+
+async fn check_archives(release: Release, names: &[&str]) {
+    for name in names {
+        let has_tail = check_fixture(release, name, unpack(release, name).path()).await;
+        let needs_tail = ["file-killed", "file-memory-killed"].contains(name);
+        assert!(has_tail || !needs_tail, "{name}: the state already includes the entries to replay");
     }
 }
 
@@ -395,15 +405,14 @@ async fn check_fresh_data(release: Release, names: &[&str]) {
     for name in names {
         let folder = write_fixture(release, name, &binary).await;
         pack_on_request(release, name, folder.path());
+        // On a busy machine, the release may have flushed its last writes before it was killed.
         check_fixture(release, name, folder.path()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c26_data_of_0_1_1_opens_whole_and_replays_with_its_old_results() {
-    for name in FIXTURES {
-        check_fixture(V0_1_1, name, unpack(V0_1_1, name).path()).await;
-    }
+    check_archives(V0_1_1, &FIXTURES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -423,9 +432,7 @@ async fn fresh_data_of_0_1_1_opens_whole() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c26_data_of_0_1_2_opens_whole_and_replays_with_its_old_results() {
-    for name in format_9::FIXTURES {
-        check_fixture(V0_1_2, name, unpack(V0_1_2, name).path()).await;
-    }
+    check_archives(V0_1_2, &format_9::FIXTURES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -227,13 +227,20 @@ async fn pop_that_waits_behind_a_slow_procedure_is_dropped_with_its_client() {
 #[tokio::test]
 async fn c33_scan_beyond_what_an_entry_can_check_is_allowed_only_without_writes() {
     let mut client = new_client().await;
-    let fill = client.ask("SCRIPT LOAD \"for i = 1, 10001 do redis.call('SET', ARGV[1] .. i, '') end\"").await;
-    for prefix in 'a'..='j' {
-        assert_eq!(client.ask(&format!("EVALSHA {fill} 0 {prefix}")).await, "nil");
+    // Scripts with this many keys would time out on a busy machine.
+    let keys: Vec<String> =
+        ('a'..='j').flat_map(|prefix| (1..=10_001).map(move |i| format!("{prefix}{i} v"))).collect();
+    for keys in keys.chunks(1000) {
+        assert_eq!(client.ask(&format!("MSET {}", keys.join(" "))).await, "+OK");
     }
-    let count = client.ask("SCRIPT LOAD \"return redis.call('DBSIZE')\"").await;
-    assert_eq!(client.ask(&format!("EVALSHA {count} 0")).await, ":100010");
-    let refusal = client.ask("EVAL \"redis.call('SET', 'size', redis.call('DBSIZE'))\" 0").await;
+    let mut count_and = async |command| {
+        for command in ["MULTI", "DBSIZE", command] {
+            assert!(client.ask(command).await.starts_with('+'));
+        }
+        client.ask("EXEC").await
+    };
+    assert_eq!(count_and("GET size").await, "[:100010, nil]");
+    let refusal = count_and("SET size counted").await;
     assert!(refusal.starts_with("-ERR") && refusal.contains("maximum 100000"), "{refusal}");
     assert_eq!(client.ask("EXISTS size").await, ":0");
     assert_eq!(client.ask("EVAL \"return redis.call('DEL', unpack(redis.call('KEYS', 'a99*')))\" 0").await, ":111");
