@@ -10,7 +10,6 @@ pub mod browser;
 pub mod certs;
 pub mod cli;
 pub mod cluster;
-pub mod cutter;
 pub mod demo;
 pub mod files;
 pub mod history;

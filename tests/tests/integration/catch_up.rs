@@ -2,7 +2,7 @@
 #![allow(clippy::print_stderr, reason = "the measurements are useful in addition to the result")]
 
 use std::{
-    fs,
+    fs, mem,
     path::Path,
     sync::{
         Arc,
@@ -13,8 +13,8 @@ use std::{
 use coracle::level::Level;
 use coracle_tests::{
     cluster::Cluster,
-    cutter::Cutter,
-    ports,
+    node::Node,
+    proxy::Proxy,
     wait::{eventually, eventually_correct},
 };
 
@@ -22,7 +22,7 @@ const WRITERS: usize = 8;
 /// Number of values of each writer.
 const VALUES: usize = 16;
 const VALUE_BYTES: usize = 512 << 10;
-const CUTS: usize = 10;
+const CUTS: u64 = 10;
 /// Node that is down while the others write.
 const LAGGING: usize = 2;
 
@@ -50,17 +50,16 @@ async fn write(level: Level, writer: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_under_load_despite_ten_cut_connections() {
-    let mut cutter = None;
+    let proxy = Proxy::start();
     let arguments = ["--log-entries-max", "1000000", "--log-entries-kept", "10"];
     let mut cluster = Cluster::configured(3, &arguments, |nodes| {
-        let real = ports::free();
-        nodes[LAGGING].extra.extend(["--bind".to_owned(), format!("127.0.0.1:{real}")]);
-        let port = nodes[LAGGING].peer_port;
         // All connections of peers go through the proxy, including those for the bootstrap.
-        let start = Cutter::start(port, real);
-        cutter = Some(tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(start)));
+        let real = mem::replace(&mut nodes[LAGGING].peer_port, proxy.port);
+        proxy.open(real);
+        nodes[LAGGING].extra.extend(["--bind".to_owned(), format!("127.0.0.1:{real}")]);
+        let addresses: Vec<String> = nodes.iter().map(Node::address).collect();
+        nodes.iter_mut().for_each(|node| node.peers.clone_from(&addresses));
     });
-    let cutter = cutter.unwrap();
     cluster.leader();
     cluster.nodes[LAGGING].kill();
     cluster.nodes[LAGGING].wait();
@@ -86,7 +85,7 @@ async fn lagging_node_catches_up_under_load_despite_ten_cut_connections() {
 
     let data = (WRITERS * VALUES * VALUE_BYTES) as u64;
     // A transfer that began anew after the cuts would send nearly twice the data.
-    cutter.arm(CUTS, data / 10 * 7, data / 40);
+    proxy.cut_after((0..CUTS).map(|cut| data / 10 * 7 + cut * (data / 40)));
     cluster.nodes[LAGGING].start();
     cluster.nodes[LAGGING].expect_ready();
     eventually("the node catches up", || {
@@ -105,9 +104,9 @@ async fn lagging_node_catches_up_under_load_despite_ten_cut_connections() {
 
     let leader = cluster.leader();
     let snapshot = snapshot_bytes(&cluster.nodes[leader].data).max(data);
-    let (sent, cuts) = (cutter.bytes(), cutter.cuts());
-    eprintln!("{sent} bytes sent for a snapshot of {snapshot}, {cuts} cuts, {count} increments in the same time");
-    assert_eq!(cuts, CUTS);
+    let (sent, cuts_left) = proxy.bytes_and_cuts_left();
+    eprintln!("{sent} bytes sent for a snapshot of {snapshot}, {count} increments in the same time");
+    assert_eq!(cuts_left, 0);
     assert!(sent < snapshot / 10 * 16, "{sent} bytes were sent for a snapshot of {snapshot}");
     eventually_correct("the node has applied all increments", || {
         let read = cluster.cli_at(LAGGING, &["get", "count", "--stale"]);

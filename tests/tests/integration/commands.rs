@@ -122,8 +122,8 @@ async fn write_with_an_unknown_outcome_exits_with_75() {
     const KEY: &str = "a key with a unique text";
     let mut cluster = Cluster::start(&[]);
     let leader = cluster.leader();
-    let mut proxy = Proxy::start(cluster.nodes[leader].endpoint(), KEY).await;
-    let endpoint = proxy.endpoint.clone();
+    let proxy = Proxy::holding(cluster.nodes[leader].api_port, KEY);
+    let endpoint = proxy.endpoint();
     let put = tokio::task::spawn_blocking(move || {
         coracle(["--endpoints", &endpoint, "--timeout", "3s", "put", KEY, "value"])
     });

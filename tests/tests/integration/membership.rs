@@ -95,9 +95,8 @@ async fn c16_change_without_progress_is_aborted_and_can_be_repeated() {
     let node = cluster.add(&["--standby"]);
     // The proxy holds back each hello, which begins a connection for the log. Other requests still reach the node.
     let port = cluster.nodes[node].peer_port;
-    let proxy = Proxy::start(format!("127.0.0.1:{port}"), "Hello").await;
-    let (_, proxy_port) = proxy.endpoint.rsplit_once(':').unwrap();
-    cluster.nodes[node].peer_port = proxy_port.parse().unwrap();
+    let proxy = Proxy::holding(port, "Hello");
+    cluster.nodes[node].peer_port = proxy.port;
     cluster.nodes[node].extra.extend(["--bind".to_owned(), format!("127.0.0.1:{port}")]);
     cluster.nodes[node].start();
     let address = cluster.nodes[node].address();

@@ -68,8 +68,8 @@ async fn interrupted_dump_and_load_continue_with_the_same_data() {
     cluster.cli(&["load", &input]).expect(0);
 
     // The dump has written its first part when it asks for the times to live of the second one.
-    let mut proxy = Proxy::start(cluster.nodes[0].endpoint(), "late").await;
-    let mut first = command(&proxy.endpoint, &["dump", &dump, "--resume", &state]);
+    let proxy = Proxy::holding(cluster.nodes[0].api_port, "late");
+    let mut first = command(&proxy.endpoint(), &["dump", &dump, "--resume", &state]);
     proxy.wait_for_request().await;
     first.kill().unwrap();
     first.wait().unwrap();
