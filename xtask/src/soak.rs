@@ -131,32 +131,30 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     } else {
         "SKIPPED release compatibility, which needs the full git history".to_owned()
     };
-    let bugs = simulate_servers("all deliberate bugs in the server were found", &["--bugs"])?;
     soak.start = Instant::now();
-    let (minutes, first_seed) = ((options.minutes / 10).to_string(), (now().as_secs() * 1000).to_string());
     // The Raft simulator comes last, because it can stop at any time. It makes up for checks that took longer than
     // planned.
     let results = [
         compatibility,
-        bugs,
         soak.kill_nodes()?,
         soak.repeat_tests()?,
         soak.multiply_rounds()?,
         soak.check_model()?,
-        simulate_servers("simulated servers", &["--minutes", &minutes, "--from", &first_seed])?,
+        simulate_servers(options.minutes / 10)?,
         soak.simulate()?,
     ];
     println!("== all checks passed in {} s:\n   {}", soak.start.elapsed().as_secs(), results.join("\n   "));
     Ok(())
 }
 
-/// Runs the server simulator, and returns `result` if it succeeds.
-fn simulate_servers(result: &str, arguments: &[&str]) -> Result<String> {
+/// Runs the server simulator with new seeds.
+fn simulate_servers(minutes: u64) -> Result<String> {
     if !cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")) {
         return Ok("SKIPPED the server simulator, which needs 64-bit Linux with the GNU C library".to_owned());
     }
-    let run = step("server simulator", cargo().args(sim::RUN_SERVER_SIMULATOR).args(arguments));
-    run.map(|()| result.to_owned())
+    let arguments = ["--minutes", &minutes.to_string(), "--from", &(now().as_secs() * 1000).to_string()];
+    step("server simulator", cargo().args(sim::RUN_SERVER_SIMULATOR).args(arguments))?;
+    Ok(format!("{minutes} minutes of simulated servers"))
 }
 
 impl Soak {

@@ -2,12 +2,12 @@
 //! behind.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env, fs,
     num::NonZero,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -15,26 +15,32 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::{Parser, ValueEnum};
 use coracle::storage::simulation::Bug;
+use fastrand::Rng;
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
     os, run,
-    shape::Profile,
+    shape::{Profile, Shape},
     trace::{COUNT, VIOLATION},
 };
 
 /// Holds a child's settings. They have a fixed width, because their size would otherwise shift every address.
 const CHILD: &str = "CORACLE_SIMULATED_SEED";
-/// Real time after which a seed counts as stuck in a loop, or in a call that is not simulated.
-const SECONDS_MAX: u32 = 900;
+/// CPU time after which a seed counts as stuck in a loop.
+const CPU_SECONDS_MAX: u64 = 600;
+/// Real time after which a seed counts as stuck in a call that is not simulated. At a low priority, it may wait long
+/// for a core.
+const SECONDS_MAX: u32 = 3000;
+const SEEDS: u64 = 100;
+const SEEDS_FOR_BUGS: u64 = 400;
 const TRACES: &str = "target/sim";
 
 /// Simulate complete servers and their clients in virtual time with random faults, and check every response
 #[derive(Parser)]
 #[command(name = "cargo xtask sim --server")]
 struct Options {
-    /// Number of seeds to run [default: 100, or no limit with --minutes]
+    /// Number of seeds to run [default: 100, 400 with --bugs, no limit with --minutes]
     #[arg(long)]
     seeds: Option<u64>,
     /// Start no more seeds after this many minutes
@@ -59,7 +65,7 @@ struct Options {
     #[arg(long, value_parser = parse_bug)]
     bug: Option<Bug>,
     /// Check that each injectable bug, or only --bug, fails a seed that passes without it
-    #[arg(long, conflicts_with = "keep_going")]
+    #[arg(long, conflicts_with_all = ["keep_going", "minutes"])]
     bugs: bool,
 }
 
@@ -103,6 +109,7 @@ fn child(settings: &str) -> Option<Result<ExitCode>> {
     // Killed nodes never close their files.
     let files = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).ok()?;
+    setrlimit(Resource::Cpu, Rlimit { current: Some(CPU_SECONDS_MAX), ..getrlimit(Resource::Cpu) }).ok()?;
     os::set_alarm(SECONDS_MAX);
     Some(run::run(seed, profile, Bug::ALL.get(bug).copied(), folder))
 }
@@ -124,15 +131,25 @@ fn run_seed(options: &Options, bug: Option<Bug>, seed: u64, job: usize) -> Resul
     Ok((trace, failure))
 }
 
-fn run_seeds(options: &Options, bug: Option<Bug>) -> Result<Tally> {
-    let seeds = options.seeds.unwrap_or(if options.minutes.is_some() { u64::MAX } else { 100 });
+/// Runs `work` once for each job, with the job's number.
+fn in_parallel(options: &Options, work: impl Fn(usize) -> Result<()> + Sync) -> Result<()> {
+    let jobs = options.jobs.or(thread::available_parallelism().ok()).map_or(1, NonZero::get);
+    let work = &work;
+    thread::scope(|scope| {
+        let jobs: Vec<_> = (0..jobs).map(|job| scope.spawn(move || work(job))).collect();
+        jobs.into_iter().try_for_each(|job| job.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}
+
+fn run_seeds(options: &Options) -> Result<Tally> {
+    let seeds = options.seeds.unwrap_or(if options.minutes.is_some() { u64::MAX } else { SEEDS });
     let end = options.minutes.map(|minutes| Instant::now() + Duration::from_secs(minutes.saturating_mul(60)));
     let (started, tally) = (AtomicU64::new(0), Mutex::new(Tally::default()));
     let work = |job: usize| -> Result<()> {
         while end.is_none_or(|end| Instant::now() < end) && (options.keep_going || tally.lock().failures.is_empty()) {
             let number = started.fetch_add(1, Ordering::Relaxed);
             let Some(seed) = options.from.checked_add(number).filter(|_| number < seeds) else { break };
-            let (trace, failure) = run_seed(options, bug, seed, job)?;
+            let (trace, failure) = run_seed(options, options.bug, seed, job)?;
             let mut tally = tally.lock();
             tally.seeds += 1;
             for (count, name) in trace.lines().filter_map(|line| line.strip_prefix(COUNT)?.split_once(' ')) {
@@ -145,17 +162,13 @@ fn run_seeds(options: &Options, bug: Option<Bug>) -> Result<Tally> {
         }
         Ok(())
     };
-    let jobs = options.jobs.or(thread::available_parallelism().ok()).map_or(1, NonZero::get);
-    thread::scope(|scope| {
-        let jobs: Vec<_> = (0..jobs).map(|job| scope.spawn(move || work(job))).collect();
-        jobs.into_iter().try_for_each(|job| job.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-    })?;
+    in_parallel(options, work)?;
     Ok(tally.into_inner())
 }
 
 fn report(options: &Options) -> Result<bool> {
     let began = Instant::now();
-    let Tally { seeds, counts, failures } = run_seeds(options, options.bug)?;
+    let Tally { seeds, counts, failures } = run_seeds(options)?;
     counts.iter().for_each(|(name, count)| println!("{count:>10}  {name}"));
     let count = |name: &str| counts.get(name).copied().unwrap_or(0);
     let per_minute = |count: u64| (count as f64 * 60.0 / began.elapsed().as_secs_f64()).round();
@@ -173,18 +186,37 @@ fn report(options: &Options) -> Result<bool> {
 }
 
 fn find_bugs(options: &Options) -> Result<bool> {
-    let mut are_all_found = true;
-    for bug in Bug::ALL.into_iter().filter(|bug| options.bug.is_none_or(|chosen| chosen == *bug)) {
-        let Tally { seeds, failures, .. } = run_seeds(options, Some(bug))?;
-        let Some((seed, failure)) = failures.first_key_value() else {
-            println!("{bug:?}: NOT FOUND in {seeds} seeds");
-            are_all_found = false;
-            continue;
-        };
-        if let (_, Some(failure)) = run_seed(options, None, *seed, 0)? {
-            bail!("seed {seed} also fails without {bug:?}: {failure}");
+    let bugs = Mutex::new(Bug::ALL.into_iter().filter(|bug| options.bug.is_none_or(|chosen| chosen == *bug)));
+    let (passed, are_all_found) = (Mutex::new(BTreeSet::new()), AtomicBool::new(true));
+    let next = || bugs.lock().next();
+    in_parallel(options, |job| {
+        while let Some(bug) = next() {
+            let Some((seed, failure)) = find_bug(options, bug, job)? else {
+                println!("{bug:?}: NOT FOUND");
+                are_all_found.store(false, Ordering::Relaxed);
+                continue;
+            };
+            let is_new = passed.lock().insert(seed);
+            if is_new && let (_, Some(failure)) = run_seed(options, None, seed, job)? {
+                bail!("seed {seed} also fails without {bug:?}: {failure}");
+            }
+            println!("{bug:?}: seed {seed}, {failure:.160}");
         }
-        println!("{bug:?}: seed {seed}: {failure:.160}");
+        Ok(())
+    })?;
+    Ok(are_all_found.into_inner())
+}
+
+/// Returns a seed that fails with a bug, and the reason. The quickest seeds are tried first.
+fn find_bug(options: &Options, bug: Bug, job: usize) -> Result<Option<(u64, String)>> {
+    let seeds = (options.from..=u64::MAX).take(options.seeds.unwrap_or(SEEDS_FOR_BUGS) as usize);
+    let shapes = seeds.map(|seed| (seed, Shape::new(&mut Rng::with_seed(seed), options.profile)));
+    let mut candidates: Vec<_> = shapes.filter(|(_, shape)| shape.may_show(bug)).collect();
+    candidates.sort_by_key(|(_, shape)| shape.workloads.len() * usize::from(shape.nodes));
+    for (tried, (seed, _)) in (1..).zip(candidates) {
+        if let (_, Some(failure)) = run_seed(options, Some(bug), seed, job)? {
+            return Ok(Some((seed, format!("attempt {tried}: {failure}"))));
+        }
     }
-    Ok(are_all_found)
+    Ok(None)
 }

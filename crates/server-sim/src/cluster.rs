@@ -7,7 +7,7 @@ use fastrand::Rng;
 
 use crate::{
     clients::{ADMIN, Clients, eventually},
-    node::{self, Arguments, Control, grpc_address},
+    node::{self, Arguments, Control, Entry, grpc_address},
     os::{self, Disk, Host, ProcessId},
     shape::{Shape, millis},
     trace::{count, note},
@@ -15,13 +15,16 @@ use crate::{
 
 /// The smallest size at which the default disk reserve leaves room for the workloads.
 const DISK_BYTES: u64 = 128 << 20;
+const PEER_PORT: u16 = 9490;
 /// Time that a node may take to shut down. Its Redis port drains for up to 20 s, on a clock that may be slow.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(crate) struct Machine {
     process: Option<(ProcessId, Arc<Control>)>,
-    is_joining: bool,
+    entry: Entry,
+    /// The number of times that the node has changed its peer port.
+    pub(crate) moves: u16,
     /// Whether the disk may have returned an error since the last start.
     pub(crate) may_fail: bool,
 }
@@ -39,7 +42,7 @@ impl Cluster {
     pub(crate) fn start(shape: Shape, folder: PathBuf, clients: Clients, rng: Rng) -> Result<Cluster> {
         let mut cluster = Cluster { shape, machines: BTreeMap::new(), folder, clients, rng };
         for host in 1..=cluster.shape.nodes {
-            cluster.install(host, false)?;
+            cluster.install(host, Entry::Found)?;
         }
         cluster.supervise().map(|()| cluster)
     }
@@ -56,9 +59,14 @@ impl Cluster {
         self.folder.join(format!("n{host}"))
     }
 
-    fn install(&mut self, host: Host, is_joining: bool) -> Result<()> {
+    fn peer_address(&self, host: Host) -> String {
+        let port = PEER_PORT + self.machines.get(&host).map_or(0, |machine| machine.moves);
+        format!("/ip4/10.0.0.{host}/tcp/{port}{}", if self.shape.has_grpc_peers { "/http" } else { "" })
+    }
+
+    fn install(&mut self, host: Host, entry: Entry) -> Result<()> {
         os::insert_disk(host, Disk::new(self.disk_path(host), DISK_BYTES, self.shape.sync_time_max, self.rng.fork())?);
-        self.machines.insert(host, Machine { is_joining, ..Machine::default() });
+        self.machine(host).entry = entry;
         Ok(())
     }
 
@@ -85,7 +93,8 @@ impl Cluster {
     /// Removes a member, and gives its machine an empty disk with which it joins again.
     pub(crate) fn replace(&mut self, host: Host) -> Result<()> {
         self.kill(host);
-        self.install(host, true)?;
+        let entry = if self.rng.u8(..3) == 0 { Entry::Standby } else { Entry::Join };
+        self.install(host, entry)?;
         let (clients, address) = (self.clients.clone(), grpc_address(host).to_string());
         eventually(&format!("n{host} is removed"), || {
             self.supervise_all_but(Some(host))?;
@@ -96,6 +105,12 @@ impl Cluster {
                 Ok(admin.leave(member.node_id).await?)
             })
         });
+        if entry == Entry::Standby {
+            eventually(&format!("n{host} is added"), || {
+                self.supervise()?;
+                Ok(clients.block_on(clients.native(ADMIN, None).join(&self.peer_address(host), false))?)
+            });
+        }
         Ok(())
     }
 
@@ -146,7 +161,8 @@ impl Cluster {
         let clock_percent = self.rng.u32(shape.clock_percents.0..=shape.clock_percents.1);
         note(format_args!("start n{host}: clock at {clock_percent} %, embedded: {is_embedded}"));
         self.machine(host).may_fail = os::with_disk(host, |disk| disk.failure_after.is_some());
-        let arguments = Arguments { host, shape, disk, is_joining: self.machine(host).is_joining, is_embedded };
+        let addresses = (1..=shape.nodes).map(|host| (host, self.peer_address(host))).collect();
+        let arguments = Arguments { host, shape, disk, entry: self.machine(host).entry, addresses, is_embedded };
         let control = Arc::<Control>::default();
         let shared = control.clone();
         let process = os::spawn(host, clock_percent, move || node::main(&arguments, &shared))?;

@@ -11,19 +11,20 @@ use crate::{
     network::{Link, Network},
     node::grpc_address,
     os::{self, CLIENTS, Host, Slowdown},
-    shape::{Profile, millis, pick, up_to},
+    shape::{Profile, Shape, millis, pick, up_to},
     trace::{count, note},
     workloads::Pace,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
+pub(crate) enum Fault {
     Kill,
     KillAll,
     PowerCut,
     PowerCutAll,
     Restart,
     Replace,
+    Move,
     Isolate,
     CutLinks,
     LosePackets,
@@ -38,17 +39,28 @@ enum Fault {
     Snapshot,
     Defragment,
     Verify,
+    Weaken,
 }
 
 use Fault::*;
 
 /// Frequent faults are listed more than once.
 #[rustfmt::skip]
-const FAULTS: [Fault; 25] = [
-    Kill, KillAll, PowerCut, PowerCut, PowerCutAll, Restart, Restart, Replace, Isolate, CutLinks, LosePackets,
+const FAULTS: [Fault; 27] = [
+    Kill, KillAll, PowerCut, PowerCut, PowerCutAll, Restart, Restart, Replace, Move, Isolate, CutLinks, LosePackets,
     ResetConnections, Stall, SlowThread, SlowThread, SlowThread, DiskError, FlipBit, FillDisk, ClockJump, Transfer,
-    Transfer, Snapshot, Defragment, Verify,
+    Transfer, Snapshot, Defragment, Verify, Weaken,
 ];
+
+/// Returns the faults that a seed injects.
+pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
+    let is_chosen = |fault: &Fault| match fault {
+        FillDisk => shape.profile == Profile::FullDisks,
+        ClockJump => !shape.has_exact_clocks() && rng.bool(),
+        _ => rng.bool(),
+    };
+    FAULTS.into_iter().filter(is_chosen).chain([Transfer]).collect()
+}
 
 pub(crate) struct Faults<'a> {
     pub(crate) cluster: &'a mut Cluster,
@@ -62,22 +74,13 @@ impl Faults<'_> {
     /// Injects faults until `end`, and waits until they are over.
     pub(crate) fn inject_until(&mut self, end: Duration) -> Result<()> {
         let shape = self.cluster.shape.clone();
-        let is_possible = |fault| match fault {
-            FillDisk => shape.profile == Profile::FullDisks,
-            ClockJump => !shape.has_exact_clocks(),
-            _ => true,
-        };
-        let mut faults = vec![Transfer];
-        faults
-            .extend(FAULTS.into_iter().filter(|fault| is_possible(*fault) && (*fault == FillDisk || self.rng.bool())));
-        note(format_args!("faults: {faults:?}"));
         // Only one node loses data. On two, that could destroy every copy of an entry.
         let (fragile, mut over_at) = (self.rng.u8(1..=shape.nodes), end);
         while os::now() < end {
             sleep(up_to(&mut self.rng, shape.duration / 4));
             self.pace.burst();
             sleep(up_to(&mut self.rng, millis(10) + shape.link_delay_max * 8));
-            let (fault, outage) = (pick(&mut self.rng, &faults), up_to(&mut self.rng, shape.outage_max));
+            let (fault, outage) = (pick(&mut self.rng, &shape.faults), up_to(&mut self.rng, shape.outage_max));
             let host = if [FlipBit, Replace].contains(&fault) { fragile } else { self.rng.u8(1..=shape.nodes) };
             note(format_args!("fault: {fault:?} at n{host} for {outage:.3?}"));
             count(&format!("faults: {fault:?}"));
@@ -120,6 +123,10 @@ impl Faults<'_> {
                 sleep(outage);
             }
             Restart => self.cluster.terminate(host).map(|()| sleep(outage / 4))?,
+            Move => {
+                self.cluster.kill(host);
+                self.cluster.machine(host).moves += 1;
+            }
             Replace => self.cluster.replace(host)?,
             Isolate | CutLinks => self.change_links(host, fault == CutLinks, |link| link.down_until = until),
             LosePackets => self.change_links(host, true, |link| link.lossy_until = until),
@@ -138,7 +145,7 @@ impl Faults<'_> {
                     disk.taken = disk.free_bytes().saturating_sub(left);
                 });
             }
-            Transfer | Snapshot | Defragment | Verify => self.administer(fault, host),
+            Transfer | Snapshot | Defragment | Verify | Weaken => self.administer(fault, host),
         }
         Ok(())
     }
@@ -176,6 +183,7 @@ impl Faults<'_> {
                     Transfer => admin.transfer(id).await.map(drop),
                     Snapshot => admin.take_snapshot(id).await.map(drop),
                     Defragment => admin.defragment(&address).await.map(drop),
+                    Weaken => admin.weaken(id.unwrap_or(0), Duration::from_secs(2)).await,
                     _ => admin.verify(false).await.map(drop),
                 }
             };

@@ -1,6 +1,7 @@
 //! A node's process. It starts and stops the library in the same order as `coracle serve`.
 
 use std::{
+    collections::BTreeMap,
     net::{Ipv4Addr, SocketAddrV4},
     path::PathBuf,
     sync::{Arc, OnceLock},
@@ -9,7 +10,10 @@ use std::{
 use anyhow::Result;
 use coracle::{Node, StopReason, StoreOptions};
 use coracle_service::Server;
-use tokio::{runtime, sync::Notify};
+use tokio::{
+    runtime,
+    sync::{Notify, watch},
+};
 
 use crate::{os::Host, shape::Shape};
 
@@ -21,12 +25,24 @@ pub(crate) fn redis_address(host: Host) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9690)
 }
 
+/// The way in which a node with an empty disk becomes a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Entry {
+    #[default]
+    Found,
+    Join,
+    /// It waits until an operator adds it.
+    Standby,
+}
+
 /// The command line of one process.
 pub(crate) struct Arguments {
     pub(crate) host: Host,
     pub(crate) shape: Shape,
     pub(crate) disk: PathBuf,
-    pub(crate) is_joining: bool,
+    pub(crate) entry: Entry,
+    /// The current peer addresses of all nodes.
+    pub(crate) addresses: BTreeMap<Host, String>,
     /// Whether the node has a runtime of its own, as in an application, instead of the server's.
     pub(crate) is_embedded: bool,
 }
@@ -74,10 +90,9 @@ async fn serve(arguments: &Arguments, control: &Control) -> Result<()> {
     if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
 }
 
-fn builder(Arguments { host, shape, disk, is_joining, is_embedded }: &Arguments) -> coracle::Builder {
-    let address = |host| format!("/ip4/10.0.0.{host}/tcp/9490{}", if shape.has_grpc_peers { "/http" } else { "" });
+fn builder(Arguments { host, shape, disk, entry, addresses, is_embedded }: &Arguments) -> coracle::Builder {
     let builder = Node::builder()
-        .address(address(*host))
+        .address(&addresses[host])
         // Procedures take a longer way if the leader has no Redis port.
         .leader_priority((shape.prefers_leader_without_redis && shape.without_redis == Some(*host)).into())
         .storage(format!("file:{}/data", disk.display()))
@@ -89,7 +104,15 @@ fn builder(Arguments { host, shape, disk, is_joining, is_embedded }: &Arguments)
                 options.replica.snapshot_chunk_bytes = 16 << 10;
             }
         });
-    let others = (1..=shape.nodes).filter(|other| other != host).map(address);
-    let builder = if *is_joining { builder.join(others) } else { builder.peers(others) };
+    let others = addresses.iter().filter(|(other, _)| *other != host).map(|(_, address)| address);
+    let builder = match entry {
+        Entry::Standby => builder.standby(),
+        _ if shape.has_discovery => {
+            let found = addresses.values().map(|address| address.parse().expect("a valid address")).collect();
+            builder.discover(watch::channel(found).1, shape.nodes.into())
+        }
+        Entry::Join => builder.join(others),
+        Entry::Found => builder.peers(others),
+    };
     if *is_embedded { builder } else { builder.runtime(runtime::Handle::current()) }
 }

@@ -17,7 +17,7 @@ use fastrand::Rng;
 use tokio::{runtime, sync::mpsc};
 
 use crate::{
-    clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, User, eventually},
+    clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, eventually},
     cluster::Cluster,
     faults::Faults,
     network::Network,
@@ -51,7 +51,9 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
     let shape = clients.shape.clone();
     let mut cluster = Cluster::start(shape.clone(), folder, clients.clone(), rng.fork())?;
     set_up(&clients);
-    let (workloads, pace) = (workloads::all(&shape), Arc::new(Pace::until(os::now() + shape.duration)));
+    let workloads = shape.workloads.iter().map(|name| workloads::set_up(*name, &clients, &mut rng));
+    let workloads = workloads.collect::<Result<Vec<_>>>()?;
+    let pace = Arc::new(Pace::until(os::now() + shape.duration));
     let mut faults =
         Faults { cluster: &mut cluster, network, clients: clients.clone(), pace: pace.clone(), rng: rng.fork() };
     thread::scope(|scope| {
@@ -70,7 +72,7 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
         }
     });
     faults.cluster.wait_until_serving();
-    if rng.bool() {
+    if shape.ends_with_restarts {
         faults.restart_all()?;
     }
     thread::scope(|scope| {
@@ -99,8 +101,8 @@ fn set_up(clients: &Clients) {
     for (user, right, prefix) in users.into_iter().filter(|_| clients.shape.has_users) {
         let roles =
             Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.to_owned(), prefix: prefix.into() }] });
-        let request =
-            pb::SetUserRequest { name: user.0.to_owned(), roles, token: Some(User::token(user)), ..Default::default() };
+        let mut request = pb::SetUserRequest { name: user.0.to_owned(), roles, ..Default::default() };
+        *(if clients.shape.has_passwords { &mut request.password } else { &mut request.token }) = Some(user.secret());
         let add = || Ok(clients.block_on(clients.native(ADMIN, None).set_user(request.clone()))?);
         eventually("a user is added", add);
     }

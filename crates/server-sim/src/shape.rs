@@ -3,7 +3,13 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
+use coracle::storage::simulation::Bug;
 use fastrand::Rng;
+
+use crate::{
+    faults::{self, Fault},
+    workloads::{self, Name},
+};
 
 /// Conditions beyond the usual faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -31,9 +37,15 @@ pub(crate) struct Shape {
     pub(crate) outage_max: Duration,
     /// The time after which a Redis or etcd client gives up. Only a long one lets it see a node's own timeouts.
     pub(crate) client_timeout: Duration,
+    /// Whether each node loses power once more before the checks, in an idle cluster.
+    pub(crate) ends_with_restarts: bool,
     pub(crate) has_users: bool,
+    /// Whether users have passwords instead of tokens.
+    pub(crate) has_passwords: bool,
     pub(crate) has_etcd: bool,
     pub(crate) has_grpc_peers: bool,
+    /// Whether new nodes find the others through discovery instead of their arguments.
+    pub(crate) has_discovery: bool,
     /// The node without a Redis port, if any.
     pub(crate) without_redis: Option<u8>,
     pub(crate) prefers_leader_without_redis: bool,
@@ -47,6 +59,8 @@ pub(crate) struct Shape {
     pub(crate) link_delay_max: Duration,
     pub(crate) link_bits_per_second_min: u64,
     pub(crate) sync_time_max: Duration,
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) workloads: Vec<Name>,
 }
 
 /// Returns one of `choices`, which must not be empty.
@@ -66,8 +80,8 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 impl Shape {
     pub(crate) fn new(rng: &mut Rng, profile: Profile) -> Shape {
         let (nodes, has_slow_links) = (pick(rng, &[3, 3, 3, 4, 5]), profile == Profile::SlowLinks);
-        let think_time = millis(pick(rng, &[100, 300, 600]));
-        Shape {
+        let (think_time, has_small_limits) = (millis(pick(rng, &[100, 300, 600])), rng.u8(..5) > 0);
+        let shape = Shape {
             profile,
             nodes,
             duration: Duration::from_secs(5) + think_time * 20,
@@ -75,11 +89,14 @@ impl Shape {
             outage_max: Duration::from_secs(pick(rng, &[1, 4, 4, 4, 30])),
             client_timeout: Duration::from_secs(pick(rng, &[5, 45])),
             has_users: rng.u8(..4) > 0,
+            // With the usual limits, hashing them would take most of the time.
+            has_passwords: has_small_limits && rng.bool(),
             has_etcd: rng.u8(..4) > 0,
             has_grpc_peers: rng.u8(..5) == 0,
+            has_discovery: rng.u8(..4) == 0,
             without_redis: rng.bool().then(|| rng.u8(1..=nodes)),
             prefers_leader_without_redis: rng.bool(),
-            has_small_limits: rng.u8(..5) > 0,
+            has_small_limits,
             quota_bytes: (rng.u8(..5) == 0).then_some(250 << 10),
             log_entries_max: pick(rng, &[50, 300, 10_000]),
             memory_bytes: pick(rng, &[256 << 10, 1 << 20, 32 << 20]),
@@ -87,12 +104,36 @@ impl Shape {
             link_delay_max: millis(pick(rng, if has_slow_links { &[60, 150, 300] } else { &[0, 2, 10] })),
             link_bits_per_second_min: if has_slow_links { 5_000_000 } else { 1_000_000_000 },
             sync_time_max: millis(pick(rng, if profile == Profile::SlowDisks { &[500, 3000] } else { &[2, 40] })),
-        }
+            ends_with_restarts: rng.bool(),
+            faults: Vec::new(),
+            workloads: Vec::new(),
+        };
+        Shape { faults: faults::choose(&shape, rng), workloads: workloads::choose(&shape, rng), ..shape }
     }
 
     /// Returns whether a write may be refused for lack of space.
     pub(crate) fn may_be_full(&self) -> bool {
         self.quota_bytes.is_some() || self.profile == Profile::FullDisks
+    }
+
+    /// Returns whether this seed has the ports, limits, faults and clients without which a bug is rarely noticed.
+    pub(crate) fn may_show(&self, bug: Bug) -> bool {
+        let runs = |name| self.workloads.contains(&name);
+        let has = |fault| self.faults.contains(&fault);
+        let loses_writes = has(Fault::PowerCut) && has(Fault::PowerCutAll);
+        let reopens_values = self.has_small_limits && self.ends_with_restarts && runs(Name::Values);
+        let has_remote_leader = self.without_redis.is_some() && self.prefers_leader_without_redis;
+        match bug {
+            Bug::RowsRetiredOnAnswer => has_remote_leader && runs(Name::Counters),
+            Bug::StagedRowsHidden => has_remote_leader && self.has_small_limits && runs(Name::History),
+            Bug::ScanUnchecked | Bug::WatchedKeysIgnored => runs(Name::History),
+            Bug::DeadlineFromEstimate => self.ends_with_restarts && self.has_exact_clocks() && runs(Name::Expiry),
+            Bug::PopOutlivesClient => runs(Name::Queue),
+            Bug::IncompleteUserTable => has(Fault::Replace) && runs(Name::Access),
+            Bug::WatchOmitsStart | Bug::WatchSkipsRevision | Bug::StaleRange => self.has_etcd && runs(Name::Watches),
+            Bug::ValueLogNotSynced | Bug::JournalLosesDeletions => reopens_values,
+            Bug::LogNotSynced | Bug::SegmentNameNotSynced => loses_writes,
+        }
     }
 
     pub(crate) fn has_exact_clocks(&self) -> bool {

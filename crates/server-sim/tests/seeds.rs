@@ -31,10 +31,3 @@ fn seed_has_the_same_trace_in_every_process() {
     }
     assert_ne!(traces[0][0].lines().last(), traces[1][0].lines().last());
 }
-
-/// `cargo xtask soak` looks for all bugs. This one shows in almost every seed.
-#[test]
-fn deliberate_bug_in_the_executor_is_found() {
-    let output = simulate(&["--bugs", "--bug", "PopOutlivesClient", "--jobs", "1", "--from", "3", "--seeds", "8"]);
-    assert!(output.contains("has taken a job"), "{output}");
-}

@@ -2,13 +2,19 @@
 
 use std::time::Duration;
 
-use coracle_etcd::{Client, pb};
-use futures_util::{StreamExt, stream};
-use tokio::time::timeout;
+use coracle_etcd::{
+    Client,
+    pb::{self, watch_request::RequestUnion},
+};
+use futures_util::{FutureExt, StreamExt, stream};
+use prost::Message;
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, Streaming, transport::Endpoint};
 
 use super::{Clients, Failure, Outcome, User};
 use crate::{node::grpc_address, os::Host, trace::violation};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 
 pub(crate) struct Etcd {
     clients: Clients,
@@ -44,8 +50,8 @@ impl Etcd {
         let endpoint = Endpoint::from_shared(format!("http://{}", grpc_address(host))).expect("a valid address");
         let client = clients.block_on(async {
             let mut client = Client::new(endpoint.timeout(clients.shape.client_timeout).connect_lazy());
-            if let Some(token) = clients.token(user) {
-                client.authenticate(user.0.to_owned(), token).await?;
+            if let Some(secret) = clients.secret(user) {
+                client.authenticate(user.0.to_owned(), secret).await?;
             }
             Ok::<_, Status>(client)
         });
@@ -53,26 +59,35 @@ impl Etcd {
         Ok(Etcd { clients: clients.clone(), client })
     }
 
+    /// Calls the method with this path in etcd's JSON gateway.
+    pub(crate) fn call<R: Message + Default + 'static>(
+        &self,
+        path: &str,
+        request: impl Message + 'static,
+    ) -> Outcome<R> {
+        Ok(self.clients.block_on(self.client.call(path, request))?)
+    }
+
     pub(crate) fn range(&self, request: pb::RangeRequest) -> Outcome<pb::RangeResponse> {
-        Ok(self.clients.block_on(self.client.call("kv/range", request))?)
+        self.call("kv/range", request)
     }
 
     /// Returns the write's revision.
     pub(crate) fn put(&self, key: &str, value: &str, lease: i64) -> Outcome<i64> {
         let (key, value) = (key.to_owned().into(), value.to_owned().into());
-        let put = self.client.call("kv/put", pb::PutRequest { key, value, lease, ..Default::default() });
-        let pb::PutResponse { header, .. } = self.clients.block_on(put)?;
+        let pb::PutResponse { header, .. } =
+            self.call("kv/put", pb::PutRequest { key, value, lease, ..Default::default() })?;
         Ok(header.unwrap_or_default().revision)
     }
 
     pub(crate) fn txn(&self, request: pb::TxnRequest) -> Outcome<pb::TxnResponse> {
-        Ok(self.clients.block_on(self.client.call("kv/txn", request))?)
+        self.call("kv/txn", request)
     }
 
     /// Returns the new lease's ID.
     pub(crate) fn grant(&self, seconds: i64) -> Outcome<i64> {
-        let grant = self.client.call("lease/grant", pb::LeaseGrantRequest { ttl: seconds, id: 0 });
-        Ok(self.clients.block_on(grant).map(|pb::LeaseGrantResponse { id, .. }| id)?)
+        self.call("lease/grant", pb::LeaseGrantRequest { ttl: seconds, id: 0 })
+            .map(|pb::LeaseGrantResponse { id, .. }| id)
     }
 
     pub(crate) fn renew(&self, id: i64) -> Outcome<bool> {
@@ -82,14 +97,22 @@ impl Etcd {
     }
 
     pub(crate) fn compact(&self, revision: i64) -> Outcome<pb::CompactionResponse> {
-        let request = pb::CompactionRequest { revision, physical: false };
-        Ok(self.clients.block_on(self.client.call("kv/compaction", request))?)
+        self.call("kv/compaction", pb::CompactionRequest { revision, physical: false })
     }
 
+    /// Starts a watch, and asks for its progress at intervals.
     pub(crate) fn watch(&self, request: pb::WatchCreateRequest) -> Outcome<Streaming<pb::WatchResponse>> {
-        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(request));
-        let requests = stream::iter([pb::WatchRequest { request_union }]).chain(stream::pending());
+        let progress = stream::repeat(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+            .then(|request| sleep(PROGRESS_INTERVAL).map(|()| request));
+        let requests = stream::iter([RequestUnion::CreateRequest(request)]).chain(progress);
+        let requests = requests.map(|request| pb::WatchRequest { request_union: Some(request) });
         Ok(self.clients.block_on(self.client.stream("watch", requests))?)
+    }
+
+    /// Returns the leader that an observer of an election sees first.
+    pub(crate) fn observe(&self, request: pb::LeaderRequest) -> Outcome<Option<pb::LeaderResponse>> {
+        let mut leaders = self.clients.block_on(self.client.stream("election/observe", stream::iter([request])))?;
+        self.receive(&mut leaders, Duration::from_secs(1))
     }
 
     /// Returns a stream's next message, or `None` if it does not arrive in time.

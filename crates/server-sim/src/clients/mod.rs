@@ -34,13 +34,14 @@ pub(crate) const APPLICATION: User = User("application");
 pub(crate) const READER: User = User("reader");
 /// May use only keys that no workload uses.
 pub(crate) const STRANGER: User = User("stranger");
-/// Has a token that the cluster does not know.
+/// Has credentials that the cluster does not know.
 pub(crate) const IMPOSTOR: User = User("impostor");
 /// Sends no credentials.
 pub(crate) const ANONYMOUS: User = User("");
 
 impl User {
-    pub(crate) fn token(self) -> String {
+    /// Returns the token or password.
+    pub(crate) fn secret(self) -> String {
         format!("{:-<40}", self.0)
     }
 }
@@ -78,9 +79,12 @@ impl From<Error> for Failure {
         match error {
             Error::Unauthenticated(_) | Error::PermissionDenied(_) => Failure::Denied(error.to_string()),
             _ if error.has_unknown_outcome() => Failure::Unknown(error.to_string()),
-            Error::QuotaExceeded { .. } | Error::LowSpace | Error::SnapshotGone(_) | Error::Closed => {
-                Failure::Rejected(error.to_string())
-            }
+            Error::QuotaExceeded { .. }
+            | Error::LowSpace
+            | Error::SnapshotGone(_)
+            | Error::LeaseExpired(_)
+            | Error::Compacted { .. }
+            | Error::Closed => Failure::Rejected(error.to_string()),
             _ if error.is_retryable() => Failure::Rejected(error.to_string()),
             _ => violation(format_args!("no fault explains this error: {error}")),
         }
@@ -102,7 +106,10 @@ impl Clients {
     /// Returns a client of the native API that uses only `host`, or any node.
     pub(crate) fn native(&self, user: User, host: Option<Host>) -> Client {
         let mut options = ClientOptions::default();
-        options.credentials = self.token(user).map(Credentials::Token);
+        options.credentials = self.secret(user).map(|secret| match self.shape.has_passwords {
+            true => Credentials::Password { user: user.0.to_owned(), password: secret },
+            false => Credentials::Token(secret),
+        });
         options.member_refresh = options.member_refresh.filter(|_| host.is_none());
         let hosts = host.map_or(1..=self.shape.nodes, |host| host..=host);
         let _runtime = self.runtime.enter();
@@ -114,8 +121,17 @@ impl Clients {
         Level::new(Arc::new(self.native(user, host)))
     }
 
-    fn token(&self, user: User) -> Option<String> {
-        (self.shape.has_users && user != ANONYMOUS).then(|| user.token())
+    fn secret(&self, user: User) -> Option<String> {
+        (self.shape.has_users && user != ANONYMOUS).then(|| user.secret())
+    }
+
+    /// Returns the first command on a connection to a Redis port.
+    pub(crate) fn greeting(&self, user: User) -> String {
+        match self.secret(user) {
+            None => "PING".to_owned(),
+            Some(password) if self.shape.has_passwords => format!("AUTH {} {password}", user.0),
+            Some(token) => format!("AUTH {token}"),
+        }
     }
 }
 

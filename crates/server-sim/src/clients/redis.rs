@@ -95,8 +95,10 @@ impl Redis {
 
     pub(crate) fn connect(clients: &Clients, user: User, host: Host) -> Outcome<Redis> {
         let mut redis = Redis::open(clients, host)?;
-        let greeting = clients.token(user).map_or(vec!["PING".to_owned()], |token| vec!["AUTH".to_owned(), token]);
-        redis.call(&greeting).map(|_| redis).map_err(Failure::before_request)
+        redis
+            .call(&clients.greeting(user).split(' ').collect::<Vec<_>>())
+            .map(|_| redis)
+            .map_err(Failure::before_request)
     }
 
     pub(crate) fn has_timed_out(&self) -> bool {

@@ -73,7 +73,7 @@ fn redis(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
     let reads = ["GET secret", "GET secret", "KEYS *", "DBSIZE", "SUBSCRIBE secret"];
     let (request, host) = (pick(&mut client.rng, if is_write { &writes } else { &reads }), client.redis_host());
     let mut redis = Redis::open(&client.clients, host)?;
-    let login = if user == ANONYMOUS { "PING".to_owned() } else { format!("AUTH {}", user.token()) };
+    let login = client.clients.greeting(user);
     let commands = [&login, "READONLY", request].map(|line| line.split(' ').collect::<Vec<_>>());
     redis.send(&commands);
     match [(); 3].map(|()| redis.receive()) {

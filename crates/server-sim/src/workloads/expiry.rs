@@ -21,6 +21,7 @@ const ROUNDING: Duration = millis(2);
 const FIELD_SCRIPT: &str =
     "redis.call('HSET', KEYS[1], 'f', 1) redis.call(ARGV[1], KEYS[1], ARGV[2], 'FIELDS', 1, 'f')";
 const LIST_SCRIPT: &str = "redis.call('RPUSH', KEYS[1], 1) redis.call('PEXPIRE', KEYS[1], ARGV[1])";
+const CROWD_SCRIPT: &str = "for i = 1, 150 do redis.call('SET', KEYS[1] .. i, 1, 'PX', ARGV[1]) end redis.call('SET', KEYS[1], 1, 'PX', ARGV[1])";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -31,6 +32,8 @@ enum Kind {
     List,
     Native,
     Lease,
+    /// Many keys with the same deadline.
+    Crowd,
 }
 
 /// For these, a node computes the deadline from its own idea of the log's time.
@@ -47,6 +50,7 @@ impl Workload for Expiry {
     fn run(&self, client: &mut Client) {
         while client.think(1) {
             let kind = pick(&mut client.rng, &[&COMPUTED[..], &OTHERS].concat());
+            let kind = if client.rng.u8(..30) == 0 { Kind::Crowd } else { kind };
             observe(client, kind).ok();
         }
     }
@@ -98,6 +102,7 @@ fn create(client: &mut Client, key: &str, kind: Kind, ttl: Duration) -> Outcome<
         Kind::Field => &["EVAL", FIELD_SCRIPT, "1", key, "HPEXPIRE", &relative],
         Kind::FieldAt => &["EVAL", FIELD_SCRIPT, "1", key, "HPEXPIREAT", &absolute],
         Kind::List => &["EVAL", LIST_SCRIPT, "1", key, &relative],
+        Kind::Crowd => &["EVAL", CROWD_SCRIPT, "1", key, &relative],
         Kind::Native => return client.native(async |db| db.put_with(key, "1", ttl).await.map(|_| began)),
         Kind::Lease => {
             return client.etcd(|etcd| {

@@ -1,4 +1,4 @@
-//! A subscriber receives every message in order, or is disconnected.
+//! A subscriber receives every message or keyspace notification in order, or is disconnected.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::{Client, Listeners, Workload};
 use crate::{
-    clients::{APPLICATION, Outcome, RECOVERY_TIMEOUT, Redis, Reply, eventually},
+    clients::{ADMIN, APPLICATION, Clients, Outcome, RECOVERY_TIMEOUT, Redis, Reply, eventually},
     os,
     trace::{count, violation},
 };
@@ -18,6 +18,8 @@ const LAST: &str = "last";
 /// The first client publishes numbers, one at a time. The others subscribe.
 #[derive(Default)]
 pub(super) struct Messages {
+    /// Whether a number is published by writing a key that ends with it.
+    is_keyspace: bool,
     /// The time at which each acknowledged message was sent.
     published: Mutex<BTreeMap<u64, Duration>>,
     received: Mutex<Vec<Subscription>>,
@@ -42,7 +44,7 @@ impl Workload for Messages {
         while client.think(3) {
             if client.number == 0 {
                 let sent = os::now();
-                if let Ok(Reply::Int(_)) = client.redis(|redis| redis.call(&["PUBLISH", CHANNEL, &next.to_string()])) {
+                if self.publish(client, &next.to_string()).is_ok() {
                     self.published.lock().insert(next, sent);
                 }
                 next += 1;
@@ -53,7 +55,7 @@ impl Workload for Messages {
             }
         }
         if client.number == 0 {
-            self.listeners.dismiss(|| drop(client.redis(|redis| redis.call(&["PUBLISH", CHANNEL, LAST]))));
+            self.listeners.dismiss(|| drop(self.publish(client, LAST)));
         }
     }
 
@@ -86,17 +88,42 @@ impl Workload for Messages {
 }
 
 impl Messages {
+    pub(super) fn new(clients: &Clients, is_keyspace: bool) -> Messages {
+        if is_keyspace {
+            let host = if clients.shape.without_redis == Some(1) { 2 } else { 1 };
+            eventually("keyspace notifications are selected", || {
+                Ok(Redis::connect(clients, ADMIN, host)?.call(&["CONFIG", "SET", "notify-keyspace-events", "KEA"])?)
+            });
+        }
+        Messages { is_keyspace, ..Messages::default() }
+    }
+
+    fn publish(&self, client: &mut Client, message: &str) -> Outcome<()> {
+        let key = format!("{CHANNEL}/{message}");
+        let command = if self.is_keyspace { ["SET", &key, "1"] } else { ["PUBLISH", CHANNEL, message] };
+        if let Reply::Error(error) = client.redis(|redis| redis.call(&command))? {
+            violation(format_args!("{command:?}: {error}"));
+        }
+        Ok(())
+    }
+
     /// Receives messages until the last one, or until the connection is closed.
     fn listen(&self, redis: &mut Redis, is_pattern: bool) -> Outcome<()> {
-        redis.call(&if is_pattern { ["PSUBSCRIBE", "ne*"] } else { ["SUBSCRIBE", CHANNEL] })?;
+        redis.call(&match (self.is_keyspace, is_pattern) {
+            (true, _) => ["PSUBSCRIBE", "__keyspace@0__:news/*"],
+            (false, true) => ["PSUBSCRIBE", "ne*"],
+            (false, false) => ["SUBSCRIBE", CHANNEL],
+        })?;
         let (subscribed, mut messages) = (os::now(), Vec::new());
         redis.set_timeout(RECOVERY_TIMEOUT * 2);
-        while let Ok(Reply::List(mut parts)) = redis.receive() {
+        while let Ok(Reply::List(parts)) = redis.receive() {
             count("messages received");
-            match parts.pop() {
-                Some(Reply::Text(text)) if text == LAST => break,
-                Some(Reply::Text(text)) => messages.push(text.parse().expect("a number")),
-                other => violation(format_args!("a subscriber has received {other:?}")),
+            let Some(Reply::Text(text)) = parts.iter().nth_back(self.is_keyspace.into()) else {
+                violation(format_args!("a subscriber has received {parts:?}"))
+            };
+            match text.rsplit_once('/').map_or(&**text, |(_, message)| message) {
+                LAST => break,
+                number => messages.push(number.parse().expect("a number")),
             }
         }
         if redis.has_timed_out() {

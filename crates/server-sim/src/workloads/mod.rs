@@ -1,11 +1,16 @@
-//! The clients that run in every seed, and what they check.
+//! The clients that run under faults, and what they check.
 
 mod access;
+mod bank;
+mod commands;
 mod counters;
 mod expiry;
 mod history;
+mod locks;
 mod messages;
+mod monitor;
 mod queue;
+mod space;
 mod values;
 mod watches;
 
@@ -18,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Result;
 use coracle::level::Level;
 use fastrand::Rng;
 use parking_lot::{Condvar, Mutex};
@@ -25,7 +31,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::{
     clients::{APPLICATION, Clients, Etcd, Failure, Outcome, Redis},
     os::{self, Host},
-    shape::{Shape, millis, up_to},
+    shape::{Profile, Shape, millis, pick, up_to},
     trace::violation,
 };
 
@@ -41,21 +47,55 @@ pub(crate) trait Workload: Sync {
     fn check(&self, _client: &mut Client) {}
 }
 
-/// Returns the workloads in the order of their checks. `Expiry` comes first, because it needs an idle cluster.
-pub(crate) fn all(shape: &Shape) -> Vec<Box<dyn Workload>> {
-    let mut all: Vec<Box<dyn Workload>> = vec![
-        Box::new(expiry::Expiry),
-        Box::<values::Values>::default(),
-        Box::<history::Transactions>::default(),
-        Box::<watches::Watches>::default(),
-        Box::<messages::Messages>::default(),
-        Box::new(counters::Counters),
-        Box::new(queue::Queue),
-    ];
-    if shape.has_users {
-        all.push(Box::new(access::Access));
-    }
-    all
+/// The workloads, in the order of their checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Name {
+    /// Comes first, because it needs an idle cluster.
+    Expiry,
+    Values,
+    History,
+    Watches,
+    Messages,
+    Counters,
+    Commands,
+    Bank,
+    Locks,
+    Monitor,
+    Access,
+    Queue,
+    Space,
+}
+
+/// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
+pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
+    use Name::*;
+    let (main, percent) = (pick(rng, &[History, History, Values, Watches, Commands]), pick(rng, &[10, 25, 25, 70]));
+    let is_chosen = |name: &Name| match name {
+        Access if !shape.has_users => false,
+        Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
+        name => rng.u8(..100) < percent || *name == main,
+    };
+    let all =
+        [Expiry, Values, History, Watches, Messages, Counters, Commands, Bank, Locks, Monitor, Access, Queue, Space];
+    all.into_iter().filter(is_chosen).collect()
+}
+
+pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box<dyn Workload>> {
+    Ok(match name {
+        Name::Expiry => Box::new(expiry::Expiry),
+        Name::Values => Box::<values::Values>::default(),
+        Name::History => Box::<history::Transactions>::default(),
+        Name::Watches => Box::<watches::Watches>::default(),
+        Name::Messages => Box::new(messages::Messages::new(clients, rng.bool())),
+        Name::Counters => Box::new(counters::Counters),
+        Name::Commands => Box::new(commands::Commands::start(clients)?),
+        Name::Bank => Box::new(bank::Bank),
+        Name::Locks => Box::<locks::Locks>::default(),
+        Name::Monitor => Box::<monitor::Monitor>::default(),
+        Name::Access => Box::new(access::Access),
+        Name::Queue => Box::new(queue::Queue),
+        Name::Space => Box::new(space::Space),
+    })
 }
 
 /// The number of requests that a client without a think factor sends in a burst.

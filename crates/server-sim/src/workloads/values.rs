@@ -70,7 +70,7 @@ impl Workload for Values {
 impl Values {
     /// Writes the keys in one batch, or deletes them.
     fn write(&self, client: &mut Client, keys: std::ops::Range<usize>, serial: Option<u32>) -> Outcome<()> {
-        let (mut batch, mut labels) = (WriteBatch::new(), Vec::new());
+        let (mut batch, mut labels, range) = (WriteBatch::new(), Vec::new(), key(keys.start)..key(keys.end));
         for number in keys {
             let label = serial.map(|serial| format!("{number}.{serial}"));
             match &label {
@@ -79,17 +79,20 @@ impl Values {
             };
             labels.push((key(number), label));
         }
-        let outcome = client.native(async |db| db.write(batch).await);
+        let outcome = match serial.is_none() && client.rng.bool() {
+            true => client.native(async |db| db.clear(range).await.map(drop)),
+            false => client.native(async |db| db.write(batch).await.map(drop)),
+        };
 
         let expected = &mut *self.0.lock();
         for (key, label) in labels {
             match outcome {
-                Ok(_) => expected.entry(key).or_default().latest = label,
+                Ok(()) => expected.entry(key).or_default().latest = label,
                 Err(Failure::Unknown(_)) => drop(expected.entry(key).or_default().unknown.insert(label)),
                 Err(_) => {}
             }
         }
-        outcome.map(drop)
+        outcome
     }
 
     fn read(&self, client: &mut Client, keys: std::ops::Range<usize>) -> Outcome<()> {

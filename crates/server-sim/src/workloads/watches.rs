@@ -30,8 +30,11 @@ type Changes = BTreeMap<String, Option<String>>;
 type Content = BTreeMap<String, (String, u64)>;
 
 /// One watcher's events since `after`, across reconnections.
+#[derive(Default)]
 struct Stream {
     after: u64,
+    /// The last revision up to which the watch has claimed to be complete.
+    progress: u64,
     events: BTreeMap<u64, Changes>,
 }
 
@@ -46,7 +49,12 @@ pub(super) struct Watches {
 
 impl Stream {
     fn position(&self) -> u64 {
-        self.events.last_key_value().map_or(self.after, |(revision, _)| *revision)
+        self.events.last_key_value().map_or(self.after, |(revision, _)| *revision).max(self.progress)
+    }
+
+    fn add_progress(&mut self, revision: u64) {
+        count("watch progress reports");
+        self.progress = self.progress.max(revision);
     }
 
     /// Returns whether these are the last changes.
@@ -91,7 +99,7 @@ impl Workload for Watches {
         for (host, is_etcd) in (1..=client.shape().nodes).zip([client.shape().has_etcd, false].into_iter().cycle()) {
             client.move_to(Some(host));
             eventually("a watch reports a write", || {
-                let mut stream = Stream { after: self.put(client, LAST, "")? - 1, events: BTreeMap::new() };
+                let mut stream = Stream { after: self.put(client, LAST, "")? - 1, ..Stream::default() };
                 ensure!(follow(client, &mut stream, is_etcd, None)? == End::Last, "the watch has ended");
                 Ok(())
             });
@@ -106,7 +114,7 @@ impl Watches {
     /// Starts at the present revision, or at a recent one.
     fn new_stream(&self, client: &mut Client) -> Option<Stream> {
         let latest = self.puts.lock().last_key_value().map(|((revision, _), _)| *revision)?;
-        Some(Stream { after: latest.saturating_sub(pick(&mut client.rng, &[0, 20])), events: BTreeMap::new() })
+        Some(Stream { after: latest.saturating_sub(pick(&mut client.rng, &[0, 20])), ..Stream::default() })
     }
 
     fn note_put(&self, revision: u64, key: &str, value: &str) {
@@ -130,6 +138,10 @@ impl Watches {
         let known: Vec<u64> = self.puts.lock().keys().rev().take(30).map(|(revision, _)| *revision).collect();
         let (past, has_etcd) = (client.rng.choice(known).unwrap_or(0) as i64, client.shape().has_etcd);
         match client.rng.u8(..20) {
+            0 if has_etcd => {
+                let request = pb::DeleteRangeRequest { key: key.into(), range_end: other.into(), prev_kv: true };
+                client.etcd(|etcd| etcd.call("kv/deleterange", request)).map(|pb::DeleteRangeResponse { .. }| ())
+            }
             0..=2 => client.native(async |db| db.del(&key).await).map(drop),
             3..=6 => {
                 let mut batch = WriteBatch::new();
@@ -221,8 +233,12 @@ fn follow(client: &mut Client, stream: &mut Stream, is_etcd: bool, time: Option<
 }
 
 async fn follow_native(db: &Level, stream: &mut Stream) -> Result<End, Error> {
-    let mut watch = db.watch_after(KeyRange::prefix(PREFIX), Revision(stream.position())).await?;
+    let mut watch = db.watch_after(KeyRange::prefix(PREFIX), Revision(stream.position())).await?.with_progress();
     while let Some(next) = watch.next().await.transpose()? {
+        if next.changes.is_empty() {
+            stream.add_progress(next.revision.0);
+            continue;
+        }
         let changes = next.changes.into_iter().map(|change| match change {
             Change::Put { key, value } => (label(key), Some(label(value.value))),
             other => (label(other.key()), None),
@@ -236,10 +252,15 @@ async fn follow_native(db: &Level, stream: &mut Stream) -> Result<End, Error> {
 
 fn follow_etcd(etcd: &Etcd, stream: &mut Stream, until: Duration) -> Outcome<End> {
     let (key, range_end, start_revision) = (PREFIX.into(), prefix_end(PREFIX).into(), stream.position() as i64 + 1);
-    let mut responses = etcd.watch(pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() })?;
+    let prev_kv = start_revision % 2 == 0;
+    let mut responses =
+        etcd.watch(pb::WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() })?;
     while let Some(response) = etcd.receive(&mut responses, until.saturating_sub(os::now()))? {
         if response.canceled {
             return Ok(if response.compact_revision > 0 { End::Compacted } else { End::Canceled });
+        }
+        if response.events.is_empty() && !response.created {
+            stream.add_progress(response.header.unwrap_or_default().revision as u64);
         }
         let revision = |event: &pb::Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision as u64);
         for events in response.events.chunk_by(|one, other| revision(one) == revision(other)) {

@@ -5,6 +5,7 @@
 
 use std::{io, num::NonZeroU32};
 
+use coracle::storage::simulation::limit;
 use ring::{
     digest, pbkdf2,
     rand::{SecureRandom, SystemRandom},
@@ -23,6 +24,10 @@ const TOKEN_BYTES: usize = 32;
 /// Minimum length of a token from elsewhere. With fewer characters, its plain hash could be reversed.
 pub(crate) const TOKEN_LEN_MIN: usize = 32;
 
+fn iterations() -> u32 {
+    limit(ITERATIONS, 10)
+}
+
 /// Returns a new token, which begins with the prefix.
 pub fn new_token(prefix: &str) -> io::Result<String> {
     Ok(format!("{prefix}{}", hex::encode(random::<TOKEN_BYTES>()?)))
@@ -32,15 +37,15 @@ pub fn new_token(prefix: &str) -> io::Result<String> {
 pub(crate) fn hash_password(password: &str) -> io::Result<String> {
     let salt = random::<SALT_BYTES>()?;
     let mut hash = [0; HASH_BYTES];
-    if let Some(iterations) = NonZeroU32::new(ITERATIONS) {
+    if let Some(iterations) = NonZeroU32::new(iterations()) {
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA512, iterations, &salt, password.as_bytes(), &mut hash);
     }
-    Ok(format!("{PASSWORD}:{ITERATIONS}:{}:{}", hex::encode(salt), hex::encode(hash)))
+    Ok(format!("{PASSWORD}:{}:{}:{}", iterations(), hex::encode(salt), hex::encode(hash)))
 }
 
 /// Returns a hash that no password has. The check of a password against it takes as long as any other.
 pub(crate) fn unknown_password() -> String {
-    format!("{PASSWORD}:{ITERATIONS}:{}:{}", hex::encode([0; SALT_BYTES]), hex::encode([0; HASH_BYTES]))
+    format!("{PASSWORD}:{}:{}:{}", iterations(), hex::encode([0; SALT_BYTES]), hex::encode([0; HASH_BYTES]))
 }
 
 /// Returns whether a password has this hash. A hash of another form fits none.

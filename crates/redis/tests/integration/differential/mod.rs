@@ -3,7 +3,6 @@
 //! Each round has a seed of its own, and starts with empty databases. `CORACLE_TEST_FACTOR` multiplies the number of
 //! rounds, and `CORACLE_SEED` sets the first seed.
 
-mod generator;
 mod value;
 
 use std::{
@@ -14,24 +13,16 @@ use std::{
     sync::Arc,
 };
 
+use coracle_commands::{Command, Generator, REDIS_7_0, Rule, families};
 use coracle_level::MemoryKv;
 
-use self::{
-    generator::{Command, Generator},
-    value::{Connection, Rule, Value},
-};
+use self::value::{Connection, Value, normalize};
 use crate::common::{DEADLINE, RedisServer, start};
 
 /// Number of steps in a round. A step is a command, a pipeline, a transaction or a script.
 const STEPS: usize = 200;
 /// The databases that the commands use.
 const DATABASES: [&str; 3] = ["0", "1", "15"];
-/// Runs several commands, each of which is preceded by its number of words, and returns all replies.
-const SCRIPT: &str = "local replies, at = {}, 2 redis.setresp(tonumber(ARGV[1])) \
-    while ARGV[at] do \
-      local last = at + ARGV[at] replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, last)) or false at = last + 1 \
-    end return replies";
-
 /// Causes an event that follows all others. A published message could overtake them.
 const MARK: &str = "redis.call('select', 14) redis.call('set', 'mark', '')";
 
@@ -75,7 +66,7 @@ impl Pair {
         for command in commands {
             let [mut ours, mut theirs] = self.clients.each_mut().map(Connection::read);
             self.log.push(command.clone());
-            command.rule.normalize(&mut ours, &mut theirs);
+            normalize(&command.rule, &mut ours, &mut theirs);
             compare("reply", &command, &ours, &theirs)?;
             last = theirs;
         }
@@ -111,12 +102,7 @@ impl Pair {
             }
             _ => {
                 let protocol = if generator.rng.bool() { "2" } else { "3" };
-                let mut script = Command::new(&["EVAL", SCRIPT, "0", protocol], rules(&commands));
-                for Command { words, .. } in commands.drain(..) {
-                    script.words.push(words.len().to_string());
-                    script.words.extend(words);
-                }
-                commands.push(script);
+                commands = vec![Command::script(commands, protocol)];
             }
         }
         self.run(commands)?;
@@ -204,7 +190,7 @@ async fn random_commands_behave_as_on_redis() {
     let socket = control.ask("CONFIG GET unixsocket").await.split('"').nth(3).unwrap().to_owned();
     let coracle = start(Arc::new(MemoryKv::new())).await;
 
-    let (families, first) = (generator::families(), variable("CORACLE_SEED", 0));
+    let (families, first) = (families(REDIS_7_0), variable("CORACLE_SEED", 0));
     let rounds = 2 * families.len() as u64 * variable("CORACLE_TEST_FACTOR", 1);
     // The shortest failed round for each command.
     let mut failures = BTreeMap::<String, (usize, String)>::new();

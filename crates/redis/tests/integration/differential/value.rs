@@ -5,7 +5,7 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
 };
 
-use super::generator::Command;
+use coracle_commands::{Command, Rule};
 
 /// `XINFO` fields that describe Redis's memory layout, or that were added in Redis 7.2.
 const IGNORED_FIELDS: [&str; 4] = ["radix-tree-keys", "radix-tree-nodes", "inactive", "active-time"];
@@ -19,35 +19,17 @@ pub(super) enum Value {
     Items(char, Vec<Value>),
 }
 
-/// What Redis leaves unspecified in a reply.
-#[derive(Clone)]
-pub(super) enum Rule {
-    Equal,
-    /// The order of the items in the innermost array.
-    Unordered,
-    /// The order of the pairs in the innermost array.
-    Pairs,
-    /// The contents of strings and doubles.
-    Random,
-    /// The exact times, and the [`IGNORED_FIELDS`].
-    Time,
-    /// The reply is an array with a rule for each item.
-    Each(Vec<Rule>),
-}
-
-impl Rule {
-    /// Removes the unspecified differences between two replies.
-    pub(super) fn normalize(&self, ours: &mut Value, theirs: &mut Value) {
-        match (self, ours, theirs) {
-            (Rule::Each(rules), Value::Items(_, ours), Value::Items(_, theirs)) => {
-                rules.iter().zip(ours).zip(theirs).for_each(|((rule, ours), theirs)| rule.normalize(ours, theirs));
-            }
-            (Rule::Unordered, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(1)),
-            (Rule::Pairs, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(2)),
-            (Rule::Random, ours, theirs) => [ours, theirs].into_iter().for_each(Value::mask),
-            (Rule::Time, ours, theirs) => align_times(ours, theirs, false),
-            _ => {}
+/// Removes the unspecified differences between two replies.
+pub(super) fn normalize(rule: &Rule, ours: &mut Value, theirs: &mut Value) {
+    match (rule, ours, theirs) {
+        (Rule::Each(rules), Value::Items(_, ours), Value::Items(_, theirs)) => {
+            rules.iter().zip(ours).zip(theirs).for_each(|((rule, ours), theirs)| normalize(rule, ours, theirs));
         }
+        (Rule::Unordered, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(1)),
+        (Rule::Pairs, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(2)),
+        (Rule::Random, ours, theirs) => [ours, theirs].into_iter().for_each(Value::mask),
+        (Rule::Time, ours, theirs) => align_times(ours, theirs, false),
+        _ => {}
     }
 }
 

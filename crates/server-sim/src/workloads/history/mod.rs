@@ -215,12 +215,14 @@ fn watched(client: &mut Client, generator: &mut Generator) -> Vec<Finished> {
     let (read, mut commands) = (generator.command("GET @a"), generator.redis());
     commands.retain(|command| !command[0].starts_with('X'));
     commands.extend([generator.command("SET @b $"), generator.command("INCR @n")]);
+    let pause = up_to(&mut client.rng, client.clients.shape.think_time * 3);
     let exchange = |redis: &mut Redis| {
         redis.call(&["WATCH", &read[1]])?;
         let Reply::Text(value) = requests::normalized(&read, redis.call(&read)?) else {
             return redis.call(&["UNWATCH"]).map(|_| Vec::new());
         };
         let wrapped = requests::wrapped(&commands, false);
+        sleep(pause);
         redis.send(&wrapped);
         let outcome = super::allowed(requests::receive(redis, &commands, wrapped.len()));
         if outcome == Ok(vec![Reply::Nil]) {

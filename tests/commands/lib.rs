@@ -1,4 +1,6 @@
-//! Random commands from the templates in `commands.txt`.
+//! Random Redis commands from templates, whose syntax `commands.txt` describes.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use std::{
     fmt,
@@ -9,24 +11,61 @@ use std::{
 
 use fastrand::Rng;
 
-use super::value::Rule;
+/// Templates for the commands on data that Redis 7.0 has.
+pub const REDIS_7_0: &str = include_str!("commands.txt");
 
+/// Runs several commands, each of which is preceded by its number of words, and returns all replies.
+const SCRIPT: &str = "local replies, at = {}, 2 redis.setresp(tonumber(ARGV[1])) \
+    while ARGV[at] do \
+      local last = at + ARGV[at] replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, last)) or false at = last + 1 \
+    end return replies";
 /// The types that have two keys each, such as `list-1` and `list-2`.
 const TYPES: [&str; 6] = ["string", "hash", "list", "set", "zset", "stream"];
 /// Wrong arguments. None is a valid time to live, because the key would expire during the test.
 const JUNK: [&str; 11] = ["", "x", "-1", "0", "1.5", "nan", " 1", "+1", "(", "NX", "9223372036854775808"];
 const MEMBERS: [&str; 10] = ["a", "b", "c", "d", "ab", "", "1", "2", "-7", "q\0\r\n\u{e9}"];
 
+/// The part of a reply that Redis leaves unspecified.
+#[derive(Clone)]
+pub enum Rule {
+    /// Nothing.
+    Equal,
+    /// The order of the items in the innermost array.
+    Unordered,
+    /// The order of the pairs in the innermost array.
+    Pairs,
+    /// The contents of strings and doubles.
+    Random,
+    /// The exact times, and the fields that describe a server's memory layout.
+    Time,
+    /// The reply is an array with a rule for each item.
+    Each(Vec<Rule>),
+}
+
 /// A command with the rule for comparing its replies.
 #[derive(Clone)]
-pub(super) struct Command {
-    pub(super) words: Vec<String>,
-    pub(super) rule: Rule,
+pub struct Command {
+    /// The name and the arguments.
+    pub words: Vec<String>,
+    /// The rule for its reply.
+    pub rule: Rule,
 }
 
 impl Command {
-    pub(super) fn new(words: &[&str], rule: Rule) -> Command {
+    /// Creates a command from its name and arguments.
+    pub fn new(words: &[&str], rule: Rule) -> Command {
         Command { words: words.iter().map(|word| (*word).to_owned()).collect(), rule }
+    }
+
+    /// Creates a script that runs commands in this version of the protocol, and returns all their replies.
+    pub fn script(commands: Vec<Command>, protocol: &str) -> Command {
+        let rule = Rule::Each(commands.iter().map(|command| command.rule.clone()).collect());
+        let mut script = Command::new(&["EVAL", SCRIPT, "0", protocol], rule);
+        for Command { words, .. } in commands {
+            script.words.push(words.len().to_string());
+            script.words.extend(words);
+        }
+        script
     }
 }
 
@@ -53,17 +92,18 @@ enum Part {
     Counted(Vec<Part>),
 }
 
+/// One line of the templates.
 #[derive(Clone)]
-pub(super) struct Template {
+pub struct Template {
     parts: Vec<Part>,
     rule: Rule,
     is_exact: bool,
 }
 
 /// Returns the templates of each family of commands. Each appears as often as its weight says.
-pub(super) fn families() -> Vec<Vec<Template>> {
+pub fn families(templates: &'static str) -> Vec<Vec<Template>> {
     let family = |text: &'static str| text.lines().filter(|line| !line.starts_with('#')).flat_map(parse_line).collect();
-    include_str!("commands.txt").split("\n\n").skip(1).map(family).collect()
+    templates.split("\n\n").skip(1).map(family).collect()
 }
 
 fn parse_line(line: &'static str) -> Vec<Template> {
@@ -110,8 +150,10 @@ fn parse(tokens: &mut Peekable<SplitWhitespace<'static>>) -> Vec<Part> {
     parts
 }
 
-pub(super) struct Generator {
-    pub(super) rng: Rng,
+/// Creates random commands.
+pub struct Generator {
+    /// The source of all choices.
+    pub rng: Rng,
     templates: Vec<Template>,
     /// Unix time in seconds, to which absolute deadlines are added.
     started: u64,
@@ -125,14 +167,15 @@ pub(super) struct Generator {
 
 impl Generator {
     /// Creates a generator that favors one family, so that its commands build on each other.
-    pub(super) fn new(seed: u64, families: &[Vec<Template>]) -> Generator {
+    pub fn new(seed: u64, families: &[Vec<Template>]) -> Generator {
         let (mut templates, favorite) = (families.concat(), &families[seed as usize % families.len()]);
         templates.extend(favorite.iter().cycle().take(templates.len()).cloned().collect::<Vec<_>>());
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         Generator { rng: Rng::with_seed(seed), templates, started, deadlines: 0, newest_id: 0, is_large: false }
     }
 
-    pub(super) fn command(&mut self) -> Command {
+    /// Returns the next command.
+    pub fn command(&mut self) -> Command {
         let Template { parts, rule, is_exact } = self.templates[self.rng.usize(..self.templates.len())].clone();
         let mut words = Vec::new();
         self.is_large = false;
@@ -164,7 +207,9 @@ impl Generator {
             let (parts, times) = match part {
                 Part::Word(word) => {
                     let name = word.strip_prefix('<').and_then(|word| word.strip_suffix('>'));
-                    words.push(name.map_or_else(|| word.replace("\\x20", " "), |name| self.value(name)));
+                    words.push(
+                        name.map_or_else(|| word.replace("\\x20", " ").replace("\\x0a", "\n"), |name| self.value(name)),
+                    );
                     continue;
                 }
                 Part::Optional(parts) => (parts, usize::from(self.rng.u8(..5) < 2)),
@@ -187,7 +232,7 @@ impl Generator {
     }
 
     /// Returns a value for `<name>`.
-    pub(super) fn value(&mut self, name: &str) -> String {
+    pub fn value(&mut self, name: &str) -> String {
         let is_rare = self.rng.u8(..20) == 0;
         match name {
             "any" => format!("{}-{}", self.pick(&TYPES), self.rng.u8(1..=2)),
