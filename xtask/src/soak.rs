@@ -24,7 +24,7 @@ use crate::{
 /// Sets the duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Duration in minutes, not counting builds, release compatibility checks and the search for deliberate bugs
+    /// Duration in minutes, not counting builds and release compatibility checks
     ///
     /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds, the model
     /// checker and the server simulator, and the rest to the Raft simulator.

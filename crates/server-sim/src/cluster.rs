@@ -7,7 +7,7 @@ use fastrand::Rng;
 
 use crate::{
     clients::{ADMIN, Clients, eventually},
-    node::{self, Arguments, Control, Entry, grpc_address},
+    node::{self, Arguments, Control, StartMode, grpc_address},
     os::{self, Disk, Host, ProcessId},
     shape::{Shape, millis},
     trace::{count, note},
@@ -22,7 +22,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Default)]
 pub(crate) struct Machine {
     process: Option<(ProcessId, Arc<Control>)>,
-    entry: Entry,
+    mode: StartMode,
     /// The number of times that the node has changed its peer port.
     pub(crate) moves: u16,
     /// Whether the disk may have returned an error since the last start.
@@ -42,7 +42,7 @@ impl Cluster {
     pub(crate) fn start(shape: Shape, folder: PathBuf, clients: Clients, rng: Rng) -> Result<Cluster> {
         let mut cluster = Cluster { shape, machines: BTreeMap::new(), folder, clients, rng };
         for host in 1..=cluster.shape.nodes {
-            cluster.install(host, Entry::Found)?;
+            cluster.install(host, StartMode::Bootstrap)?;
         }
         cluster.supervise().map(|()| cluster)
     }
@@ -64,9 +64,9 @@ impl Cluster {
         format!("/ip4/10.0.0.{host}/tcp/{port}{}", if self.shape.has_grpc_peers { "/http" } else { "" })
     }
 
-    fn install(&mut self, host: Host, entry: Entry) -> Result<()> {
+    fn install(&mut self, host: Host, mode: StartMode) -> Result<()> {
         os::insert_disk(host, Disk::new(self.disk_path(host), DISK_BYTES, self.shape.sync_time_max, self.rng.fork())?);
-        self.machine(host).entry = entry;
+        self.machine(host).mode = mode;
         Ok(())
     }
 
@@ -93,8 +93,8 @@ impl Cluster {
     /// Removes a member, and gives its machine an empty disk with which it joins again.
     pub(crate) fn replace(&mut self, host: Host) -> Result<()> {
         self.kill(host);
-        let entry = if self.rng.u8(..3) == 0 { Entry::Standby } else { Entry::Join };
-        self.install(host, entry)?;
+        let mode = if self.rng.u8(..3) == 0 { StartMode::Standby } else { StartMode::Join };
+        self.install(host, mode)?;
         let (clients, address) = (self.clients.clone(), grpc_address(host).to_string());
         eventually(&format!("n{host} is removed"), || {
             self.supervise_all_but(Some(host))?;
@@ -105,7 +105,7 @@ impl Cluster {
                 Ok(admin.leave(member.node_id).await?)
             })
         });
-        if entry == Entry::Standby {
+        if mode == StartMode::Standby {
             eventually(&format!("n{host} is added"), || {
                 self.supervise()?;
                 Ok(clients.block_on(clients.native(ADMIN, None).join(&self.peer_address(host), false))?)
@@ -162,7 +162,7 @@ impl Cluster {
         note(format_args!("start n{host}: clock at {clock_percent} %, embedded: {is_embedded}"));
         self.machine(host).may_fail = os::with_disk(host, |disk| disk.failure_after.is_some());
         let addresses = (1..=shape.nodes).map(|host| (host, self.peer_address(host))).collect();
-        let arguments = Arguments { host, shape, disk, entry: self.machine(host).entry, addresses, is_embedded };
+        let arguments = Arguments { host, shape, disk, mode: self.machine(host).mode, addresses, is_embedded };
         let control = Arc::<Control>::default();
         let shared = control.clone();
         let process = os::spawn(host, clock_percent, move || node::main(&arguments, &shared))?;

@@ -27,9 +27,9 @@ pub(crate) fn redis_address(host: Host) -> SocketAddrV4 {
 
 /// The way in which a node with an empty disk becomes a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Entry {
+pub(crate) enum StartMode {
     #[default]
-    Found,
+    Bootstrap,
     Join,
     /// It waits until an operator adds it.
     Standby,
@@ -40,7 +40,7 @@ pub(crate) struct Arguments {
     pub(crate) host: Host,
     pub(crate) shape: Shape,
     pub(crate) disk: PathBuf,
-    pub(crate) entry: Entry,
+    pub(crate) mode: StartMode,
     /// The current peer addresses of all nodes.
     pub(crate) addresses: BTreeMap<Host, String>,
     /// Whether the node has a runtime of its own, as in an application, instead of the server's.
@@ -90,7 +90,7 @@ async fn serve(arguments: &Arguments, control: &Control) -> Result<()> {
     if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
 }
 
-fn builder(Arguments { host, shape, disk, entry, addresses, is_embedded }: &Arguments) -> coracle::Builder {
+fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded }: &Arguments) -> coracle::Builder {
     let builder = Node::builder()
         .address(&addresses[host])
         // Procedures take a longer way if the leader has no Redis port.
@@ -105,14 +105,14 @@ fn builder(Arguments { host, shape, disk, entry, addresses, is_embedded }: &Argu
             }
         });
     let others = addresses.iter().filter(|(other, _)| *other != host).map(|(_, address)| address);
-    let builder = match entry {
-        Entry::Standby => builder.standby(),
+    let builder = match mode {
+        StartMode::Standby => builder.standby(),
         _ if shape.has_discovery => {
             let found = addresses.values().map(|address| address.parse().expect("a valid address")).collect();
             builder.discover(watch::channel(found).1, shape.nodes.into())
         }
-        Entry::Join => builder.join(others),
-        Entry::Found => builder.peers(others),
+        StartMode::Join => builder.join(others),
+        StartMode::Bootstrap => builder.peers(others),
     };
     if *is_embedded { builder } else { builder.runtime(runtime::Handle::current()) }
 }

@@ -126,10 +126,13 @@ impl Shape {
         match bug {
             Bug::RowsRetiredOnAnswer => has_remote_leader && runs(Name::Counters),
             Bug::StagedRowsHidden => has_remote_leader && self.has_small_limits && runs(Name::History),
-            Bug::ScanUnchecked | Bug::WatchedKeysIgnored => runs(Name::History),
+            Bug::ScanUnchecked => {
+                self.sync_time_max > millis(2) && self.think_time <= millis(100) && runs(Name::History)
+            }
+            Bug::WatchedKeysIgnored => runs(Name::History),
             Bug::DeadlineFromEstimate => self.ends_with_restarts && self.has_exact_clocks() && runs(Name::Expiry),
             Bug::PopOutlivesClient => runs(Name::Queue),
-            Bug::IncompleteUserTable => has(Fault::Replace) && runs(Name::Access),
+            Bug::IncompleteUserTable => has(Fault::Replace) && self.think_time <= millis(100) && runs(Name::Access),
             Bug::WatchOmitsStart | Bug::WatchSkipsRevision | Bug::StaleRange => self.has_etcd && runs(Name::Watches),
             Bug::ValueLogNotSynced | Bug::JournalLosesDeletions => reopens_values,
             Bug::LogNotSynced | Bug::SegmentNameNotSynced => loses_writes,

@@ -51,6 +51,8 @@ impl Reply {
                     "UNKNOWN" => return Err(Failure::Unknown(text)),
                     "NOAUTH" | "WRONGPASS" | "NOPERM" => return Err(Failure::Denied(text)),
                     code if REFUSALS.contains(&code) => return Err(Failure::Rejected(text)),
+                    // A script's time limit includes stalls, and its earlier writes may stay.
+                    "ERR" if text.contains("script timed out") => return Err(Failure::Unknown(text)),
                     "ERR" => Reply::Error(text),
                     code => Reply::Error(code.to_owned()),
                 }

@@ -1,8 +1,8 @@
-//! Every Redis command gets the same reply from the cluster as from a store in memory that has no faults.
+//! Random Redis commands get the same replies from the cluster as from an in-memory store without faults.
 //!
 //! There is one client. After a write with an unknown outcome, it continues in the next database.
 
-use std::{future::pending, net::SocketAddr, sync::Arc, thread::sleep};
+use std::{fmt::Debug, future::pending, net::SocketAddr, sync::Arc, thread::sleep};
 
 use anyhow::Result;
 use coracle::level::MemoryKv;
@@ -21,9 +21,9 @@ use crate::{
 
 const DATABASES: u8 = 16;
 const PIPELINE_LEN: usize = 10;
-/// Between them, these commands read everything under a key.
-const READS: [&str; 6] =
-    ["GET @", "HGETALL @", "LRANGE @ 0 -1", "SMEMBERS @", "ZRANGE @ 0 -1 WITHSCORES", "XRANGE @ - +"];
+/// These commands read a key's value, whatever its type is.
+const READS: [&str; 5] = ["GET @", "HGETALL @", "LRANGE @ 0 -1", "SMEMBERS @", "ZRANGE @ 0 -1 WITHSCORES"];
+const READS_WITH_TIMES: [&str; 2] = ["PTTL @", "XINFO STREAM @ FULL COUNT 0"];
 
 /// The last database whose content is known. The other workloads use database 0.
 pub(super) struct Commands(Mutex<u8>);
@@ -32,7 +32,7 @@ pub(super) struct Commands(Mutex<u8>);
 type Unit = Vec<Command>;
 
 impl Commands {
-    /// Starts the store in memory, on the clients' host.
+    /// Starts the in-memory store, on the clients' host.
     pub(super) fn start(clients: &Clients) -> Result<Commands> {
         let listener = clients.runtime.block_on(TcpListener::bind(SocketAddr::from(redis_address(CLIENTS))))?;
         let _runtime = clients.runtime.enter();
@@ -53,6 +53,7 @@ impl Workload for Commands {
             let Ok(mut pair) = connect(client, *database) else { continue };
             let units: Vec<Unit> = (0..PIPELINE_LEN).map(|_| unit(client, &mut generator, *database)).collect();
             if compare(client, &mut pair, &units).is_err() {
+                count("databases left after an unknown outcome");
                 *database += 1;
             }
         }
@@ -60,22 +61,27 @@ impl Workload for Commands {
 
     fn check(&self, client: &mut Client) {
         let Some(database) = Some(*self.0.lock()).filter(|database| *database < DATABASES) else { return };
+        count("databases compared");
         eventually("a database is read", || {
             let mut pair = connect(client, database)?;
-            let Reply::List(keys) = pair[1].call(&["KEYS", "*"])? else { violation("KEYS has returned no list") };
+            let Reply::List(keys) = pair[1].call(&["KEYS", "*"])? else { violation("KEYS did not return a list") };
             let mut units = vec![vec![Command::new(&["KEYS", "*"], Rule::Equal)]];
             for key in keys {
-                let Reply::Text(key) = key else { violation("a key is no string") };
-                let read = |read: &'static str| read.split(' ').map(|word| word.replace('@', &key)).collect();
-                let reads = READS.map(|words| Command { words: read(words), rule: Rule::Equal });
-                units.push(vec![Command::script(reads.into(), "2")]);
+                let Reply::Text(key) = key else { violation("key is not a string") };
+                let read = |words: &str, rule| Command {
+                    words: words.split(' ').map(|word| word.replace('@', &key)).collect(),
+                    rule,
+                };
+                let (exact, timed) =
+                    (READS.map(|it| read(it, Rule::Equal)), READS_WITH_TIMES.map(|it| read(it, Rule::Time)));
+                units.push(vec![Command::script([&exact[..], &timed].concat(), "2")]);
             }
             Ok(compare(client, &mut pair, &units)?)
         });
     }
 }
 
-/// Returns connections to a node and to the store in memory.
+/// Returns connections to a node and to the in-memory store.
 fn connect(client: &mut Client, database: u8) -> Outcome<[Redis; 2]> {
     let host = client.redis_host();
     let mut pair = [Redis::connect(&client.clients, ADMIN, host)?, Redis::open(&client.clients, CLIENTS)?];
@@ -106,37 +112,59 @@ fn unit(client: &mut Client, generator: &mut Generator, database: u8) -> Unit {
     }
 }
 
-/// Runs a pipeline on both servers. Fails if their data may differ from now on.
+/// Runs a pipeline on a node, and repeats what took effect on the in-memory store. Fails if that is not known.
 fn compare(client: &mut Client, [node, memory]: &mut [Redis; 2], units: &[Unit]) -> Outcome<()> {
-    let pause_max = millis(pick(&mut client.rng, &[0, 10]));
+    let (pause_max, mut compared) = (millis(pick(&mut client.rng, &[0, 10])), Vec::new());
+    let words = |unit: &Unit| unit.iter().map(|command| command.words.clone()).collect::<Vec<_>>();
     for unit in units {
-        let commands: Vec<_> = unit.iter().map(|command| &command.words).collect();
-        node.send(&commands);
-        memory.send(&commands);
+        node.send(&words(unit));
         sleep(up_to(&mut client.rng, pause_max));
     }
-    for command in units.iter().flatten() {
-        let (actual, expected) = (node.receive(), memory.receive());
-        note(format_args!("{command}-> {:.200}", format!("{actual:?}")));
-        match (actual, expected) {
-            // The transaction has an invalid command.
-            (Err(Failure::Rejected(actual)), Err(Failure::Rejected(expected))) if actual == expected => {}
-            (Ok(actual), Ok(expected)) if is_same(&command.rule, &actual, &expected) => count("commands compared"),
-            (Ok(actual), expected) => violation(format_args!("{command}has returned {actual:?}, not {expected:?}")),
-            (Err(failure), _) => return Err(failure),
+    for unit in units {
+        let replies: Vec<_> = unit.iter().map(|_| node.receive()).collect();
+        unit.iter().zip(&replies).for_each(|(command, reply)| note(format_args!("{command}-> {}", brief(reply))));
+        if !matches!((&replies[..], replies.last()), ([_] | [Ok(_), ..], Some(Err(Failure::Rejected(_))))) {
+            compared.extend(unit.iter().zip(replies.into_iter().collect::<Outcome<Vec<_>>>()?));
+            memory.send(&words(unit));
+        }
+    }
+    for (command, actual) in compared {
+        let expected = memory.receive();
+        count("commands compared");
+        if !expected.as_ref().is_ok_and(|expected| is_same(&command.rule, &actual, expected)) {
+            violation(format_args!("{command}has returned {}, not {}", brief(&actual), brief(&expected)));
         }
     }
     Ok(())
 }
 
+/// Formats a reply without the filling of its long values.
+fn brief(reply: &impl Debug) -> String {
+    format!("{:.1000}", format!("{reply:?}").replace(&"l".repeat(100), ""))
+}
+
 fn is_same(rule: &Rule, actual: &Reply, expected: &Reply) -> bool {
     match (rule, actual, expected) {
-        (Rule::Each(rules), Reply::List(actual), Reply::List(expected)) if actual.len() == expected.len() => {
-            rules.iter().zip(actual).zip(expected).all(|((rule, actual), expected)| is_same(rule, actual, expected))
+        // The in-memory store rejects commands about the cluster, which a node answers.
+        (Rule::Random, actual, expected) => !matches!(actual, Reply::Error(_)) || matches!(expected, Reply::Error(_)),
+        // A negative time stands for a missing key or deadline.
+        (Rule::Time, Reply::Int(0..), Reply::Int(0..)) => true,
+        (Rule::Unordered, actual, expected) => sorted(actual) == sorted(expected),
+        (_, Reply::List(actual), Reply::List(expected)) if actual.len() == expected.len() => {
+            let rule_at = |at: usize| if let Rule::Each(rules) = rule { &rules[at] } else { rule };
+            actual
+                .iter()
+                .zip(expected)
+                .enumerate()
+                .all(|(at, (actual, expected))| is_same(rule_at(at), actual, expected))
         }
-        // Only a cluster can answer some commands.
-        (Rule::Random | Rule::Time, Reply::Error(_), expected) => matches!(expected, Reply::Error(_)),
-        (Rule::Random | Rule::Time, ..) => true,
         _ => actual == expected,
     }
+}
+
+fn sorted(reply: &Reply) -> Reply {
+    let Reply::List(items) = reply else { return reply.clone() };
+    let mut items: Vec<Reply> = items.iter().map(sorted).collect();
+    items.sort();
+    Reply::List(items)
 }

@@ -57,7 +57,10 @@ impl Workload for Expiry {
 
     fn check(&self, client: &mut Client) {
         let kind = pick(&mut client.rng, &COMPUTED);
+        // This node has restarted last, if any has, and may not have seen an entry since.
+        client.move_to(Some(client.shape().nodes));
         eventually("a deadline is set", || Ok(observe(client, kind)?));
+        client.move_to(None);
         eventually("all keys with a TTL have expired", || {
             let left = client.redis(|redis| redis.call(&["KEYS", &format!("{PREFIX}*")]))?;
             ensure!(left == Reply::List(Vec::new()), "{left:?}");

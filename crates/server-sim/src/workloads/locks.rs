@@ -16,6 +16,7 @@ use crate::{
     trace::{count, violation},
 };
 
+/// Time after which a lock is released if its holder is cut off.
 const TTL: Duration = Duration::from_secs(3);
 /// Time after which a native client leaves the queue.
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -36,6 +37,7 @@ const KINDS: [Kind; 4] = [Kind::Lock, Kind::Election, Kind::EtcdLock, Kind::Etcd
 struct Turn {
     kind: Kind,
     holder: u64,
+    ttl: Duration,
     pause: Duration,
 }
 
@@ -51,13 +53,13 @@ impl Workload for Locks {
     fn run(&self, client: &mut Client) {
         while client.think(2) {
             let kind = KINDS[client.rng.usize(..if client.shape().has_etcd { 4 } else { 2 })];
-            self.take_turn(client, kind).ok();
+            self.take_turn(client, kind, TTL).ok();
         }
     }
 
     fn check(&self, client: &mut Client) {
         for kind in KINDS.into_iter().take(if client.shape().has_etcd { 4 } else { 2 }) {
-            eventually("a lock is free again", || Ok(self.take_turn(client, kind)?));
+            eventually("a lock is free again", || Ok(self.take_turn(client, kind, TTL * 10)?));
         }
         let mut turns: Vec<_> = self.0.lock().iter().map(|((kind, _), holder)| (*kind, *holder)).collect();
         turns.dedup();
@@ -69,14 +71,14 @@ impl Workload for Locks {
 }
 
 impl Locks {
-    fn take_turn(&self, client: &mut Client, kind: Kind) -> Outcome<()> {
-        let turn = Turn { kind, holder: client.rng.u64(..), pause: up_to(&mut client.rng, millis(600)) };
+    fn take_turn(&self, client: &mut Client, kind: Kind, ttl: Duration) -> Outcome<()> {
+        let turn = Turn { kind, ttl, holder: client.rng.u64(..), pause: up_to(&mut client.rng, millis(600)) };
         if kind >= Kind::EtcdLock {
             return client.etcd(|etcd| self.etcd(etcd, turn));
         }
         let was_held =
             client.native(async |db| Ok(timeout(PATIENCE, self.native(db, turn)).await.ok().transpose()?))?;
-        was_held.ok_or_else(|| Failure::Rejected("the lock has stayed taken".to_owned()))
+        was_held.ok_or_else(|| Failure::Rejected("timed out waiting for the lock".to_owned()))
     }
 
     fn note_write(&self, turn: Turn, revision: u64) {
@@ -86,11 +88,11 @@ impl Locks {
 
     async fn native(&self, db: &Level, turn: Turn) -> Result<()> {
         if turn.kind == Kind::Lock {
-            let guard = Lock::new(db, "locks/lock").with_ttl(TTL).lock().await?;
+            let guard = Lock::new(db, "locks/lock").with_ttl(turn.ttl).lock().await?;
             self.write_twice(db, turn, guard.condition()).await?;
             return guard.unlock().await;
         }
-        let election = Election::new(db, "locks/election").with_ttl(TTL);
+        let election = Election::new(db, "locks/election").with_ttl(turn.ttl);
         let leadership = election.campaign("candidate").await?;
         leadership.proclaim("leader").await?;
         let observed = election.observe().await?.next().await.transpose()?.flatten();
@@ -114,7 +116,7 @@ impl Locks {
     }
 
     fn etcd(&self, etcd: &Etcd, turn: Turn) -> Outcome<()> {
-        let lease = etcd.grant(TTL.as_secs() as i64)?;
+        let lease = etcd.grant(turn.ttl.as_secs() as i64)?;
         if turn.kind == Kind::EtcdLock {
             let request = pb::LockRequest { name: "locks/etcd-lock".into(), lease };
             let pb::LockResponse { key, .. } = etcd.call("lock/lock", request)?;

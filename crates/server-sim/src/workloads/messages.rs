@@ -92,7 +92,10 @@ impl Messages {
         if is_keyspace {
             let host = if clients.shape.without_redis == Some(1) { 2 } else { 1 };
             eventually("keyspace notifications are selected", || {
-                Ok(Redis::connect(clients, ADMIN, host)?.call(&["CONFIG", "SET", "notify-keyspace-events", "KEA"])?)
+                let reply =
+                    Redis::connect(clients, ADMIN, host)?.call(&["CONFIG", "SET", "notify-keyspace-events", "KEA"])?;
+                ensure!(reply == Reply::text("OK"), "{reply:?}");
+                Ok(())
             });
         }
         Messages { is_keyspace, ..Messages::default() }

@@ -72,6 +72,8 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     let (main, percent) = (pick(rng, &[History, History, Values, Watches, Commands]), pick(rng, &[10, 25, 25, 70]));
     let is_chosen = |name: &Name| match name {
         Access if !shape.has_users => false,
+        // Its data would fill the store for good.
+        Commands if shape.may_be_full() => false,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         name => rng.u8(..100) < percent || *name == main,
     };
@@ -89,7 +91,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Messages => Box::new(messages::Messages::new(clients, rng.bool())),
         Name::Counters => Box::new(counters::Counters),
         Name::Commands => Box::new(commands::Commands::start(clients)?),
-        Name::Bank => Box::new(bank::Bank),
+        Name::Bank => Box::new(bank::Bank::open(clients)),
         Name::Locks => Box::<locks::Locks>::default(),
         Name::Monitor => Box::<monitor::Monitor>::default(),
         Name::Access => Box::new(access::Access),

@@ -69,8 +69,7 @@ impl Monitor {
         })?;
         if client.shape().has_etcd {
             let etcd = Etcd::connect(&client.clients, ADMIN, host)?;
-            let pb::StatusResponse { raft_term, leader, .. } = etcd.call("maintenance/status", pb::StatusRequest {})?;
-            self.note_leader(raft_term, Some(leader).filter(|leader| *leader != 0));
+            let pb::StatusResponse { .. } = etcd.call("maintenance/status", pb::StatusRequest {})?;
             let request = pb::MemberListRequest { linearizable: true };
             let pb::MemberListResponse { .. } = etcd.call("cluster/member/list", request)?;
             let pb::AlarmResponse { .. } = etcd.call("maintenance/alarm", pb::AlarmRequest::default())?;

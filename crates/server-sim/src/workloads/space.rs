@@ -2,6 +2,8 @@
 
 use std::thread::sleep;
 
+use coracle::level::{KeyRange, Level};
+
 use super::{Client, Workload, padded};
 use crate::{
     clients::eventually,
@@ -40,7 +42,7 @@ impl Workload for Space {
             sleep(millis(500));
         }
         note("the disks are down to their reserve");
-        let clear = async |db: &coracle::level::Level| db.clear(coracle::level::KeyRange::prefix(PREFIX)).await;
+        let clear = async |db: &Level| db.clear(KeyRange::prefix(PREFIX)).await;
         eventually("a full cluster accepts deletions", || Ok(client.native(clear)?));
         eventually("a cluster accepts writes after deletions", || Ok(put(client)?));
         hosts.for_each(|host| os::with_disk(host, |disk| disk.taken = 0));

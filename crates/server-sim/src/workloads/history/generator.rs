@@ -16,7 +16,7 @@ const COLLECTIONS: [&[&str]; 6] = [
     &["ZADD @z # m#", "ZINCRBY @z 1 m#", "ZPOPMIN @z", "ZREM @z m#", "ZRANGE @z 0 -1 WITHSCORES"],
     &["XADD @x 0-* v $", "XLEN @x", "XRANGE @x - +"],
 ];
-/// The group that each family prefers. Families with odd numbers also get large hashes.
+/// The group that each family prefers.
 const FAVORITES: [usize; 8] = [0, 1, 4, 1, 0, 5, 2, 3];
 /// These may fail, which would end a script.
 const GROUPS: [&str; 2] = ["XGROUP CREATE @x g 0 MKSTREAM", "XREADGROUP GROUP g c COUNT 1 STREAMS @x >"];
@@ -47,16 +47,27 @@ impl Generator {
         patterns.into_iter().map(|pattern| self.command(pattern)).collect()
     }
 
+    /// Returns the transactions of a pipeline. It may start with a large write, which the next one reads.
+    pub(super) fn pipeline(&mut self, len: usize) -> Vec<Vec<Command>> {
+        let mut transactions = Vec::new();
+        if self.rng.u8(..15) == 0 {
+            // With small limits, the rows of this new hash are sent ahead of its entry.
+            let fields: String = (0..12).map(|field| format!(" f{field} v{}+900", self.rng.u32(..))).collect();
+            transactions.push(vec![self.command("DEL @h"), self.command(&format!("HSET @h {fields}"))]);
+            transactions.push(vec![self.command("HKEYS @h"), self.command("INCR @n")]);
+        }
+        transactions.extend((0..len).map(|_| self.redis()));
+        transactions
+    }
+
     pub(super) fn redis(&mut self) -> Vec<Command> {
         let (favorite, len) =
             (COLLECTIONS[FAVORITES[self.family % FAVORITES.len()]], pick(&mut self.rng, &[1, 1, 1, 2, 4]));
         match self.rng.u8(..40) {
             0..=2 => self.commands(1, |rng| GROUPS[usize::from(rng.u8(..4) > 0)]),
-            // With small limits, the rows of this new hash are sent ahead of its entry.
-            3 | 4 if self.family % 2 == 1 => {
-                let fields: String = (0..12).map(|field| format!(" f{field} v{}+900", self.rng.u32(..))).collect();
-                vec![self.command("DEL @h"), self.command(&format!("HSET @h {fields}"))]
-            }
+            // A scan depends on keys that it has not found.
+            3..=6 => ["KEYS @*", "INCR @n"].map(|pattern| self.command(pattern)).into(),
+            7..=9 => vec![self.command("DEL @b")],
             _ => self.commands(len, |rng| match rng.u8(..6) {
                 0 => pick(rng, &STRINGS),
                 1 | 2 => {

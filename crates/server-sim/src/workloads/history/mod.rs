@@ -52,11 +52,11 @@ impl Workload for Transactions {
         let mut seen = None;
         while client.think(1) {
             let mut generator = Generator { family: self.family(), rng: client.rng.fork() };
-            let began = os::now();
+            let mut began = os::now();
             let finished = match client.rng.u8(..12) {
                 0..=2 => vec![strings(client, &mut generator, seen.take())],
                 3 => blocking_pop(client, &mut generator),
-                4 => watched(client, &mut generator),
+                4 => watched(client, &mut generator, &mut began),
                 _ => pipeline(client, &mut generator),
             };
             let reads = finished.iter().filter_map(|(commands, outcome, _)| Some((commands, outcome.as_ref().ok()?)));
@@ -183,7 +183,7 @@ fn send_strings(client: &mut Client, commands: Vec<Command>, is_etcd: bool) -> F
 
 fn pipeline(client: &mut Client, generator: &mut Generator) -> Vec<Finished> {
     let len = pick(&mut client.rng, &[1, 1, 2, 4]);
-    send(client, (0..len).map(|_| generator.redis()).collect())
+    send(client, generator.pipeline(len))
 }
 
 /// Sends transactions to a Redis port in one write. The client sometimes reads the replies late, or disconnects.
@@ -210,8 +210,8 @@ fn send(client: &mut Client, transactions: Vec<Vec<Command>>) -> Vec<Finished> {
     finished
 }
 
-/// Runs a transaction on the condition that a key is unchanged.
-fn watched(client: &mut Client, generator: &mut Generator) -> Vec<Finished> {
+/// Runs a transaction on the condition that a key is unchanged. Sets `began` to the time of its `MULTI`.
+fn watched(client: &mut Client, generator: &mut Generator, began: &mut Duration) -> Vec<Finished> {
     let (read, mut commands) = (generator.command("GET @a"), generator.redis());
     commands.retain(|command| !command[0].starts_with('X'));
     commands.extend([generator.command("SET @b $"), generator.command("INCR @n")]);
@@ -223,6 +223,7 @@ fn watched(client: &mut Client, generator: &mut Generator) -> Vec<Finished> {
         };
         let wrapped = requests::wrapped(&commands, false);
         sleep(pause);
+        *began = os::now();
         redis.send(&wrapped);
         let outcome = super::allowed(requests::receive(redis, &commands, wrapped.len()));
         if outcome == Ok(vec![Reply::Nil]) {
