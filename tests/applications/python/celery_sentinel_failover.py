@@ -54,6 +54,8 @@ if __name__ == "__main__":
             jobs += 1
             if select.select([sys.stdin], [], [], 5 / JOBS_PER_KILL)[0]:
                 kills += os.read(sys.stdin.fileno(), 4096).count(b"\n")
+        # A worker can need the whole time between two kills to reconnect, and would never catch up.
+        print("enough", flush=True)
         try:
             until("every job has run", lambda: len(set(runs())) == jobs)
         finally:

@@ -84,7 +84,7 @@ enum Protocol {
     Etcd,
 }
 
-/// What happens to the nodes while an application runs.
+/// What happens to the nodes until an application exits or prints `enough`.
 #[derive(Clone, Copy, PartialEq)]
 enum Disruption {
     /// After `underway`, some node is killed every five seconds.
@@ -242,7 +242,9 @@ fn run_application(mut command: Command, binary: &Path, folder: &Path, options: 
         if last_round.is_some_and(|at| at.elapsed() >= DOWNTIME) {
             servers.restart()?;
         }
-        if let Some(disruption) = disruption.filter(|it| last_round.is_none_or(|at| at.elapsed() >= it.interval())) {
+        if let Some(disruption) = disruption.filter(|it| last_round.is_none_or(|at| at.elapsed() >= it.interval()))
+            && !fs::read_to_string(&output)?.lines().any(|line| line == "enough")
+        {
             if !options.control {
                 disruption.apply(&mut servers, rounds)?;
                 rounds += 1;
