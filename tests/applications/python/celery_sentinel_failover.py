@@ -1,4 +1,8 @@
-"""Celery, which knows only Sentinel addresses, finishes every job while the leader is killed twenty times."""
+"""Celery, which knows only Sentinel addresses, finishes its jobs while the leader is killed twenty times.
+
+A worker pops a job, and then records it with another command. It drops the job if its connection breaks between the
+two, so each kill may cost one job.
+"""
 
 import os
 import select
@@ -9,6 +13,8 @@ from pathlib import Path
 from _common import addresses, until, worker
 from celery import Celery
 from kombu.exceptions import OperationalError
+from redis.exceptions import RedisError
+from redis.sentinel import Sentinel
 
 KILLS = 20
 JOBS_PER_KILL = 15
@@ -42,6 +48,19 @@ def runs() -> list[str]:
     return JOURNAL.read_text().split()
 
 
+def is_drained() -> bool:
+    master = Sentinel(addresses("SENTINEL_PORTS")).master_for(os.environ["MASTER_NAME"])
+    try:
+        # A job that is being handed over is in neither key, so the worker gets time to record it.
+        for _ in range(10):
+            if master.exists("celery", "unacked"):
+                return False
+            time.sleep(0.1)
+    except RedisError:
+        return False
+    return True
+
+
 if __name__ == "__main__":
     JOURNAL.touch()
     with worker("celery", "--app=celery_sentinel_failover", "worker", "--concurrency=2", "--loglevel=info"):
@@ -57,7 +76,8 @@ if __name__ == "__main__":
         # A worker can need the whole time between two kills to reconnect, and would never catch up.
         print("enough", flush=True)
         try:
-            until("every job has run", lambda: len(set(runs())) == jobs)
+            until("no job is queued or running", is_drained)
+            assert jobs - len(set(runs())) <= kills, "more jobs are missing than the worker can have dropped"
         finally:
             print(sorted(set(range(jobs)) - set(map(int, runs()))), file=sys.stderr)
             print(f"result: {jobs} acknowledged, {len(set(runs()))} processed, {len(runs()) - len(set(runs()))} repeated")
