@@ -84,7 +84,7 @@ enum Protocol {
     Etcd,
 }
 
-/// What happens to the nodes until an application exits or prints `enough`.
+/// The kills or restarts that continue until an application exits or prints `enough`.
 #[derive(Clone, Copy, PartialEq)]
 enum Disruption {
     /// After `underway`, some node is killed every five seconds.
