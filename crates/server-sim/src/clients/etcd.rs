@@ -59,7 +59,7 @@ impl Etcd {
         Ok(Etcd { clients: clients.clone(), client })
     }
 
-    /// Calls the method with this path in etcd's JSON gateway.
+    /// Calls a method over gRPC. `path` is its name in etcd's JSON gateway, such as `kv/put`.
     pub(crate) fn call<R: Message + Default + 'static>(
         &self,
         path: &str,
