@@ -7,7 +7,7 @@ use std::{
     num::NonZero,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -23,6 +23,7 @@ use crate::{
     os, run,
     shape::{Profile, Shape},
     trace::{COUNT, VIOLATION},
+    workloads::Name,
 };
 
 /// Holds a child's settings. They have a fixed width, because their size would otherwise shift every address.
@@ -33,6 +34,7 @@ const CPU_SECONDS_MAX: u64 = 600;
 /// for a core.
 const SECONDS_MAX: u32 = 3000;
 const SEEDS: u64 = 100;
+const SEEDS_MAX: usize = 1_000_000;
 const SEEDS_FOR_BUGS: u64 = 400;
 const TRACES: &str = "target/sim";
 
@@ -55,6 +57,9 @@ struct Options {
     /// Conditions to add to the usual faults
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
+    /// Skip the seeds that do not run this workload
+    #[arg(long, value_enum, conflicts_with_all = ["seed", "bugs"])]
+    workload: Option<Name>,
     /// Number of seeds to run in parallel [default: one per core]
     #[arg(long)]
     jobs: Option<NonZero<usize>>,
@@ -67,6 +72,12 @@ struct Options {
     /// Check that each injectable bug, or only --bug, fails a seed that passes without it
     #[arg(long, conflicts_with_all = ["keep_going", "minutes"])]
     bugs: bool,
+}
+
+impl Options {
+    fn shape(&self, seed: u64) -> Shape {
+        Shape::new(&mut Rng::with_seed(seed), self.profile)
+    }
 }
 
 fn parse_bug(name: &str) -> Result<Bug, String> {
@@ -144,11 +155,13 @@ fn in_parallel(options: &Options, work: impl Fn(usize) -> Result<()> + Sync) -> 
 fn run_seeds(options: &Options) -> Result<Tally> {
     let seeds = options.seeds.unwrap_or(if options.minutes.is_some() { u64::MAX } else { SEEDS });
     let end = options.minutes.map(|minutes| Instant::now() + Duration::from_secs(minutes.saturating_mul(60)));
-    let (started, tally) = (AtomicU64::new(0), Mutex::new(Tally::default()));
+    let is_wanted = |seed: &u64| options.workload.is_none_or(|name| options.shape(*seed).workloads.contains(&name));
+    // The limit ends the search for a workload that the profile never runs.
+    let seeds = (options.from..=u64::MAX).take(SEEDS_MAX).filter(is_wanted).take(seeds as usize);
+    let (seeds, tally) = (Mutex::new(seeds), Mutex::new(Tally::default()));
     let work = |job: usize| -> Result<()> {
         while end.is_none_or(|end| Instant::now() < end) && (options.keep_going || tally.lock().failures.is_empty()) {
-            let number = started.fetch_add(1, Ordering::Relaxed);
-            let Some(seed) = options.from.checked_add(number).filter(|_| number < seeds) else { break };
+            let Some(seed) = seeds.lock().next() else { break };
             let (trace, failure) = run_seed(options, options.bug, seed, job)?;
             let mut tally = tally.lock();
             tally.seeds += 1;
@@ -210,7 +223,7 @@ fn find_bugs(options: &Options) -> Result<bool> {
 /// Returns a seed that fails with a bug, and the reason. The quickest seeds are tried first.
 fn find_bug(options: &Options, bug: Bug, job: usize) -> Result<Option<(u64, String)>> {
     let seeds = (options.from..=u64::MAX).take(options.seeds.unwrap_or(SEEDS_FOR_BUGS) as usize);
-    let shapes = seeds.map(|seed| (seed, Shape::new(&mut Rng::with_seed(seed), options.profile)));
+    let shapes = seeds.map(|seed| (seed, options.shape(seed)));
     let mut candidates: Vec<_> = shapes.filter(|(_, shape)| shape.may_show(bug)).collect();
     candidates.sort_by_key(|(_, shape)| shape.workloads.len() * usize::from(shape.nodes));
     for (tried, (seed, _)) in (1..).zip(candidates) {

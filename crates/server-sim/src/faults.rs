@@ -13,7 +13,7 @@ use crate::{
     os::{self, CLIENTS, Host, Slowdown},
     shape::{Profile, Shape, millis, pick, up_to},
     trace::{count, note},
-    workloads::Pace,
+    workloads::{Name, Pace},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,8 @@ const FAULTS: [Fault; 27] = [
 pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
     let is_chosen = |fault: &Fault| match fault {
         FillDisk => shape.profile == Profile::FullDisks,
+        // No operator replaces the application's members.
+        Replace | FlipBit if shape.workloads.contains(&Name::Ledgers) => false,
         ClockJump => !shape.has_exact_clocks() && rng.bool(),
         _ => rng.bool(),
     };

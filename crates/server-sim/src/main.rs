@@ -2,6 +2,7 @@
 
 cfg_if::cfg_if! {
     if #[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))] {
+        mod application;
         mod batch;
         mod clients;
         mod cluster;

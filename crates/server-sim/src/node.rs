@@ -15,7 +15,7 @@ use tokio::{
     sync::{Notify, watch},
 };
 
-use crate::{os::Host, shape::Shape};
+use crate::{application, os::Host, shape::Shape, workloads::Name};
 
 pub(crate) fn grpc_address(host: Host) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9590)
@@ -61,8 +61,13 @@ pub(crate) fn main(arguments: &Arguments, control: &Arc<Control>) {
     let served = runtime
         .as_ref()
         .map_err(ToString::to_string)
-        .and_then(|runtime| runtime.block_on(serve(arguments, control)).map_err(|error| format!("{error:#}")));
+        .and_then(|runtime| runtime.block_on(run(arguments, control)).map_err(|error| format!("{error:#}")));
     control.exit.get_or_init(|| served);
+}
+
+async fn run(arguments: &Arguments, control: &Control) -> Result<()> {
+    let (server, has_application) = (serve(arguments, control), arguments.shape.workloads.contains(&Name::Ledgers));
+    if has_application { application::run_beside(arguments, server).await } else { server.await }
 }
 
 async fn serve(arguments: &Arguments, control: &Control) -> Result<()> {

@@ -108,7 +108,8 @@ impl Shape {
             faults: Vec::new(),
             workloads: Vec::new(),
         };
-        Shape { faults: faults::choose(&shape, rng), workloads: workloads::choose(&shape, rng), ..shape }
+        let shape = Shape { workloads: workloads::choose(&shape, rng), ..shape };
+        Shape { faults: faults::choose(&shape, rng), ..shape }
     }
 
     /// Returns whether a write may be refused for lack of space.

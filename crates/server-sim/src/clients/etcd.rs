@@ -1,15 +1,25 @@
 //! A client of one node's etcd API.
 
-use std::time::Duration;
+use std::{future::poll_fn, time::Duration};
 
 use coracle_etcd::{
     Client,
     pb::{self, watch_request::RequestUnion},
 };
 use futures_util::{FutureExt, StreamExt, stream};
+use http_body_util::BodyExt;
 use prost::Message;
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status, Streaming, transport::Endpoint};
+use tonic::{
+    Code, Status, Streaming,
+    body::Body,
+    codegen::{
+        Service,
+        http::{Request, header::AUTHORIZATION},
+    },
+    transport::{Channel, Endpoint},
+};
 
 use super::{Clients, Failure, Outcome, User};
 use crate::{node::grpc_address, os::Host, trace::violation};
@@ -19,6 +29,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 pub(crate) struct Etcd {
     clients: Clients,
     client: Client,
+    channel: Channel,
+    user: User,
 }
 
 impl From<Status> for Failure {
@@ -49,14 +61,15 @@ impl Etcd {
     pub(crate) fn connect(clients: &Clients, user: User, host: Host) -> Outcome<Etcd> {
         let endpoint = Endpoint::from_shared(format!("http://{}", grpc_address(host))).expect("a valid address");
         let client = clients.block_on(async {
-            let mut client = Client::new(endpoint.timeout(clients.shape.client_timeout).connect_lazy());
+            let channel = endpoint.timeout(clients.shape.client_timeout).connect_lazy();
+            let mut client = Client::new(channel.clone());
             if let Some(secret) = clients.secret(user) {
                 client.authenticate(user.0.to_owned(), secret).await?;
             }
-            Ok::<_, Status>(client)
+            Ok::<_, Status>((client, channel))
         });
-        let client = client.map_err(|status| Failure::from(status).before_request())?;
-        Ok(Etcd { clients: clients.clone(), client })
+        let (client, channel) = client.map_err(|status| Failure::from(status).before_request())?;
+        Ok(Etcd { clients: clients.clone(), client, channel, user })
     }
 
     /// Calls a method over gRPC. `path` is its name in etcd's JSON gateway, such as `kv/put`.
@@ -66,6 +79,29 @@ impl Etcd {
         request: impl Message + 'static,
     ) -> Outcome<R> {
         Ok(self.clients.block_on(self.client.call(path, request))?)
+    }
+
+    /// Logs in at the JSON gateway, and calls a method there.
+    pub(crate) fn post(&self, path: &str, request: &Value) -> Outcome<Value> {
+        let login = self.clients.secret(self.user).map(|password| json!({ "name": self.user.0, "password": password }));
+        let session = login.map(|login| self.post_with("", "auth/authenticate", &login)).transpose()?;
+        self.post_with(session.unwrap_or_default()["token"].as_str().unwrap_or_default(), path, request)
+    }
+
+    fn post_with(&self, token: &str, path: &str, request: &Value) -> Outcome<Value> {
+        let (mut channel, body) = (self.channel.clone(), Body::new(request.to_string()));
+        let post = async {
+            let request = Request::post(format!("/v3/{path}")).header(AUTHORIZATION, token).body(body)?;
+            poll_fn(|context| channel.poll_ready(context)).await?;
+            let body = channel.call(request).await?.into_body().collect().await?;
+            anyhow::Ok(serde_json::from_slice::<Value>(&body.to_bytes())?)
+        };
+        let response = self.clients.block_on(async { timeout(self.clients.shape.client_timeout, post).await? });
+        let response = response.map_err(|error| Failure::Unknown(error.to_string()))?;
+        match (response["code"].as_i64(), response["message"].as_str()) {
+            (Some(code), Some(message)) => Err(Status::new(Code::from(code as i32), message).into()),
+            _ => Ok(response),
+        }
     }
 
     pub(crate) fn range(&self, request: pb::RangeRequest) -> Outcome<pb::RangeResponse> {

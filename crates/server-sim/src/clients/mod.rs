@@ -9,6 +9,7 @@ use coracle::{
     client::{Client, ClientOptions, Credentials},
     level::{Error, Level},
 };
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 pub(crate) use self::{
@@ -47,7 +48,7 @@ impl User {
 }
 
 /// The reason why a request has no result.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum Failure {
     /// It has had no effect.
     Rejected(String),

@@ -6,11 +6,14 @@ mod commands;
 mod counters;
 mod expiry;
 mod history;
+mod ledgers;
 mod locks;
 mod messages;
 mod monitor;
 mod queue;
+mod ranges;
 mod space;
+mod tables;
 mod values;
 mod watches;
 
@@ -24,6 +27,7 @@ use std::{
 };
 
 use anyhow::Result;
+use clap::ValueEnum;
 use coracle::level::Level;
 use fastrand::Rng;
 use parking_lot::{Condvar, Mutex};
@@ -48,9 +52,9 @@ pub(crate) trait Workload: Sync {
 }
 
 /// The workloads, in the order of their checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Name {
-    /// Comes first, because it needs an idle cluster.
+    // Comes first, because it needs an idle cluster.
     Expiry,
     Values,
     History,
@@ -59,6 +63,9 @@ pub(crate) enum Name {
     Counters,
     Commands,
     Bank,
+    Tables,
+    Ranges,
+    Ledgers,
     Locks,
     Monitor,
     Access,
@@ -74,12 +81,13 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         Access if !shape.has_users => false,
         // Its data would fill the store for good.
         Commands if shape.may_be_full() => false,
+        Ranges if !shape.has_etcd => false,
+        // A second store with the usual limits does not fit on the disk.
+        Ledgers if !shape.has_small_limits || shape.profile == Profile::FullDisks => false,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         name => rng.u8(..100) < percent || *name == main,
     };
-    let all =
-        [Expiry, Values, History, Watches, Messages, Counters, Commands, Bank, Locks, Monitor, Access, Queue, Space];
-    all.into_iter().filter(is_chosen).collect()
+    Name::value_variants().iter().copied().filter(is_chosen).collect()
 }
 
 pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box<dyn Workload>> {
@@ -92,6 +100,9 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Counters => Box::new(counters::Counters),
         Name::Commands => Box::new(commands::Commands::start(clients)?),
         Name::Bank => Box::new(bank::Bank::open(clients)),
+        Name::Tables => Box::new(tables::Tables),
+        Name::Ranges => Box::new(ranges::Ranges),
+        Name::Ledgers => Box::<ledgers::Ledgers>::default(),
         Name::Locks => Box::<locks::Locks>::default(),
         Name::Monitor => Box::<monitor::Monitor>::default(),
         Name::Access => Box::new(access::Access),

@@ -1,0 +1,159 @@
+//! The requests that the application executes on one of its groups.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use coracle::{
+    AppliedError, Consistency, Detail, GroupState, Node, Observation, Reply, RequestError, SubscriptionError,
+    core::Index, storage::files,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::Application;
+use crate::{
+    clients::{Failure, Outcome},
+    shape::millis,
+    trace::violation,
+};
+
+/// Time that the application waits for its peers. It is below the clients' timeouts.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// A request. The response is a list of entries, or empty.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum Request {
+    /// Returns the ledger that ends with the new entry.
+    Append(String),
+    /// Like `Append`, but also waits until another member has applied the entry.
+    AppendAndWait(String),
+    /// Returns the ledger, with a linearizable query.
+    Read,
+    /// Returns the ledger, with a stale query after the replica has caught up.
+    CatchUp,
+    /// Returns the entries in the replica's log, and those that follow soon.
+    Follow,
+    /// Returns `TERM LEADER` for each leader that the replica knows now or soon.
+    Observe,
+    /// Sets the member's metadata.
+    Label(String),
+    /// Removes the member, and deletes its replica.
+    Leave,
+    /// Makes the process a voter.
+    Join,
+    /// Deletes the group on all members.
+    Delete,
+    /// Succeeds if the replica is deleted.
+    IsDeleted,
+}
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Failure {
+        match error {
+            RequestError::Unknown => Failure::Unknown(error.to_string()),
+            RequestError::Rejected(_) | RequestError::LowSpace => Failure::Rejected(error.to_string()),
+            _ => violation(format_args!("no fault explains this error: {error}")),
+        }
+    }
+}
+
+fn entries(reply: &Reply) -> Vec<String> {
+    String::from_utf8_lossy(&reply.data).lines().map(str::to_owned).collect()
+}
+
+impl Application {
+    pub(super) async fn execute(&self, group: u64, request: Request) -> Outcome<Vec<String>> {
+        let node = || self.groups.get(group).ok_or_else(|| Failure::Rejected(format!("group {group} is not running")));
+        let done = match request {
+            Request::Append(entry) => return Ok(entries(&node()?.propose(entry).await?)),
+            Request::AppendAndWait(entry) => return append_and_wait(&node()?, entry).await,
+            Request::Read => return Ok(entries(&node()?.query("", Consistency::Linearizable).await?)),
+            Request::CatchUp => return catch_up(&node()?).await,
+            Request::Follow => return Ok(follow(&node()?).await),
+            Request::Observe => return Ok(observe(&node()?).await),
+            Request::Label(text) => label(&node()?, text).await,
+            Request::Leave => self.leave(group).await,
+            Request::Join => self.join(group).await,
+            Request::Delete => self.groups.delete_group(group).await.map_err(Into::into),
+            Request::IsDeleted => self.expect_deleted(group),
+        };
+        done.map(|()| Vec::new()).map_err(|error| Failure::Unknown(format!("{:#}", self.end_after_disk_error(error))))
+    }
+
+    async fn leave(&self, group: u64) -> Result<()> {
+        let _placement = self.placement.try_lock()?;
+        if let Some(node) = self.groups.get(group) {
+            // An earlier attempt may have succeeded.
+            timeout(PATIENCE, node.leave(node.id())).await.ok();
+        }
+        Ok(self.groups.delete_replica(group).await?)
+    }
+
+    async fn join(&self, group: u64) -> Result<()> {
+        let _placement = self.placement.try_lock()?;
+        // A delayed request may have removed the member again.
+        if self.groups.delete_replica(group).await.is_ok() {
+            files::remove(&self.ledger_path(group))?;
+        }
+        let node = match self.groups.get(group) {
+            Some(node) => node,
+            None => self.start(group, |builder| builder.join(&self.others)).await?,
+        };
+        Ok(node.wait_until_voter(node.id(), PATIENCE).await.map(drop)?)
+    }
+
+    fn expect_deleted(&self, group: u64) -> Result<()> {
+        let state = self.state(group);
+        ensure!(state == Some(GroupState::Deleted), "the replica is {state:?}");
+        Ok(())
+    }
+}
+
+async fn append_and_wait(node: &Node, entry: String) -> Outcome<Vec<String>> {
+    let member = node.peers().first().map_or(node.id(), |peer| peer.id);
+    match node.propose_applied_on(member, entry, PATIENCE).await {
+        Ok(reply) => Ok(entries(&reply)),
+        Err(AppliedError::Request(error)) => Err(error.into()),
+        Err(error) => Err(Failure::Unknown(error.to_string())),
+    }
+}
+
+async fn catch_up(node: &Node) -> Outcome<Vec<String>> {
+    node.catch_up().await?;
+    Ok(entries(&node.query("", Consistency::Stale).await?))
+}
+
+async fn follow(node: &Node) -> Vec<String> {
+    let (mut subscription, mut entries) = (node.subscribe(Index(1)), Vec::new());
+    let read = async {
+        while let Some(next) = subscription.next().await {
+            match next {
+                Ok(command) => entries.push(String::from_utf8_lossy(&command.data).into_owned()),
+                Err(SubscriptionError::Compacted { first_available, .. }) if entries.is_empty() => {
+                    subscription = node.subscribe(first_available);
+                }
+                Err(_) => break,
+            }
+        }
+    };
+    timeout(millis(500), read).await.ok();
+    entries
+}
+
+async fn observe(node: &Node) -> Vec<String> {
+    let (mut observer, status) = (node.observe(Detail::Traffic), node.raft_status());
+    let mut leaders = vec![(status.term, status.leader)];
+    let read = async {
+        while let Some(observation) = observer.next().await {
+            if let Observation::LeaderChanged { term, leader } = observation {
+                leaders.push((term, leader));
+            }
+        }
+    };
+    timeout(millis(500), read).await.ok();
+    leaders.into_iter().filter_map(|(term, leader)| Some(format!("{term} {}", leader?))).collect()
+}
+
+async fn label(node: &Node, text: String) -> Result<()> {
+    Ok(node.set_metadata(text, PATIENCE).await?)
+}

@@ -1,0 +1,151 @@
+//! A client alone on a sublevel predicts every result. A copy that its hook writes, and one that it builds from a
+//! watch, end up with the same rows.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use coracle::level::{
+    Error, Level, Result, Sublevel,
+    handle::{SublevelChange, SublevelWatch, WatchEvent},
+};
+use fastrand::Rng;
+use tokio::time::{sleep, timeout};
+
+use super::{Client, Workload};
+use crate::{
+    clients::RECOVERY_TIMEOUT,
+    shape::up_to,
+    trace::{count, violation},
+};
+
+const KEYS: u8 = 6;
+/// The key of a round's last write.
+const LAST: u8 = u8::MAX;
+const STEPS: u32 = 10;
+
+type Table = Sublevel<u8, String>;
+type Rows = BTreeMap<u8, String>;
+
+pub(super) struct Tables;
+
+impl Workload for Tables {
+    fn clients(&self) -> usize {
+        1
+    }
+
+    fn run(&self, client: &mut Client) {
+        // After a failure the rows are no longer known, so each round has its own table.
+        let mut serial = 0;
+        while client.think(3) {
+            serial += 1;
+            let (mut rng, pause_max) = (client.rng.fork(), client.shape().think_time / 2);
+            client.native(async |db| round(db, serial, pause_max, &mut rng).await).ok();
+        }
+    }
+}
+
+fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) {
+    count("table results checked");
+    if found != expected {
+        violation(format_args!("{what} has returned {found:?}, not {expected:?}"));
+    }
+}
+
+async fn round(db: &Level, serial: u32, pause_max: Duration, rng: &mut Rng) -> Result<()> {
+    let tables: Table = db.sublevel("tables")?;
+    let (plain, copy): (Table, Table) =
+        (tables.sublevel(format!("{serial}"))?, tables.sublevel(format!("{serial}-copy"))?);
+    let target = copy.clone();
+    let table = plain.clone().before_write(move |write, batch| match write.value()? {
+        Some(value) => batch.sublevel(&target).put(write.key()?, value).map(drop),
+        None => batch.sublevel(&target).del(write.key()?).map(drop),
+    });
+    let (mut watch, mut rows) = (table.watch(..).await?, Rows::new());
+    for number in 0..STEPS {
+        write(db, &table, &mut rows, number.to_string(), rng).await?;
+        read(if rng.bool() { &table } else { &copy }, &rows, rng).await?;
+        sleep(up_to(rng, pause_max)).await;
+    }
+    table.put(LAST, "").await?;
+    let watched = timeout(RECOVERY_TIMEOUT * 2, replay(&mut watch)).await;
+    expect("a watch", watched.unwrap_or_else(|_| violation("a watch has missed the last write"))?, rows.clone());
+    for table in [plain, copy] {
+        expect("clear", table.clear(..).await?, rows.len() as u64 + 1);
+    }
+    Ok(())
+}
+
+async fn write(db: &Level, table: &Table, rows: &mut Rows, value: String, rng: &mut Rng) -> Result<()> {
+    let key = rng.u8(..KEYS);
+    let is_put = match rng.u8(..8) {
+        0 => table.del(key).await.map(|_| rows.remove(&key)).map(|_| false)?,
+        1 => {
+            let is_put = table.put_if_absent(key, value.clone()).await?.is_some();
+            expect("put_if_absent", is_put, !rows.contains_key(&key));
+            is_put
+        }
+        2 => {
+            let expected = rng.choice(rows.values()).cloned().unwrap_or_default();
+            let is_put = table.compare_and_swap(key, expected.clone(), value.clone()).await?.is_some();
+            expect("compare_and_swap", is_put, rows.get(&key) == Some(&expected));
+            is_put
+        }
+        3 => {
+            let (limit, is_reverse) = (rng.u32(..3), rng.bool());
+            let clear = table.clear(key..).limit(limit);
+            let clear = if rng.bool() { clear.at(&db.snapshot().await?) } else { clear };
+            let keys = ordered(rows.range(key..).map(|(key, _)| *key), is_reverse, limit);
+            expect("clear", if is_reverse { clear.reverse() } else { clear }.await?, keys.len() as u64);
+            rows.retain(|key, _| !keys.contains(key));
+            false
+        }
+        _ => table.put(key, value.clone()).await.map(|_| true)?,
+    };
+    if is_put {
+        rows.insert(key, value);
+    }
+    Ok(())
+}
+
+async fn read(table: &Table, rows: &Rows, rng: &mut Rng) -> Result<()> {
+    let key = rng.u8(..KEYS);
+    match rng.u8(..5) {
+        0 => expect("get", table.get(key).await?.as_ref(), rows.get(&key)),
+        1 => expect("count", table.count(key..).await?, rows.range(key..).count() as u64),
+        2 => {
+            let expected = (0..KEYS).map(|key| rows.contains_key(&key)).collect();
+            expect("contains_many", table.contains_many(0..KEYS).await?, expected);
+        }
+        3 => {
+            let mut scan = table.scan(..).keys();
+            scan.seek(key);
+            expect("seek", scan.next().await.transpose()?, rows.range(key..).next().map(|(key, _)| *key));
+        }
+        _ => {
+            let (limit, is_reverse) = (rng.u32(1..5), rng.bool());
+            let scan = table.scan(key..).limit(limit.into());
+            let expected = ordered(rows.clone().split_off(&key).into_iter(), is_reverse, limit);
+            expect("scan", if is_reverse { scan.reverse() } else { scan }.collect_all().await?, expected);
+        }
+    }
+    Ok(())
+}
+
+fn ordered<T>(items: impl DoubleEndedIterator<Item = T>, is_reverse: bool, limit: u32) -> Vec<T> {
+    if is_reverse { items.rev().take(limit as usize).collect() } else { items.take(limit as usize).collect() }
+}
+
+/// Returns the rows that a watch shows before the round's last write.
+async fn replay(watch: &mut SublevelWatch<u8, String>) -> Result<Rows> {
+    let mut rows = Rows::new();
+    while rows.remove(&LAST).is_none() {
+        let WatchEvent::Changes(changes) = watch.next_event().await.ok_or(Error::Closed)?? else { continue };
+        for change in changes.changes {
+            match change {
+                SublevelChange::Put { key, value } => rows.insert(key, value),
+                SublevelChange::Deleted { key } => rows.remove(&key),
+                other => violation(format_args!("a watch reports {other:?} for a key without an expiry")),
+            };
+        }
+    }
+    Ok(rows)
+}
