@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, fs,
+    env, fs, iter,
     num::NonZero,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
 use coracle::storage::simulation::Bug;
 use fastrand::Rng;
@@ -34,8 +34,9 @@ const CPU_SECONDS_MAX: u64 = 600;
 /// for a core.
 const SECONDS_MAX: u32 = 3000;
 const SEEDS: u64 = 100;
-const SEEDS_MAX: usize = 1_000_000;
 const SEEDS_FOR_BUGS: u64 = 400;
+/// Number of consecutive skipped seeds after which no more are expected.
+const SKIPS_MAX: usize = 10_000;
 const TRACES: &str = "target/sim";
 
 /// Simulate complete servers and their clients in virtual time with random faults, and check every response
@@ -60,6 +61,9 @@ struct Options {
     /// Skip the seeds that do not run this workload
     #[arg(long, value_enum, conflicts_with_all = ["seed", "bugs"])]
     workload: Option<Name>,
+    /// Skip the seeds that run only the same workloads as earlier ones
+    #[arg(long, conflicts_with_all = ["seed", "bugs", "workload"])]
+    each_workload: bool,
     /// Number of seeds to run in parallel [default: one per core]
     #[arg(long)]
     jobs: Option<NonZero<usize>>,
@@ -77,6 +81,18 @@ struct Options {
 impl Options {
     fn shape(&self, seed: u64) -> Shape {
         Shape::new(&mut Rng::with_seed(seed), self.profile)
+    }
+
+    fn wanted_seeds(&self) -> impl Iterator<Item = u64> {
+        let (mut seeds, mut covered) = (self.from..=u64::MAX, BTreeSet::new());
+        iter::from_fn(move || {
+            seeds.by_ref().take(SKIPS_MAX).find(|seed| {
+                let (workloads, before) = (self.shape(*seed).workloads, covered.len());
+                covered.extend(workloads.iter().copied());
+                self.workload.is_none_or(|name| workloads.contains(&name))
+                    && (!self.each_workload || covered.len() > before)
+            })
+        })
     }
 }
 
@@ -155,10 +171,7 @@ fn in_parallel(options: &Options, work: impl Fn(usize) -> Result<()> + Sync) -> 
 fn run_seeds(options: &Options) -> Result<Tally> {
     let seeds = options.seeds.unwrap_or(if options.minutes.is_some() { u64::MAX } else { SEEDS });
     let end = options.minutes.map(|minutes| Instant::now() + Duration::from_secs(minutes.saturating_mul(60)));
-    let is_wanted = |seed: &u64| options.workload.is_none_or(|name| options.shape(*seed).workloads.contains(&name));
-    // The limit ends the search for a workload that the profile never runs.
-    let seeds = (options.from..=u64::MAX).take(SEEDS_MAX).filter(is_wanted).take(seeds as usize);
-    let (seeds, tally) = (Mutex::new(seeds), Mutex::new(Tally::default()));
+    let (seeds, tally) = (Mutex::new(options.wanted_seeds().take(seeds as usize)), Mutex::new(Tally::default()));
     let work = |job: usize| -> Result<()> {
         while end.is_none_or(|end| Instant::now() < end) && (options.keep_going || tally.lock().failures.is_empty()) {
             let Some(seed) = seeds.lock().next() else { break };
@@ -182,6 +195,7 @@ fn run_seeds(options: &Options) -> Result<Tally> {
 fn report(options: &Options) -> Result<bool> {
     let began = Instant::now();
     let Tally { seeds, counts, failures } = run_seeds(options)?;
+    ensure!(seeds > 0, "no seed matches these options");
     counts.iter().for_each(|(name, count)| println!("{count:>10}  {name}"));
     let count = |name: &str| counts.get(name).copied().unwrap_or(0);
     let per_minute = |count: u64| (count as f64 * 60.0 / began.elapsed().as_secs_f64()).round();

@@ -25,7 +25,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn open(group: u64, path: PathBuf) -> Result<External<Ledger>> {
-        // The previous process may have ended just before this sync.
+        // The previous process may have crashed just before this sync.
         path.parent().map(files::sync_dir).transpose()?;
         let stored = files::read(&path)?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?;
         let (position, text) = stored.unwrap_or_default();

@@ -6,6 +6,7 @@ mod ledger;
 mod requests;
 
 use std::{
+    collections::BTreeMap,
     net::{Ipv4Addr, SocketAddrV4},
     path::PathBuf,
     sync::Arc,
@@ -22,15 +23,15 @@ use tokio::{
 
 use self::ledger::Ledger;
 pub(crate) use self::requests::Request;
-use crate::{node::Arguments, os::Host, shape::millis, trace::note};
+use crate::{node::Arguments, os::Host, shape::millis};
 
 /// A group whose members never change.
 pub(crate) const STEADY: u64 = 1;
 /// A group that members leave and join again.
-pub(crate) const MOVING: u64 = 2;
+pub(crate) const REJOINED: u64 = 2;
 /// A group that is deleted.
-pub(crate) const DOOMED: u64 = 3;
-pub(crate) const GROUPS: [u64; 3] = [STEADY, MOVING, DOOMED];
+pub(crate) const DELETED: u64 = 3;
+pub(crate) const GROUPS: [u64; 3] = [STEADY, REJOINED, DELETED];
 
 pub(crate) fn address(host: Host) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9790)
@@ -45,8 +46,8 @@ struct Application {
     disk: PathBuf,
     /// The peer addresses of all other hosts.
     others: Vec<String>,
-    /// Held while a replica is added or deleted.
-    placement: Mutex<()>,
+    /// Held for a group while its replica is started or deleted.
+    placement: BTreeMap<u64, Mutex<()>>,
     /// Receives the errors that end the process.
     failures: mpsc::UnboundedSender<Error>,
 }
@@ -59,7 +60,8 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
     let groups = if *is_embedded { builder } else { builder.runtime(Handle::current()) }.open().await?;
     let others = (1..=shape.nodes).filter(|other| other != host).map(peer_address).collect();
     let (failures, mut failed) = mpsc::unbounded_channel();
-    let application = Arc::new(Application { groups, disk: disk.clone(), others, placement: Mutex::new(()), failures });
+    let placement = GROUPS.map(|group| (group, Mutex::new(()))).into();
+    let application = Arc::new(Application { groups, disk: disk.clone(), others, placement, failures });
     for group in GROUPS {
         tokio::spawn(application.clone().resume(group));
     }
@@ -98,25 +100,23 @@ impl Application {
 
     /// Bootstraps a new group, or starts one that this process already has.
     async fn resume(self: Arc<Self>, group: u64) {
+        let _placement = self.placement[&group].lock().await;
         let started = match self.state(group) {
             None => self.start(group, |builder| builder.peers(&self.others)).await,
             Some(GroupState::Stopped) => self.start(group, |builder| builder).await,
             Some(_) => return,
         };
         if let Err(error) = started {
-            note(format_args!("group {group} has not started: {error:#}"));
+            self.failures.send(error.context(format!("group {group} has not started"))).ok();
         }
     }
 
     async fn start(&self, group: u64, configure: impl FnOnce(GroupBuilder) -> GroupBuilder) -> Result<Node> {
-        let start = async {
-            let builder = self.groups.group(group).state_machine(Ledger::open(group, self.ledger_path(group))?);
-            let builder = builder.keep_running().hibernate_after(Some(millis(300))).options(|options| {
-                (options.replica.log_entries_max, options.replica.log_entries_kept) = (12, 6);
-            });
-            Ok(configure(builder).start().await?)
-        };
-        let node = start.await.map_err(|error| self.end_after_disk_error(error))?;
+        let builder = self.groups.group(group).state_machine(Ledger::open(group, self.ledger_path(group))?);
+        let builder = builder.keep_running().hibernate_after(Some(millis(300))).options(|options| {
+            (options.replica.log_entries_max, options.replica.log_entries_kept) = (12, 6);
+        });
+        let node = configure(builder).start().await?;
         let (watched, failures) = (node.clone(), self.failures.clone());
         tokio::spawn(async move {
             let reason = watched.stopped().await;
@@ -125,13 +125,5 @@ impl Application {
             }
         });
         Ok(node)
-    }
-
-    /// Ends the process if `error` shows that the store has failed. Returns the error.
-    fn end_after_disk_error(&self, error: Error) -> Error {
-        if format!("{error:#}").contains("Input/output error") {
-            self.failures.send(anyhow!("{error:#}")).ok();
-        }
-        error
     }
 }

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use coracle::{
-    AppliedError, Consistency, Detail, GroupState, Node, Observation, Reply, RequestError, SubscriptionError,
-    core::Index, storage::files,
+    Consistency, Detail, Node, Observation, Reply, RequestError, SubscriptionError, core::Index, storage::files,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -14,37 +13,41 @@ use super::Application;
 use crate::{
     clients::{Failure, Outcome},
     shape::millis,
-    trace::violation,
+    trace::{count, violation},
 };
 
 /// Time that the application waits for its peers. It is below the clients' timeouts.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request. The response is a list of entries, or empty.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum Request {
     /// Returns the ledger that ends with the new entry.
     Append(String),
-    /// Like `Append`, but also waits until another member has applied the entry.
+    /// Like `Append`, but also waits until all members have applied the entry.
     AppendAndWait(String),
+    /// Returns the replica's own ledger.
+    ReadStale,
     /// Returns the ledger, with a linearizable query.
     Read,
     /// Returns the ledger, with a stale query after the replica has caught up.
     CatchUp,
     /// Returns the entries in the replica's log, and those that follow soon.
-    Follow,
+    Subscribe,
     /// Returns `TERM LEADER` for each leader that the replica knows now or soon.
     Observe,
+    /// Returns the metadata of all members.
+    Metadata,
     /// Sets the member's metadata.
-    Label(String),
+    SetMetadata(String),
     /// Removes the member, and deletes its replica.
     Leave,
     /// Makes the process a voter.
     Join,
     /// Deletes the group on all members.
     Delete,
-    /// Succeeds if the replica is deleted.
-    IsDeleted,
+    /// Returns the replica's [`GroupState`](coracle::GroupState), if it has one.
+    State,
 }
 
 impl From<RequestError> for Failure {
@@ -64,33 +67,43 @@ fn entries(reply: &Reply) -> Vec<String> {
 impl Application {
     pub(super) async fn execute(&self, group: u64, request: Request) -> Outcome<Vec<String>> {
         let node = || self.groups.get(group).ok_or_else(|| Failure::Rejected(format!("group {group} is not running")));
+        if node().is_ok_and(|node| node.is_hibernating()) {
+            count("requests to hibernating groups");
+        }
         let done = match request {
             Request::Append(entry) => return Ok(entries(&node()?.propose(entry).await?)),
             Request::AppendAndWait(entry) => return append_and_wait(&node()?, entry).await,
             Request::Read => return Ok(entries(&node()?.query("", Consistency::Linearizable).await?)),
+            Request::ReadStale => return Ok(entries(&node()?.query("", Consistency::Stale).await?)),
             Request::CatchUp => return catch_up(&node()?).await,
-            Request::Follow => return Ok(follow(&node()?).await),
+            Request::Subscribe => return Ok(subscribe(&node()?).await),
             Request::Observe => return Ok(observe(&node()?).await),
-            Request::Label(text) => label(&node()?, text).await,
+            Request::Metadata => return Ok(metadata(&node()?)),
+            Request::State => return Ok(vec![format!("{:?}", self.state(group))]),
+            Request::SetMetadata(text) => node()?.set_metadata(text, PEER_TIMEOUT).await.map_err(Into::into),
             Request::Leave => self.leave(group).await,
             Request::Join => self.join(group).await,
-            Request::Delete => self.groups.delete_group(group).await.map_err(Into::into),
-            Request::IsDeleted => self.expect_deleted(group),
+            Request::Delete => self.delete(group).await,
         };
-        done.map(|()| Vec::new()).map_err(|error| Failure::Unknown(format!("{:#}", self.end_after_disk_error(error))))
+        let Err(error) = done else { return Ok(Vec::new()) };
+        let text = format!("{error:#}");
+        if text.contains("Input/output error") {
+            self.failures.send(error).ok();
+        }
+        Err(Failure::Unknown(text))
     }
 
     async fn leave(&self, group: u64) -> Result<()> {
-        let _placement = self.placement.try_lock()?;
+        let _placement = self.placement[&group].try_lock()?;
         if let Some(node) = self.groups.get(group) {
             // An earlier attempt may have succeeded.
-            timeout(PATIENCE, node.leave(node.id())).await.ok();
+            timeout(PEER_TIMEOUT, node.leave(node.id())).await.ok();
         }
         Ok(self.groups.delete_replica(group).await?)
     }
 
     async fn join(&self, group: u64) -> Result<()> {
-        let _placement = self.placement.try_lock()?;
+        let _placement = self.placement[&group].try_lock()?;
         // A delayed request may have removed the member again.
         if self.groups.delete_replica(group).await.is_ok() {
             files::remove(&self.ledger_path(group))?;
@@ -99,23 +112,27 @@ impl Application {
             Some(node) => node,
             None => self.start(group, |builder| builder.join(&self.others)).await?,
         };
-        Ok(node.wait_until_voter(node.id(), PATIENCE).await.map(drop)?)
+        Ok(node.wait_until_voter(node.id(), PEER_TIMEOUT).await.map(drop)?)
     }
 
-    fn expect_deleted(&self, group: u64) -> Result<()> {
-        let state = self.state(group);
-        ensure!(state == Some(GroupState::Deleted), "the replica is {state:?}");
-        Ok(())
+    async fn delete(&self, group: u64) -> Result<()> {
+        let _placement = self.placement[&group].try_lock()?;
+        Ok(self.groups.delete_group(group).await?)
     }
 }
 
 async fn append_and_wait(node: &Node, entry: String) -> Outcome<Vec<String>> {
-    let member = node.peers().first().map_or(node.id(), |peer| peer.id);
-    match node.propose_applied_on(member, entry, PATIENCE).await {
-        Ok(reply) => Ok(entries(&reply)),
-        Err(AppliedError::Request(error)) => Err(error.into()),
-        Err(error) => Err(Failure::Unknown(error.to_string())),
+    let reply = node.propose(entry).await?;
+    for member in node.peers().iter().map(|peer| peer.id).chain([node.id()]) {
+        let applied = node.wait_until_applied(member, reply.index, PEER_TIMEOUT).await;
+        applied.map_err(|error| Failure::Unknown(error.to_string()))?;
     }
+    Ok(entries(&reply))
+}
+
+fn metadata(node: &Node) -> Vec<String> {
+    let members = &node.raft_status().membership.nodes;
+    members.iter().map(|member| String::from_utf8_lossy(&member.metadata).into_owned()).collect()
 }
 
 async fn catch_up(node: &Node) -> Outcome<Vec<String>> {
@@ -123,7 +140,7 @@ async fn catch_up(node: &Node) -> Outcome<Vec<String>> {
     Ok(entries(&node.query("", Consistency::Stale).await?))
 }
 
-async fn follow(node: &Node) -> Vec<String> {
+async fn subscribe(node: &Node) -> Vec<String> {
     let (mut subscription, mut entries) = (node.subscribe(Index(1)), Vec::new());
     let read = async {
         while let Some(next) = subscription.next().await {
@@ -152,8 +169,4 @@ async fn observe(node: &Node) -> Vec<String> {
     };
     timeout(millis(500), read).await.ok();
     leaders.into_iter().filter_map(|(term, leader)| Some(format!("{term} {}", leader?))).collect()
-}
-
-async fn label(node: &Node, text: String) -> Result<()> {
-    Ok(node.set_metadata(text, PATIENCE).await?)
 }

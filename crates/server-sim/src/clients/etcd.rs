@@ -81,7 +81,7 @@ impl Etcd {
         Ok(self.clients.block_on(self.client.call(path, request))?)
     }
 
-    /// Logs in at the JSON gateway, and calls a method there.
+    /// Authenticates at the JSON gateway, and calls a method there.
     pub(crate) fn post(&self, path: &str, request: &Value) -> Outcome<Value> {
         let login = self.clients.secret(self.user).map(|password| json!({ "name": self.user.0, "password": password }));
         let session = login.map(|login| self.post_with("", "auth/authenticate", &login)).transpose()?;

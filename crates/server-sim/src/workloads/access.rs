@@ -1,7 +1,9 @@
 //! No request succeeds without the rights for it, at any moment in a node's life.
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use coracle::level::{KeyRange, ReadAt};
 use coracle_etcd::pb;
+use serde_json::json;
 
 use super::{Client, Workload};
 use crate::{
@@ -60,6 +62,10 @@ fn native(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
 fn etcd(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
     let host = client.any_host();
     let etcd = Etcd::connect(&client.clients, user, host)?;
+    if client.rng.u8(..4) == 0 {
+        let request = json!({ "key": BASE64_STANDARD.encode(KEY), "serializable": true });
+        return etcd.post(if is_write { "kv/put" } else { "kv/range" }, &request).map(drop);
+    }
     if is_write {
         return etcd.put(KEY, "1", 0).map(drop);
     }

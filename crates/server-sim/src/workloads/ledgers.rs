@@ -6,6 +6,7 @@ use std::{
     thread::sleep,
 };
 
+use anyhow::{Result, ensure};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -15,9 +16,9 @@ use tokio::{
 
 use super::{Client, Workload};
 use crate::{
-    application::{self, DOOMED, GROUPS, MOVING, Request, STEADY},
+    application::{self, DELETED, GROUPS, REJOINED, Request, STEADY},
     clients::{Clients, Failure, Outcome, eventually},
-    os::Host,
+    os::{self, Host},
     shape::{pick, up_to},
     trace::{count, note, violation},
 };
@@ -44,25 +45,23 @@ impl Workload for Ledgers {
 
     fn run(&self, client: &mut Client) {
         match client.number {
-            0 => move_replicas(client),
-            1 => delete_group(client),
+            0 => leave_and_rejoin(client),
+            1 => self.delete_group(client),
             _ => self.use_ledgers(client),
         }
     }
 
     fn check(&self, client: &mut Client) {
         let (clients, hosts) = (&client.clients, 1..=client.shape().nodes);
-        hosts.clone().for_each(|host| insist(clients, host, MOVING, &Request::Join));
-        for host in hosts {
-            insist(clients, host, DOOMED, &Request::IsDeleted);
-            insist(clients, host, STEADY, &Request::Label(format!("host {host}")));
-            for group in [STEADY, MOVING] {
-                let mut serial = 0;
-                eventually("a ledger is written and read", || {
-                    serial += 1;
-                    self.send(clients, host, group, &Request::AppendAndWait(format!("last/{host}/{serial}")))?;
-                    Ok(self.send(clients, host, group, &Request::Read)?)
-                });
+        for host in hosts.clone() {
+            retry(clients, host, REJOINED, &Request::Join);
+            retry(clients, host, STEADY, &Request::SetMetadata(format!("host {host}")));
+        }
+        for host in hosts.clone() {
+            wait_for(clients, host, DELETED, &Request::State, "Some(Deleted)");
+            wait_for(clients, host, STEADY, &Request::Metadata, &format!("host {}", host % hosts.end() + 1));
+            for group in [STEADY, REJOINED] {
+                eventually("a ledger is written and read", || self.write_and_read(clients, host, group));
             }
         }
         for (group, seen) in &*self.0.lock() {
@@ -74,6 +73,29 @@ impl Workload for Ledgers {
 }
 
 impl Ledgers {
+    /// Appends an entry, which every replica's state and the log must then have.
+    fn write_and_read(&self, clients: &Clients, host: Host, group: u64) -> Result<()> {
+        let (entry, other) = (format!("last/{:?}", os::now()), host % clients.shape.nodes + 1);
+        self.send(clients, host, group, &Request::AppendAndWait(entry.clone()))?;
+        // A replica of the other group may not be a member just now.
+        if group == STEADY && !self.send(clients, other, group, &Request::ReadStale)?.contains(&entry) {
+            violation(format_args!("n{other} lacks {entry}, which it has reported as applied"));
+        }
+        ensure!(self.send(clients, host, group, &Request::Subscribe)?.contains(&entry), "the log lacks {entry}");
+        Ok(self.send(clients, host, group, &Request::Read).map(drop)?)
+    }
+
+    fn delete_group(&self, client: &mut Client) {
+        sleep(client.clients.shape.duration - up_to(&mut client.rng, client.clients.shape.duration));
+        let host = client.any_host();
+        retry(&client.clients, host, DELETED, &Request::Delete);
+        for host in 1..=client.shape().nodes {
+            if self.send(&client.clients, host, DELETED, &Request::Append(format!("late/{host}"))).is_ok() {
+                violation(format_args!("n{host} has accepted an entry for a deleted group"));
+            }
+        }
+    }
+
     fn use_ledgers(&self, client: &mut Client) {
         let mut serial = 0;
         while client.think(1) {
@@ -81,11 +103,12 @@ impl Ledgers {
             let entry = format!("{}/{serial}", client.number);
             let request = match client.rng.u8(..14) {
                 0 => Request::AppendAndWait(entry),
-                1 | 2 => Request::Read,
+                1 => Request::Read,
+                2 => Request::ReadStale,
                 3 => Request::CatchUp,
-                4 => Request::Follow,
+                4 => Request::Subscribe,
                 5 => Request::Observe,
-                6 => Request::Label(entry),
+                6 => Request::SetMetadata(entry),
                 _ => Request::Append(entry),
             };
             let (host, group) = (client.any_host(), pick(&mut client.rng, &GROUPS));
@@ -94,7 +117,7 @@ impl Ledgers {
     }
 
     /// Sends a request, and compares its response with all earlier ones.
-    fn send(&self, clients: &Clients, host: Host, group: u64, request: &Request) -> Outcome<()> {
+    fn send(&self, clients: &Clients, host: Host, group: u64, request: &Request) -> Outcome<Vec<String>> {
         let len_before = self.0.lock().entry(group).or_default().len;
         let response = call(clients, host, group, request);
         let mut all = self.0.lock();
@@ -107,7 +130,8 @@ impl Ledgers {
                 seen.rejected.insert(entry.clone())
             }
             (Request::Read | Request::CatchUp, Ok(ledger)) => seen.add_ledger(ledger, len_before),
-            (Request::Follow, Ok(entries)) => seen.add_run(entries),
+            (Request::ReadStale, Ok(ledger)) => seen.add_ledger(ledger, 0),
+            (Request::Subscribe, Ok(entries)) => seen.add_run(entries),
             (Request::Observe, Ok(leaders)) => {
                 let mut leaders = leaders.iter().filter_map(|text| text.split_once(' '));
                 leaders.all(|(term, leader)| add(&mut seen.leaders, term, leader))
@@ -117,7 +141,7 @@ impl Ledgers {
         if !is_consistent {
             violation(format_args!("{request:?} on group {group} with {len_before} entries has returned {response:?}"));
         }
-        response.map(|_| count("ledger responses checked"))
+        response.inspect(|_| count("ledger responses checked"))
     }
 }
 
@@ -140,26 +164,29 @@ fn add(facts: &mut BTreeMap<String, String>, key: &str, value: &str) -> bool {
     facts.entry(key.to_owned()).or_insert_with(|| value.to_owned()) == value
 }
 
-fn move_replicas(client: &mut Client) {
+fn leave_and_rejoin(client: &mut Client) {
     while client.think(8) {
         let host = client.any_host();
-        insist(&client.clients, host, MOVING, &Request::Leave);
+        retry(&client.clients, host, REJOINED, &Request::Leave);
         client.think(4);
-        insist(&client.clients, host, MOVING, &Request::Join);
-        count("replicas moved");
+        retry(&client.clients, host, REJOINED, &Request::Join);
+        count("replicas rejoined");
     }
 }
 
-fn delete_group(client: &mut Client) {
-    sleep(client.clients.shape.duration - up_to(&mut client.rng, client.clients.shape.duration));
-    let host = client.any_host();
-    insist(&client.clients, host, DOOMED, &Request::Delete);
-}
-
 /// Repeats a request until it succeeds.
-fn insist(clients: &Clients, host: Host, group: u64, request: &Request) {
+fn retry(clients: &Clients, host: Host, group: u64, request: &Request) {
     eventually(&format!("{request:?} succeeds for group {group} at n{host}"), || {
         Ok(call(clients, host, group, request)?)
+    });
+}
+
+/// Repeats a request until its response contains `expected`.
+fn wait_for(clients: &Clients, host: Host, group: u64, request: &Request, expected: &str) {
+    eventually(&format!("{request:?} returns {expected} for group {group} at n{host}"), || {
+        let response = call(clients, host, group, request)?;
+        ensure!(response.iter().any(|it| it == expected), "it returns {response:?}");
+        Ok(())
     });
 }
 

@@ -52,7 +52,7 @@ pub(crate) trait Workload: Sync {
 }
 
 /// The workloads, in the order of their checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Name {
     // Comes first, because it needs an idle cluster.
     Expiry,
@@ -79,11 +79,13 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     let (main, percent) = (pick(rng, &[History, History, Values, Watches, Commands]), pick(rng, &[10, 25, 25, 70]));
     let is_chosen = |name: &Name| match name {
         Access if !shape.has_users => false,
-        // Its data would fill the store for good.
-        Commands if shape.may_be_full() => false,
+        // Their data would fill the store for good, or their checks need room.
+        Commands | Tables | Ranges if shape.may_be_full() => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
         Ledgers if !shape.has_small_limits || shape.profile == Profile::FullDisks => false,
+        // It excludes two faults, so it runs less often.
+        Ledgers => rng.u8(..200) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         name => rng.u8(..100) < percent || *name == main,
     };

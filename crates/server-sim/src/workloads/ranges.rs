@@ -1,6 +1,11 @@
 //! An etcd client alone on a prefix predicts every comparison and every sorted range, also through the JSON gateway.
 
-use std::{cmp::Ordering, collections::BTreeMap, thread::sleep, time::Duration};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+    thread::sleep,
+    time::Duration,
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -15,7 +20,7 @@ use serde_json::json;
 
 use super::{Client, Workload};
 use crate::{
-    clients::{Etcd, Outcome, prefix_end},
+    clients::{Etcd, Outcome, eventually, prefix_end},
     shape::{pick, up_to},
     trace::{count, violation},
 };
@@ -31,15 +36,20 @@ impl Workload for Ranges {
     }
 
     fn run(&self, client: &mut Client) {
-        // After a failure the keys are no longer known, so each round has its own prefix.
-        let mut serial = 0;
         while client.think(3) {
-            serial += 1;
-            let (prefix, rng) = (format!("ranges/{serial}/"), client.rng.fork());
-            let pause_max = client.shape().think_time / 2;
-            client.etcd(|etcd| Round { etcd, prefix, keys: BTreeMap::new(), rng }.run(pause_max)).ok();
+            round(client, client.shape().think_time / 2).ok();
         }
     }
+
+    fn check(&self, client: &mut Client) {
+        eventually("ranges are written and read", || Ok(round(client, Duration::ZERO)?));
+    }
+}
+
+/// Uses a new prefix, because the keys are no longer known after a failure.
+fn round(client: &mut Client, pause_max: Duration) -> Outcome<()> {
+    let (prefix, rng) = (format!("ranges/{}/", client.rng.u64(..)), client.rng.fork());
+    client.etcd(|etcd| Round { etcd, prefix, keys: BTreeMap::new(), rng }.run(pause_max))
 }
 
 struct Round<'a> {
@@ -55,9 +65,9 @@ fn operations(request: Request) -> Vec<pb::RequestOp> {
 
 impl Round<'_> {
     fn run(mut self, pause_max: Duration) -> Outcome<()> {
-        for _ in 0..STEPS {
+        for step in 1..=STEPS {
             self.write()?;
-            if self.rng.u8(..4) == 0 { self.read_json() } else { self.read_sorted() }?;
+            if step % 4 == 0 { self.read_json() } else { self.read_sorted() }?;
             count("ranges checked");
             sleep(up_to(&mut self.rng, pause_max));
         }
@@ -156,7 +166,8 @@ impl Round<'_> {
             self.keys.get(&found.key) == Some(found) && compare(found, expected) == Ordering::Equal
         };
         let expected = (sorted.len(), sorted.len() < self.keys.len(), self.keys.len() as i64);
-        if (kvs.len(), more, count) != expected || !kvs.iter().zip(&sorted).all(is_expected) {
+        let is_distinct = kvs.iter().map(|it| &it.key).collect::<BTreeSet<_>>().len() == kvs.len();
+        if (kvs.len(), more, count) != expected || !is_distinct || !kvs.iter().zip(&sorted).all(is_expected) {
             violation(format_args!("{request:?} has returned {kvs:?}, {more} and {count} for {:?}", self.keys));
         }
         Ok(())

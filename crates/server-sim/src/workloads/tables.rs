@@ -1,5 +1,5 @@
-//! A client alone on a sublevel predicts every result. A copy that its hook writes, and one that it builds from a
-//! watch, end up with the same rows.
+//! A client alone on a sublevel predicts every result. A copy that its hook writes has the same rows, and a
+//! watch shows every state.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Client, Workload};
 use crate::{
-    clients::RECOVERY_TIMEOUT,
+    clients::{RECOVERY_TIMEOUT, eventually},
     shape::up_to,
     trace::{count, violation},
 };
@@ -33,13 +33,15 @@ impl Workload for Tables {
     }
 
     fn run(&self, client: &mut Client) {
-        // After a failure the rows are no longer known, so each round has its own table.
-        let mut serial = 0;
         while client.think(3) {
-            serial += 1;
             let (mut rng, pause_max) = (client.rng.fork(), client.shape().think_time / 2);
-            client.native(async |db| round(db, serial, pause_max, &mut rng).await).ok();
+            client.native(async |db| round(db, pause_max, &mut rng).await).ok();
         }
+    }
+
+    fn check(&self, client: &mut Client) {
+        let mut rng = client.rng.fork();
+        eventually("a table is used", || Ok(client.native(async |db| round(db, Duration::ZERO, &mut rng).await)?));
     }
 }
 
@@ -50,8 +52,9 @@ fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) {
     }
 }
 
-async fn round(db: &Level, serial: u32, pause_max: Duration, rng: &mut Rng) -> Result<()> {
-    let tables: Table = db.sublevel("tables")?;
+/// Uses a new table, because the rows are no longer known after a failure.
+async fn round(db: &Level, pause_max: Duration, rng: &mut Rng) -> Result<()> {
+    let (tables, serial): (Table, _) = (db.sublevel("tables")?, rng.u64(..));
     let (plain, copy): (Table, Table) =
         (tables.sublevel(format!("{serial}"))?, tables.sublevel(format!("{serial}-copy"))?);
     let target = copy.clone();
@@ -60,14 +63,18 @@ async fn round(db: &Level, serial: u32, pause_max: Duration, rng: &mut Rng) -> R
         None => batch.sublevel(&target).del(write.key()?).map(drop),
     });
     let (mut watch, mut rows) = (table.watch(..).await?, Rows::new());
+    let mut states = vec![Rows::new()];
     for number in 0..STEPS {
         write(db, &table, &mut rows, number.to_string(), rng).await?;
+        states.push(rows.clone());
         read(if rng.bool() { &table } else { &copy }, &rows, rng).await?;
         sleep(up_to(rng, pause_max)).await;
     }
+    expect("the copy", copy.scan(..).collect_all().await?, rows.clone().into_iter().collect());
     table.put(LAST, "").await?;
+    states.dedup();
     let watched = timeout(RECOVERY_TIMEOUT * 2, replay(&mut watch)).await;
-    expect("a watch", watched.unwrap_or_else(|_| violation("a watch has missed the last write"))?, rows.clone());
+    expect("a watch", watched.unwrap_or_else(|_| violation("a watch has missed the last write"))?, states);
     for table in [plain, copy] {
         expect("clear", table.clear(..).await?, rows.len() as u64 + 1);
     }
@@ -77,7 +84,11 @@ async fn round(db: &Level, serial: u32, pause_max: Duration, rng: &mut Rng) -> R
 async fn write(db: &Level, table: &Table, rows: &mut Rows, value: String, rng: &mut Rng) -> Result<()> {
     let key = rng.u8(..KEYS);
     let is_put = match rng.u8(..8) {
-        0 => table.del(key).await.map(|_| rows.remove(&key)).map(|_| false)?,
+        0 => {
+            table.del(key).await?;
+            rows.remove(&key);
+            false
+        }
         1 => {
             let is_put = table.put_if_absent(key, value.clone()).await?.is_some();
             expect("put_if_absent", is_put, !rows.contains_key(&key));
@@ -134,10 +145,11 @@ fn ordered<T>(items: impl DoubleEndedIterator<Item = T>, is_reverse: bool, limit
     if is_reverse { items.rev().take(limit as usize).collect() } else { items.take(limit as usize).collect() }
 }
 
-/// Returns the rows that a watch shows before the round's last write.
-async fn replay(watch: &mut SublevelWatch<u8, String>) -> Result<Rows> {
-    let mut rows = Rows::new();
-    while rows.remove(&LAST).is_none() {
+/// Returns each different state that a watch shows before the round's last write.
+async fn replay(watch: &mut SublevelWatch<u8, String>) -> Result<Vec<Rows>> {
+    let (mut rows, mut states) = (Rows::new(), Vec::new());
+    while !rows.contains_key(&LAST) {
+        states.push(rows.clone());
         let WatchEvent::Changes(changes) = watch.next_event().await.ok_or(Error::Closed)?? else { continue };
         for change in changes.changes {
             match change {
@@ -147,5 +159,6 @@ async fn replay(watch: &mut SublevelWatch<u8, String>) -> Result<Rows> {
             };
         }
     }
-    Ok(rows)
+    states.dedup();
+    Ok(states)
 }
