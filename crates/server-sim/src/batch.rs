@@ -83,6 +83,10 @@ impl Options {
         Shape::new(&mut Rng::with_seed(seed), self.profile)
     }
 
+    fn trace_path(&self, seed: u64) -> String {
+        format!("{TRACES}/server-{seed}{}.trace", self.bug.map(|bug| format!("-{bug:?}")).unwrap_or_default())
+    }
+
     fn wanted_seeds(&self) -> impl Iterator<Item = u64> {
         let (mut seeds, mut covered) = (self.from..=u64::MAX, BTreeSet::new());
         iter::from_fn(move || {
@@ -119,7 +123,7 @@ pub(crate) fn main() -> Result<ExitCode> {
         eprintln!("warning: cannot disable address randomization, so a seed may not replay exactly: {error}");
     }
     if let Some(seed) = options.seed {
-        let (trace, failure) = run_seed(&options, options.bug, seed, std::process::id() as usize)?;
+        let (trace, failure) = run_seed(&options, options.bug, seed, 0)?;
         print!("{trace}");
         return failure.map_or(Ok(ExitCode::SUCCESS), |failure| bail!("seed {seed} failed: {failure}"));
     }
@@ -147,6 +151,8 @@ fn run_seed(options: &Options, bug: Option<Bug>, seed: u64, job: usize) -> Resul
     let parent = if has_room { "/dev/shm".into() } else { env::temp_dir() };
     let folder = tempfile::Builder::new().prefix("coracle-sim-").tempdir_in(parent)?;
     let bug = Bug::ALL.iter().position(|it| Some(*it) == bug).unwrap_or(Bug::ALL.len());
+    // Jobs are pinned to cores by their number, and separate runs should not all choose the first one.
+    let job = job + std::process::id() as usize;
     let settings = format!("{seed:020} {} {bug:03} {job:010} {}", options.profile as u8, folder.path().display());
     let mut command = Command::new("/proc/self/exe");
     command.env_clear().env(CHILD, settings).env("MALLOC_ARENA_MAX", "1").stdin(Stdio::null());
@@ -182,7 +188,7 @@ fn run_seeds(options: &Options) -> Result<Tally> {
                 *tally.counts.entry(name.to_owned()).or_default() += count.parse::<u64>()?;
             }
             if let Some(failure) = failure {
-                fs::create_dir_all(TRACES).and_then(|()| fs::write(format!("{TRACES}/server-{seed}.trace"), trace))?;
+                fs::create_dir_all(TRACES).and_then(|()| fs::write(options.trace_path(seed), trace))?;
                 tally.failures.insert(seed, failure);
             }
         }
@@ -195,7 +201,7 @@ fn run_seeds(options: &Options) -> Result<Tally> {
 fn report(options: &Options) -> Result<bool> {
     let began = Instant::now();
     let Tally { seeds, counts, failures } = run_seeds(options)?;
-    ensure!(seeds > 0, "no seed matches these options");
+    ensure!(seeds > 0, "no seed matches these options; some workloads need another --profile");
     counts.iter().for_each(|(name, count)| println!("{count:>10}  {name}"));
     let count = |name: &str| counts.get(name).copied().unwrap_or(0);
     let per_minute = |count: u64| (count as f64 * 60.0 / began.elapsed().as_secs_f64()).round();
@@ -205,7 +211,7 @@ fn report(options: &Options) -> Result<bool> {
     let bug = options.bug.map(|bug| format!(" --bug {bug:?}")).unwrap_or_default();
     for (seed, failure) in &failures {
         println!("seed {seed} failed: {failure}");
-        println!("  trace:  {TRACES}/server-{seed}.trace");
+        println!("  trace:  {}", options.trace_path(*seed));
         println!("  replay: {} --profile {} --seed {seed}{bug}", program.display(), profile.get_name());
     }
 
@@ -219,7 +225,7 @@ fn find_bugs(options: &Options) -> Result<bool> {
     in_parallel(options, |job| {
         while let Some(bug) = next() {
             let Some((seed, failure)) = find_bug(options, bug, job)? else {
-                println!("{bug:?}: NOT FOUND");
+                println!("{bug:?}: NOT FOUND by any seed that may show it; try more --seeds");
                 are_all_found.store(false, Ordering::Relaxed);
                 continue;
             };

@@ -24,7 +24,7 @@ pub(crate) struct Machine {
     process: Option<(ProcessId, Arc<Control>)>,
     mode: StartMode,
     /// The number of times that the node has changed its peer port.
-    pub(crate) moves: u16,
+    moves: u16,
     /// Whether the disk may have returned an error since the last start.
     pub(crate) may_fail: bool,
 }
@@ -105,13 +105,26 @@ impl Cluster {
                 Ok(admin.leave(member.node_id).await?)
             })
         });
-        if mode == StartMode::Standby {
+        self.add_if_standby(host);
+        Ok(())
+    }
+
+    /// Kills a node, which then starts with a new peer address.
+    pub(crate) fn change_address(&mut self, host: Host) {
+        self.kill(host);
+        self.machine(host).moves += 1;
+        // Until it has received the log, such a node knows no member to announce itself to.
+        self.add_if_standby(host);
+    }
+
+    fn add_if_standby(&mut self, host: Host) {
+        let clients = self.clients.clone();
+        if self.machine(host).mode == StartMode::Standby {
             eventually(&format!("n{host} is added"), || {
                 self.supervise()?;
                 Ok(clients.block_on(clients.native(ADMIN, None).join(&self.peer_address(host), false))?)
             });
         }
-        Ok(())
     }
 
     /// Starts every node that is not running. Fails if one has ended without a cause.

@@ -3,6 +3,7 @@
 use std::{sync::Arc, thread::sleep, time::Duration};
 
 use anyhow::Result;
+use coracle::level::history::HistoryCommand;
 use fastrand::Rng;
 
 use crate::{
@@ -26,6 +27,7 @@ pub(crate) enum Fault {
     Replace,
     Move,
     Isolate,
+    Lag,
     CutLinks,
     LosePackets,
     ResetConnections,
@@ -46,10 +48,10 @@ use Fault::*;
 
 /// Frequent faults are listed more than once.
 #[rustfmt::skip]
-const FAULTS: [Fault; 27] = [
-    Kill, KillAll, PowerCut, PowerCut, PowerCutAll, Restart, Restart, Replace, Move, Isolate, CutLinks, LosePackets,
-    ResetConnections, Stall, SlowThread, SlowThread, SlowThread, DiskError, FlipBit, FillDisk, ClockJump, Transfer,
-    Transfer, Snapshot, Defragment, Verify, Weaken,
+const FAULTS: [Fault; 28] = [
+    Kill, KillAll, PowerCut, PowerCut, PowerCutAll, Restart, Restart, Replace, Move, Isolate, Lag, CutLinks,
+    LosePackets, ResetConnections, Stall, SlowThread, SlowThread, SlowThread, DiskError, FlipBit, FillDisk, ClockJump,
+    Transfer, Transfer, Snapshot, Defragment, Verify, Weaken,
 ];
 
 /// Returns the faults that a seed injects.
@@ -125,14 +127,17 @@ impl Faults<'_> {
                 sleep(outage);
             }
             Restart => self.cluster.terminate(host).map(|()| sleep(outage / 4))?,
-            Move => {
-                self.cluster.kill(host);
-                self.cluster.machine(host).moves += 1;
+            Move => self.cluster.change_address(host),
+            Replace => {
+                self.cluster.replace(host)?;
+                if self.cluster.shape.faults.contains(&Move) && self.rng.bool() {
+                    self.cluster.change_address(host);
+                }
             }
-            Replace => self.cluster.replace(host)?,
+            Lag => self.leave_behind(host),
             Isolate | CutLinks => self.change_links(host, fault == CutLinks, |link| link.down_until = until),
             LosePackets => self.change_links(host, true, |link| link.lossy_until = until),
-            ResetConnections => self.change_links(host, true, |link| link.reset.notify_waiters()),
+            ResetConnections => self.reset_connections(host),
             Stall | SlowThread | ClockJump => self.disturb_process(fault, host, until),
             DiskError => {
                 let operations = self.rng.u32(..30);
@@ -150,6 +155,41 @@ impl Faults<'_> {
             Transfer | Snapshot | Defragment | Verify | Weaken => self.administer(fault, host),
         }
         Ok(())
+    }
+
+    /// Resets some connections again and again, each time while requests are in flight.
+    fn reset_connections(&mut self, host: Host) {
+        for _ in 0..self.rng.u8(1..=5) {
+            self.change_links(host, true, |link| link.reset.notify_waiters());
+            sleep(millis(200));
+            self.pace.burst();
+            sleep(up_to(&mut self.rng, millis(10) + self.cluster.shape.link_delay_max * 8));
+        }
+    }
+
+    /// Makes a node need a snapshot, so quickly that it keeps its clients.
+    fn leave_behind(&mut self, host: Host) {
+        let (others, until) = ((1..=self.cluster.shape.nodes).filter(|other| *other != host), os::now() + millis(900));
+        let links = || others.clone().flat_map(|other| [(host, other), (other, host)]);
+        links().for_each(|hosts| self.network.with_link(hosts, |link| link.down_until = link.down_until.max(until)));
+        self.pace.burst();
+        sleep(millis(400));
+        if self.rng.bool() {
+            self.compact_history(host % self.cluster.shape.nodes + 1);
+        }
+        sleep(millis(100));
+        others.clone().for_each(|other| self.administer(Snapshot, other));
+        sleep(millis(350));
+        links().for_each(|hosts| self.network.with_link(hosts, |link| link.reset.notify_waiters()));
+    }
+
+    /// Starts to discard the history, so that a watch cannot resume from it.
+    fn compact_history(&self, host: Host) {
+        let db = self.clients.level(ADMIN, Some(host));
+        self.clients.runtime.spawn(async move {
+            let Some(history) = db.history().await? else { return Ok(None) };
+            db.change_history(HistoryCommand::Compact(history.latest)).await
+        });
     }
 
     /// Changes all links from and to a host, or a random half of them.

@@ -9,10 +9,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use coracle::{
-    client::pb,
-    storage::simulation::{self, Bug},
-};
+use coracle::storage::simulation::{self, Bug};
 use fastrand::Rng;
 use tokio::{runtime, sync::mpsc};
 
@@ -37,7 +34,7 @@ pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Bug>, folder: PathBuf
     simulation::configure(bug, shape.has_small_limits);
     os::boot(rng.fork(), dials);
     trace::start();
-    note(format_args!("seed {seed}: {shape:?}"));
+    note(format_args!("seed {seed}, bug {bug:?}: {shape:?}"));
     let network = Arc::new(Network::new(shape.clone(), rng.fork()));
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.spawn(network.clone().run(dialed));
@@ -58,10 +55,10 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
         Faults { cluster: &mut cluster, network, clients: clients.clone(), pace: pace.clone(), rng: rng.fork() };
     thread::scope(|scope| {
         let mut threads = Vec::new();
-        for workload in &workloads {
+        for (name, workload) in shape.workloads.iter().zip(&workloads) {
             for number in 0..workload.clients() {
                 let mut client = Client::new(clients.clone(), number, rng.fork(), pace.clone());
-                threads.push(scope.spawn(move || workload.run(&mut client)));
+                threads.push(scope.spawn(move || trace::within(*name, || workload.run(&mut client))));
             }
         }
         or_violation(faults.inject_until(pace.end));
@@ -84,7 +81,9 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
             }
         });
         let mut client = Client::new(clients.clone(), 0, rng.fork(), pace);
-        workloads.iter().for_each(|workload| workload.check(&mut client));
+        for (name, workload) in shape.workloads.iter().zip(&workloads) {
+            trace::within(*name, || workload.check(&mut client));
+        }
         check_replicas(&clients);
         trace::finish(0)
     })
@@ -99,12 +98,7 @@ fn or_violation(result: Result<()>) {
 fn set_up(clients: &Clients) {
     let users = [(ADMIN, "admin", ""), (APPLICATION, "write", ""), (READER, "read", ""), (STRANGER, "write", "other/")];
     for (user, right, prefix) in users.into_iter().filter(|_| clients.shape.has_users) {
-        let roles =
-            Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.to_owned(), prefix: prefix.into() }] });
-        let mut request = pb::SetUserRequest { name: user.0.to_owned(), roles, ..Default::default() };
-        *(if clients.shape.has_passwords { &mut request.password } else { &mut request.token }) = Some(user.secret());
-        let add = || Ok(clients.block_on(clients.native(ADMIN, None).set_user(request.clone()))?);
-        eventually("a user is added", add);
+        eventually("a user is added", || clients.set_user(user, (right, prefix), user.secret()));
     }
     let quota = clients.shape.quota_bytes;
     eventually("the quota is set", || Ok(clients.block_on(clients.native(ADMIN, None).set_quota(quota))?));

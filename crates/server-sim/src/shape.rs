@@ -108,7 +108,7 @@ impl Shape {
             faults: Vec::new(),
             workloads: Vec::new(),
         };
-        let shape = Shape { workloads: workloads::choose(&shape, rng), ..shape };
+        let shape = Shape { workloads: workloads::choose(&shape, &mut rng.fork()), ..shape };
         Shape { faults: faults::choose(&shape, rng), ..shape }
     }
 

@@ -1,11 +1,11 @@
 //! A seed's trace on standard output: the nodes' logs, the faults, the clients' requests, and the result.
 
-use std::{collections::BTreeMap, fmt, io, panic, process};
+use std::{cell::Cell, collections::BTreeMap, fmt, io, panic, process};
 
 use parking_lot::Mutex;
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 
-use crate::os;
+use crate::{os, workloads::Name};
 
 /// Precedes the reason for a failure.
 pub(crate) const VIOLATION: &str = " VIOLATION ";
@@ -13,6 +13,14 @@ pub(crate) const VIOLATION: &str = " VIOLATION ";
 pub(crate) const COUNT: &str = "count ";
 
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+
+/// Log messages that are counted, because a report should show how often nodes reach them.
+const COUNTED: [&str; 3] = ["became leader", "compacted the log", "installed a snapshot"];
+
+thread_local! {
+    /// The workload that this thread runs.
+    static WORKLOAD: Cell<Option<Name>> = const { Cell::new(None) };
+}
 
 /// The virtual time and the running host.
 struct Place;
@@ -38,6 +46,7 @@ impl io::Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let (text, host) = (String::from_utf8_lossy(line), os::host());
         print!("{text}");
+        COUNTED.iter().filter(|it| text.contains(*it)).for_each(|it| count(&format!("nodes: {it}")));
         let is_excused = || host == os::CLIENTS || os::with_disk(host, |disk| disk.is_damaged);
         if text.contains("diverged") || text.contains("damaged") && !is_excused() {
             violation(format_args!("n{host} reports damage that no fault has caused: {}", text.trim()));
@@ -71,9 +80,17 @@ pub(crate) fn count(name: &str) {
     *COUNTS.lock().entry(name.to_owned()).or_default() += 1;
 }
 
+/// Runs `work`, and names the workload in any violation that it finds.
+pub(crate) fn within(workload: Name, work: impl FnOnce()) {
+    WORKLOAD.set(Some(workload));
+    work();
+    WORKLOAD.set(None);
+}
+
 /// Ends the seed as failed.
 pub(crate) fn violation(what: impl fmt::Display) -> ! {
-    note(format_args!("{VIOLATION}{what}"));
+    let workload = WORKLOAD.get().map(|name| format!("{name:?}: ")).unwrap_or_default();
+    note(format_args!("{VIOLATION}{workload}{what}"));
     finish(1)
 }
 

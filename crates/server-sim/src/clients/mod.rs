@@ -6,7 +6,7 @@ mod redis;
 use std::{fmt, sync::Arc, thread::sleep, time::Duration};
 
 use coracle::{
-    client::{Client, ClientOptions, Credentials},
+    client::{Client, ClientOptions, Credentials, pb},
     level::{Error, Level},
 };
 use serde::{Deserialize, Serialize};
@@ -120,6 +120,15 @@ impl Clients {
     pub(crate) fn level(&self, user: User, host: Option<Host>) -> Level {
         let _runtime = self.runtime.enter();
         Level::new(Arc::new(self.native(user, host)))
+    }
+
+    /// Adds or replaces a user with one role, which is a right and a key prefix.
+    pub(crate) fn set_user(&self, user: User, (right, prefix): (&str, &str), secret: String) -> anyhow::Result<()> {
+        let role = pb::UserRole { right: right.to_owned(), prefix: prefix.to_owned().into() };
+        let roles = Some(pb::UserRoles { roles: vec![role] });
+        let mut request = pb::SetUserRequest { name: user.0.to_owned(), roles, ..Default::default() };
+        *(if self.shape.has_passwords { &mut request.password } else { &mut request.token }) = Some(secret);
+        Ok(self.block_on(self.native(ADMIN, None).set_user(request))?)
     }
 
     fn secret(&self, user: User) -> Option<String> {

@@ -12,6 +12,8 @@ mod messages;
 mod monitor;
 mod queue;
 mod ranges;
+mod reads;
+mod revocation;
 mod space;
 mod tables;
 mod values;
@@ -71,6 +73,8 @@ pub(crate) enum Name {
     Access,
     Queue,
     Space,
+    Reads,
+    Revocation,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -78,7 +82,7 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     use Name::*;
     let (main, percent) = (pick(rng, &[History, History, Values, Watches, Commands]), pick(rng, &[10, 25, 25, 70]));
     let is_chosen = |name: &Name| match name {
-        Access if !shape.has_users => false,
+        Access | Revocation if !shape.has_users => false,
         // Their data would fill the store for good, or their checks need room.
         Commands | Tables | Ranges if shape.may_be_full() => false,
         Ranges if !shape.has_etcd => false,
@@ -109,6 +113,8 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Monitor => Box::<monitor::Monitor>::default(),
         Name::Access => Box::new(access::Access),
         Name::Queue => Box::new(queue::Queue),
+        Name::Reads => Box::new(reads::Reads),
+        Name::Revocation => Box::new(revocation::Revocation),
         Name::Space => Box::new(space::Space),
     })
 }

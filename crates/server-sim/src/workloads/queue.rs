@@ -4,6 +4,8 @@
 
 use std::thread::sleep;
 
+use anyhow::Result;
+
 use super::{Client, Workload};
 use crate::{
     clients::{APPLICATION, RECOVERY_TIMEOUT, Redis, Reply, eventually},
@@ -11,6 +13,17 @@ use crate::{
     shape::{Profile, millis, pick},
     trace::violation,
 };
+
+/// Each blocking command, and one that wakes it. `@` stands for the key.
+const WAITS: [(&str, &str); 7] = [
+    ("BLPOP @ 0", "RPUSH @ job"),
+    ("BLMOVE @ queue/taken LEFT RIGHT 0", "LPUSH @ job"),
+    ("BLMPOP 0 1 @ RIGHT", "EVAL redis.call('RPUSH',KEYS[1],'job') 1 @"),
+    ("BZPOPMIN @ 0", "ZADD @ 1 job"),
+    ("BZMPOP 0 1 @ MAX", "ZINCRBY @ 1 job"),
+    ("XREAD BLOCK 0 STREAMS @ $", "XADD @ * field job"),
+    ("XREADGROUP GROUP g c BLOCK 0 STREAMS @ >", "XADD @ * field job"),
+];
 
 pub(super) struct Queue;
 
@@ -22,15 +35,9 @@ impl Workload for Queue {
     fn run(&self, _: &mut Client) {}
 
     fn check(&self, client: &mut Client) {
-        eventually("a blocked worker receives a job", || {
-            let (key, host) = (format!("queue/{}", client.rng.u32(..)), client.redis_host());
-            let mut worker = Redis::connect(&client.clients, APPLICATION, host)?;
-            worker.send(&[["BLPOP", &key, "0"]]);
-            sleep(millis(100));
-            client.redis(|redis| redis.call(&["RPUSH", &key, "job"]))?;
-            worker.set_timeout(RECOVERY_TIMEOUT);
-            Ok(worker.receive().map(drop)?)
-        });
+        for (wait, wake) in WAITS {
+            eventually(&format!("{wait} is woken"), || wait_and_wake(client, wait, wake));
+        }
         let key = eventually("a job is queued", || {
             let key = format!("queue/{}", client.rng.u32(..));
             Ok(client.redis(|redis| redis.call(&["RPUSH", &key, "job"])).map(|_| key)?)
@@ -54,4 +61,23 @@ impl Workload for Queue {
             violation(format_args!("{pop:?} has taken a job after its client had disconnected"));
         }
     }
+}
+
+fn wait_and_wake(client: &mut Client, wait: &str, wake: &str) -> Result<()> {
+    let (key, host) = (format!("queue/{}", client.rng.u32(..)), client.redis_host());
+    let words = |pattern: &str| pattern.split(' ').map(|word| word.replace('@', &key)).collect::<Vec<_>>();
+    let mut worker = Redis::connect(&client.clients, APPLICATION, host)?;
+    if wait.starts_with("XREADGROUP") {
+        worker.call(&words("XGROUP CREATE @ g 0 MKSTREAM"))?;
+    }
+    worker.send(&[words(wait)]);
+    sleep(millis(100) + (client.shape().link_delay_max + client.shape().sync_time_max) * 8);
+    client.redis(|redis| redis.call(&words(wake)))?;
+    // A late reader of `$` rightly misses the entry, so it gets further attempts.
+    worker.set_timeout(if wait.ends_with('$') { RECOVERY_TIMEOUT / 4 } else { RECOVERY_TIMEOUT });
+    let reply = worker.receive()?;
+    if !format!("{reply:?}").contains("\"job\"") {
+        violation(format_args!("{wait} has returned {reply:?} after {wake}"));
+    }
+    Ok(())
 }

@@ -20,6 +20,8 @@ use crate::{
 const KEYS: u8 = 6;
 /// The key of a round's last write.
 const LAST: u8 = u8::MAX;
+/// A hook appends this to each value.
+const MARK: &str = "!";
 const STEPS: u32 = 10;
 
 type Table = Sublevel<u8, String>;
@@ -58,7 +60,13 @@ async fn round(db: &Level, pause_max: Duration, rng: &mut Rng) -> Result<()> {
     let (plain, copy): (Table, Table) =
         (tables.sublevel(format!("{serial}"))?, tables.sublevel(format!("{serial}-copy"))?);
     let target = copy.clone();
-    let table = plain.clone().before_write(move |write, batch| match write.value()? {
+    // The outer hook also applies to the writes that the inner one adds.
+    let outer = db.clone().before_write(|write, _| match write.value()? {
+        Some(value) => write.set_value([&value, MARK.as_bytes()].concat()),
+        None => Ok(()),
+    });
+    let table: Table = outer.sublevel::<u8, String>("tables")?.sublevel(format!("{serial}"))?;
+    let table = table.before_write(move |write, batch| match write.value()? {
         Some(value) => batch.sublevel(&target).put(write.key()?, value).map(drop),
         None => batch.sublevel(&target).del(write.key()?).map(drop),
     });
@@ -112,7 +120,7 @@ async fn write(db: &Level, table: &Table, rows: &mut Rows, value: String, rng: &
         _ => table.put(key, value.clone()).await.map(|_| true)?,
     };
     if is_put {
-        rows.insert(key, value);
+        rows.insert(key, value + MARK);
     }
     Ok(())
 }

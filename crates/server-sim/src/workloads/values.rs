@@ -42,7 +42,8 @@ impl Workload for Values {
         let mut serial = 0;
         while client.think(3) {
             serial += 1;
-            let first = client.rng.usize(..KEYS);
+            // A few keys are rewritten often, also while the collector moves their values.
+            let first = if client.rng.bool() { client.rng.usize(..KEYS) } else { 0 };
             let keys = first..(first + pick(&mut client.rng, &[1, 5, 30])).min(KEYS);
             let outcome = match client.rng.u8(..8) {
                 0..=4 => self.write(client, keys, Some(serial)),

@@ -74,7 +74,7 @@ impl Workload for Transactions {
         let (last, nodes, has_etcd) = (self.0.lock().family, client.shape().nodes, client.shape().has_etcd);
         let mut succeed = |family, host, request: &dyn Fn(&mut Client, &mut Generator) -> Vec<Finished>| {
             client.move_to(host);
-            eventually("a request succeeds", || {
+            eventually(&format!("a request succeeds at node {host:?}"), || {
                 let (began, mut generator) = (os::now(), Generator { family, rng: client.rng.fork() });
                 let finished = request(client, &mut generator);
                 let outcome = finished.first().map(|(_, outcome, _)| outcome.clone());

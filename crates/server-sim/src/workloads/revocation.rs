@@ -1,0 +1,73 @@
+//! A user who loses a right also loses it on connections that are already open.
+
+use anyhow::{Result, ensure};
+use coracle::level::KeyRange;
+use coracle_etcd::pb;
+use tokio::time::timeout;
+
+use super::{Client, Workload};
+use crate::{
+    clients::{ADMIN, Clients, Etcd, Failure, Outcome, Redis, User, eventually},
+    shape::{millis, pick},
+    trace::violation,
+};
+
+const GUEST: User = User("guest");
+const KEY: &str = "revoked";
+
+#[derive(Clone, Copy, Debug)]
+enum Loss {
+    Role,
+    Secret,
+    User,
+}
+
+pub(super) struct Revocation;
+
+impl Workload for Revocation {
+    fn clients(&self) -> usize {
+        0
+    }
+
+    fn run(&self, _: &mut Client) {}
+
+    fn check(&self, client: &mut Client) {
+        let (clients, host) = (client.clients.clone(), client.redis_host());
+        let loss = pick(&mut client.rng, &[Loss::Role, Loss::Secret, Loss::User]);
+        let (db, range) =
+            (clients.level(GUEST, Some(host)), pb::RangeRequest { key: KEY.into(), ..Default::default() });
+        let (mut redis, etcd, mut watch) = eventually("a new user reads", || {
+            clients.set_user(GUEST, ("read", KEY), GUEST.secret())?;
+            let mut redis = Redis::connect(&clients, GUEST, host)?;
+            redis.call(&["GET", KEY])?;
+            let etcd = clients.shape.has_etcd.then(|| Etcd::connect(&clients, GUEST, host)).transpose()?;
+            etcd.as_ref().map(|etcd| etcd.range(range.clone())).transpose()?;
+            Ok((redis, etcd, clients.block_on(db.watch(KeyRange::prefix(KEY)))?))
+        });
+        eventually("a user loses a right", || revoke(&clients, loss));
+        eventually(&format!("n{host} denies reads after the loss of a {loss:?}"), || {
+            ensure!(redis.call(&["GET", KEY]).is_err(), "Redis allows them");
+            ensure!(etcd.as_ref().is_none_or(|etcd| etcd.range(range.clone()).is_err()), "etcd allows them");
+            let native: Outcome<_> = clients.block_on(db.get(KEY)).map_err(Failure::from);
+            ensure!(matches!(native, Err(Failure::Denied(_))), "the native API returns {native:?}");
+            Ok(())
+        });
+        // A full store refuses this.
+        client.native(async |db| db.put(KEY, "1").await).ok();
+        if let Ok(Some(Ok(changes))) = clients.block_on(async { timeout(millis(2000), watch.next()).await }) {
+            violation(format_args!("a watch reports {changes:?} after the loss of a {loss:?}"));
+        }
+    }
+}
+
+fn revoke(clients: &Clients, loss: Loss) -> Result<()> {
+    match loss {
+        Loss::Role => clients.set_user(GUEST, ("read", "other/"), GUEST.secret()),
+        Loss::Secret => clients.set_user(GUEST, ("read", KEY), User("changed").secret()),
+        Loss::User => {
+            // An earlier attempt may have removed the user.
+            clients.set_user(GUEST, ("read", KEY), GUEST.secret())?;
+            Ok(clients.block_on(clients.native(ADMIN, None).remove_user(GUEST.0))?)
+        }
+    }
+}
