@@ -114,7 +114,16 @@ impl Cluster {
         self.kill(host);
         self.machine(host).moves += 1;
         // Until it has received the log, such a node knows no member to announce itself to.
-        self.add_if_standby(host);
+        if self.machine(host).mode == StartMode::Standby && !self.is_voter(host) {
+            self.add_if_standby(host);
+        }
+    }
+
+    /// Returns whether the cluster reports a node as a voter.
+    fn is_voter(&self, host: Host) -> bool {
+        let (admin, address) = (self.clients.native(ADMIN, None), grpc_address(host).to_string());
+        let members = self.clients.block_on(admin.members()).map(|it| it.members).unwrap_or_default();
+        members.iter().any(|it| it.client_address == address && it.role == "voter")
     }
 
     fn add_if_standby(&mut self, host: Host) {

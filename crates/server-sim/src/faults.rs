@@ -5,6 +5,7 @@ use std::{sync::Arc, thread::sleep, time::Duration};
 use anyhow::Result;
 use coracle::level::history::HistoryCommand;
 use fastrand::Rng;
+use tokio::time::timeout;
 
 use crate::{
     clients::{ADMIN, Clients},
@@ -46,10 +47,12 @@ pub(crate) enum Fault {
 
 use Fault::*;
 
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Frequent faults are listed more than once.
 #[rustfmt::skip]
-const FAULTS: [Fault; 28] = [
-    Kill, KillAll, PowerCut, PowerCut, PowerCutAll, Restart, Restart, Replace, Move, Isolate, Lag, CutLinks,
+const FAULTS: [Fault; 29] = [
+    Kill, KillAll, PowerCut, PowerCut, PowerCutAll, Restart, Restart, Replace, Move, Isolate, Lag, Lag, CutLinks,
     LosePackets, ResetConnections, Stall, SlowThread, SlowThread, SlowThread, DiskError, FlipBit, FillDisk, ClockJump,
     Transfer, Transfer, Snapshot, Defragment, Verify, Weaken,
 ];
@@ -131,10 +134,15 @@ impl Faults<'_> {
             Replace => {
                 self.cluster.replace(host)?;
                 if self.cluster.shape.faults.contains(&Move) && self.rng.bool() {
+                    self.cluster.supervise()?;
+                    sleep(up_to(&mut self.rng, millis(200)));
                     self.cluster.change_address(host);
                 }
             }
-            Lag => self.leave_behind(host),
+            Lag => {
+                let until = if self.rng.bool() { until } else { os::now() };
+                self.lag(host, until);
+            }
             Isolate | CutLinks => self.change_links(host, fault == CutLinks, |link| link.down_until = until),
             LosePackets => self.change_links(host, true, |link| link.lossy_until = until),
             ResetConnections => self.reset_connections(host),
@@ -157,7 +165,7 @@ impl Faults<'_> {
         Ok(())
     }
 
-    /// Resets some connections again and again, each time while requests are in flight.
+    /// Resets some connections repeatedly, each time while requests are in flight.
     fn reset_connections(&mut self, host: Host) {
         for _ in 0..self.rng.u8(1..=5) {
             self.change_links(host, true, |link| link.reset.notify_waiters());
@@ -167,29 +175,19 @@ impl Faults<'_> {
         }
     }
 
-    /// Makes a node need a snapshot, so quickly that it keeps its clients.
-    fn leave_behind(&mut self, host: Host) {
-        let (others, until) = ((1..=self.cluster.shape.nodes).filter(|other| *other != host), os::now() + millis(900));
-        let links = || others.clone().flat_map(|other| [(host, other), (other, host)]);
-        links().for_each(|hosts| self.network.with_link(hosts, |link| link.down_until = link.down_until.max(until)));
+    /// Cuts a node off from its peers but not its clients. This lasts at least until the leader has compacted its log.
+    fn lag(&mut self, host: Host, until: Duration) {
+        let others: Vec<Host> = (1..=self.cluster.shape.nodes).filter(|other| *other != host).collect();
+        let links = || others.iter().flat_map(|other| [(host, *other), (*other, host)]);
+        let cut = |until| links().for_each(|hosts| self.network.with_link(hosts, |link| link.down_until = until));
+        cut(until.max(os::now() + COMPACTION_TIMEOUT));
         self.pace.burst();
-        sleep(millis(400));
-        if self.rng.bool() {
-            self.compact_history(host % self.cluster.shape.nodes + 1);
-        }
-        sleep(millis(100));
-        others.clone().for_each(|other| self.administer(Snapshot, other));
-        sleep(millis(350));
+        let compaction = compact(&self.clients, others[0], self.rng.u8(..4) > 0);
+        let outcome = self.clients.block_on(async { timeout(COMPACTION_TIMEOUT, compaction).await });
+        note(format_args!("compaction: {outcome:?}"));
+        // The entries that are in flight would otherwise still arrive.
         links().for_each(|hosts| self.network.with_link(hosts, |link| link.reset.notify_waiters()));
-    }
-
-    /// Starts to discard the history, so that a watch cannot resume from it.
-    fn compact_history(&self, host: Host) {
-        let db = self.clients.level(ADMIN, Some(host));
-        self.clients.runtime.spawn(async move {
-            let Some(history) = db.history().await? else { return Ok(None) };
-            db.change_history(HistoryCommand::Compact(history.latest)).await
-        });
+        cut(until);
     }
 
     /// Changes all links from and to a host, or a random half of them.
@@ -232,4 +230,17 @@ impl Faults<'_> {
             note(format_args!("{command:?} at n{host}: {:?}", run.await));
         });
     }
+}
+
+/// Compacts the leader's log through `host`, and optionally the history, from which a watch could otherwise resume.
+async fn compact(clients: &Clients, host: Host, includes_history: bool) -> Result<()> {
+    let db = clients.level(ADMIN, Some(host));
+    // The first write waits for a leader, and other clients write before the second.
+    db.del("lag").await?;
+    tokio::time::sleep(millis(300)).await;
+    db.del("lag").await?;
+    if let Some(history) = db.history().await?.filter(|it| includes_history && it.oldest < it.latest) {
+        db.change_history(HistoryCommand::Compact(history.latest)).await?;
+    }
+    Ok(clients.native(ADMIN, Some(host)).take_snapshot(None).await.map(drop)?)
 }

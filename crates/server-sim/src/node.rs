@@ -15,7 +15,7 @@ use tokio::{
     sync::{Notify, watch},
 };
 
-use crate::{application, os::Host, shape::Shape, workloads::Name};
+use crate::{application, faults::Fault, os::Host, shape::Shape, workloads::Name};
 
 pub(crate) fn grpc_address(host: Host) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9590)
@@ -104,7 +104,8 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded }: &Argum
         .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
         .options(|options| {
             options.replica.log_entries_max = shape.log_entries_max;
-            options.replica.log_entries_kept = shape.log_entries_max / 2;
+            options.replica.log_entries_kept =
+                if shape.faults.contains(&Fault::Lag) { 0 } else { shape.log_entries_max / 2 };
             if shape.has_small_limits {
                 options.replica.snapshot_chunk_bytes = 16 << 10;
             }

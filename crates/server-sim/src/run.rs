@@ -58,7 +58,7 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
         for (name, workload) in shape.workloads.iter().zip(&workloads) {
             for number in 0..workload.clients() {
                 let mut client = Client::new(clients.clone(), number, rng.fork(), pace.clone());
-                threads.push(scope.spawn(move || trace::within(*name, || workload.run(&mut client))));
+                threads.push(scope.spawn(move || trace::in_workload(*name, || workload.run(&mut client))));
             }
         }
         or_violation(faults.inject_until(pace.end));
@@ -82,7 +82,7 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
         });
         let mut client = Client::new(clients.clone(), 0, rng.fork(), pace);
         for (name, workload) in shape.workloads.iter().zip(&workloads) {
-            trace::within(*name, || workload.check(&mut client));
+            trace::in_workload(*name, || workload.check(&mut client));
         }
         check_replicas(&clients);
         trace::finish(0)

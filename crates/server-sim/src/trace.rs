@@ -81,7 +81,7 @@ pub(crate) fn count(name: &str) {
 }
 
 /// Runs `work`, and names the workload in any violation that it finds.
-pub(crate) fn within(workload: Name, work: impl FnOnce()) {
+pub(crate) fn in_workload(workload: Name, work: impl FnOnce()) {
     WORKLOAD.set(Some(workload));
     work();
     WORKLOAD.set(None);

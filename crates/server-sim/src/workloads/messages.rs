@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use super::{Client, Listeners, Workload};
 use crate::{
     clients::{ADMIN, APPLICATION, Clients, Outcome, RECOVERY_TIMEOUT, Redis, Reply, eventually},
-    os,
+    os::{self, Host},
     trace::{count, violation},
 };
 
 const CHANNEL: &str = "news";
 const LAST: &str = "last";
 
-/// The first client publishes numbers, one at a time. The others subscribe.
+/// The first client publishes numbers, one at a time. Each of the others subscribes at its own node.
 #[derive(Default)]
 pub(super) struct Messages {
     /// Whether a number is published by writing a key that ends with it.
@@ -36,7 +36,7 @@ struct Subscription {
 
 impl Workload for Messages {
     fn clients(&self) -> usize {
-        3
+        4
     }
 
     fn run(&self, client: &mut Client) {
@@ -50,8 +50,8 @@ impl Workload for Messages {
                 next += 1;
             } else {
                 let is_pattern = client.rng.bool();
+                client.move_to(Some(client.number as Host));
                 self.listeners.listen(|| client.redis(|redis| self.listen(redis, is_pattern)).ok());
-                client.move_to(None);
             }
         }
         if client.number == 0 {

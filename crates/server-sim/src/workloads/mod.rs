@@ -84,7 +84,7 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     let is_chosen = |name: &Name| match name {
         Access | Revocation if !shape.has_users => false,
         // Their data would fill the store for good, or their checks need room.
-        Commands | Tables | Ranges if shape.may_be_full() => false,
+        Commands | Tables | Ranges | Reads if shape.may_be_full() => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
         Ledgers if !shape.has_small_limits || shape.profile == Profile::FullDisks => false,

@@ -15,11 +15,14 @@ use crate::{
 };
 
 /// Each blocking command, and one that wakes it. `@` stands for the key.
-const WAITS: [(&str, &str); 7] = [
+const WAITS: [(&str, &str); 10] = [
     ("BLPOP @ 0", "RPUSH @ job"),
+    ("BRPOP @ 0", "RPUSH @ job"),
+    ("BRPOPLPUSH @ queue/taken 0", "RPUSH @ job"),
     ("BLMOVE @ queue/taken LEFT RIGHT 0", "LPUSH @ job"),
     ("BLMPOP 0 1 @ RIGHT", "EVAL redis.call('RPUSH',KEYS[1],'job') 1 @"),
     ("BZPOPMIN @ 0", "ZADD @ 1 job"),
+    ("BZPOPMAX @ 0", "ZADD @ 1 job"),
     ("BZMPOP 0 1 @ MAX", "ZINCRBY @ 1 job"),
     ("XREAD BLOCK 0 STREAMS @ $", "XADD @ * field job"),
     ("XREADGROUP GROUP g c BLOCK 0 STREAMS @ >", "XADD @ * field job"),
@@ -72,8 +75,10 @@ fn wait_and_wake(client: &mut Client, wait: &str, wake: &str) -> Result<()> {
     }
     worker.send(&[words(wait)]);
     sleep(millis(100) + (client.shape().link_delay_max + client.shape().sync_time_max) * 8);
-    client.redis(|redis| redis.call(&words(wake)))?;
-    // A late reader of `$` rightly misses the entry, so it gets further attempts.
+    if let Reply::Error(error) = client.redis(|redis| redis.call(&words(wake)))? {
+        violation(format_args!("{wake}: {error}"));
+    }
+    // A late `XREAD $` misses the entry, so leave time to retry.
     worker.set_timeout(if wait.ends_with('$') { RECOVERY_TIMEOUT / 4 } else { RECOVERY_TIMEOUT });
     let reply = worker.receive()?;
     if !format!("{reply:?}").contains("\"job\"") {

@@ -1,4 +1,4 @@
-//! An etcd client alone on a prefix predicts every comparison and every sorted range, also through the JSON gateway.
+//! A single client checks etcd's comparisons, sorted ranges and JSON gateway against a model.
 
 use std::{
     cmp::Ordering,

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::{Client, Workload, label};
 use crate::{
-    clients::APPLICATION,
+    clients::{APPLICATION, Outcome, eventually},
     shape::{millis, up_to},
     trace::{count, violation},
 };
@@ -27,27 +27,36 @@ impl Workload for Reads {
 
     fn run(&self, client: &mut Client) {
         // A separate handle, because one handle waits for its own writes.
-        let (writer, acknowledged) = (client.clients.level(APPLICATION, None), Cell::new(0));
+        let writer = client.clients.level(APPLICATION, None);
         while client.think(3) {
-            let host = client.any_host();
-            client.move_to(Some(host));
-            let span = (millis(2) + client.shape().link_delay_max) * 6;
-            let delays = [(); WAVES].map(|()| up_to(&mut client.rng, span));
-            let round = async |db: &Level| {
-                let waves = delays.map(async |delay| {
-                    sleep(delay).await;
-                    // A node confirms simultaneous reads together.
-                    try_join(read(db, &acknowledged), read(db, &acknowledged)).await
-                });
-                try_join(try_join_all(waves), write(&writer, db, &acknowledged)).await
-            };
-            client.native(round).ok();
-            client.move_to(None);
+            round(client, &writer).ok();
         }
+    }
+
+    fn check(&self, client: &mut Client) {
+        let writer = client.clients.level(APPLICATION, None);
+        eventually("a counter is read concurrently", || Ok(round(client, &writer)?));
     }
 }
 
-/// Increments the counter, and reads it through another node after each time.
+fn round(client: &mut Client, writer: &Level) -> Outcome<()> {
+    let (host, acknowledged) = (client.any_host(), Cell::new(0));
+    let span = (millis(2) + client.shape().link_delay_max) * 6;
+    let delays = [(); WAVES].map(|()| up_to(&mut client.rng, span));
+    client.move_to(Some(host));
+    let outcome = client.native(async |db| {
+        let waves = delays.map(async |delay| {
+            sleep(delay).await;
+            // A node confirms simultaneous reads together.
+            try_join(read(db, &acknowledged), read(db, &acknowledged)).await
+        });
+        try_join(try_join_all(waves), write(writer, db, &acknowledged)).await.map(drop)
+    });
+    client.move_to(None);
+    outcome
+}
+
+/// Increments the counter, and reads it back through `reader`.
 async fn write(writer: &Level, reader: &Level, acknowledged: &Cell<i64>) -> Result<()> {
     for _ in 0..WRITES {
         acknowledged.set(writer.increment(KEY, 1).await?);

@@ -1,19 +1,23 @@
 //! A user who loses a right also loses it on connections that are already open.
 
+use std::{thread::sleep, time::Duration};
+
 use anyhow::{Result, ensure};
-use coracle::level::KeyRange;
+use coracle::level::{Error, KeyRange};
 use coracle_etcd::pb;
 use tokio::time::timeout;
 
 use super::{Client, Workload};
 use crate::{
-    clients::{ADMIN, Clients, Etcd, Failure, Outcome, Redis, User, eventually},
+    clients::{ADMIN, Clients, Etcd, Failure, Outcome, RECOVERY_TIMEOUT, Redis, User, eventually},
     shape::{millis, pick},
     trace::violation,
 };
 
 const GUEST: User = User("guest");
 const KEY: &str = "revoked";
+/// Time for which one port of a node may lag behind another.
+const GRACE: Duration = millis(1000);
 
 #[derive(Clone, Copy, Debug)]
 enum Loss {
@@ -45,17 +49,18 @@ impl Workload for Revocation {
             Ok((redis, etcd, clients.block_on(db.watch(KeyRange::prefix(KEY)))?))
         });
         eventually("a user loses a right", || revoke(&clients, loss));
-        eventually(&format!("n{host} denies reads after the loss of a {loss:?}"), || {
-            ensure!(redis.call(&["GET", KEY]).is_err(), "Redis allows them");
-            ensure!(etcd.as_ref().is_none_or(|etcd| etcd.range(range.clone()).is_err()), "etcd allows them");
+        eventually(&format!("n{host} has applied the revocation ({loss:?})"), || {
             let native: Outcome<_> = clients.block_on(db.get(KEY)).map_err(Failure::from);
             ensure!(matches!(native, Err(Failure::Denied(_))), "the native API returns {native:?}");
             Ok(())
         });
-        // A full store refuses this.
-        client.native(async |db| db.put(KEY, "1").await).ok();
-        if let Ok(Some(Ok(changes))) = clients.block_on(async { timeout(millis(2000), watch.next()).await }) {
-            violation(format_args!("a watch reports {changes:?} after the loss of a {loss:?}"));
+        sleep(GRACE);
+        if redis.call(&["GET", KEY]).is_ok() || etcd.is_some_and(|etcd| etcd.range(range).is_ok()) {
+            violation(format_args!("n{host} allows a Redis or etcd read after revocation ({loss:?})"));
+        }
+        let next = clients.block_on(async { timeout(RECOVERY_TIMEOUT, watch.next()).await });
+        if !matches!(next, Ok(Some(Err(Error::Unauthenticated(_) | Error::PermissionDenied(_))))) {
+            violation(format_args!("a watch returns {next:?} after revocation ({loss:?})"));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A client alone on a sublevel predicts every result. A copy that its hook writes has the same rows, and a
-//! watch shows every state.
+//! A single client checks a sublevel against a model. A copy that its hook writes has the same rows, and a watch shows
+//! every state.
 
 use std::{collections::BTreeMap, time::Duration};
 
