@@ -19,7 +19,8 @@ fn simulate(args: &[&str]) -> String {
 
 #[test]
 fn seed_has_the_same_trace_in_every_process() {
-    let traces = ["1", "2"].map(|seed| [(); 2].map(|()| simulate(&["--seed", seed])));
+    // Both are quick, and together use every API and embedded groups.
+    let traces = ["33", "80"].map(|seed| [(); 2].map(|()| simulate(&["--seed", seed])));
     if traces[0][0].contains("cannot disable address randomization") {
         // The test harness does not capture this.
         let test = "seed_has_the_same_trace_in_every_process";

@@ -7,7 +7,11 @@ mod generator;
 mod model;
 mod requests;
 
-use std::{collections::BTreeMap, thread::sleep, time::Duration};
+use std::{
+    collections::BTreeMap,
+    thread::{self, sleep},
+    time::Duration,
+};
 
 use coracle_sim::linearizability::{History, Verdict, check};
 use parking_lot::Mutex;
@@ -56,7 +60,11 @@ impl Workload for Transactions {
             let finished = match client.rng.u8(..12) {
                 0..=2 => vec![strings(client, &mut generator, seen.take())],
                 3 => blocking_pop(client, &mut generator),
-                4 => watched(client, &mut generator, &mut began),
+                4 if client.rng.bool() => {
+                    let pause = up_to(&mut client.rng, client.clients.shape.think_time * 3);
+                    watched(client, &mut generator, &mut began, || sleep(pause))
+                }
+                4 => self.race(client, &mut generator, &mut began),
                 _ => pipeline(client, &mut generator),
             };
             let reads = finished.iter().filter_map(|(commands, outcome, _)| Some((commands, outcome.as_ref().ok()?)));
@@ -108,6 +116,26 @@ impl Transactions {
         let unknown = calls().filter(|(_, call)| call.answer.is_none()).count();
         record.family += usize::from(calls().count() >= TRANSACTIONS_MAX || unknown >= UNKNOWN_MAX);
         record.family
+    }
+
+    /// Sends `EXEC` while a write to its watched key is in flight through the native API.
+    fn race(&self, client: &mut Client, generator: &mut Generator, began: &mut Duration) -> Vec<Finished> {
+        // Its read of a key that `EXEC` writes shows which of the two came first.
+        let write = ["SET @a $", "GET @b"].map(|pattern| generator.command(pattern)).into();
+        let (family, clients) = (generator.family, client.clients.clone());
+        let mut rival = Client::new(clients.clone(), client.number, client.rng.fork(), client.pace.clone());
+        let lead = up_to(&mut client.rng, millis(1) + clients.shape.link_delay_max * 3);
+        // This opens its connection and session.
+        rival.native(async |db| db.del("rival").await).ok();
+        thread::scope(|scope| {
+            watched(client, generator, began, || {
+                scope.spawn(move || {
+                    let began = os::now();
+                    self.record(&clients.shape, family, began, vec![send_strings(&mut rival, write, false)]);
+                });
+                sleep(lead);
+            })
+        })
     }
 
     /// Records the transactions of one pipeline, except those that certainly have had no effect.
@@ -211,18 +239,22 @@ fn send(client: &mut Client, transactions: Vec<Vec<Command>>) -> Vec<Finished> {
 }
 
 /// Runs a transaction on the condition that a key is unchanged. Sets `began` to the time of its `MULTI`.
-fn watched(client: &mut Client, generator: &mut Generator, began: &mut Duration) -> Vec<Finished> {
+fn watched(
+    client: &mut Client,
+    generator: &mut Generator,
+    began: &mut Duration,
+    before_exec: impl FnOnce(),
+) -> Vec<Finished> {
     let (read, mut commands) = (generator.command("GET @a"), generator.redis());
     commands.retain(|command| !command[0].starts_with('X'));
     commands.extend([generator.command("SET @b $"), generator.command("INCR @n")]);
-    let pause = up_to(&mut client.rng, client.clients.shape.think_time * 3);
     let exchange = |redis: &mut Redis| {
         redis.call(&["WATCH", &read[1]])?;
         let Reply::Text(value) = requests::normalized(&read, redis.call(&read)?) else {
             return redis.call(&["UNWATCH"]).map(|_| Vec::new());
         };
         let wrapped = requests::wrapped(&commands, false);
-        sleep(pause);
+        before_exec();
         *began = os::now();
         redis.send(&wrapped);
         let outcome = super::allowed(requests::receive(redis, &commands, wrapped.len()));
