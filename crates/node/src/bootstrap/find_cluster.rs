@@ -13,7 +13,7 @@ use crate::{
     bootstrap::{
         Missing, PROGRESS_INTERVAL, describe,
         form_cluster::{Answered, ask, first_entry},
-        join_cluster::{REQUEST_INTERVAL, request_round},
+        join_cluster::{request_backoff, request_round},
     },
     clock::Clock,
     cluster::bootstrap_state::BootstrapState,
@@ -63,6 +63,7 @@ async fn search(
     // Members that have not decided about this node.
     let mut undecided: Vec<Missing> = Vec::new();
     let mut progress_at = clock.now().plus(PROGRESS_INTERVAL);
+    let mut backoff = request_backoff();
     loop {
         while let Some(answered) = questions.try_join_next() {
             let Ok(Answered { address, answer, mismatch }) = answered else { continue };
@@ -96,7 +97,7 @@ async fn search(
                 if let Some(cluster) = round.decided(state, &mut undecided)? {
                     return Ok(Found::Existing(cluster));
                 }
-                sleep(REQUEST_INTERVAL).await;
+                sleep(backoff.next_wait()).await;
             }
             Some(SearchStep::Refuse(refusal)) => {
                 tracing::error!(%refusal, "cannot join or bootstrap a cluster");

@@ -18,6 +18,7 @@ use tokio::{
 use crate::{
     bootstrap::{
         inquire, inquire_as,
+        join_requests::is_recorded,
         moved::{MovedMembers, find_copy},
         reach,
     },
@@ -302,7 +303,7 @@ impl Background {
     }
 
     async fn invite_member(self, status: Arc<Status>, id: NodeId) {
-        let Some(node) = status.membership.node(id) else { return };
+        let Some(node) = status.membership.node(id).filter(|_| is_recorded(&status, id)) else { return };
         let invite = invite(&self.state, &status, Some((id, node.incarnation)));
         for address in self.state.moves.addresses(id, Introduction::parse_addresses(&node.addresses)) {
             match inquire(&*self.transport, &address, &invite).await {

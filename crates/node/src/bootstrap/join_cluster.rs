@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use coracle_core::{ClusterId, MemberRole};
 use coracle_replica::{Founder, Inquiry, JoinAnswer, JoinRefusal, JoinRequest, JoinRole, members};
-use coracle_transport::{Address, Transport};
+use coracle_transport::{Address, Transport, links::Backoff};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
@@ -22,8 +22,10 @@ use crate::{
     options::{BootstrapMode, GroupOptions},
 };
 
-/// Time between two rounds of requests.
-pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest time between two rounds of requests.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after the first round, in which the leader usually commits the change.
+const FIRST_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until a member accepts this node, and returns the cluster's ID. `missing` has the members that have not
 /// decided meanwhile.
@@ -115,6 +117,11 @@ impl Node {
     }
 }
 
+/// Returns the pauses between the rounds of requests.
+pub(super) fn request_backoff() -> Backoff {
+    Backoff::new(FIRST_INTERVAL, REQUEST_INTERVAL)
+}
+
 async fn request_until_accepted(
     state: &BootstrapState,
     transport: &dyn Transport,
@@ -123,6 +130,7 @@ async fn request_until_accepted(
     missing: &mut Vec<Missing>,
 ) -> Result<ClusterId, JoinRefusal> {
     let mut progress_at = Instant::now() + PROGRESS_INTERVAL;
+    let mut backoff = request_backoff();
     loop {
         if let Some(cluster) = request_round(state, transport, members, role).await.decided(state, missing)? {
             return Ok(cluster);
@@ -131,7 +139,7 @@ async fn request_until_accepted(
             progress_at = Instant::now() + PROGRESS_INTERVAL;
             tracing::warn!(asked = describe(missing), "no member has accepted this node yet");
         }
-        tokio::time::sleep(REQUEST_INTERVAL).await;
+        tokio::time::sleep(backoff.next_wait()).await;
     }
 }
 
@@ -219,7 +227,7 @@ pub(super) async fn request_round(
 }
 
 impl Background {
-    /// Repeats the request until this node is a member: the leader that accepted it may have lost its leadership.
+    /// Repeats the request until this node is a member: a leader of an earlier version accepts before it commits.
     ///
     /// A pending round is cancelled at that point, because a late request would undo an operator's removal.
     pub(super) async fn keep_joining(self, mode: BootstrapMode, role: JoinRole) {

@@ -33,6 +33,7 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// First ID of these requests, above those of the node's handles.
 const FIRST_REQUEST: u64 = 1 << 63;
+const PENDING: &str = "the membership change is not committed yet";
 
 /// The membership changes that joining nodes have asked for.
 ///
@@ -122,13 +123,16 @@ impl JoinRequests {
             return JoinAnswer::Refused(refusal);
         }
         match request.consider(Asked { id: *id, cluster_name, membership, index: *index, leader: *leader }) {
+            Verdict::Answer(JoinAnswer::Accepted { .. }) if !is_recorded(status, request.record.id) => not_yet(PENDING),
             Verdict::Answer(answer) => answer,
             Verdict::Propose(record) if has_too_many_silent_learners(membership, &status.peers, record.id) => {
                 not_yet("too many nodes have joined that never answered")
             }
             Verdict::Propose(record) => {
+                let is_recorded = is_recorded(status, record.id);
                 let rejected = self.propose(inbox, record, Instant::now());
-                rejected.unwrap_or_else(|| JoinAnswer::accepted(membership, *index))
+                let accepted = || is_recorded.then(|| JoinAnswer::accepted(membership, *index));
+                rejected.or_else(accepted).unwrap_or_else(|| not_yet(PENDING))
             }
         }
     }
@@ -173,6 +177,13 @@ impl JoinRequests {
     }
 }
 
+/// Returns whether the cluster will look for the node by itself. Only then may the node record that it has joined,
+/// because it forgets the members' addresses if it restarts with an empty log. A voter may be needed for the commit.
+pub(super) fn is_recorded(status: &Status, id: NodeId) -> bool {
+    let is_committed = status.membership_index <= status.commit_index;
+    status.membership.is_voter(id) || is_committed && status.membership.node(id).is_some()
+}
+
 /// Returns whether so many non-voting members have never answered that the unknown node `id` has to wait.
 fn has_too_many_silent_learners(membership: &Membership, peers: &[Progress], id: NodeId) -> bool {
     let is_learner = |node: &&NodeRecord| matches!(node.role, MemberRole::Learner | MemberRole::Promotable);
@@ -188,13 +199,13 @@ fn not_yet(reason: &str) -> JoinAnswer {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_core::ClusterId;
-    use coracle_replica::Reply;
+    use coracle_core::{ClusterId, Config, Raft, Recovered, Time};
+    use coracle_replica::{JoinRole, Reply};
 
     use super::*;
     use crate::{
         inbox::Item,
-        tests::{open_inbox, record},
+        tests::{node_state, open_inbox, record},
     };
 
     /// Returns the waiters of the requests in the inbox.
@@ -285,6 +296,27 @@ mod tests {
         take_waiters(&inbox).remove(0).complete(Err(RequestError::Rejected(RejectReason::Membership { why })));
         let refusal = JoinRefusal::Membership { why: why.to_owned() };
         assert_eq!(requests.propose(&inbox, record(1), now), Some(JoinAnswer::Refused(refusal)));
+    }
+
+    /// A node that restarts with an empty log knows no member to ask again.
+    #[test]
+    fn c02_a_node_is_accepted_only_once_a_committed_membership_lists_it() {
+        let (requests, inbox, node) = (JoinRequests::new(), open_inbox(), node_state(1, 1, Some(5)));
+        let founded = Recovered::founded(Membership::new(ClusterId(5), vec![record(1)]));
+        let mut status = Raft::new(Config::new(NodeId(1), 0), founded, Time::ZERO).unwrap().status();
+        (status.leader, status.commit_index) = (Some(NodeId(1)), Index(1));
+        let is_accepted = |status: &Status| {
+            let (group, cluster_name) = (node.group(), node.own().cluster_name.clone());
+            let request = JoinRequest { group, record: record(2), role: JoinRole::Voter, cluster_name };
+            matches!(requests.answer(&node, &inbox, status, request), JoinAnswer::Accepted { .. })
+        };
+        assert!(!is_accepted(&status), "the change may still be rejected");
+        assert_eq!(take_waiters(&inbox).len(), 1);
+        status.membership.nodes.push(NodeRecord { role: MemberRole::Promotable, ..record(2) });
+        status.membership_index = Index(2);
+        assert!(!is_accepted(&status), "the entry may still be replaced");
+        status.commit_index = Index(2);
+        assert!(is_accepted(&status));
     }
 
     #[test]
