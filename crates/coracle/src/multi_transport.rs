@@ -74,14 +74,13 @@ impl Transport for MultiTransport {
 
     fn send(&self, frame: Frame) -> Sent {
         // Only one transport has the peer. The others return `Unreachable` at once.
-        let mut sent = Sent::Unreachable;
-        for part in &self.parts {
-            sent = part.transport.send(frame.clone());
-            if sent != Sent::Unreachable {
-                break;
-            }
-        }
-        sent
+        let mut attempts = self.parts.iter().map(|part| part.transport.send(frame.clone()));
+        attempts.find(|sent| *sent != Sent::Unreachable).unwrap_or(Sent::Unreachable)
+    }
+
+    fn send_urgent(&self, frame: Frame) -> Sent {
+        let mut attempts = self.parts.iter().map(|part| part.transport.send_urgent(frame.clone()));
+        attempts.find(|sent| *sent != Sent::Unreachable).unwrap_or(Sent::Unreachable)
     }
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {

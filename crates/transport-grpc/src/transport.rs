@@ -70,6 +70,10 @@ impl Transport for GrpcTransport {
         self.endpoint.send(frame)
     }
 
+    fn send_urgent(&self, frame: Frame) -> Sent {
+        self.endpoint.send_urgent(frame)
+    }
+
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
         self.endpoint.ask(address, question).await
     }
@@ -108,6 +112,7 @@ impl Grpc {
 
 impl Adapter for GrpcAdapter {
     const NAME: &'static str = "grpc";
+    const HAS_URGENT_LINE: bool = true;
     type Connection = EnvelopeStream;
     /// The sockets and their address.
     type Listener = (TcpListeners, Address);

@@ -85,6 +85,10 @@ impl Transport for TcpTransport {
         self.endpoint.send(frame)
     }
 
+    fn send_urgent(&self, frame: Frame) -> Sent {
+        self.endpoint.send_urgent(frame)
+    }
+
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
         self.endpoint.ask(address, question).await
     }
@@ -125,6 +129,7 @@ impl Tcp {
 
 impl Adapter for TcpAdapter {
     const NAME: &'static str = "tcp";
+    const HAS_URGENT_LINE: bool = true;
     type Connection = TcpConnection;
     type Listener = Listener;
 

@@ -198,6 +198,13 @@ pub trait Transport: Send + Sync {
     /// Sends a frame without blocking. Frames to one node arrive in order or not at all; Raft retransmits lost ones.
     fn send(&self, frame: Frame) -> Sent;
 
+    /// Sends a small frame that may overtake others, such as a heartbeat or a vote. On a slow link, it would otherwise
+    /// wait behind entries or a snapshot for longer than the election timeout. The default calls
+    /// [`send`](Transport::send).
+    fn send_urgent(&self, frame: Frame) -> Sent {
+        self.send(frame)
+    }
+
     /// Sends a request outside any group to the process at `address`, waiting a few seconds at most. Requests and
     /// responses are limited to 1 MiB. A request can arrive twice if its connection breaks.
     ///

@@ -98,6 +98,7 @@ fn text(address: &Address) -> Option<&str> {
 
 impl<D: Datagrams> Adapter for DatagramAdapter<D> {
     const NAME: &'static str = "datagram";
+    const HAS_URGENT_LINE: bool = true;
     type Connection = DatagramConnection;
     type Listener = tokio::sync::Mutex<mpsc::Receiver<DatagramConnection>>;
 

@@ -173,6 +173,10 @@ impl<D: Datagrams> Transport for DatagramTransport<D> {
         self.endpoint.send(frame)
     }
 
+    fn send_urgent(&self, frame: Frame) -> Sent {
+        self.endpoint.send_urgent(frame)
+    }
+
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
         self.endpoint.ask(address, question).await
     }

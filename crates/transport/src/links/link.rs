@@ -64,13 +64,17 @@ impl Counters {
     /// Returns all counters.
     pub fn stats(&self) -> PeerStats {
         PeerStats {
-            is_connected: self.is_connected.load(Ordering::Relaxed),
+            is_connected: self.is_connected(),
             frames_sent: self.frames_sent.load(Ordering::Relaxed),
             frames_received: self.frames_received.load(Ordering::Relaxed),
             frames_dropped: self.frames_dropped.load(Ordering::Relaxed),
             bytes_sent: self.bytes_sent.load(Ordering::Relaxed),
             bytes_received: self.bytes_received.load(Ordering::Relaxed),
         }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.is_connected.load(Ordering::Relaxed)
     }
 
     /// Sets whether the node is reachable over a connection.
@@ -135,6 +139,10 @@ pub struct Link {
     joined: Notify,
     /// Notified when the process has connected to this one.
     heard: Notify,
+    /// Whether the process accepts a second connection for urgent frames.
+    accepts_urgent: AtomicBool,
+    /// Whether an urgent frame has taken that connection since the last check.
+    is_bypassed: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -178,6 +186,8 @@ impl Link {
             members: Mutex::default(),
             joined: Notify::new(),
             heard: Notify::new(),
+            accepts_urgent: AtomicBool::new(false),
+            is_bypassed: AtomicBool::new(false),
         }
     }
 
@@ -267,6 +277,22 @@ impl Link {
     /// Waits for [`Link::hear`].
     pub(crate) async fn heard(&self) {
         self.heard.notified().await;
+    }
+
+    pub(crate) fn set_accepts_urgent(&self, accepts: bool) {
+        self.accepts_urgent.store(accepts, Ordering::Relaxed);
+    }
+
+    /// Returns whether an urgent frame may take a second connection, and records that it does.
+    pub(super) fn bypass(&self) -> bool {
+        let accepts = self.accepts_urgent.load(Ordering::Relaxed);
+        self.is_bypassed.store(accepts, Ordering::Relaxed);
+        accepts
+    }
+
+    /// Returns whether an urgent frame has taken the second connection since the last call.
+    pub(crate) fn take_bypassed(&self) -> bool {
+        self.is_bypassed.swap(false, Ordering::Relaxed)
     }
 
     /// Accepts frames again, so that the next one triggers a connection attempt.

@@ -100,6 +100,26 @@ impl Peers {
         sent
     }
 
+    /// Returns whether a peer is connected, and its process accepts a second connection. If so, this one stays open
+    /// although it may be idle.
+    pub(crate) fn allows_bypass(&self, group: GroupId, id: NodeId) -> bool {
+        let registry = self.registry.read();
+        let connected = registry.nodes.get(&(group, id)).filter(|entry| entry.member.counters.is_connected());
+        connected.and_then(|entry| entry.link.as_ref()).is_some_and(|link| link.bypass())
+    }
+
+    /// Queues a small frame if its receiver is connected, and otherwise starts to connect. Returns the frame unless it
+    /// was queued.
+    pub(crate) fn send_if_connected(&self, frame: Frame) -> Option<Frame> {
+        let (registry, (group, id)) = (self.registry.read(), (frame.group, frame.message.to));
+        let Some(Entry { member, link: Some(link) }) = registry.nodes.get(&(group, id)) else { return Some(frame) };
+        if !member.counters.is_connected() {
+            link.greet_member(group, id);
+            return Some(frame);
+        }
+        (link.push(frame.clone(), member.clone()) != Sent::Queued).then_some(frame)
+    }
+
     /// Counts received frames by group, sender and bytes. [`Peers::deliver`] counts its frames itself.
     pub fn received(&self, frames: impl Iterator<Item = (GroupId, NodeId, usize)>) {
         let registry = self.registry.read();

@@ -43,7 +43,7 @@ impl<A: Adapter> Endpoint<A> {
         let (alive, ended) = mpsc::channel(1);
         Endpoint {
             adapter: Arc::new(adapter),
-            shared: Arc::new(Shared::new(options, A::supports)),
+            shared: Arc::new(Shared::new::<A>(options)),
             runtime: Handle::current(),
             close,
             state: Mutex::new(State { closing: Some(Closing::new(signal, alive)), is_listening: false }),
@@ -109,14 +109,16 @@ impl<A: Adapter> Transport for Endpoint<A> {
             let Peer { group, id, addresses, .. } = &peer;
             tracing::warn!(%group, %id, ?addresses, "the {} transport supports none of this peer's addresses", A::NAME);
         }
-        let new = self.shared.peers.set(peer);
-        if let (Some(link), Some(closing)) = (new, self.state().closing.clone()) {
-            self.runtime.spawn(outgoing::run(self.adapter.clone(), self.shared.clone(), link, closing));
+        for (line, peers) in self.shared.lines() {
+            let new = peers.set(peer.clone());
+            if let (Some(link), Some(closing)) = (new, self.state().closing.clone()) {
+                self.runtime.spawn(outgoing::run(self.adapter.clone(), self.shared.clone(), link, line, closing));
+            }
         }
     }
 
     fn remove_peer(&self, group: GroupId, id: NodeId) {
-        self.shared.peers.remove(group, id);
+        self.shared.lines().for_each(|(_, peers)| peers.remove(group, id));
     }
 
     fn greet(&self, group: GroupId, id: NodeId) {
@@ -128,6 +130,14 @@ impl<A: Adapter> Transport for Endpoint<A> {
             return Sent::Unreachable;
         }
         self.shared.peers.send(frame)
+    }
+
+    fn send_urgent(&self, frame: Frame) -> Sent {
+        let urgent = self.shared.urgent.as_ref();
+        match urgent.filter(|_| self.shared.peers.allows_bypass(frame.group, frame.message.to)) {
+            Some(urgent) => urgent.send_if_connected(frame).map_or(Sent::Queued, |frame| self.send(frame)),
+            None => self.send(frame),
+        }
     }
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
@@ -143,11 +153,20 @@ impl<A: Adapter> Transport for Endpoint<A> {
     }
 
     fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats {
-        self.shared.peers.stats(group, peer)
+        let main = self.shared.peers.stats(group, peer);
+        let urgent = self.shared.urgent.as_ref().map(|urgent| urgent.stats(group, peer)).unwrap_or_default();
+        PeerStats {
+            is_connected: main.is_connected,
+            frames_sent: main.frames_sent + urgent.frames_sent,
+            frames_received: main.frames_received + urgent.frames_received,
+            frames_dropped: main.frames_dropped + urgent.frames_dropped,
+            bytes_sent: main.bytes_sent + urgent.bytes_sent,
+            bytes_received: main.bytes_received + urgent.bytes_received,
+        }
     }
 
     async fn shutdown(&self) {
-        self.shared.peers.close();
+        self.shared.lines().for_each(|(_, peers)| peers.close());
         drop(self.state().closing.take());
         self.close.send_replace(true);
         // Twice the timeout: once for the current write, and once for the frames that are queued behind it.

@@ -12,6 +12,7 @@ use super::{
     Connection, Greeting, Received, SessionError,
     announcement::{Topic, sorted},
     idle::IdleTimer,
+    line::{self, Line},
     refuse,
     senders::{Answer, Senders},
     shared::Shared,
@@ -113,16 +114,17 @@ impl Server {
             Ok(admitted) => admitted,
             Err(refusal) => return Err(refuse(&mut connection, refusal).await),
         };
-        let number = next_connection();
-        connection.add_greeting(ours)?;
+        let (number, line) = (next_connection(), Line::of(&theirs.hello));
+        let is_offered = self.shared.urgent.is_some() && matches!(remote, Remote::Current(_));
+        connection.add_greeting(if is_offered { line::offer_urgent(ours) } else { ours })?;
         connection.write().await?;
         match connection.read_greeting().await? {
             Greeting::Welcome => {}
             Greeting::Refused(refusal) => return Err(SessionError::RefusedThere(refusal)),
             Greeting::Hello(_) => return Err(SessionError::Malformed("expected a welcome, got a hello".to_owned())),
         }
-        self.shared.peers.hear(&theirs.hello);
-        Ok(Incoming { shared: self.shared.clone(), host, connection, number, remote })
+        self.shared.lines().for_each(|(_, peers)| peers.hear(&theirs.hello));
+        Ok(Incoming { shared: self.shared.clone(), host, connection, number, line, remote })
     }
 }
 
@@ -133,6 +135,7 @@ pub struct Incoming<C> {
     connection: C,
     /// Number of the connection, which increases with each new one.
     number: u64,
+    line: Line,
     remote: Remote,
 }
 
@@ -217,7 +220,8 @@ impl<C: Connection> Incoming<C> {
             }
             false
         });
-        self.shared.peers.deliver(self.number, frames, self.host.as_ref());
+        let urgent = self.shared.urgent.as_ref().filter(|_| self.line == Line::Urgent);
+        urgent.unwrap_or(&self.shared.peers).deliver(self.number, frames, self.host.as_ref());
         dropped.iter().for_each(|error| self.shared.frame_dropped(error));
         let response = match &mut self.remote {
             Remote::Current(senders) => senders.notice(),

@@ -6,6 +6,7 @@
 //! - It keeps a send queue per remote process, connects on demand, tries each address and backs off after failures.
 //! - It runs the handshake, and has each group admitted by both sides before its first frame and after each restart.
 //! - It validates received frames, preserves their order across reconnects, and counts and logs faults.
+//! - It can keep a [second connection](Adapter::HAS_URGENT_LINE) for heartbeats and votes.
 //!
 //! A process sends frames only on outbound connections. On inbound connections it sends only greetings.
 //!
@@ -16,6 +17,7 @@ mod endpoint;
 mod error;
 mod idle;
 mod incoming;
+mod line;
 mod options;
 mod outgoing;
 mod questions;
@@ -43,6 +45,9 @@ use crate::{Address, Frame, Introduction, Refusal};
 pub trait Adapter: Send + Sync + 'static {
     /// The transport's name in error messages.
     const NAME: &'static str;
+    /// Whether [urgent frames](crate::Transport::send_urgent) get a second connection to each process, on which they do
+    /// not wait behind large ones. Enable it if [`connect`](Adapter::connect) opens independent connections.
+    const HAS_URGENT_LINE: bool = false;
     /// A connection to another process.
     type Connection: Connection;
     /// A bound socket that accepts connections.

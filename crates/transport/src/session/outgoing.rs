@@ -5,8 +5,13 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Adapter, Connection, Greeting, SessionError, SessionOptions, announcement::GROUPS_MAX, idle::IdleTimer, refuse,
-    routes::Routes, shared::Shared,
+    Adapter, Connection, Greeting, SessionError, SessionOptions,
+    announcement::GROUPS_MAX,
+    idle::IdleTimer,
+    line::{self, Line},
+    refuse,
+    routes::Routes,
+    shared::Shared,
 };
 use crate::{
     Address, Host, Introduction, check_introduction,
@@ -23,7 +28,13 @@ enum End {
 }
 
 /// The task of a link: connects when a frame waits, until the link or the transport is closed.
-pub(super) async fn run<A: Adapter>(adapter: Arc<A>, shared: Arc<Shared>, link: Arc<Link>, mut closing: Closing) {
+pub(super) async fn run<A: Adapter>(
+    adapter: Arc<A>,
+    shared: Arc<Shared>,
+    link: Arc<Link>,
+    line: Line,
+    mut closing: Closing,
+) {
     let SessionOptions { backoff_min, backoff_max, .. } = shared.options;
     let mut backoff = Backoff::new(backoff_min, backoff_max);
     loop {
@@ -34,7 +45,7 @@ pub(super) async fn run<A: Adapter>(adapter: Arc<A>, shared: Arc<Shared>, link: 
         let Some(host) = shared.host.get().filter(|_| is_needed) else { return };
         let connected = tokio::select! {
             () = closing.closed() => return,
-            connected = connect(adapter.as_ref(), &shared, &link, host.as_ref()) => connected,
+            connected = connect(adapter.as_ref(), &shared, &link, line, host.as_ref()) => connected,
         };
         let lost = if let Some((address, session)) = connected {
             tracing::debug!(%address, "connected to a peer");
@@ -54,13 +65,15 @@ pub(super) async fn run<A: Adapter>(adapter: Arc<A>, shared: Arc<Shared>, link: 
             link.fail();
             link.take_tried();
             let members = link.members();
-            failed(&shared, &link, host.as_ref(), &address, &members, &error);
+            failed(&shared, (&link, line), host.as_ref(), &address, &members, &error);
             members
         } else {
             link.fail();
             link.take_tried()
         };
-        lost.iter().for_each(|member| host.unreachable(member.group, member.id));
+        if line == Line::Main {
+            lost.iter().for_each(|member| host.unreachable(member.group, member.id));
+        }
         tokio::select! {
             () = closing.closed() => return,
             () = sleep(backoff.next_wait()) => {}
@@ -78,6 +91,7 @@ async fn connect<'a, A: Adapter>(
     adapter: &A,
     shared: &'a Shared,
     link: &'a Link,
+    line: Line,
     host: &'a dyn Host,
 ) -> Option<(Address, Session<'a, A::Connection>)> {
     for address in &link.addresses {
@@ -85,19 +99,19 @@ async fn connect<'a, A: Adapter>(
         loop {
             let connection = match adapter.connect(address).await {
                 Ok(connection) => connection,
-                Err(error) => break shared.outgoing_ended(link, address, &error),
+                Err(error) => break failed(shared, (link, line), host, address, &[], &error),
             };
             let untried = untried.get_or_insert_with(|| link.members());
-            let mut routes = Routes::new(shared, link, host);
+            let mut routes = Routes::new(shared, link, line, host);
             routes.introduce_all(untried.iter().rev().take(GROUPS_MAX));
-            let hello = routes.request();
+            let hello = routes.request().map(|hello| line.mark(hello));
             let listed = untried.split_off(untried.len().saturating_sub(GROUPS_MAX) + routes.due_len());
-            let mut session = Session { shared, link, connection, routes };
+            let mut session = Session { shared, link, line, connection, routes };
             let introduced = timeout(shared.options.handshake_timeout, session.introduce(host, hello, &listed)).await;
             let Err(error) = introduced.unwrap_or(Err(SessionError::Timeout)) else {
                 return Some((address.clone(), session));
             };
-            failed(shared, link, host, address, &listed, &error);
+            failed(shared, (link, line), host, address, &listed, &error);
             let is_refused = matches!(
                 error,
                 SessionError::Refused(_) | SessionError::RefusedThere(_) | SessionError::RefusedThereOtherwise(_)
@@ -113,12 +127,15 @@ async fn connect<'a, A: Adapter>(
 /// Counts, logs and reports the reason why there is no connection to an address of these members.
 fn failed(
     shared: &Shared,
-    link: &Link,
+    (link, line): (&Link, Line),
     host: &dyn Host,
     address: &Address,
     members: &[Arc<Member>],
     error: &SessionError,
 ) {
+    if line == Line::Urgent {
+        return tracing::debug!(%address, %error, "no second connection to a peer; urgent frames take the first");
+    }
     if let SessionError::RefusedThere(refusal) = error {
         members.iter().for_each(|member| host.refused(member.group, member.id, refusal));
     }
@@ -128,6 +145,7 @@ fn failed(
 struct Session<'a, C> {
     shared: &'a Shared,
     link: &'a Link,
+    line: Line,
     connection: C,
     routes: Routes<'a>,
 }
@@ -146,6 +164,12 @@ impl<C: Connection> Session<'_, C> {
         if let Err(refusal) = check_introduction(host, &theirs).and_then(|()| expect_any(&theirs.hello, listed)) {
             return Err(refuse(&mut self.connection, refusal).await);
         }
+        let accepts_urgent = line::accepts_urgent(&theirs.hello);
+        if self.line == Line::Urgent && !accepts_urgent {
+            // The process was replaced by an earlier version, which the main line is about to notice.
+            return Err(SessionError::Closed);
+        }
+        self.link.set_accepts_urgent(accepts_urgent);
         self.connection.add_greeting(Greeting::Welcome)?;
         self.connection.write().await?;
         self.routes.connected(&theirs);
@@ -180,7 +204,13 @@ impl<C: Connection> Session<'_, C> {
                     }
                     self.link.take(batch_bytes_max, &mut batch);
                 }
-                () = idle.expired(), if wait.is_none() => return Ok(self.close(End::Idle).await),
+                () = idle.expired(), if wait.is_none() => {
+                    if !self.link.take_bypassed() {
+                        return Ok(self.close(End::Idle).await);
+                    }
+                    // Otherwise the next entries would wait for a handshake.
+                    self.routes.keep_alive();
+                }
             }
             tokio::select! {
                 // Most writes complete at once.
@@ -215,7 +245,8 @@ impl<C: Connection> Session<'_, C> {
 
     /// Writes the frames whose routes are open and any request that is due, all at once.
     async fn send(&mut self, batch: &mut Vec<Queued>) -> Result<(), SessionError> {
-        let mut is_empty = !self.add(batch);
+        let added = self.add(batch);
+        let mut is_empty = added.is_none();
         if let Some(request) = self.routes.request() {
             self.connection.add_greeting(request)?;
             is_empty = false;
@@ -223,13 +254,15 @@ impl<C: Connection> Session<'_, C> {
         if is_empty {
             return Ok(());
         }
-        let written = timeout(self.shared.options.write_timeout, self.connection.write()).await;
+        let mebibytes = u32::try_from(added.unwrap_or(0) >> 20).unwrap_or(u32::MAX);
+        let time_max = self.shared.options.write_timeout.saturating_mul(mebibytes.max(1));
+        let written = timeout(time_max, self.connection.write()).await;
         written.map_err(|_| SessionError::Timeout)?
     }
 
-    /// Adds frames to the next write, except for those that have to wait. Returns whether any was added.
-    fn add(&mut self, batch: &mut Vec<Queued>) -> bool {
-        let mut is_added = false;
+    /// Adds frames to the next write, except for those that have to wait. Returns their size if there are any.
+    fn add(&mut self, batch: &mut Vec<Queued>) -> Option<usize> {
+        let mut added = None;
         // Consecutive frames between the same two nodes share one check.
         let mut open = None;
         for queued in batch.drain(..) {
@@ -239,7 +272,7 @@ impl<C: Connection> Session<'_, C> {
                 open = None;
                 continue;
             }
-            (open, is_added) = (ends, true);
+            (open, added) = (ends, Some(added.unwrap_or(0) + queued.size()));
             // The peer's former link, which shares its counters, may have closed since the route was opened.
             queued.member.counters.set_connected(true);
             match self.connection.add_frame(queued.frame) {
@@ -252,7 +285,7 @@ impl<C: Connection> Session<'_, C> {
                 }
             }
         }
-        is_added
+        added
     }
 }
 

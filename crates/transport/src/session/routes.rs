@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::{
     Greeting, SessionError,
     announcement::{GROUPS_MAX, Topic, is_small, sorted},
+    line::Line,
     shared::Shared,
 };
 use crate::{
@@ -32,6 +33,7 @@ type Replica = Option<(NodeId, u64)>;
 pub(super) struct Routes<'a> {
     shared: &'a Shared,
     link: &'a Link,
+    line: Line,
     host: &'a dyn Host,
     /// Whether the other process is an earlier version, for which each hello has to list all groups.
     is_legacy: bool,
@@ -76,10 +78,11 @@ enum State {
 }
 
 impl<'a> Routes<'a> {
-    pub(super) fn new(shared: &'a Shared, link: &'a Link, host: &'a dyn Host) -> Routes<'a> {
+    pub(super) fn new(shared: &'a Shared, link: &'a Link, line: Line, host: &'a dyn Host) -> Routes<'a> {
         Routes {
             shared,
             link,
+            line,
             host,
             is_legacy: false,
             routes: BTreeMap::new(),
@@ -156,6 +159,11 @@ impl<'a> Routes<'a> {
     /// Returns the number of routes that wait for a later request.
     pub(super) fn due_len(&self) -> usize {
         self.due.len()
+    }
+
+    /// Schedules a request, even an empty one, so that the other process keeps the connection open.
+    pub(super) fn keep_alive(&mut self) {
+        self.owes_request = true;
     }
 
     pub(super) fn awaits_answer(&self) -> bool {
@@ -268,6 +276,9 @@ impl<'a> Routes<'a> {
 
     /// Reports the refusal of a group. The answer that follows closes its routes.
     fn refused(&self, group: GroupId, error: SessionError) {
+        if self.line == Line::Urgent {
+            return;
+        }
         if let SessionError::RefusedThere(refusal) = &error {
             let peers = self.routes.range(keys(group)).map(|((_, id), _)| *id);
             peers.for_each(|id| self.host.refused_group(group, id, refusal));
@@ -310,7 +321,8 @@ impl<'a> Routes<'a> {
                     continue;
                 };
                 route.close(&mut self.held_bytes);
-                if !mem::replace(&mut route.is_reported, true) && self.link.contains(&route.member) {
+                let is_new = !mem::replace(&mut route.is_reported, true);
+                if is_new && self.line == Line::Main && self.link.contains(&route.member) {
                     report(self.shared, self.link, group, refusal);
                     self.host.unreachable(group, node);
                 }

@@ -1,14 +1,14 @@
 //! State that the tasks of an endpoint share, and the log lines about faults.
 
 use std::{
-    io,
+    io, iter,
     sync::{Arc, OnceLock},
 };
 
 use coracle_core::GroupId;
 use tokio::sync::Semaphore;
 
-use super::{SessionError, SessionOptions};
+use super::{Adapter, SessionError, SessionOptions, line::Line};
 use crate::{
     Address, Fault, FaultCounters, FrameError, Host, LogLimit, Refusal,
     links::{LOG_INTERVAL, Link, Peers},
@@ -22,6 +22,8 @@ pub(super) struct Shared {
     /// Set when the transport listens. Nothing is sent or received before.
     pub(super) host: OnceLock<Arc<dyn Host>>,
     pub(super) peers: Peers,
+    /// The same peers with their urgent lines, if the adapter has these.
+    pub(super) urgent: Option<Peers>,
     pub(super) faults: Arc<FaultCounters>,
     /// One permit for each connection that another process may hold.
     pub(super) connections: Arc<Semaphore>,
@@ -31,16 +33,22 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(options: SessionOptions, is_supported: fn(&Address) -> bool) -> Shared {
+    pub(super) fn new<A: Adapter>(options: SessionOptions) -> Shared {
         Shared {
             connections: Arc::new(Semaphore::new(options.connections_max)),
             handshakes: Arc::new(Semaphore::new(options.handshakes_max)),
-            peers: Peers::new(options.queue, is_supported),
+            peers: Peers::new(options.queue, A::supports),
+            urgent: A::HAS_URGENT_LINE.then(|| Peers::new(options.queue, A::supports)),
             options,
             host: OnceLock::new(),
             faults: Arc::default(),
             log: LogLimit::new(LOG_LINES_MAX, LOG_INTERVAL),
         }
+    }
+
+    /// Returns the peers of each line.
+    pub(super) fn lines(&self) -> impl Iterator<Item = (Line, &Peers)> {
+        iter::once((Line::Main, &self.peers)).chain(self.urgent.iter().map(|peers| (Line::Urgent, peers)))
     }
 
     /// Counts and logs the reason why a connection of another process has ended.

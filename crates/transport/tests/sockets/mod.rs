@@ -8,6 +8,7 @@ mod handshake;
 mod limits;
 #[cfg(feature = "tls")]
 mod tls;
+mod urgent;
 
 use std::{
     sync::{Arc, Mutex},
