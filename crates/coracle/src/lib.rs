@@ -137,8 +137,8 @@ pub use coracle_level as level;
 pub use coracle_node::{
     AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, GroupOptions, JoinError,
     JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError, NodeEvent,
-    NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, PromotionError, StartError,
-    StopReason, TransferError,
+    NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, Ping, PromotionError,
+    StartError, StopReason, TransferError,
 };
 pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
 pub use coracle_node::{DeleteError, GroupState};

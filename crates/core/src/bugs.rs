@@ -104,6 +104,10 @@ pub enum Bug {
     SleepWithDeadline,
     /// A leader hands over to a voter whose priority equals its own.
     TransferToEqualPriority,
+    /// A follower that repeats a read request ignores the answer to the earlier one.
+    LateReadAnswerIgnored,
+    /// A leader sends unacknowledged entries again after a fixed time, without evidence that they were lost.
+    ResendOnTimeout,
 }
 
 impl Config {

@@ -35,11 +35,12 @@ pub struct Config {
     /// Maximum time that a leader may delay a new commit index in order to piggyback it on the next entries. Followers
     /// lag by up to this much. Default 10 ms.
     pub commit_news_delay: Duration,
-    /// Log write timeout. A leader steps down if a write takes longer. Default 2 s.
+    /// Log write timeout. A leader steps down if a write takes longer. For a leader that was elected with a slow disk,
+    /// the timeout is up to 16 times as long. Default 2 s.
     pub disk_write_max: Duration,
     /// Maximum size of the entries in one `AppendEntries`, in bytes. A larger entry is sent alone. Default 1 MiB.
     pub append_bytes_max: usize,
-    /// Maximum number of `AppendEntries` in flight to one peer. Default 64.
+    /// Maximum number of `AppendEntries` in flight to one peer. Default 512.
     pub inflight_messages_max: usize,
     /// Maximum size of the entries in flight to one peer, in bytes. Default 8 MiB.
     pub inflight_bytes_max: usize,
@@ -127,7 +128,7 @@ impl Config {
             commit_news_delay: Duration::from_millis(10),
             disk_write_max: Duration::from_secs(2),
             append_bytes_max: 1 << 20,
-            inflight_messages_max: 64,
+            inflight_messages_max: 512,
             inflight_bytes_max: 8 << 20,
             uncommitted_bytes_max: 64 << 20,
             unapplied_bytes_max: 64 << 20,

@@ -158,6 +158,27 @@ pub enum Body {
     },
 }
 
+impl Body {
+    /// Returns whether the message should overtake entries and snapshots that are in flight: it is small, an election
+    /// or a read waits for it, and it does not depend on them.
+    pub fn is_urgent(&self) -> bool {
+        match self {
+            Body::PreVote { .. }
+            | Body::PreVoteResponse { .. }
+            | Body::RequestVote { .. }
+            | Body::RequestVoteResponse { .. }
+            | Body::Heartbeat { .. }
+            | Body::HeartbeatResponse { .. }
+            | Body::ReadIndex { .. }
+            | Body::ReadIndexResponse { .. } => true,
+            // A driver's own report, which may have to precede a vote.
+            Body::ProposeResponse { outcomes, .. } => outcomes.is_empty(),
+            // `TimeoutNow` has to follow the outcomes of forwarded commands, which its receiver would give up on.
+            _ => false,
+        }
+    }
+}
+
 /// Result of an `AppendEntries`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

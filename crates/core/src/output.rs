@@ -357,6 +357,13 @@ pub enum Event {
         /// Description of the fault.
         fault: &'static str,
     },
+    /// The leader stopped keeping its log for a peer that receives or has received a snapshot. The peer needs another.
+    CatchUpAbandoned {
+        /// The peer.
+        peer: NodeId,
+        /// Whether the log no longer fits on the leader's disk. Otherwise it grows faster than the peer receives it.
+        is_disk_low: bool,
+    },
 }
 
 /// The reason a group stopped permanently. A group only ever stops because of its own disk or log, never because of a

@@ -89,7 +89,7 @@ pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
 pub use handle::{
     AppliedError, CommittedCommand, MemberRequestError, Node, Pipeline, StoredSnapshots, Subscription,
-    SubscriptionError, TransferError, WeakNode,
+    SubscriptionError, TransferError, WeakNode, ping::Ping,
 };
 pub use host::Reservation;
 pub use io::disk_reserve::DiskReserve;

@@ -60,6 +60,7 @@ mod founding;
 mod group_writes;
 mod io;
 mod joining;
+mod latency;
 mod loaded_state;
 mod log_clock;
 mod log_size;

@@ -46,7 +46,8 @@ pub struct ReplicaOptions {
     /// The command and its envelope must fit in the transport's largest frame. A command that cannot be sent would
     /// never commit, and would block all later entries.
     pub command_bytes_max: usize,
-    /// Report an unknown outcome if the leader does not respond to a forwarded command within this time. Default: 5 s.
+    /// Report an unknown outcome if the leader does not respond to a forwarded command within this time. Large
+    /// commands, slow responses and a slow disk extend it. Default: 5 s.
     pub forward_timeout: Duration,
     /// Maximum total size of commands or replies in one message between replicas. A larger command or reply is sent
     /// alone. Default: 4 MiB.

@@ -123,7 +123,7 @@ pub(crate) fn main() -> Result<ExitCode> {
         eprintln!("warning: cannot disable address randomization, so a seed may not replay exactly: {error}");
     }
     if let Some(seed) = options.seed {
-        let (trace, failure) = run_seed(&options, options.bug, seed, 0)?;
+        let (trace, failure) = run_seed(options.profile, options.bug, seed, 0)?;
         print!("{trace}");
         return failure.map_or(Ok(ExitCode::SUCCESS), |failure| bail!("seed {seed} failed: {failure}"));
     }
@@ -146,14 +146,14 @@ fn child(settings: &str) -> Option<Result<ExitCode>> {
 }
 
 /// Returns a seed's trace, and the reason if it has failed.
-fn run_seed(options: &Options, bug: Option<Bug>, seed: u64, job: usize) -> Result<(String, Option<String>)> {
+fn run_seed(profile: Profile, bug: Option<Bug>, seed: u64, job: usize) -> Result<(String, Option<String>)> {
     let has_room = coracle::storage::files::disk_space(Path::new("/dev/shm")).is_ok_and(|it| it.free_bytes > 2 << 30);
     let parent = if has_room { "/dev/shm".into() } else { env::temp_dir() };
     let folder = tempfile::Builder::new().prefix("coracle-sim-").tempdir_in(parent)?;
     let bug = Bug::ALL.iter().position(|it| Some(*it) == bug).unwrap_or(Bug::ALL.len());
     // Jobs are pinned to cores by their number, and separate runs should not all choose the first one.
     let job = job + std::process::id() as usize;
-    let settings = format!("{seed:020} {} {bug:03} {job:010} {}", options.profile as u8, folder.path().display());
+    let settings = format!("{seed:020} {} {bug:03} {job:010} {}", profile as u8, folder.path().display());
     let mut command = Command::new("/proc/self/exe");
     command.env_clear().env(CHILD, settings).env("MALLOC_ARENA_MAX", "1").stdin(Stdio::null());
     let output = command.envs(env::var_os("LLVM_PROFILE_FILE").map(|file| ("LLVM_PROFILE_FILE", file))).output()?;
@@ -181,7 +181,7 @@ fn run_seeds(options: &Options) -> Result<Tally> {
     let work = |job: usize| -> Result<()> {
         while end.is_none_or(|end| Instant::now() < end) && (options.keep_going || tally.lock().failures.is_empty()) {
             let Some(seed) = seeds.lock().next() else { break };
-            let (trace, failure) = run_seed(options, options.bug, seed, job)?;
+            let (trace, failure) = run_seed(options.profile, options.bug, seed, job)?;
             let mut tally = tally.lock();
             tally.seeds += 1;
             for (count, name) in trace.lines().filter_map(|line| line.strip_prefix(COUNT)?.split_once(' ')) {
@@ -224,13 +224,14 @@ fn find_bugs(options: &Options) -> Result<bool> {
     let next = || bugs.lock().next();
     in_parallel(options, |job| {
         while let Some(bug) = next() {
-            let Some((seed, failure)) = find_bug(options, bug, job)? else {
+            let profile = Profile::needed_by(bug).unwrap_or(options.profile);
+            let Some((seed, failure)) = find_bug(options, profile, bug, job)? else {
                 println!("{bug:?}: NOT FOUND by any seed that may show it; try more --seeds");
                 are_all_found.store(false, Ordering::Relaxed);
                 continue;
             };
-            let is_new = passed.lock().insert(seed);
-            if is_new && let (_, Some(failure)) = run_seed(options, None, seed, job)? {
+            let is_new = passed.lock().insert((profile as u8, seed));
+            if is_new && let (_, Some(failure)) = run_seed(profile, None, seed, job)? {
                 bail!("seed {seed} also fails without {bug:?}: {failure}");
             }
             println!("{bug:?}: seed {seed}, {failure:.160}");
@@ -241,13 +242,13 @@ fn find_bugs(options: &Options) -> Result<bool> {
 }
 
 /// Returns a seed that fails with a bug, and the reason. The quickest seeds are tried first.
-fn find_bug(options: &Options, bug: Bug, job: usize) -> Result<Option<(u64, String)>> {
+fn find_bug(options: &Options, profile: Profile, bug: Bug, job: usize) -> Result<Option<(u64, String)>> {
     let seeds = (options.from..=u64::MAX).take(options.seeds.unwrap_or(SEEDS_FOR_BUGS) as usize);
-    let shapes = seeds.map(|seed| (seed, options.shape(seed)));
+    let shapes = seeds.map(|seed| (seed, Shape::new(&mut Rng::with_seed(seed), profile)));
     let mut candidates: Vec<_> = shapes.filter(|(_, shape)| shape.may_show(bug)).collect();
     candidates.sort_by_key(|(_, shape)| shape.workloads.len() * usize::from(shape.nodes));
     for (tried, (seed, _)) in (1..).zip(candidates) {
-        if let (_, Some(failure)) = run_seed(options, Some(bug), seed, job)? {
+        if let (_, Some(failure)) = run_seed(profile, Some(bug), seed, job)? {
             return Ok(Some((seed, format!("attempt {tried}: {failure}"))));
         }
     }

@@ -87,6 +87,9 @@ impl Faults<'_> {
             sleep(up_to(&mut self.rng, shape.duration / 4));
             self.pace.burst();
             sleep(up_to(&mut self.rng, millis(10) + shape.link_delay_max * 8));
+            if shape.is_steady {
+                continue;
+            }
             let (fault, outage) = (pick(&mut self.rng, &shape.faults), up_to(&mut self.rng, shape.outage_max));
             let host = if [FlipBit, Replace].contains(&fault) { fragile } else { self.rng.u8(1..=shape.nodes) };
             note(format_args!("fault: {fault:?} at n{host} for {outage:.3?}"));
@@ -179,7 +182,13 @@ impl Faults<'_> {
     fn lag(&mut self, host: Host, until: Duration) {
         let others: Vec<Host> = (1..=self.cluster.shape.nodes).filter(|other| *other != host).collect();
         let links = || others.iter().flat_map(|other| [(host, *other), (*other, host)]);
-        let cut = |until| links().for_each(|hosts| self.network.with_link(hosts, |link| link.down_until = until));
+        let earlier: Vec<_> =
+            links().map(|hosts| (hosts, self.network.with_link(hosts, |link| link.down_until))).collect();
+        let cut = |until: Duration| {
+            for (hosts, earlier) in &earlier {
+                self.network.with_link(*hosts, |link| link.down_until = until.max(*earlier));
+            }
+        };
         cut(until.max(os::now() + COMPACTION_TIMEOUT));
         self.pace.burst();
         let compaction = compact(&self.clients, others[0], self.rng.u8(..4) > 0);

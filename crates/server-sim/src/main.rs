@@ -6,6 +6,7 @@ cfg_if::cfg_if! {
         mod batch;
         mod clients;
         mod cluster;
+        mod efficiency;
         mod faults;
         mod network;
         mod node;

@@ -15,13 +15,15 @@ use tokio::{
 };
 
 use crate::{
-    os::{self, Dial, Host},
+    os::{self, CLIENTS, Dial, Host},
     shape::{Shape, millis, up_to},
 };
 
 const PACKET_BYTES_MAX: usize = 16 << 10;
 /// Packets that a connection may have in flight in one direction.
 const WINDOW: usize = 128;
+/// Length of a link's queue at which congestion control stops a sender.
+const QUEUE_MAX: Duration = millis(100);
 /// Time after which TCP sends a lost packet again.
 const RETRANSMISSION: Duration = millis(200);
 
@@ -31,6 +33,7 @@ pub(crate) struct Link {
     bits_per_second: u64,
     /// The time at which the packets that are queued now will have left.
     free_at: Duration,
+    bytes_sent: usize,
     /// Nothing arrives before this time.
     pub(crate) down_until: Duration,
     /// One in ten packets is lost before this time.
@@ -66,9 +69,15 @@ impl Network {
             let (free_at, down_until, lossy_until, reset) = Default::default();
             let delay = self.shape.link_delay_max.mul_f64(rng.f64());
             let bits_per_second = self.shape.link_bits_per_second_min << rng.u8(..4);
-            Link { delay, bits_per_second, free_at, down_until, lossy_until, reset }
+            Link { delay, bits_per_second, free_at, bytes_sent: 0, down_until, lossy_until, reset }
         };
         work(self.links.lock().entry(hosts).or_insert_with(new))
+    }
+
+    /// Returns the number of bytes that all nodes have sent to each other.
+    pub(crate) fn peer_bytes(&self) -> usize {
+        let links = self.links.lock();
+        links.iter().filter(|((from, to), _)| *from != CLIENTS && *to != CLIENTS).map(|(_, link)| link.bytes_sent).sum()
     }
 
     /// Relays all connections.
@@ -105,6 +114,7 @@ impl Network {
                 if sent.send((self.send(hosts, len), buffer[..len].to_vec())).await.is_err() || len == 0 {
                     return;
                 }
+                sleep_until(self.with_link(hosts, |link| link.free_at).saturating_sub(QUEUE_MAX)).await;
             }
         };
         let receive = async move {
@@ -124,6 +134,7 @@ impl Network {
         self.with_link(hosts, |link| {
             link.free_at =
                 link.free_at.max(now) + Duration::from_secs_f64(bytes as f64 * 8.0 / link.bits_per_second as f64);
+            link.bytes_sent += bytes;
             let losses = u32::from(now < link.lossy_until && rng.u8(..10) == 0);
             link.free_at + link.delay + up_to(&mut rng, link.delay / 4) + RETRANSMISSION * losses
         })

@@ -16,6 +16,7 @@ use tokio::{runtime, sync::mpsc};
 use crate::{
     clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, eventually},
     cluster::Cluster,
+    efficiency,
     faults::Faults,
     network::Network,
     os,
@@ -50,9 +51,15 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
     set_up(&clients);
     let workloads = shape.workloads.iter().map(|name| workloads::set_up(*name, &clients, &mut rng));
     let workloads = workloads.collect::<Result<Vec<_>>>()?;
+    let first_term = shape.is_steady.then(|| efficiency::term(&clients));
     let pace = Arc::new(Pace::until(os::now() + shape.duration));
-    let mut faults =
-        Faults { cluster: &mut cluster, network, clients: clients.clone(), pace: pace.clone(), rng: rng.fork() };
+    let mut faults = Faults {
+        cluster: &mut cluster,
+        network: network.clone(),
+        clients: clients.clone(),
+        pace: pace.clone(),
+        rng: rng.fork(),
+    };
     thread::scope(|scope| {
         let mut threads = Vec::new();
         for (name, workload) in shape.workloads.iter().zip(&workloads) {
@@ -83,6 +90,9 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
         let mut client = Client::new(clients.clone(), 0, rng.fork(), pace);
         for (name, workload) in shape.workloads.iter().zip(&workloads) {
             trace::in_workload(*name, || workload.check(&mut client));
+        }
+        if let Some(first_term) = first_term {
+            or_violation(efficiency::check(&clients, &network, first_term, &mut rng));
         }
         check_replicas(&clients);
         trace::finish(0)

@@ -25,6 +25,13 @@ pub(crate) enum Profile {
     FullDisks,
 }
 
+impl Profile {
+    /// Returns the profile in which a bug can show, if the usual one is not enough.
+    pub(crate) fn needed_by(bug: Bug) -> Option<Profile> {
+        matches!(bug, Bug::LateReadAnswerIgnored | Bug::ResendOnTimeout).then_some(Profile::SlowLinks)
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) profile: Profile,
@@ -39,6 +46,8 @@ pub(crate) struct Shape {
     pub(crate) client_timeout: Duration,
     /// Whether each node loses power once more before the checks, in an idle cluster.
     pub(crate) ends_with_restarts: bool,
+    /// Whether there are no faults, so that the cluster's efficiency can be checked.
+    pub(crate) is_steady: bool,
     pub(crate) has_users: bool,
     /// Whether users have passwords instead of tokens.
     pub(crate) has_passwords: bool,
@@ -105,11 +114,29 @@ impl Shape {
             link_bits_per_second_min: if has_slow_links { 5_000_000 } else { 1_000_000_000 },
             sync_time_max: millis(pick(rng, if profile == Profile::SlowDisks { &[500, 3000] } else { &[2, 40] })),
             ends_with_restarts: rng.bool(),
+            is_steady: false,
             faults: Vec::new(),
             workloads: Vec::new(),
         };
+        let is_steady = matches!(profile, Profile::SlowLinks | Profile::SlowDisks) && rng.u8(..3) == 0;
+        let shape = if is_steady { shape.steady() } else { shape };
         let shape = Shape { workloads: workloads::choose(&shape, &mut rng.fork()), ..shape };
         Shape { faults: faults::choose(&shape, rng), ..shape }
+    }
+
+    /// Removes everything that causes elections or snapshots without a fault.
+    fn steady(self) -> Shape {
+        let (is_steady, ends_with_restarts, prefers_leader_without_redis) = (true, false, false);
+        let (quota_bytes, log_entries_max, clock_percents) = (None, 100_000, (100, 100));
+        Shape {
+            is_steady,
+            ends_with_restarts,
+            prefers_leader_without_redis,
+            quota_bytes,
+            log_entries_max,
+            clock_percents,
+            ..self
+        }
     }
 
     /// Returns whether a write may be refused for lack of space.
@@ -137,6 +164,7 @@ impl Shape {
             Bug::WatchOmitsStart | Bug::WatchSkipsRevision | Bug::StaleRange => self.has_etcd && runs(Name::Watches),
             Bug::ValueLogNotSynced | Bug::JournalLosesDeletions => reopens_values,
             Bug::LogNotSynced | Bug::SegmentNameNotSynced => loses_writes,
+            Bug::LateReadAnswerIgnored | Bug::ResendOnTimeout => self.is_steady,
         }
     }
 

@@ -132,6 +132,8 @@ const ALL: &[KnownBug] = &[
     core("sleep-under-dead-leader", CoreBug::SleepUnderDeadLeader),
     core("sleep-with-deadline", CoreBug::SleepWithDeadline),
     core("transfer-to-equal-priority", CoreBug::TransferToEqualPriority),
+    core("late-read-answer-ignored", CoreBug::LateReadAnswerIgnored),
+    core("resend-on-timeout", CoreBug::ResendOnTimeout),
     own("acknowledge-before-durable", Bug::AcknowledgeBeforeDurable),
     own("ignore-disk-error", Bug::IgnoreDiskError),
     own("skip-session-check", Bug::SkipSessionCheck),

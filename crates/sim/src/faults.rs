@@ -9,6 +9,9 @@ use crate::{FaultMix, schedule::FaultKind};
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Longest fixed delay of a link, and of a log write.
+const DISTANCE_MAX: Duration = Duration::from_millis(300);
+const SYNC_TIME_MAX: Duration = Duration::from_secs(3);
 /// Length of a link's queue that normal traffic does not fill.
 pub(crate) const QUEUE_LONG: usize = 4096;
 
@@ -35,7 +38,10 @@ pub(crate) struct Faults {
 /// Faults of the network.
 #[derive(Clone, Debug)]
 pub(crate) struct NetworkFaults {
+    /// Mean of the random part of each delay.
     pub(crate) delay: Duration,
+    /// The fixed part of each delay.
+    pub(crate) distance: Duration,
     /// Probability that a message takes `TAIL` times as long.
     pub(crate) tail: f64,
     pub(crate) drop: f64,
@@ -51,7 +57,10 @@ pub(crate) struct NetworkFaults {
 /// Faults of the disks.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskFaults {
+    /// Mean of the random part of each operation's duration.
     pub(crate) latency: Duration,
+    /// The fixed part of each log write's duration.
+    pub(crate) sync_time: Duration,
     /// Maximum delay of a write on a slow disk.
     pub(crate) slow_max: Duration,
     /// Probability that the first lost batch is torn after a crash.
@@ -83,7 +92,7 @@ impl Faults {
         }
         Faults {
             network: NetworkFaults::draw(rng, mix),
-            disk: DiskFaults::draw(rng),
+            disk: DiskFaults::draw(rng, mix),
             every,
             crash_between_effects: 0.2,
             // Some supervisors restart a process at once, while its vote hold still counts.
@@ -115,6 +124,7 @@ impl FaultMix {
                 crashes.contains(&kind)
             }
             FaultMix::Mixed | FaultMix::Swarm => true,
+            FaultMix::Slow => false,
         }
     }
 }
@@ -125,6 +135,7 @@ impl NetworkFaults {
         let delay = if rng.chance(0.25) { rng.duration(MS, 100 * MS) } else { rng.duration(MS / 5, 10 * MS) };
         let drawn = NetworkFaults {
             delay,
+            distance: Duration::ZERO,
             tail: if rng.chance(0.5) { 0.01 } else { 0.0 },
             drop: rate(rng, 0.3),
             duplicate: rate(rng, 0.3),
@@ -132,13 +143,18 @@ impl NetworkFaults {
             in_order: rng.chance(0.5),
             queue_max: if rng.chance(0.25) { 2 + rng.below(63) as usize } else { QUEUE_LONG },
         };
-        if mix == FaultMix::Crashes { NetworkFaults { delay, ..NetworkFaults::none() } } else { drawn }
+        match mix {
+            FaultMix::Crashes => NetworkFaults { delay, ..NetworkFaults::none() },
+            FaultMix::Slow => NetworkFaults { distance: rng.duration(MS, DISTANCE_MAX), ..NetworkFaults::none() },
+            FaultMix::Mixed | FaultMix::Swarm => drawn,
+        }
     }
 
     /// Returns a network that only has a small delay.
     pub(crate) fn none() -> NetworkFaults {
         NetworkFaults {
             delay: MS,
+            distance: Duration::ZERO,
             tail: 0.0,
             drop: 0.0,
             duplicate: 0.0,
@@ -150,8 +166,10 @@ impl NetworkFaults {
 }
 
 impl DiskFaults {
-    fn draw(rng: &mut Rng) -> DiskFaults {
+    fn draw(rng: &mut Rng, mix: FaultMix) -> DiskFaults {
+        let is_slow = mix == FaultMix::Slow && rng.chance(0.5);
         DiskFaults {
+            sync_time: if is_slow { rng.duration(100 * MS, SYNC_TIME_MAX) } else { Duration::ZERO },
             latency: if rng.chance(0.1) { Duration::ZERO } else { rng.duration(MS / 20, 20 * MS) },
             slow_max: rng.duration(100 * MS, 5 * SECOND),
             torn: 0.5,
@@ -160,7 +178,7 @@ impl DiskFaults {
 
     /// Returns a disk that only has a small delay.
     pub(crate) fn none() -> DiskFaults {
-        DiskFaults { latency: MS, slow_max: MS, torn: 0.0 }
+        DiskFaults { latency: MS, sync_time: Duration::ZERO, slow_max: MS, torn: 0.0 }
     }
 }
 

@@ -206,7 +206,7 @@ pub(crate) struct Arrivals {
 
 fn delay(rng: &mut Rng, faults: &NetworkFaults) -> Duration {
     let delay = exponential(rng, faults.delay);
-    if faults.tail > 0.0 && rng.chance(faults.tail) { delay * TAIL } else { delay }
+    faults.distance + if faults.tail > 0.0 && rng.chance(faults.tail) { delay * TAIL } else { delay }
 }
 
 #[cfg(test)]

@@ -47,6 +47,8 @@ pub enum FaultMix {
     Crashes,
     /// Each kind of fault is randomly enabled or disabled.
     Swarm,
+    /// No faults, but distant nodes and slow disks. The group must also be efficient.
+    Slow,
 }
 
 impl FaultMix {
@@ -68,7 +70,8 @@ impl FromStr for FaultMix {
             "mixed" => Ok(FaultMix::Mixed),
             "crashes" => Ok(FaultMix::Crashes),
             "swarm" => Ok(FaultMix::Swarm),
-            _ => Err(format!("expected \"mixed\", \"crashes\" or \"swarm\", got \"{text}\"")),
+            "slow" => Ok(FaultMix::Slow),
+            _ => Err(format!("expected \"mixed\", \"crashes\", \"swarm\" or \"slow\", got \"{text}\"")),
         }
     }
 }
@@ -79,6 +82,7 @@ impl fmt::Display for FaultMix {
             FaultMix::Mixed => "mixed",
             FaultMix::Crashes => "crashes",
             FaultMix::Swarm => "swarm",
+            FaultMix::Slow => "slow",
         })
     }
 }
@@ -124,7 +128,7 @@ mod tests {
 
     #[test]
     fn names_of_fault_mixes_parse_to_the_same_mix() {
-        for mix in [FaultMix::Mixed, FaultMix::Crashes, FaultMix::Swarm] {
+        for mix in [FaultMix::Mixed, FaultMix::Crashes, FaultMix::Swarm, FaultMix::Slow] {
             assert_eq!(mix.to_string().parse::<FaultMix>(), Ok(mix));
         }
         assert!("none".parse::<FaultMix>().is_err());

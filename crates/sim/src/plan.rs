@@ -11,7 +11,7 @@ use coracle_core::{Bug as CoreBug, Rng, Time};
 pub use self::minimise::Minimised;
 use self::setting::{Read, Setting, Settings};
 use crate::{
-    Bug, NODES_MAX, Nodes, Options,
+    Bug, FaultMix, NODES_MAX, Nodes, Options,
     faults::Faults,
     schedule::{self, Fault, FaultKind},
     world::Shape,
@@ -71,7 +71,10 @@ impl Plan {
             Nodes::Exactly(count) => count,
             Nodes::Mixed => [1, 2, 3, 3, 3, 3, 4, 5, 5, 7][rng.below(10) as usize],
         };
-        let faults = Faults::draw(&mut rng, options.faults.of_seed(seed));
+        let needs_slowness =
+            matches!(options.bug, Some(Bug::Core(CoreBug::LateReadAnswerIgnored | CoreBug::ResendOnTimeout)));
+        let mix = if needs_slowness { FaultMix::Slow } else { options.faults.of_seed(seed) };
+        let faults = Faults::draw(&mut rng, mix);
         let mut shape = Shape::draw(&mut rng);
         let mut news = stream(seed, "news");
         if news.chance(0.5) {
@@ -89,6 +92,9 @@ impl Plan {
         shape.has_hibernation = has("hibernation", 0.4, &sleep_bugs);
         shape.has_priorities = has("priorities", 0.25, &[Bug::Core(CoreBug::TransferToEqualPriority)]);
         shape.has_rejoins = has("rejoins", 0.6, &[Bug::RejoinForgetsVote, Bug::RejoinInOldTerm]);
+        if mix == FaultMix::Slow {
+            shape.make_steady();
+        }
         // Further nodes are useful only if the membership changes.
         let has_spares = faults.every(FaultKind::Membership).is_some();
         let spares = if has_spares { (1 + rng.below(4) as usize).min(NODES_MAX.saturating_sub(members)) } else { 0 };
@@ -174,6 +180,7 @@ impl Shape {
             has_hibernation,
             has_priorities,
             has_rejoins,
+            is_steady,
             state_latency,
         } = self;
         settings.add("shape.election_timeout_max", election_timeout_max);
@@ -196,6 +203,7 @@ impl Shape {
         settings.add("shape.has_comparisons", has_comparisons).add("shape.has_divergence", has_divergence);
         settings.add("shape.has_hibernation", has_hibernation).add("shape.has_priorities", has_priorities);
         settings.add("shape.has_rejoins", has_rejoins);
+        settings.add("shape.is_steady", is_steady);
         settings.add("shape.promotion_timeout", promotion_timeout).add("shape.state_latency", state_latency);
     }
 }
@@ -205,6 +213,7 @@ impl Faults {
         settings.add("network.delay", &mut self.network.delay).add("network.tail", &mut self.network.tail);
         settings.add("network.drop", &mut self.network.drop).add("network.duplicate", &mut self.network.duplicate);
         settings.add("network.duplicate_delay_max", &mut self.network.duplicate_delay_max);
+        settings.add("network.distance", &mut self.network.distance).add("disk.sync_time", &mut self.disk.sync_time);
         settings.add("network.in_order", &mut self.network.in_order);
         settings.add("network.queue_max", &mut self.network.queue_max);
         settings.add("disk.latency", &mut self.disk.latency).add("disk.slow_max", &mut self.disk.slow_max);

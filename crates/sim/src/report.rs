@@ -196,6 +196,8 @@ pub enum Invariant {
     Determinism,
     /// A deliberately false invariant, for testing the simulator.
     Canary,
+    /// Without faults, there is no election, no failed read, and no entry that is sent twice.
+    Efficiency,
 }
 
 impl fmt::Display for Invariant {
@@ -222,6 +224,7 @@ impl fmt::Display for Invariant {
             | Invariant::Lease
             | Invariant::Handover
             | Invariant::Model
+            | Invariant::Efficiency
             | Invariant::Determinism
             | Invariant::Canary => "",
         };

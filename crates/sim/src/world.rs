@@ -4,6 +4,7 @@ mod clients;
 mod compare;
 mod convergence;
 mod effects;
+mod efficiency;
 mod format;
 mod hibernation;
 mod lease;
@@ -50,6 +51,7 @@ pub(crate) struct World {
     ghost: Ghost,
     rounds: lease::Rounds,
     pace: pace::Pace,
+    efficiency: efficiency::Efficiency,
     faults: Faults,
     /// Random numbers for nodes and disks. The network and the clients have their own, so that a change to one part
     /// does not affect the others.
@@ -119,6 +121,8 @@ pub(crate) struct Shape {
     pub(crate) has_priorities: bool,
     /// Whether removed replicas are deleted, and rejoin under the same ID.
     pub(crate) has_rejoins: bool,
+    /// Whether nothing is a reason for an election, a failed read, or an entry that is sent twice.
+    pub(crate) is_steady: bool,
     /// Mean duration of a step of a state machine.
     pub(crate) state_latency: Duration,
 }
@@ -205,6 +209,7 @@ impl World {
             ghost: Ghost::new(founders),
             rounds: lease::Rounds::default(),
             pace: pace::Pace::new(),
+            efficiency: efficiency::Efficiency::default(),
             faults: plan.faults.clone(),
             rng: plan.stream("world"),
             phase: Phase::Faults,
@@ -387,6 +392,7 @@ impl Shape {
             has_hibernation: false,
             has_priorities: false,
             has_rejoins: false,
+            is_steady: false,
             state_latency: if rng.chance(0.5) {
                 Duration::ZERO
             } else {

@@ -33,6 +33,8 @@ fn core_bugs_violate_the_expected_invariant() {
         ("apply-before-durable", Invariant::Ordering),
         ("snapshot-without-membership", Invariant::Liveness),
         ("lead-without-election", Invariant::ElectionSafety),
+        ("late-read-answer-ignored", Invariant::Efficiency),
+        ("resend-on-timeout", Invariant::Efficiency),
         ("forwarded-twice", Invariant::Linearizability),
         ("sleep-with-deadline", Invariant::LogTime),
         ("transfer-to-equal-priority", Invariant::Liveness),

@@ -4,7 +4,7 @@
 
 use std::sync::OnceLock;
 
-/// A deliberately injected bug above the Raft core.
+/// A bug that the server simulator injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// The executor forgets an entry's rows when the leader answers, before its own replica has applied them.
@@ -36,13 +36,17 @@ pub enum Bug {
     LogNotSynced,
     /// A new log segment's name is not synced.
     SegmentNameNotSynced,
+    /// The core's bug of this name: a follower ignores the answer to a read request that it has repeated.
+    LateReadAnswerIgnored,
+    /// The core's bug of this name: a leader sends entries again after a fixed time.
+    ResendOnTimeout,
 }
 
 static SWITCHES: OnceLock<(Option<Bug>, bool)> = OnceLock::new();
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Bug; 14] = [
+    pub const ALL: [Bug; 16] = [
         Bug::RowsRetiredOnAnswer,
         Bug::StagedRowsHidden,
         Bug::ScanUnchecked,
@@ -57,6 +61,8 @@ impl Bug {
         Bug::JournalLosesDeletions,
         Bug::LogNotSynced,
         Bug::SegmentNameNotSynced,
+        Bug::LateReadAnswerIgnored,
+        Bug::ResendOnTimeout,
     ];
 
     /// Returns whether this bug is injected.

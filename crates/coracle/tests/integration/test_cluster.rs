@@ -371,3 +371,11 @@ async fn paused_clock_waits_for_file_storage() {
     node.shutdown().await;
     assert!(start.elapsed() < SECOND / 10);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_ping_takes_one_round_trip() {
+    let cluster = TestCluster::start(3).await;
+    cluster.delay(1, Duration::from_millis(150));
+    let ping = cluster.node(0).ping(cluster.node(1).id()).await.unwrap();
+    assert!((300..310).contains(&ping.round_trip.as_millis()) && ping.clock_skew_us.is_some(), "{ping:?}");
+}

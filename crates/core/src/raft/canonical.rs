@@ -96,6 +96,8 @@ impl Raft {
             quorum: _,
             role,
             election_deadline,
+            // Only determines the time of a timer.
+            leaderless_terms: _,
             following,
             vote_hold,
             weakened_until,
@@ -113,6 +115,8 @@ impl Raft {
             reads,
             last_log_request,
             fatal,
+            // Like an option.
+            injected: _,
             outputs,
         } = self;
         let clock = Clock::new(*now, config);
@@ -122,7 +126,10 @@ impl Raft {
             RoleState::Candidate(campaign) => (2, Some(campaign), None),
             RoleState::Leader(leader) => (3, None, Some(leader)),
         };
-        let is_armed = leader.is_none() && !self.is_hibernating() && clock.is_armed(*election_deadline);
+        let is_armed = leader.is_none()
+            && !self.is_hibernating()
+            && !self.is_persisting_vote()
+            && clock.is_armed(*election_deadline);
         let role = (
             role_number,
             campaign.map(|campaign| campaign.canonical()),
@@ -224,6 +231,8 @@ impl Leader {
             commit_at_heartbeat,
             transfer,
             quorum_deadline,
+            // Only determines the time of a timer.
+            elected_write_time: _,
         } = self;
         let mut peers: Vec<_> = peers.iter().map(|peer| (peer.id, peer)).collect();
         peers.sort_by_key(|(id, _)| *id);
@@ -260,6 +269,9 @@ impl Peer {
             next_index,
             inflight,
             inflight_bytes,
+            checked_at,
+            // Only determines the times of timers.
+            ack_time: _,
             last_contact,
             echoed_round,
             commit_sent,
@@ -279,7 +291,7 @@ impl Peer {
             MemberStatus::Member => None,
             MemberStatus::Removed { committed_at } => Some(committed_at.map(|at| clock.age(at))),
         };
-        let inflight: Vec<_> = inflight.iter().map(|sent| sent.canonical(clock)).collect();
+        let inflight: Vec<_> = inflight.iter().map(|sent| sent.canonical(clock, *checked_at)).collect();
         let has_echoed = awaited.is_some_and(|round| *echoed_round >= round);
         let request = log_request.map(|request| last_log_request - request);
         // The next heartbeat may lower `commit_sent` to the match index.
@@ -325,9 +337,9 @@ impl Backoff {
 }
 
 impl Inflight {
-    fn canonical(&self, clock: Clock) -> impl Form + use<> {
+    fn canonical(&self, clock: Clock, checked_at: Time) -> impl Form + use<> {
         let Inflight { last, bytes, sent_at } = self;
-        (*last, *bytes, clock.age(*sent_at))
+        (*last, *bytes, clock.age(checked_at.max(*sent_at)))
     }
 }
 
@@ -418,6 +430,9 @@ impl Persistence {
             issued_version,
             durable_version,
             withheld,
+            // These only determine the times of timers.
+            write_nanos: _,
+            last_write_nanos: _,
             is_slow,
             is_full,
         } = self;

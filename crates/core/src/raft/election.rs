@@ -209,6 +209,7 @@ impl Raft {
     pub(super) fn enter_term(&mut self, term: Term) {
         assert!(term > self.term, "terms only grow");
         self.term = term;
+        self.leaderless_terms = self.leaderless_terms.saturating_add(1);
         self.voted_for = None;
         self.persistence.on_term_changed();
         self.following.on_term_changed(self.commit_index);

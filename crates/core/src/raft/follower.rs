@@ -68,6 +68,7 @@ impl Raft {
         }
         self.following.leader = Some(from);
         self.following.last_contact = self.now;
+        self.leaderless_terms = 0;
         self.hibernation.phase = Phase::Awake;
         self.reset_election_timer();
         true

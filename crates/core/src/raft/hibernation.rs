@@ -287,7 +287,8 @@ impl Raft {
         let RoleState::Leader(leader) = &self.role else { return None };
         let has_awake_peer = leader.peers.iter().any(|peer| !peer.is_asleep && !self.is_down(peer.id));
         let heartbeat = has_awake_peer.then_some(leader.heartbeat_deadline);
-        [heartbeat, self.commit_notice_deadline(), self.preference_deadline()].into_iter().flatten().min()
+        let transfers = [self.preference_deadline(), self.candidacy_deadline()];
+        [heartbeat, self.commit_notice_deadline()].into_iter().chain(transfers).flatten().min()
     }
 
     /// Asks all members for the leader, because this node cannot campaign and they may all be hibernating.

@@ -49,6 +49,8 @@ pub(super) struct Leader {
     pub(super) transfer: Option<Transfer>,
     /// Time of the next quorum check.
     pub(super) quorum_deadline: Time,
+    /// This node's write time when it was elected.
+    pub(super) elected_write_time: Duration,
 }
 
 impl Leader {
@@ -92,7 +94,9 @@ impl Raft {
             commit_at_heartbeat: self.commit_index,
             transfer: None,
             quorum_deadline: self.now.plus(self.config.election_timeout_max),
+            elected_write_time: self.write_time(),
         });
+        self.leaderless_terms = 0;
         self.following.leader = None;
         self.begin_caretaking();
         self.update_peers();
@@ -205,10 +209,7 @@ impl Raft {
         leader.heartbeat_deadline = self.now.next_multiple_of(self.config.heartbeat_interval);
         leader.commit_at_heartbeat = self.commit_index;
         leader.reads.forget_receivers();
-        let timeout = self.config.heartbeat_interval * 2;
-        for peer in &mut leader.peers {
-            peer.retry_when_stalled(self.now, timeout);
-        }
+        self.check_stalled_peers();
         self.drop_removed_peers();
         self.expire_reports();
         if self.may_leader_sleep() { self.doze() } else { self.send_round(&[]) }

@@ -7,6 +7,7 @@
 //! | `mod.rs` | State of a replica; dispatch of inputs and messages |
 //! | `outputs.rs` | Order of the outputs; time of the next wake-up |
 //! | `election.rs` | Campaigns and votes (Raft §5.2, §5.4.1; thesis §9.6) |
+//! | `timeouts.rs` | Timeouts that adapt to slow disks and links |
 //! | `leader.rs` | Start and end of leadership; heartbeats; quorum check |
 //! | `proposals.rs` | Proposals: append, commit, and outcome |
 //! | `replication.rs` | Requests to each peer and their responses |
@@ -56,6 +57,7 @@ mod replication;
 mod rules;
 mod snapshot;
 mod status;
+mod timeouts;
 mod transfer;
 
 use core::mem;
@@ -79,8 +81,8 @@ use self::{
     snapshot::Installing,
 };
 use crate::{
-    Body, Config, ConfigError, Event, Fatal, Index, Input, Membership, Message, NodeId, Outcome, Output, Recovered,
-    RejectReason, Rng, Term, Time, log::Log, quorum::Quorum, signal::Signal,
+    Body, Bug, Config, ConfigError, Event, Fatal, Index, Input, Membership, Message, NodeId, Outcome, Output,
+    Recovered, RejectReason, Rng, Term, Time, log::Log, quorum::Quorum, signal::Signal,
 };
 
 /// Maximum distance between a message's term and the receiver's (C20). At a thousand elections a second, this many
@@ -108,6 +110,8 @@ pub struct Raft {
     role: RoleState,
     /// Time of the next campaign, unless a leader's message arrives before. A leader ignores it.
     election_deadline: Time,
+    /// Number of terms that this node has entered since it last knew a leader.
+    leaderless_terms: u32,
     following: Following,
     /// Promise not to help elect another leader (C13).
     vote_hold: VoteHold,
@@ -130,6 +134,8 @@ pub struct Raft {
     /// Number of the last request for entries from the log.
     last_log_request: u64,
     fatal: Option<Fatal>,
+    /// The server simulator's bug.
+    injected: Option<Bug>,
     outputs: Outputs,
 }
 
@@ -187,6 +193,7 @@ impl Raft {
             reported_format: log.membership_at(commit_index).1.format(),
             role: RoleState::Follower,
             election_deadline,
+            leaderless_terms: 0,
             following: Following::new(commit_index, now),
             persistence: Persistence::new(log.base().index, log.last_index()),
             repair,
@@ -196,6 +203,7 @@ impl Raft {
             reads: FollowerReads::default(),
             last_log_request: 0,
             fatal: None,
+            injected: None,
             outputs: Outputs { dirty: Dirty::Everything, ..Outputs::default() },
             config,
             log,
@@ -281,7 +289,7 @@ impl Raft {
         match &self.role {
             RoleState::Leader(_) if self.hibernation.phase == Phase::Awake => self.on_leader_time(),
             RoleState::Leader(_) => self.on_dozing_time(),
-            _ if self.is_hibernating() => {}
+            _ if self.is_hibernating() || self.is_persisting_vote() => {}
             _ if self.now >= self.election_deadline => self.on_election_timeout(),
             _ => {}
         }

@@ -177,6 +177,7 @@ impl Raft {
                 let others = [self.commit_notice_deadline(), leader.reads.resend_at()];
                 Some(others.into_iter().flatten().fold(role, Time::min))
             }
+            _ if self.is_persisting_vote() => None,
             _ => Some(self.election_deadline),
         };
         [role, self.disk_deadline(), self.read_deadline(), self.repair.deadline].into_iter().flatten().min()

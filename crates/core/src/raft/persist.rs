@@ -1,7 +1,7 @@
 //! Log writes, and messages that wait for them (C4, C5, C6, C18).
 
 use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
-use core::mem;
+use core::{mem, time::Duration};
 
 use super::{Dirty, Raft, RoleState, rules};
 use crate::{Base, Body, Event, HardState, Index, Message, Output, Persist, RejectReason, Time, WriteSeq};
@@ -32,6 +32,9 @@ pub(super) struct Persistence {
     pub(super) durable_version: u64,
     /// Messages of the current term. Each waits until `durable_version` reaches its number.
     pub(super) withheld: VecDeque<(u64, Message)>,
+    /// Duration of the slowest recent writes, and of the last one, in nanoseconds.
+    pub(super) write_nanos: u64,
+    pub(super) last_write_nanos: u64,
     /// Whether the pending write was reported as slow.
     pub(super) is_slow: bool,
     /// Whether the pending write has found no space so far.
@@ -61,6 +64,8 @@ impl Persistence {
             issued_version: 0,
             durable_version: 0,
             withheld: VecDeque::new(),
+            write_nanos: 0,
+            last_write_nanos: 0,
             is_slow: false,
             is_full: false,
         }
@@ -182,12 +187,20 @@ impl Raft {
     #[inline(always)]
     pub(super) fn on_persisted(&mut self, ticket: WriteSeq) {
         let was_vote_durable = self.persistence.is_vote_durable();
+        let was_persisting_vote = !was_vote_durable && self.is_persisting_vote();
         let p = &mut self.persistence;
         if let Some(write) = p.writing.take_if(|write| write.ticket <= ticket) {
             p.durable = p.durable.max(write.last_index);
             p.durable_version = write.vote_version;
+            // A wait for space says nothing about the disk's speed.
+            let took = if p.is_full { 0 } else { self.now.0 - write.issued_at.0 };
+            self.record_write_time(took);
+            if was_persisting_vote && !self.is_persisting_vote() {
+                self.await_election(Duration::from_nanos(took));
+            }
         }
         self.repair.on_persisted(ticket);
+        let p = &mut self.persistence;
         if p.writing.is_none() {
             if mem::take(&mut p.is_full) {
                 self.outputs.events.push(Event::SpaceFound);
@@ -252,7 +265,7 @@ impl Raft {
     /// Returns the time at which the pending write becomes slow.
     pub(super) fn disk_deadline(&self) -> Option<Time> {
         let write = self.persistence.writing.as_ref()?;
-        (!self.persistence.is_slow).then(|| write.issued_at.plus(self.config.disk_write_max))
+        (!self.persistence.is_slow).then(|| write.issued_at.plus(self.write_timeout()))
     }
 
     /// Makes a leader step down if its disk hangs. It does not campaign until the write is durable (C18). A leader

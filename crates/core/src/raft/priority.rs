@@ -123,6 +123,11 @@ impl Raft {
         self.preferred_peers().map(|(_, due_at)| due_at).min()
     }
 
+    /// Returns the next time at which a voter becomes a [candidate](Raft::transfer_candidates) again.
+    pub(super) fn candidacy_deadline(&self) -> Option<Time> {
+        self.led_peers().iter().map(|peer| peer.candidacy.ready_at()).filter(|at| *at > self.now).min()
+    }
+
     /// Returns the possible successors with a higher priority, and the time from which each may take over.
     fn preferred_peers(&self) -> impl Iterator<Item = (&Peer, Time)> {
         self.led_peers().iter().filter_map(|peer| {
@@ -133,7 +138,7 @@ impl Raft {
         })
     }
 
-    fn led_peers(&self) -> &[Peer] {
+    pub(super) fn led_peers(&self) -> &[Peer] {
         match &self.role {
             RoleState::Leader(Leader { peers, .. }) => peers,
             _ => &[],

@@ -32,7 +32,7 @@ pub(super) struct Learner {
     /// Last index that has to be replicated in this round.
     pub(super) round_target: Index,
     pub(super) round_began: Time,
-    /// Whether the last round was shorter than an election timeout.
+    /// Whether the last round was shorter than an election timeout, or than a few commits in a slow group.
     pub(super) is_near: bool,
     /// Number of slow rounds and of restarted snapshot transfers since the last short round.
     pub(super) slow_rounds: u32,
@@ -93,7 +93,7 @@ impl Learner {
         }
     }
 
-    /// Returns whether the learner lags by less than an election timeout.
+    /// Returns whether the learner lags by less than a short round.
     fn is_ready(&self, round_max: Duration, now: Time) -> bool {
         self.is_near && now.since(self.round_began) < round_max
     }
@@ -121,7 +121,7 @@ impl Raft {
     pub(super) fn next_change_step(&mut self, joint: &Membership) -> ChangeStep {
         let has_majority = self.has_active_majority(joint);
         let (now, last_index, config) = (self.now, self.log.last_index(), &self.config);
-        let round_max = config.election_timeout_min;
+        let round_max = self.stretch(config.election_timeout_min);
         let RoleState::Leader(leader) = &mut self.role else { return ChangeStep::Wait };
         let promotion = leader.promotion.get_or_insert_default();
         let is_new = |id: &NodeId| !joint.outgoing.contains(id);

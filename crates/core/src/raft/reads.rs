@@ -3,7 +3,7 @@
 use alloc::{collections::VecDeque, vec::Vec};
 
 use super::{Raft, RoleState, rules};
-use crate::{Body, Index, NodeId, Output, ReadId, RejectReason, Time};
+use crate::{Body, Bug, Index, NodeId, Output, ReadId, RejectReason, Time};
 
 /// A round is quick if a majority answers it within the heartbeat interval divided by this number.
 const QUICK_DIVISOR: u32 = 8;
@@ -253,12 +253,12 @@ impl Raft {
             && !self.reads.arrived.is_empty()
         {
             let reads = core::mem::take(&mut self.reads.arrived);
+            self.reads.last_sequence += 1;
             self.request_index(leader, reads, self.now);
         }
     }
 
     fn request_index(&mut self, leader: NodeId, reads: Vec<(ReadId, u32)>, first_sent_at: Time) {
-        self.reads.last_sequence += 1;
         let sequence = self.reads.last_sequence;
         self.reads.request = Some(ReadRequest { sequence, leader, reads, sent_at: self.now, first_sent_at });
         self.send(leader, Body::ReadIndex { nonce: self.config.seed, sequence });
@@ -288,13 +288,17 @@ impl Raft {
         Some(request.sent_at.plus(self.config.heartbeat_interval * 2))
     }
 
-    /// Repeats an unanswered request. The reads fail after two maximum election timeouts.
+    /// Repeats an unanswered request under the same number, so that a late answer still counts. The reads fail after
+    /// two maximum election timeouts, or later on a slow disk.
     pub(super) fn check_follower_reads(&mut self) {
         if self.read_deadline().is_none_or(|deadline| self.now < deadline) {
             return;
         }
         let Some(request) = self.reads.request.take() else { return };
-        if self.now.since(request.first_sent_at) < self.config.election_timeout_max.saturating_mul(2) {
+        // A new leader answers only after it has committed an entry.
+        let timeout = self.stretch(self.config.election_timeout_max.saturating_mul(2));
+        if self.now.since(request.first_sent_at) < timeout {
+            self.reads.last_sequence += u64::from(self.has_bug(Bug::LateReadAnswerIgnored));
             return self.request_index(request.leader, request.reads, request.first_sent_at);
         }
         for (first, count) in request.reads {

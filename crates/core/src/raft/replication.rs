@@ -4,7 +4,13 @@ use alloc::collections::VecDeque;
 use core::time::Duration;
 
 use super::{Raft, RoleState, priority::Candidacy, rules};
-use crate::{AppendResult, Body, EntryBatch, EntryBatches, Incarnation, Index, LogRead, NodeId, Output, Term, Time};
+use crate::{
+    AppendResult, Body, Bug, EntryBatch, EntryBatches, Incarnation, Index, LogRead, NodeId, Output, Term, Time,
+};
+
+/// Maximum size of the entries in a probe. Probes are repeated without evidence of loss, so larger entries wait for the
+/// response.
+const PROBE_BYTES_MAX: usize = 4 << 10;
 
 /// State of a peer as its leader sees it.
 #[derive(Clone, Debug)]
@@ -20,6 +26,10 @@ pub(super) struct Peer {
     /// Unacknowledged `AppendEntries` with entries, in order.
     pub(super) inflight: VecDeque<Inflight>,
     pub(super) inflight_bytes: usize,
+    /// Time at which the peer was last asked whether it has the entries in flight.
+    pub(super) checked_at: Time,
+    /// Shortest time in which the peer has acknowledged entries: one round trip and one write.
+    pub(super) ack_time: Option<Duration>,
     /// Time of the last response.
     pub(super) last_contact: Time,
     /// Newest heartbeat round that the peer has answered.
@@ -82,6 +92,8 @@ impl Peer {
             next_index,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
+            checked_at: Time::ZERO,
+            ack_time: None,
             last_contact: now,
             echoed_round: 0,
             commit_sent: Index::ZERO,
@@ -137,13 +149,10 @@ impl Peer {
         self.log_request = None;
     }
 
-    /// Retries after a request or its response was lost.
-    pub(super) fn retry_when_stalled(&mut self, now: Time, timeout: Duration) {
-        self.retry_probe(now, timeout);
-        let is_stalled = self.inflight.front().is_some_and(|sent| now.since(sent.sent_at) >= timeout);
-        if self.state == PeerState::Replicate && is_stalled {
-            self.probe();
-        }
+    /// Returns whether entries have been in flight for `timeout`, and the peer was not asked about them meanwhile.
+    fn is_stalled(&self, now: Time, timeout: Duration) -> bool {
+        let is_overdue = |sent: &Inflight| now.since(sent.sent_at.max(self.checked_at)) >= timeout;
+        self.state == PeerState::Replicate && self.inflight.front().is_some_and(is_overdue)
     }
 
     /// Allows a new probe if the last one got no response within `timeout`.
@@ -155,12 +164,14 @@ impl Peer {
         }
     }
 
-    fn on_matched(&mut self, index: Index) {
+    fn on_matched(&mut self, index: Index, now: Time) {
         self.match_index = self.match_index.max(index);
         self.next_index = self.next_index.max(self.match_index.next());
         while let Some(sent) = self.inflight.front()
             && sent.last <= self.match_index
         {
+            let took = now.since(sent.sent_at);
+            self.ack_time = Some(self.ack_time.map_or(took, |shortest| shortest.min(took)));
             self.inflight_bytes -= sent.bytes;
             self.inflight.pop_front();
         }
@@ -216,6 +227,28 @@ impl Raft {
         }
     }
 
+    /// Repeats overdue probes, and asks the peers with overdue entries whether they have them.
+    ///
+    /// The question is an `AppendEntries` without entries, which arrives after those in flight. A peer that lacks some
+    /// rejects it, and only then are they sent again. A slow link or disk therefore causes no duplicates.
+    pub(super) fn check_stalled_peers(&mut self) {
+        let RoleState::Leader(leader) = &self.role else { return };
+        let (timeout, is_asking) = (self.config.heartbeat_interval * 2, !self.has_bug(Bug::ResendOnTimeout));
+        for slot in 0..leader.peers.len() {
+            let RoleState::Leader(leader) = &mut self.role else { return };
+            let peer = &mut leader.peers[slot];
+            peer.retry_probe(self.now, timeout);
+            if !peer.is_stalled(self.now, timeout) {
+                continue;
+            }
+            peer.checked_at = self.now;
+            match self.log.term_at(peer.next_index.prev()).filter(|_| is_asking) {
+                Some(prev_log_term) => self.send_entries(slot, prev_log_term, EntryBatches::new(), None, 0),
+                None => peer.probe(),
+            }
+        }
+    }
+
     /// Sends one request to a peer. Returns true if there may be more to send.
     fn replicate_to(&mut self, slot: usize) -> bool {
         let request = self.next_request(slot);
@@ -266,11 +299,13 @@ impl Raft {
         let RoleState::Leader(leader) = &mut self.role else { return false };
         let peer = &mut leader.peers[slot];
         let (from, last_index) = (peer.next_index, self.log.last_index());
-        let bytes_max = self.config.append_bytes_max;
-        let (entries, bytes) = match self.log.slice(from, last_index, bytes_max) {
+        let is_probe = peer.state != PeerState::Replicate;
+        let bytes_max = self.config.append_bytes_max.min(if is_probe { PROBE_BYTES_MAX } else { usize::MAX });
+        let found = self.log.slice(from, last_index, bytes_max);
+        let (entries, bytes) = match found.filter(|(_, bytes)| !is_probe || *bytes <= PROBE_BYTES_MAX) {
             Some(found) => found,
             // A probe works without entries.
-            None if peer.state != PeerState::Replicate => (EntryBatches::new(), 0),
+            None if is_probe => (EntryBatches::new(), 0),
             None => {
                 self.last_log_request += 1;
                 let request = self.last_log_request;
@@ -280,7 +315,7 @@ impl Raft {
             }
         };
         let last = entries.last().map(EntryBatch::last);
-        let is_more = peer.state == PeerState::Replicate && last.is_some_and(|last| last < last_index);
+        let is_more = !is_probe && last.is_some_and(|last| last < last_index);
         self.send_entries(slot, prev_log_term, entries, last, bytes);
         is_more
     }
@@ -368,7 +403,7 @@ impl Raft {
         if index > last_index {
             return self.report_fault(from, "an acknowledgement of entries that were never sent");
         }
-        peer.on_matched(index);
+        peer.on_matched(index, self.now);
         match peer.state {
             // The peer got a snapshot, and acknowledges its durable entries from before. This log does not continue
             // them; the response to the next probe will show the right index.

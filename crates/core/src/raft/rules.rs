@@ -21,6 +21,19 @@ pub(super) fn quorum_of(config: &Config, membership: &Membership, before: Option
     quorum
 }
 
+// Bugs that waste time or bandwidth. The server simulator injects them too, and is built without the feature `bugs`.
+impl Raft {
+    /// Injects such a bug. Has no effect without debug assertions.
+    #[doc(hidden)]
+    pub fn inject(&mut self, bug: Bug) {
+        self.injected = Some(bug);
+    }
+
+    pub(super) fn has_bug(&self, bug: Bug) -> bool {
+        self.config.has_bug(bug) || cfg!(debug_assertions) && self.injected == Some(bug)
+    }
+}
+
 // Elections.
 impl Raft {
     /// Returns whether a log that ends with this entry is at least as up to date as this node's log (Raft §5.4.1).

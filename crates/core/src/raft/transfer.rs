@@ -44,7 +44,7 @@ impl Raft {
     }
 
     fn begin_transfer(&mut self, to: NodeId, passed_over: Option<Vec<NodeId>>) {
-        let deadline = self.now.plus(self.config.election_timeout_max);
+        let deadline = self.now.plus(self.stretch(self.config.election_timeout_max));
         if let RoleState::Leader(leader) = &mut self.role {
             leader.transfer = Some(Transfer { to, deadline, is_sent: false, passed_over });
         }
@@ -85,7 +85,7 @@ impl Raft {
         }
     }
 
-    /// Ends a transfer whose target has not taken over within the maximum election timeout. The target may be down, or
+    /// Ends a transfer whose target has not taken over in time. The target may be down, or
     /// decline. The leader cannot know which voters decline (C15), so a transfer without a requested target goes on to
     /// the next voter.
     pub(super) fn check_transfer(&mut self) {

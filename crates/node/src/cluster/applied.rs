@@ -1,4 +1,6 @@
-//! Wire format for asking another member for its applied index.
+//! Wire format for asking another member for its applied index, or for its clock.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Index, NodeId};
@@ -30,6 +32,18 @@ impl AppliedQuestion {
         let (group, cluster, member) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u64_le());
         Some(AppliedQuestion { group: GroupId(group), cluster: ClusterId(cluster), member: NodeId(member) })
     }
+}
+
+/// Question for the wall clock of a process. Versions without it send an empty answer.
+pub(crate) const CLOCK_QUESTION: &[u8] = &[AppliedQuestion::MARK];
+
+pub(crate) fn encode_clock(now: SystemTime) -> Bytes {
+    let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+    Bytes::copy_from_slice(&u64::try_from(micros).unwrap_or(u64::MAX).to_le_bytes())
+}
+
+pub(crate) fn decode_clock(answer: &[u8]) -> Option<SystemTime> {
+    UNIX_EPOCH.checked_add(Duration::from_micros(u64::from_le_bytes(answer.try_into().ok()?)))
 }
 
 pub(crate) fn encode_answer(applied: Index) -> Bytes {

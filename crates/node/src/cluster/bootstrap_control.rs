@@ -20,6 +20,12 @@ impl BootstrapControl {
         self.state().map(|state| state.bootstrap.missing()).unwrap_or_default()
     }
 
+    /// Returns whether the node is waiting for other nodes to bootstrap a cluster with it, or to accept it. A member
+    /// that restarts never does.
+    pub fn is_waiting(&self) -> bool {
+        self.state().is_some_and(|state| state.bootstrap.is_waiting())
+    }
+
     /// Bootstraps the cluster without the `absent` peers. Make the same call on every other listed node.
     /// With discovery, the expected node count does not change, so other nodes must take the absent nodes' places.
     ///

@@ -73,6 +73,10 @@ impl BootstrapState {
         matches!(self.state.lock().phase, Phase::Done { first: Some(_) })
     }
 
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self.state.lock().phase, Phase::Forming(_) | Phase::Searching(_) | Phase::Joining)
+    }
+
     /// Returns this node's record for a membership.
     pub(crate) fn record(&self, role: MemberRole) -> NodeRecord {
         with_format_max(self.own.record(role), self.format_max)

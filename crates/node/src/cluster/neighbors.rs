@@ -68,6 +68,10 @@ struct Neighbor {
     unannounced: Vec<GroupId>,
     /// Number of groups that the process leads, by its latest heartbeat.
     leaderships: Option<usize>,
+    /// Number of notices of stopped groups that were sent to the process. Each heartbeat repeats it.
+    notices_sent: u64,
+    /// The number in the process's latest heartbeat, and the number of its notices that this process has accounted for.
+    notices_received: Option<(u64, u64)>,
 }
 
 impl Neighbor {
@@ -81,6 +85,8 @@ impl Neighbor {
             is_down: false,
             unannounced: Vec::new(),
             leaderships: None,
+            notices_sent: 0,
+            notices_received: None,
         }
     }
 
@@ -96,6 +102,16 @@ impl Neighbor {
         if mem::take(&mut self.is_down) {
             tracing::info!(peer = %self.peer.id, "a peer process is responding again");
             self.unannounced = self.groups.keys().copied().collect();
+        }
+    }
+
+    /// Wakes all shared groups if a notice was lost, because any of them may have lost its leader.
+    fn check_notices(&mut self, sent: u64) {
+        // The number falls if the process has restarted.
+        let received = self.notices_received.filter(|(last, _)| *last <= sent).map_or(sent, |(_, received)| received);
+        self.notices_received = Some((sent, received.max(sent)));
+        if received < sent {
+            self.go_down();
         }
     }
 
@@ -157,7 +173,11 @@ impl Neighbors {
 
     /// Tells a peer that a group has stopped in this process. Its heartbeats no longer stand in for that replica.
     pub(crate) fn announce_stop(&self, transport: &dyn Transport, group: GroupId, to: NodeId) {
-        transport.send(self.frame(to, Body::ReadIndex { nonce: group.0, sequence: 0 }));
+        transport.send_urgent(self.frame(to, Body::ReadIndex { nonce: group.0, sequence: 0 }));
+        // Counted afterwards, so that no heartbeat with the new number precedes the notice.
+        if let Some(neighbor) = self.processes.lock().get_mut(&to) {
+            neighbor.notices_sent += 1;
+        }
     }
 
     fn frame(&self, to: NodeId, body: Body) -> Frame {
@@ -176,8 +196,14 @@ impl Neighbors {
         let mut processes = self.processes.lock();
         let Some(neighbor) = processes.get_mut(&message.from) else { return };
         match message.body {
-            Body::Heartbeat { round, .. } => neighbor.leaderships = u32::try_from(round).ok().map(|led| led as usize),
-            Body::ReadIndex { nonce, .. } => neighbor.tell(GroupId(nonce), true),
+            Body::Heartbeat { round, leader_commit: Index(notices) } => {
+                neighbor.check_notices(notices);
+                neighbor.leaderships = u32::try_from(round).ok().map(|led| led as usize);
+            }
+            Body::ReadIndex { nonce, .. } => {
+                neighbor.notices_received.iter_mut().for_each(|(_, received)| *received = received.saturating_add(1));
+                neighbor.tell(GroupId(nonce), true);
+            }
             _ => {}
         }
     }
@@ -228,7 +254,10 @@ impl Neighbors {
             self.processes.lock().retain(|id, neighbor| {
                 let interval = neighbor.tick(elapsed);
                 next = next.into_iter().chain(interval).min();
-                if interval.is_some() { &mut watched } else { &mut unused }.push(*id);
+                match interval {
+                    Some(_) => watched.push((*id, Index(neighbor.notices_sent))),
+                    None => unused.push(*id),
+                }
                 interval.is_some()
             });
             for id in unused {
@@ -238,8 +267,8 @@ impl Neighbors {
                 again.into_iter().for_each(|peer| transport.set_peer(peer));
             }
             let round = self.leaderships.load(Ordering::Relaxed) as u64;
-            for id in watched.into_iter().filter(|_| may_send()) {
-                transport.send(self.frame(id, Body::Heartbeat { round, leader_commit: Index::ZERO }));
+            for (id, leader_commit) in watched.into_iter().filter(|_| may_send()) {
+                transport.send_urgent(self.frame(id, Body::Heartbeat { round, leader_commit }));
             }
             elapsed = next.unwrap_or_default();
             match next {
@@ -297,6 +326,19 @@ mod tests {
         assert_eq!((told(&inbox), neighbors.is_down(PEER)), ((0, ANNOUNCED_PER_TICK), false));
         tick(&neighbors, 2);
         assert_eq!(told(&inbox), (0, 50 - ANNOUNCED_PER_TICK));
+    }
+
+    #[tokio::test]
+    async fn c17_a_lost_notice_of_a_stopped_group_wakes_all_groups() {
+        let (neighbors, inbox) = sharing(3);
+        let receive = |body| neighbors.receive(&Message { from: PEER, to: NodeId(1), term: Term(1), body });
+        let heartbeat = |notices| receive(Body::Heartbeat { round: 0, leader_commit: Index(notices) });
+        heartbeat(4);
+        receive(Body::ReadIndex { nonce: 1, sequence: 0 });
+        [4, 5, 0].into_iter().for_each(heartbeat);
+        assert_eq!(told(&inbox), (1, 0), "neither a late count nor a restart is a loss");
+        [1, 1].into_iter().for_each(heartbeat);
+        assert_eq!(told(&inbox), (3, 0));
     }
 
     #[tokio::test]

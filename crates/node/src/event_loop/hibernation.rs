@@ -90,6 +90,10 @@ impl EventLoop {
     pub(super) fn track_hibernation(&mut self, items: &mut Vec<Item>) {
         let is_hibernating = self.replica.is_hibernating();
         if is_hibernating == self.hibernation.is_hibernating {
+            if is_hibernating {
+                // The backoff after a failed transfer may have ended, which changes nothing else.
+                self.publish_successors();
+            }
             return;
         }
         self.hibernation.is_hibernating = is_hibernating;

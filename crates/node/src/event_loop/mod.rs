@@ -516,6 +516,9 @@ impl EventLoop {
             Event::TransferAborted { to } => {
                 tracing::info!(to = to.map(|to| to.to_string()), "aborted a leadership transfer")
             }
+            Event::CatchUpAbandoned { peer, is_disk_low } => {
+                tracing::warn!(%peer, is_disk_low, "a member is not catching up, and the log cannot be kept for it; it needs another snapshot");
+            }
             Event::DiskRecovered => tracing::info!("the slow log write completed"),
             _ => {}
         }
@@ -526,6 +529,7 @@ impl EventLoop {
     fn publish(&mut self, now: Time) {
         self.state.set_log_end(self.replica.raft().log_end());
         self.state.set_vote(self.replica.raft().vote());
+        self.state.meter.set_write_time(self.replica.raft().write_time());
         self.publish_successors();
         self.published.send_replace(Arc::new(self.replica.status()));
         self.published_at = now;

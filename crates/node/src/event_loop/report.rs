@@ -123,7 +123,11 @@ impl EventLoop {
         let to = message.to;
         let summary = self.note_sent(now, &message);
         let frame = Frame { group: self.state.group(), message };
-        let sent = if self.is_silent { Sent::Unreachable } else { self.transport.send(frame) };
+        let sent = match frame.message.body.is_urgent() {
+            _ if self.is_silent => Sent::Unreachable,
+            true => self.transport.send_urgent(frame),
+            false => self.transport.send(frame),
+        };
         if sent == Sent::Unreachable {
             self.unreachable.insert(to);
         }
@@ -189,11 +193,13 @@ fn observation(event: &NodeEvent) -> Observation {
         | NodeEvent::CommandSkipped { .. }
         | NodeEvent::Replica(Event::Irreparable { .. }) => Observation::Error(event.clone()),
         NodeEvent::Removed
+        | NodeEvent::QuorumLost
         | NodeEvent::SnapshotGivenUp { .. }
         | NodeEvent::StateFailing(_)
         | NodeEvent::StateRefused { .. }
         | NodeEvent::Replica(
             Event::ChangeCalledOff(_)
+            | Event::CatchUpAbandoned { .. }
             | Event::TransferAborted { .. }
             | Event::Damaged { .. }
             | Event::StateDamaged

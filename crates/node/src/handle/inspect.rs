@@ -1,6 +1,6 @@
 //! A node's status, events and statistics.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use coracle_core::{Index, NodeId, Progress, Role, Status, Term};
 use coracle_transport::PeerStats;
@@ -151,6 +151,11 @@ impl Node {
     /// additions.
     pub fn measurements(&self) -> NodeMeasurements {
         self.shared.state.meter.read()
+    }
+
+    /// Returns the duration of the slowest recent log writes, including their syncs. A single stall does not count.
+    pub fn write_time(&self) -> Duration {
+        self.shared.state.meter.write_time()
     }
 
     /// Returns traffic and replication statistics for the other members, ordered by ID.

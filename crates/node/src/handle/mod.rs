@@ -5,6 +5,7 @@ mod backup;
 pub(crate) mod forward;
 mod inspect;
 pub(crate) mod members;
+pub(crate) mod ping;
 pub(crate) mod pipeline;
 mod placement;
 mod subscription;

@@ -1,5 +1,7 @@
 //! Answers to the questions that other processes ask outside of any group's log.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Membership, NodeId};
 use coracle_replica::{AnswerState, Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Question, Wire};
@@ -7,7 +9,7 @@ use coracle_storage::MachineId;
 
 use crate::{
     cluster::{
-        applied::{AppliedQuestion, encode_answer},
+        applied::{AppliedQuestion, CLOCK_QUESTION, encode_answer, encode_clock},
         member_requests::MemberRequest,
         metadata::{ACCEPTED, Announcement},
         removal::{RemovalMessage, Standing},
@@ -20,6 +22,9 @@ use crate::{
 impl GroupHost {
     /// Returns an empty answer if the question is unknown, or its group is not ready.
     pub(super) fn answer_question(&self, question: Bytes) -> Bytes {
+        if question == CLOCK_QUESTION {
+            return encode_clock(SystemTime::now());
+        }
         match RemovalMessage::from_question(&question) {
             Some(RemovalMessage::Ask { group, cluster, node }) => {
                 return self.standing(group, cluster, node).map(|standing| standing.encode()).unwrap_or_default();

@@ -19,6 +19,10 @@ pub enum NodeEvent {
         /// The peer.
         peer: NodeId,
     },
+    /// This node had a leader, and has now been without one for seconds. Only a node that a server runs reports this.
+    QuorumLost,
+    /// This node has a leader again after [`QuorumLost`](NodeEvent::QuorumLost).
+    QuorumRestored,
     /// A snapshot was aborted for lack of disk space. The node retries later, and does not report this again until a
     /// snapshot has succeeded.
     SnapshotGivenUp {

@@ -153,12 +153,21 @@ pub(crate) struct Meter {
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_installed: AtomicU64,
     pub(crate) state_rebuilds: AtomicU64,
+    write_micros: AtomicU64,
 }
 
 impl Meter {
     #[inline]
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Relaxed)
+    }
+
+    pub(crate) fn write_time(&self) -> Duration {
+        Duration::from_micros(self.write_micros.load(Relaxed))
+    }
+
+    pub(crate) fn set_write_time(&self, time: Duration) {
+        self.write_micros.store(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Relaxed);
     }
 
     /// Returns all measurements, and begins to measure latencies.

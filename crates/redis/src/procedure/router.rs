@@ -45,6 +45,8 @@ use crate::command::Services;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which a forwarded procedure is sent again.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(6);
+/// Extra time for each KiB of a forwarded procedure, which crosses a link up to three times, here at 4 Mbit/s.
+const TIME_PER_KIB: Duration = Duration::from_millis(6);
 /// Minimum time between two probes of the same leader.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs on its own node.
@@ -171,9 +173,9 @@ impl Router {
     /// Fails the forwarded procedures that their leader will probably not complete. Returns whether there were any.
     fn check_forwarded(&self) -> bool {
         let (forwarded, term) = (self.tickets.forwarded(), self.replica.leadership().term);
-        for (key, (sent_term, sent_at)) in &forwarded {
+        for (key, (sent_term, deadline)) in &forwarded {
             if *sent_term == term {
-                if sent_at.elapsed() < FORWARD_TIMEOUT {
+                if Instant::now() < *deadline {
                     continue;
                 }
                 self.serving.store(0, Ordering::Relaxed);
@@ -267,7 +269,8 @@ impl RoutedPipeline {
             self.open.push_back((number, key));
         }
         let term = router.forwarding_term().filter(|_| invocation.len() <= FORWARDED_BYTES_MAX);
-        let forwarded = term.map(|term| (term, Instant::now()));
+        let timeout = FORWARD_TIMEOUT + TIME_PER_KIB * (invocation.len() >> 10) as u32;
+        let forwarded = term.map(|term| (term, Instant::now() + timeout));
         router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded });
         let order = Order { once, previous, invocation };
         let Some((term, _)) = forwarded else { return router.execute(Job::new(order, self.user, Origin::Local)) };

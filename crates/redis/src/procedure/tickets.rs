@@ -48,7 +48,7 @@ impl Inbox {
 pub(super) struct Receiver {
     pub(super) inbox: Arc<Inbox>,
     pub(super) number: u64,
-    /// The term in which the order was sent to the leader, and when. `None` if this node executes it.
+    /// The term in which the order was sent to the leader, and when it times out. `None` if this node executes it.
     pub(super) forwarded: Option<(u64, Instant)>,
 }
 

@@ -1,6 +1,8 @@
 //! Log compaction, and snapshots of this replica's state.
 
-use coracle_core::{Bug, Index, Input as RaftInput, RejectReason, SnapshotMeta, Time};
+use std::collections::BTreeSet;
+
+use coracle_core::{Bug, Event, Index, Input as RaftInput, RejectReason, SnapshotMeta, Time};
 use coracle_storage::Applied;
 
 use super::{Replica, change::SnapshotRequests};
@@ -347,10 +349,7 @@ impl Replica {
 
     /// Compacts the log if it is over its limits.
     fn compact_if_needed(&mut self) {
-        if self.is_over_limits() {
-            self.end_transfers_over_budget();
-            self.compact_log();
-        } else if self.compaction.is_shrinking {
+        if self.is_over_limits() || self.compaction.is_shrinking {
             self.compact_log();
         }
     }
@@ -360,24 +359,36 @@ impl Replica {
     fn end_transfers_over_budget(&mut self) {
         let state = self.compaction.newest.as_ref().filter(|_| !self.compaction.is_durable).map_or(0, |meta| meta.size);
         let limit = self.options.log_bytes_max.max(state).saturating_mul(TRANSFER_FACTOR);
-        let bytes = self.compaction.log.bytes();
-        for peer in self.sending.over_budget(|size| bytes > limit.saturating_add(size)) {
-            self.fail_transfer(peer);
-        }
-        if bytes > limit {
-            self.sending.release_log();
-        }
+        let (bytes, is_disk_low) = (self.compaction.log.bytes(), self.is_log_near_reserve());
+        // Less than its own size is written while a snapshot crosses a link that is faster than the writes. As much
+        // again may follow while it is installed.
+        let is_over = |size: u64| is_disk_low || bytes > limit.saturating_add(size.saturating_mul(2));
+        let mut peers = BTreeSet::from_iter(self.sending.over_budget(is_over));
+        peers.iter().for_each(|peer| self.fail_transfer(*peer));
+        peers.extend(self.sending.release_log(is_over));
+        let abandoned = peers.into_iter().map(|peer| Event::CatchUpAbandoned { peer, is_disk_low });
+        self.effects.late.extend(abandoned.map(Effect::Event));
+    }
+
+    /// Returns the last index that is durable in the state.
+    fn flushed_index(&self) -> Index {
+        let Applied { applied, flushed } = self.applying.applied;
+        if self.options.raft.has_bug(Bug::CompactUnflushed) { applied } else { flushed }
+    }
+
+    /// Returns the last index that the policy or the limits would compact.
+    pub(super) fn index_to_compact(&self) -> Index {
+        self.wanted_by_policy().unwrap_or_else(|| {
+            let by_count = Index(self.flushed_index().0.saturating_sub(self.options.log_entries_kept));
+            by_count.max(self.compaction.log.index_before_last(self.options.log_bytes_max / 2))
+        })
     }
 
     /// Compacts the log up to the durable part of the state (C7), but keeps some of it for slow peers.
     fn compact_log(&mut self) {
-        let Applied { applied, flushed } = self.applying.applied;
-        let flushed = if self.options.raft.has_bug(Bug::CompactUnflushed) { applied } else { flushed };
-        let by_limits = || {
-            let by_count = Index(flushed.0.saturating_sub(self.options.log_entries_kept));
-            by_count.max(self.compaction.log.index_before_last(self.options.log_bytes_max / 2))
-        };
-        let mut wanted = self.wanted_by_policy().unwrap_or_else(by_limits);
+        self.follow_catching_up();
+        self.end_transfers_over_budget();
+        let (flushed, mut wanted) = (self.flushed_index(), self.index_to_compact());
         if std::mem::take(&mut self.compaction.is_shrinking) {
             wanted = wanted.max(self.shrunk_base(flushed));
         }

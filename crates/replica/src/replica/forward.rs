@@ -1,6 +1,6 @@
 //! Client commands that this replica forwards to the leader (C21).
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{Body, Forwarded, Index, NodeId, RejectReason, Term, Time};
@@ -8,11 +8,16 @@ use coracle_core::{Body, Forwarded, Index, NodeId, RejectReason, Term, Time};
 use super::{Leadership, Replica, proposals::Waiting};
 use crate::{
     ReplicaOptions, Reply, RequestError, RequestId,
+    latency::LatencyEstimate,
     numbered_queue::{NumberedQueue, pop_front_if},
 };
 
 /// Maximum amount of commands in flight to the leader, in messages of maximum size.
 const WINDOW: usize = 2;
+/// Maximum factor by which slow responses extend the timeout.
+const TIMEOUT_FACTOR_MAX: u32 = 8;
+/// Extra time for each KiB of a command, which crosses the link twice at 4 Mbit/s in that time.
+const TIME_PER_KIB: Duration = Duration::from_millis(4);
 
 /// Commands in flight to the leader.
 #[derive(Debug)]
@@ -27,6 +32,8 @@ pub(super) struct Forwarding {
     target: Option<(NodeId, Term)>,
     /// Leader that gets no commands for now.
     blocked: Option<Blocked>,
+    /// The response time of `target`.
+    latency: LatencyEstimate,
 }
 
 #[derive(Debug)]
@@ -34,8 +41,7 @@ struct Sent {
     request: RequestId,
     /// Kept for the case that the leader rejects the command.
     command: Bytes,
-    /// Time at which the outcome becomes unknown.
-    expires: Time,
+    sent_at: Time,
     /// Latest time to find another leader if this one rejects the command.
     deadline: Time,
 }
@@ -51,7 +57,8 @@ struct Blocked {
 
 impl Forwarding {
     pub(super) fn new(nonce: u64) -> Forwarding {
-        Forwarding { nonce, sent: NumberedQueue::new(1), sent_bytes: 0, target: None, blocked: None }
+        let (sent, latency) = (NumberedQueue::new(1), LatencyEstimate::default());
+        Forwarding { nonce, sent, sent_bytes: 0, target: None, blocked: None, latency }
     }
 
     /// Ends the block of an unreachable leader when a message from it arrives.
@@ -64,11 +71,6 @@ impl Forwarding {
     /// Returns whether the window is full.
     pub(super) fn is_full(&self, options: &ReplicaOptions) -> bool {
         self.sent_bytes >= options.forward_bytes_max.saturating_mul(WINDOW)
-    }
-
-    /// Returns the time at which the oldest command gets an unknown outcome.
-    pub(super) fn next_expiry(&self) -> Option<Time> {
-        self.sent.front().map(|sent| sent.expires)
     }
 
     pub(super) fn shrink_to_fit(&mut self) {
@@ -120,7 +122,6 @@ impl Replica {
     fn take_message(&mut self) -> Vec<Bytes> {
         let (mut commands, mut bytes) = (Vec::new(), 0);
         let bytes_max = self.options.forward_bytes_max;
-        let expires = self.now.plus(self.options.forward_timeout);
         while let Some(next) = pop_front_if(&mut self.proposals.waiting, |next| {
             // The extra 16 bytes bound the number of empty commands.
             bytes += next.command.len() + 16;
@@ -133,7 +134,7 @@ impl Replica {
                 continue;
             }
             self.forwarding.sent_bytes += command.len();
-            self.forwarding.sent.push(Sent { request, command: command.clone(), expires, deadline });
+            self.forwarding.sent.push(Sent { request, command: command.clone(), sent_at: self.now, deadline });
             commands.push(command);
         }
         commands
@@ -149,6 +150,9 @@ impl Replica {
         for (offset, outcome) in outcomes.into_iter().enumerate() {
             let Some(sequence) = sequence.checked_add(offset as u64) else { return };
             let Some(sent) = self.forwarding.take(sequence) else { continue };
+            if offset == 0 {
+                self.forwarding.latency.record(self.now.since(sent.sent_at));
+            }
             match outcome {
                 Forwarded::NotLeader => returned.push_back(sent),
                 Forwarded::Applied { index: Index::ZERO, .. } => {
@@ -197,17 +201,33 @@ impl Replica {
     }
 
     pub(super) fn abort_forwards(&mut self) {
-        self.forwarding.target = None;
+        (self.forwarding.target, self.forwarding.latency) = (None, LatencyEstimate::default());
         while let Some(sent) = self.forwarding.pop() {
             self.complete_forward(&sent, Err(RequestError::Unknown));
         }
     }
 
+    /// Returns the time at which the oldest forwarded command gets an unknown outcome.
+    pub(super) fn forward_deadline(&self) -> Option<Time> {
+        let (oldest, min) = (self.forwarding.sent.front()?, self.options.forward_timeout);
+        let mut latency = self.forwarding.latency;
+        // The leader's disk is probably as slow as this one.
+        latency.record(self.raft.write_time());
+        let transfer_time = TIME_PER_KIB.saturating_mul((oldest.command.len() >> 10) as u32);
+        Some(oldest.sent_at.plus(latency.timeout(min, min.saturating_mul(TIMEOUT_FACTOR_MAX))).plus(transfer_time))
+    }
+
     pub(super) fn expire_forwards(&mut self) {
-        while self.forwarding.next_expiry().is_some_and(|expires| expires <= self.now) {
-            if let Some(sent) = self.forwarding.pop() {
-                self.complete_forward(&sent, Err(RequestError::Unknown));
-            }
+        let mut waited = None;
+        while self.forward_deadline().is_some_and(|deadline| deadline <= self.now)
+            && let Some(sent) = self.forwarding.pop()
+        {
+            waited = waited.or(Some(self.now.since(sent.sent_at)));
+            self.complete_forward(&sent, Err(RequestError::Unknown));
+        }
+        // If the link is only slow, the retries get more time.
+        if let Some(waited) = waited {
+            self.forwarding.latency.record(waited / 2);
         }
     }
 }

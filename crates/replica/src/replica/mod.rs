@@ -48,9 +48,10 @@ mod time;
 use std::{collections::VecDeque, time::Duration};
 
 use coracle_core::{
-    Body, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, Status, Term,
-    Time, WriteSeq,
+    Body, Bug, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, Status,
+    Term, Time, WriteSeq,
 };
+use coracle_storage::simulation;
 
 pub(crate) use self::scrub::{SCRUB_PEER, SCRUB_READ};
 use self::{
@@ -64,6 +65,12 @@ use crate::{
     numbered_queue::pop_front_if,
     pending_requests::{AdmitError, PendingRequests},
 };
+
+/// The server simulator's switches for bugs in the core.
+const SIMULATED_BUGS: [(simulation::Bug, Bug); 2] = [
+    (simulation::Bug::LateReadAnswerIgnored, Bug::LateReadAnswerIgnored),
+    (simulation::Bug::ResendOnTimeout, Bug::ResendOnTimeout),
+];
 
 /// One replica of a group, without I/O.
 ///
@@ -139,6 +146,7 @@ impl Replica {
         let applying = Applying::new(start.applied);
         let mut raft = Raft::new(options.raft.clone(), start.recovered, now)?;
         raft.set_format_max(options.format_max);
+        SIMULATED_BUGS.into_iter().filter(|(switch, _)| switch.is_on()).for_each(|(_, bug)| raft.inject(bug));
         let times = LogTimes::new(raft.term_at(start.applied.applied).unwrap_or(term));
         let (format, supported) = (raft.format_at(Index::MAX), options.format_max);
         if format > supported {

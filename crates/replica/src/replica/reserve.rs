@@ -92,6 +92,12 @@ impl Replica {
         self.report_room();
     }
 
+    /// Returns whether the log takes three quarters of the space that it could grow to above the reserve.
+    pub(super) fn is_log_near_reserve(&self) -> bool {
+        let bytes = self.compaction.log.bytes();
+        self.reserve.own.is_some_and(|(room, _)| bytes > LOG_BYTES_MIN && bytes / 3 > room)
+    }
+
     fn note_room(&mut self, node: NodeId, bytes: u64, applied: Index) {
         let log = &self.compaction.log;
         let limit = log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST);

@@ -1,12 +1,12 @@
 //! Snapshots that are sent to peers (Raft §7).
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{Body, Index, Input as RaftInput, InstallSnapshot, NodeId, SnapshotMeta, Term, Time};
+use coracle_core::{Body, Index, Input as RaftInput, InstallSnapshot, NodeId, Progress, SnapshotMeta, Term, Time};
 
 use super::Replica;
-use crate::{Effect, ReplicaOptions};
+use crate::{Effect, ReplicaOptions, latency::LatencyEstimate};
 
 /// Snapshot transfers by peer.
 #[derive(Debug, Default)]
@@ -17,9 +17,19 @@ pub(super) struct Sending {
     /// Last index of the snapshot that a peer declined, and the time until which this counts.
     /// A peer that still needs a snapshot has a log that begins later, so only a newer snapshot helps.
     declined: BTreeMap<NodeId, (Index, Time)>,
-    /// Last index of a snapshot that was interrupted or has just arrived, and the time until which the log after it is
-    /// kept. The peer can then continue the transfer, or the log, without another snapshot.
-    kept_log: BTreeMap<NodeId, (Index, Time)>,
+    /// Peers whose snapshot was interrupted or has arrived. They can continue the transfer, or the log, without another
+    /// snapshot.
+    kept_log: BTreeMap<NodeId, KeptLog>,
+}
+
+#[derive(Debug)]
+struct KeptLog {
+    /// The log after this index is kept.
+    index: Index,
+    until: Time,
+    snapshot_bytes: u64,
+    /// Whether the peer has the whole snapshot, so that the log is kept until it has caught up.
+    is_received: bool,
 }
 
 #[derive(Debug)]
@@ -41,6 +51,10 @@ struct Active {
     /// True when the receiver has the whole snapshot. The core ends the transfer once the peer's log continues from
     /// there.
     is_received: bool,
+    /// Time of the last response, or of the first question.
+    answered_at: Time,
+    /// The time between two responses.
+    latency: LatencyEstimate,
     /// Time to ask the receiver again if there is no response.
     retry_at: Time,
     /// Time to abort the transfer if there is no progress.
@@ -60,18 +74,36 @@ impl Sending {
 
     /// Returns the index after which the log is kept for peers that continue a transfer, or the log after it.
     pub(super) fn floor(&self, now: Time) -> Option<Index> {
-        self.kept_log.values().filter(|(_, until)| *until > now).map(|(index, _)| *index).min()
+        self.kept_log.values().filter(|kept| kept.until > now).map(|kept| kept.index).min()
     }
 
-    /// Keeps the log after `index` for this peer until the given time.
-    fn keep_log(&mut self, peer: NodeId, index: Index, now: Time, until: Time) {
-        self.kept_log.retain(|_, (_, until)| *until > now);
-        self.kept_log.insert(peer, (index, until));
+    /// Keeps the log after the snapshot that is being sent to a peer until the given time.
+    fn keep_log(&mut self, peer: NodeId, until: Time) {
+        if let Some(Transfer::Active(Active { meta, is_received, .. })) = self.transfers.get(&peer) {
+            let (index, snapshot_bytes, is_received) = (meta.last_included_index, meta.size, *is_received);
+            self.kept_log.insert(peer, KeptLog { index, until, snapshot_bytes, is_received });
+        }
     }
 
-    /// Stops keeping the log for peers whose transfers are not active.
-    pub(super) fn release_log(&mut self) {
-        self.kept_log.clear();
+    /// Follows the peers that catch up after a snapshot: the log that each lacks is kept until `until` if it responds.
+    /// A peer that has reached `caught_up` is like any other again.
+    fn follow_peers(&mut self, peers: &[Progress], caught_up: Index, now: Time, until: Time) {
+        self.kept_log.retain(|id, kept| {
+            let Some(peer) = peers.iter().find(|peer| peer.id == *id) else { return false };
+            if kept.is_received && peer.is_active {
+                (kept.index, kept.until) = (kept.index.max(peer.match_index), until);
+            }
+            kept.until > now && (!kept.is_received || peer.match_index < caught_up)
+        });
+    }
+
+    /// Stops keeping the log for peers without a transfer whose snapshots had a size for which `is_over` holds. Returns
+    /// those that had the whole snapshot.
+    pub(super) fn release_log(&mut self, is_over: impl Fn(u64) -> bool) -> Vec<NodeId> {
+        let released = self.kept_log.iter().filter(|(_, kept)| kept.is_received && is_over(kept.snapshot_bytes));
+        let released = released.map(|(peer, _)| *peer).collect();
+        self.kept_log.retain(|_, kept| !is_over(kept.snapshot_bytes));
+        released
     }
 
     pub(super) fn stop(&mut self, peer: NodeId) {
@@ -148,6 +180,11 @@ impl Active {
         if offset > self.acknowledged {
             self.abort_at = now.plus(options.snapshot_timeout);
         }
+        // Any other response may follow a loss, and would measure the timeout itself.
+        if offset > self.acknowledged || self.next == 0 {
+            self.latency.record(now.since(self.answered_at));
+        }
+        self.answered_at = now;
         // A response with progress answers a chunk. Later chunks, and the question for the offset, are still in flight.
         if offset < self.acknowledged || (self.is_probing && offset == self.acknowledged) {
             self.next = offset;
@@ -155,16 +192,26 @@ impl Active {
         self.is_probing = false;
         self.acknowledged = offset;
         self.next = self.next.max(offset);
-        self.retry_at = now.plus(retry_interval(options));
+        self.retry_at = now.plus(retry_interval(self.latency, options));
     }
 }
 
-/// Returns the time without a response after which the receiver is asked again.
-fn retry_interval(options: &ReplicaOptions) -> std::time::Duration {
-    options.raft.heartbeat_interval * 2
+/// Returns the time without a response after which the receiver is asked again. Chunks are sent again only if its
+/// answer shows no progress.
+fn retry_interval(latency: LatencyEstimate, options: &ReplicaOptions) -> Duration {
+    latency.timeout(options.raft.heartbeat_interval * 2, options.snapshot_timeout / 4)
 }
 
 impl Replica {
+    /// Updates the log that is kept for peers that catch up after a snapshot.
+    pub(super) fn follow_catching_up(&mut self) {
+        if !self.sending.kept_log.is_empty() {
+            // Any compaction keeps the log after this index.
+            let (caught_up, until) = (self.index_to_compact(), self.now.plus(self.options.snapshot_timeout));
+            self.sending.follow_peers(&self.raft.status().peers, caught_up, self.now, until);
+        }
+    }
+
     /// Handles the core's request to send a snapshot to a peer that the log no longer helps.
     pub(super) fn on_send_snapshot(&mut self, peer: NodeId) {
         if !self.raft.is_leader() {
@@ -193,13 +240,15 @@ impl Replica {
         let Some(meta) = self.compaction.usable_snapshot().cloned() else { return };
         self.step_core(RaftInput::SnapshotSending { peer, index: meta.last_included_index });
         let abort_at = self.now.plus(self.options.snapshot_timeout);
-        let retry_at = self.now.plus(retry_interval(&self.options));
+        let retry_at = self.now.plus(retry_interval(LatencyEstimate::default(), &self.options));
         let active = Active {
             meta: meta.clone(),
             acknowledged: 0,
             next: 0,
             is_probing: true,
             is_received: false,
+            answered_at: self.now,
+            latency: LatencyEstimate::default(),
             retry_at,
             abort_at,
         };
@@ -237,7 +286,7 @@ impl Replica {
                 self.sending.declined.retain(|_, (_, until)| *until > now);
                 self.sending.declined.insert(peer, (index, until));
             } else {
-                self.sending.keep_log(peer, index, now, until);
+                self.sending.keep_log(peer, until);
             }
             return;
         }
@@ -297,11 +346,8 @@ impl Replica {
 
     /// Aborts the transfer to a peer. The core decides when to try again.
     pub(super) fn fail_transfer(&mut self, peer: NodeId) {
-        if let Some(transfer) = self.sending.transfers.get(&peer) {
-            if let Transfer::Active(active) = transfer {
-                let until = self.now.plus(self.options.snapshot_timeout);
-                self.sending.keep_log(peer, active.meta.last_included_index, self.now, until);
-            }
+        if self.sending.transfers.contains_key(&peer) {
+            self.sending.keep_log(peer, self.now.plus(self.options.snapshot_timeout));
             self.sending.stop(peer);
             self.step_core(RaftInput::SnapshotSendFailed { peer });
         }
@@ -321,13 +367,12 @@ impl Replica {
     }
 
     fn check_transfer(&mut self, peer: NodeId) {
-        let retry_at = self.now.plus(retry_interval(&self.options));
         let Some(Transfer::Active(active)) = self.sending.transfers.get_mut(&peer) else { return };
         if active.abort_at <= self.now {
             return self.fail_transfer(peer);
         }
         active.is_probing = true;
-        active.retry_at = retry_at;
+        active.retry_at = self.now.plus(retry_interval(active.latency, &self.options));
         let (meta, offset) = (active.meta.clone(), active.acknowledged);
         self.send_chunk(peer, meta, offset, Bytes::new());
     }

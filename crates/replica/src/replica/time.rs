@@ -27,7 +27,7 @@ impl Replica {
         }
         [
             self.core_idle.and_then(|idle| idle.wake),
-            self.forwarding.next_expiry(),
+            self.forward_deadline(),
             self.waiting_deadline(),
             self.commands_delayed_until(),
             self.reads.waiting.front().map(|query| query.deadline),

@@ -24,7 +24,8 @@ pub(crate) struct Arguments {
     /// Nodes per group; "mixed" picks 1, 2, 3, 4, 5 or 7 for each seed.
     #[arg(long, default_value_t = Nodes::Mixed)]
     nodes: Nodes,
-    /// Faults to inject: "crashes", "swarm" (all kinds), or "mixed" (swarm for every third seed, crashes otherwise).
+    /// Faults to inject: "crashes", "swarm" (all kinds), "mixed" (swarm for every third seed, crashes otherwise), or
+    /// "slow" (none, but distant nodes and slow disks).
     #[arg(long, default_value_t = FaultMix::Mixed)]
     faults: FaultMix,
     /// Virtual seconds of fault injection per seed.

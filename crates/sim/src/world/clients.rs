@@ -157,6 +157,7 @@ impl World {
         running.queries.remove(&request);
         let is_leader = running.replica.raft().is_leader();
         self.trace.line(self.now, || format!("n{node} answers request {}: {result:?}", request.0));
+        self.check_availability(node, &result)?;
         if Operator::has_sent(request) {
             self.operator_answered(node, request, &result)?;
         } else {

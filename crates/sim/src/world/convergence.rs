@@ -25,6 +25,7 @@ impl World {
         self.healed = Some(self.now);
         // A slow write stays slow until it ends.
         let stall = self.nodes.iter().map(|node| node.slow_until.since(self.now)).max().unwrap_or_default();
+        let stall = stall + self.faults.disk.sync_time;
         self.deadline = self.now.plus(self.shape.election_timeout_max * TIMEOUTS_MAX + stall);
         if self.has_members_to_settle() {
             // A change that cannot be carried out is aborted after a while, and another one may be needed.

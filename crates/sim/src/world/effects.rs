@@ -85,6 +85,7 @@ impl World {
         self.keep_message(node, &message)?;
         self.check_acknowledgement(node, to, &message)?;
         self.check_vote_hold(node, &message)?;
+        self.check_efficiency(node, to, &message)?;
         let (sent, witness) = (self.now, self.witness_of(node, &message));
         let arrivals = self.network.send(sent, node, to);
         if let Some(at) = arrivals.again {
@@ -236,7 +237,7 @@ impl World {
             }
             (completion, _) => completion,
         };
-        let latency = self.disk_latency(node);
+        let latency = self.disk_latency(node) + self.faults.disk.sync_time;
         if self.bug == Some(Bug::AcknowledgeBeforeDurable) {
             self.complete_later(node, latency, Done::LateSync);
             self.input(node, Input::Done(completion));

@@ -213,3 +213,18 @@ fn c17_leader_that_wakes_before_it_stops_is_replaced() {
     cluster.down.push(leader);
     assert_ne!(cluster.elect_among_connected(leader), leader);
 }
+
+/// Without a timer, a driver that balances leaders would never learn that the voter can take over again.
+#[test]
+fn c17_a_sleeping_leader_has_a_timer_for_the_end_of_a_backoff() {
+    let (mut cluster, leader, others) = idle(&voters(3));
+    cluster.handle(leader, Input::Transfer { to: Some(others[0]) });
+    cluster.network.retain(|message| message.body != coracle_core::Body::TimeoutNow);
+    cluster.run(SECOND + 2 * TICK);
+    let is_candidate = |cluster: &Cluster| cluster.raft(leader).transfer_candidates().any(|n| n == others[0]);
+    assert!(awake(&cluster).is_empty() && !is_candidate(&cluster));
+    cluster.now = timer(&mut cluster, leader).unwrap();
+    cluster.handle(leader, Input::Time);
+    assert!(is_candidate(&cluster));
+    assert_eq!(timer(&mut cluster, leader), None);
+}

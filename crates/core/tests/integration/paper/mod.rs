@@ -14,5 +14,6 @@ mod rejoin;
 mod repair;
 mod replication;
 mod safety;
+mod slowness;
 mod snapshots;
 mod transfer;

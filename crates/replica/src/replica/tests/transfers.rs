@@ -195,3 +195,36 @@ fn h70_log_after_a_received_snapshot_is_kept_for_a_while() {
 fn is_piece_from(body: &Body, offset: u64) -> bool {
     matches!(body, Body::InstallSnapshot(piece) if piece.offset >= offset)
 }
+
+/// A peer needs longer than `snapshot_timeout` for the entries that were written during a slow transfer (H70).
+#[test]
+fn h70_log_after_a_received_snapshot_is_kept_until_the_peer_has_caught_up() {
+    let mut cluster = Cluster::new(3, true, 34, |options| {
+        small_log(options);
+        options.log_bytes_max = 1 << 30;
+    });
+    let leader = cluster.elect();
+    let behind = cluster.other_than(leader);
+    cluster.stop(behind);
+    write_one_by_one(&mut cluster, leader, 100);
+    cluster.delivered.clear();
+    // The peer gets the snapshot and the heartbeats, but no entries for now.
+    cluster.lost = |message| matches!(&message.body, Body::AppendEntries { entries, .. } if !entries.is_empty() && LAGGING.get() == Some(message.to));
+    LAGGING.set(Some(behind));
+    cluster.start(behind);
+    for _ in 0..10 {
+        cluster.run_for(3 * SECOND);
+        write_one_by_one(&mut cluster, leader, 30);
+    }
+    LAGGING.set(None);
+    assert!(cluster.run_until(60 * SECOND, |cluster| cluster.list(behind).len() == 400));
+    let contents = cluster.delivered.iter().filter_map(|message| match &message.body {
+        Body::InstallSnapshot(piece) => Some(piece.meta.content),
+        _ => None,
+    });
+    assert_eq!(contents.collect::<std::collections::BTreeSet<_>>().len(), 1, "another snapshot was sent");
+}
+
+thread_local! {
+    static LAGGING: std::cell::Cell<Option<NodeId>> = const { std::cell::Cell::new(None) };
+}
