@@ -18,7 +18,7 @@ use crate::{
     failure::Failure,
     pb::{
         self, authentication_client::AuthenticationClient, bootstrap_client::BootstrapClient,
-        cluster_client::ClusterClient, inspection_client::InspectionClient,
+        cluster_client::ClusterClient, diagnostics_client::DiagnosticsClient, inspection_client::InspectionClient,
         key_value_store_client::KeyValueStoreClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
         metadata_client::MetadataClient, monitoring_client::MonitoringClient, space_client::SpaceClient,
         stale_backup_client::StaleBackupClient, store_client::StoreClient, users_client::UsersClient,
@@ -103,6 +103,7 @@ impl Endpoint {
         cluster: ClusterClient,
         key_value_store: KeyValueStoreClient,
         kv: KvClient,
+        diagnostics: DiagnosticsClient,
         inspection: InspectionClient,
         maintenance: MaintenanceClient,
         metadata: MetadataClient,

@@ -27,6 +27,16 @@ impl Client {
         self.read_once(node.inspect(pb::InspectRequest {})).await
     }
 
+    /// Fetches the sync time of the node at `endpoint`, its round-trip time and clock skew to the other members, and
+    /// its warnings about them, without retrying.
+    ///
+    /// # Errors
+    /// As for [`measure`](Client::measure).
+    pub async fn diagnose(&self, endpoint: &str) -> Result<pb::Diagnosis> {
+        let mut node = self.endpoint(endpoint).map_err(read_error)?.diagnostics();
+        self.read_once(node.diagnose(pb::DiagnoseRequest {})).await
+    }
+
     async fn read_once<T>(&self, call: impl Future<Output = std::result::Result<Response<T>, Status>>) -> Result<T> {
         let time_max = self.inner.options.status;
         match time::timeout(time_max, call).await {

@@ -36,6 +36,18 @@ impl Client {
         self.ask_within(self.inner.options.status, usage).await
     }
 
+    /// Checks that the node at `endpoint` can serve a linearizable read, without retrying. This needs no role, and
+    /// takes at most half of the client's deadline.
+    ///
+    /// # Errors
+    /// [`ClusterError::Call`] if the read fails, or the node's version is too old for this call.
+    pub async fn check_reads(&self, endpoint: &str) -> Result<(), ClusterError> {
+        let mut space = self.endpoint(endpoint).map_err(read_error)?.space();
+        let usage = async { space.usage(pb::UsageRequest { linearizable: true }).await.map_err(explain) };
+        let options = &self.inner.options;
+        self.ask_within(options.attempt.min(options.deadline / 2), usage).await.map(drop)
+    }
+
     /// Sets or removes the quota on the total length of all keys and values. Requires the admin role.
     ///
     /// # Errors

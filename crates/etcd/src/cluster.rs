@@ -1,6 +1,7 @@
 //! The node and its cluster, as etcd clients see them.
 
 use async_trait::async_trait;
+use tokio::sync::watch;
 
 use crate::{error::Result, method, pb, store::Store};
 
@@ -50,6 +51,17 @@ pub struct NodeState {
     pub members: Vec<Member>,
 }
 
+/// Whether a node has a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderStatus {
+    /// The node leads, or follows a leader.
+    Known,
+    /// The node has only just lost its leader, and an election may soon end.
+    Electing,
+    /// The node has had no leader for seconds.
+    Lost,
+}
+
 /// Describes the cluster behind a store.
 #[async_trait]
 pub trait Cluster: Send + Sync {
@@ -58,6 +70,11 @@ pub trait Cluster: Send + Sync {
 
     /// Returns the node's view of its cluster, also without a leader.
     async fn state(&self) -> NodeState;
+
+    /// Follows whether the node has a leader, for the clients that require one. By default, it always has.
+    fn leader_status(&self) -> watch::Receiver<LeaderStatus> {
+        watch::channel(LeaderStatus::Known).1
+    }
 }
 
 /// A cluster of one member without addresses, for a store such as [`MemoryKv`](coracle_level::MemoryKv).

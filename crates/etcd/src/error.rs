@@ -28,6 +28,10 @@ pub(crate) fn lease_not_found() -> Status {
     etcd(Code::NotFound, "requested lease not found")
 }
 
+pub(crate) fn no_leader() -> Status {
+    etcd(Code::Unavailable, "no leader")
+}
+
 pub(crate) fn unexpected() -> Status {
     Status::internal("unexpected response type from the store")
 }
@@ -53,7 +57,7 @@ pub(crate) fn status(error: Error) -> Status {
         Error::Busy { .. } => etcd(Code::ResourceExhausted, "too many requests"),
         Error::Unauthenticated(_) => etcd(Code::Unauthenticated, "invalid auth token"),
         Error::PermissionDenied(_) => etcd(Code::PermissionDenied, "permission denied"),
-        Error::NotLeader { .. } | Error::Unavailable(_) => etcd(Code::Unavailable, "no leader"),
+        Error::NotLeader { .. } | Error::Unavailable(_) => no_leader(),
         Error::Unknown(_) | Error::SessionExpired(_) => etcd(Code::Unavailable, "request timed out"),
         Error::Closed => etcd(Code::Unavailable, "server stopped"),
         error => Status::internal(error.to_string()),

@@ -38,7 +38,7 @@ mod txn;
 mod watch;
 
 pub use self::{
-    cluster::{Cluster, Identity, Member, NodeState, SingleNode},
+    cluster::{Cluster, Identity, LeaderStatus, Member, NodeState, SingleNode},
     method::{has_request_stream, is_etcd_path, is_stream},
     server::{Login, Server, refuse},
 };

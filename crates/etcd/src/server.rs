@@ -10,7 +10,11 @@ use coracle_level::{
     history::{HistoryCommand, HistoryStatus, Retention},
     store::{Kv, ReadRequest, WriteRequest},
 };
-use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use futures_util::{
+    FutureExt, Stream, StreamExt, TryStreamExt,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use parking_lot::Mutex;
 use prost::Message;
 use serde_json::json;
@@ -28,7 +32,7 @@ use tonic::{
 };
 
 use crate::{
-    Cluster, cluster,
+    Cluster, LeaderStatus, cluster,
     error::{self, Result, status},
     grpc::{self, Messages},
     json, kv, lease, lock,
@@ -51,6 +55,9 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between checks that history is enabled.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// The headers with which gRPC and JSON clients ask for an error if the node has no leader.
+const LEADER_HEADERS: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
+
 /// Authenticates the client of one connection.
 #[async_trait]
 pub trait Login: Send + Sync {
@@ -69,6 +76,7 @@ pub struct Server {
     sessions: Mutex<HashMap<UserId, Sessions>>,
     has_history: OnceCell<()>,
     watchers: Arc<Semaphore>,
+    leader: watch::Receiver<LeaderStatus>,
     is_stopped: watch::Sender<bool>,
 }
 
@@ -87,6 +95,7 @@ impl Server {
     /// Creates a server for a store that runs in this process.
     pub fn new(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>) -> Server {
         Server {
+            leader: cluster.leader_status(),
             root: Store { sessions: Sessions::new(kv.clone()), kv, cluster },
             sessions: Mutex::default(),
             has_history: OnceCell::new(),
@@ -197,22 +206,23 @@ impl Server {
         mut requests: Messages,
         login: Option<&dyn Login>,
     ) -> Result<Messages> {
+        let requires_leader = self.check_leader(headers).await?;
         self.require_history().await.map_err(|error| Status::unavailable(error.to_string()))?;
         // Clients call these before they authenticate.
         let is_open = matches!(method, Method::Authenticate | Method::AuthStatus | Method::MemberList);
         let store = self.store(headers, login.filter(|_| !is_open)).await?;
         match method {
             Method::Watch => {
-                let requires_leader = headers.get("hasleader").is_some_and(|value| value == "true");
                 let requests = requests.map(|request| request.and_then(grpc::decode)).boxed();
-                return Ok(self.stream(crate::watch::watch(store, requests, requires_leader, self.watchers.clone())));
+                let responses = crate::watch::watch(store, requests, requires_leader, self.watchers.clone());
+                return Ok(self.stream(responses, requires_leader));
             }
             Method::KeepAlive => {
                 let renew = move |request: Result<_>| {
                     let store = store.clone();
                     async move { lease::keep_alive(&store, grpc::decode(request?)?).await }
                 };
-                return Ok(self.stream(requests.map(renew).buffered(RENEWALS_MAX)));
+                return Ok(self.stream(requests.map(renew).buffered(RENEWALS_MAX), requires_leader));
             }
             _ => {}
         }
@@ -247,7 +257,7 @@ impl Server {
             Method::Proclaim => unary!(lock::proclaim),
             Method::Leader => unary!(lock::leader),
             Method::Resign => unary!(lock::resign),
-            Method::Observe => return Ok(self.stream(lock::observe(store, grpc::decode(request)?))),
+            Method::Observe => return Ok(self.stream(lock::observe(store, grpc::decode(request)?), requires_leader)),
             Method::Watch | Method::KeepAlive => Err(error::unexpected()),
         };
         Ok(stream::once(ready(response)).boxed())
@@ -262,13 +272,41 @@ impl Server {
         }
     }
 
-    /// Encodes a stream's responses, and ends it when the server stops.
-    fn stream<T: Message>(&self, responses: impl Stream<Item = Result<T>> + Send + 'static) -> Messages {
-        let (mut is_stopped, was_stopped) = (self.is_stopped.subscribe(), self.is_stopped.subscribe());
-        let stopped = async move { is_stopped.wait_for(|is_stopped| *is_stopped).await.is_ok() };
-        let end = stream::once(ready(Err(status(Error::Closed))));
-        let end = end.filter(move |_| ready(*was_stopped.borrow() || was_stopped.has_changed().is_err()));
-        responses.map(|response| grpc::frame(&response?)).take_until(stopped).chain(end).boxed()
+    /// Returns whether a client requires a leader. If so, waits for the end of a short election, which would otherwise
+    /// fail calls at every transfer, and fails if there is no leader then.
+    async fn check_leader(&self, headers: &HeaderMap) -> Result<bool> {
+        if !LEADER_HEADERS.iter().any(|name| headers.get(*name).is_some_and(|value| value == "true")) {
+            return Ok(false);
+        }
+        let mut leader = self.leader.clone();
+        let status = leader.wait_for(|status| *status != LeaderStatus::Electing).await.map(|status| *status);
+        if matches!(status, Ok(LeaderStatus::Known)) { Ok(true) } else { Err(error::no_leader()) }
+    }
+
+    /// Encodes a stream's responses. Ends it when the server stops, or when the node loses a leader that is required.
+    fn stream<T: Message + 'static>(
+        &self,
+        responses: impl Stream<Item = Result<T>> + Send + 'static,
+        requires_leader: bool,
+    ) -> Messages {
+        let (mut is_stopped, mut leader) = (self.is_stopped.subscribe(), self.leader.clone());
+        let interrupted = async move {
+            let is_lost = async { leader.wait_for(|status| *status == LeaderStatus::Lost).await.is_ok() };
+            tokio::select! {
+                _ = is_stopped.wait_for(|is_stopped| *is_stopped) => status(Error::Closed),
+                true = is_lost, if requires_leader => error::no_leader(),
+            }
+        };
+        let next = async |open: Option<(BoxStream<'static, Result<T>>, BoxFuture<'static, Status>)>| {
+            let (mut responses, mut interrupted) = open?;
+            let response = tokio::select! {
+                biased;
+                status = &mut interrupted => return Some((Err(status), None)),
+                response = responses.next() => response?,
+            };
+            Some((response.and_then(|response| grpc::frame(&response)), Some((responses, interrupted))))
+        };
+        stream::unfold(Some((responses.boxed(), interrupted.boxed())), next).boxed()
     }
 }
 

@@ -223,7 +223,7 @@ impl Watchers {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let Changes { revision, changes } = match signal {
             Ok(changes) => changes,
-            Err(Error::Compacted { .. }) => {
+            Err(error) if watcher.can_resume_after(&error, self.requires_leader) => {
                 let query = watcher.query.clone();
                 let signals = self.listen(id, &query);
                 self.watchers.entry(id).and_modify(|watcher| (watcher.signals, watcher.reported) = (signals, None));
@@ -324,6 +324,15 @@ impl Watcher {
     /// Returns whether the store's watch will report every change that the watcher has not sent.
     fn is_following(&self) -> bool {
         self.reported.is_some_and(|reported| self.query.from.revision > reported)
+    }
+
+    /// Returns whether another watch of the store can replace the one that has failed. A node without a leader starts
+    /// each watch and ends it seconds later, whereas one that rebuilds its data refuses it.
+    fn can_resume_after(&self, error: &Error, requires_leader: bool) -> bool {
+        match error {
+            Error::Unavailable(_) => !requires_leader && self.reported.is_some(),
+            error => matches!(error, Error::Compacted { .. }),
+        }
     }
 
     fn starts_after(&self, revision: Revision) -> bool {

@@ -42,6 +42,7 @@ mod redis_upgrade;
 mod released_data;
 mod reopen;
 mod resilience;
+mod restarts;
 mod restored_disk;
 mod rolling_upgrade;
 mod scripts;

@@ -1,13 +1,20 @@
 //! The JSON gateway over HTTP/1.1, and requests that are refused.
 
+use coracle::{
+    Detail, NodeEvent, Observation,
+    level::{KeyRange, store::WatchSpec},
+    testing::TestCluster,
+};
 use coracle_etcd::pb;
+use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    time::timeout,
 };
 
-use crate::common::{Etcd, put};
+use crate::common::{DEADLINE, Etcd, Watch, put, watch_all};
 
 /// Returns the status and the body of the response.
 async fn post(etcd: &Etcd, path: &str, headers: &str, body: &str) -> (u16, Value) {
@@ -32,6 +39,45 @@ async fn json_has_numbers_as_text_and_omits_defaults() {
     let (_, renewed) = post(&etcd, "/v3/lease/keepalive", "", r#"{"ID": 5}"#).await;
     assert_eq!(renewed, json!({ "result": { "header": written["header"], "ID": "5" } }));
     assert_eq!(post(&etcd, "/health", "", "").await.1["health"], "true");
+}
+
+#[tokio::test]
+async fn only_calls_that_require_a_leader_end_without_one() {
+    const REQUIRED: &str = "Grpc-Metadata-Hasleader: true\r\n";
+    let cluster = TestCluster::start(3).await;
+    let (leader, key) = (cluster.leader().await, r#"{"key": "YQ==", "serializable": true}"#);
+    let follower = (leader + 1) % 3;
+    let (etcd, mut events) =
+        (Etcd::serve(&cluster.node(follower)).await, cluster.node(follower).observe(Detail::Changes));
+    put(&etcd.client, "a", "1").await.unwrap();
+    let mut patient = Watch::open(&etcd.client, watch_all(0)).await.unwrap();
+    assert!(patient.next().await.unwrap().created);
+    let (mut stream, body) =
+        (TcpStream::connect(etcd.address).await.unwrap(), r#"{"create_request": {"key": "YQ=="}}"#);
+    let request = format!("POST /v3/watch HTTP/1.0\r\nContent-Length: {}\r\n{REQUIRED}\r\n{body}", body.len());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.read_exact(&mut [0; 12]).await.unwrap();
+    // This watch ends when the store gives up on its leader, which the patient one has to outlast.
+    let mut native =
+        cluster.node(follower).kv().watch(WatchSpec { range: KeyRange::new("a".."b"), after: None, values: false });
+
+    cluster.isolate(follower);
+    let mut rest = String::new();
+    timeout(DEADLINE, stream.read_to_string(&mut rest)).await.unwrap().unwrap();
+    assert!(rest.contains("etcdserver: no leader"), "{rest}");
+    assert_eq!(post(&etcd, "/v3/kv/range", REQUIRED, key).await.1["message"], "etcdserver: no leader");
+    assert_eq!(post(&etcd, "/v3/kv/range", "", key).await.0, 200);
+    timeout(DEADLINE, async { while native.next().await.unwrap().is_ok() {} }).await.unwrap();
+
+    cluster.heal();
+    cluster
+        .wait_until("the node has a leader", async || post(&etcd, "/v3/kv/range", REQUIRED, key).await.0 == 200)
+        .await;
+    let revision = put(&etcd.client, "a", "2").await.unwrap();
+    assert_eq!(patient.next().await.unwrap().events[0].kv.as_ref().unwrap().mod_revision, revision);
+    for expected in [Observation::Warning(NodeEvent::QuorumLost), Observation::Event(NodeEvent::QuorumRestored)] {
+        timeout(DEADLINE, async { while events.next().await.unwrap() != expected {} }).await.unwrap();
+    }
 }
 
 #[tokio::test]

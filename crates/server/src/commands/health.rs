@@ -1,16 +1,17 @@
-//! `coracle health`: tells a script whether the cluster has a quorum.
+//! `coracle health`: tells a script whether the cluster has a quorum, and the given nodes can serve reads.
 
 use std::time::Instant;
 
 use coracle::{
-    client::ClusterError,
+    client::{Client, ClusterError},
     level::{Error, ReadAt, store::Kv},
 };
+use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::common::{
     connect::{self, ClusterArgs},
-    exit::Outcome,
+    exit::{Code, Failure, Outcome},
     out,
 };
 
@@ -25,9 +26,24 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
         Err(error) => return Err(error.into()),
     }
     let millis = started.elapsed().as_millis();
+    let problems = join_all(cluster.endpoints.iter().map(|endpoint| read_problem(&client, endpoint))).await;
+    let problems: Vec<String> = problems.into_iter().flatten().collect();
+    if !problems.is_empty() {
+        let failure = Failure::new(Code::Unavailable, format!("a quorum responded, but {}", problems.join("; ")));
+        return Err(failure.hint("`coracle status` shows the state of each node."));
+    }
     out::result(
         cluster,
         json!({ "healthy": true, "took_ms": millis }),
         format_args!("healthy: a quorum responded in {millis} ms"),
     )
+}
+
+/// Returns the reason why a member that is up fails a linearizable read. Clients avoid a node that is down.
+async fn read_problem(client: &Client, endpoint: &str) -> Option<String> {
+    client.space_usage(endpoint).await.ok()?;
+    // The first attempt may have met an election.
+    client.check_reads(endpoint).await.err()?;
+    let error = client.check_reads(endpoint).await.err()?;
+    Some(format!("{endpoint} cannot serve reads: {error}"))
 }

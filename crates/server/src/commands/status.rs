@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use coracle::{
     client::{
         Client, NodeView,
-        pb::{DiskUsage, MemberRole, NodeDetails, Role, StatusResponse, UsageResponse},
+        pb::{Diagnosis, DiskUsage, MemberRole, NodeDetails, Role, StatusResponse, UsageResponse},
     },
     level::Error,
 };
@@ -17,7 +17,7 @@ use super::space;
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    node_state::{id, name, problem, role, with_details},
+    node_state::{id, name, problem, role, with_details, with_diagnosis},
     out, text,
 };
 
@@ -49,6 +49,7 @@ struct Details {
     format: Option<u32>,
     space: UsageResponse,
     node: NodeDetails,
+    diagnosis: Option<Diagnosis>,
 }
 
 impl Details {
@@ -57,10 +58,14 @@ impl Details {
             return Details::default();
         }
         let endpoint = &view.endpoint;
-        let (measured, space, node) =
-            tokio::join!(client.measure(endpoint), client.space_usage(endpoint), client.inspect(endpoint));
+        let (measured, space, node, diagnosis) = tokio::join!(
+            client.measure(endpoint),
+            client.space_usage(endpoint),
+            client.inspect(endpoint),
+            client.diagnose(endpoint)
+        );
         let format = measured.ok().map(|measured| measured.format).filter(|format| *format > 0);
-        Details { format, space: space.unwrap_or_default(), node: node.unwrap_or_default() }
+        Details { format, space: space.unwrap_or_default(), node: node.unwrap_or_default(), diagnosis: diagnosis.ok() }
     }
 
     /// Returns the node's disk if it is down to its reserve.
@@ -105,6 +110,7 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
         }
     }
     lines.extend(views.iter().zip(details).flat_map(|(view, details)| warnings(view, &details.node)));
+    lines.extend(views.iter().zip(details).flat_map(|(view, details)| timing(view, details)));
     lines.extend(low_disks(views, details));
     lines.extend(different_clusters(views));
     lines.extend(missing_leader(views).into_iter().map(str::to_owned));
@@ -136,6 +142,18 @@ fn warnings(view: &NodeView, node: &NodeDetails) -> Vec<String> {
     let looks_fine = view.status.as_ref().is_ok_and(|status| status.leader_id.is_some() && problem(status).is_none());
     let not_ready = node.not_ready.as_ref().filter(|_| looks_fine).map(|reason| format!("not ready: {reason}"));
     expiry.into_iter().chain(not_ready).map(|warning| format!("{}: {warning}", view.endpoint)).collect()
+}
+
+/// Returns a line with a node's sync time and its distance from the others, and one for each of its warnings.
+fn timing(view: &NodeView, details: &Details) -> Vec<String> {
+    let Some(Diagnosis { sync_time_us, peers, warnings }) = &details.diagnosis else { return Vec::new() };
+    let peers = peers.iter().map(|peer| {
+        let name = name(&details.node, peer.node_id).map_or_else(|| id(peer.node_id), str::to_owned);
+        let skew = peer.clock_skew_us.map(|skew| format!(", clock {:+} ms", skew / 1000)).unwrap_or_default();
+        format!("; {name}: round trip {:.1} ms{skew}", peer.round_trip_us as f64 / 1e3)
+    });
+    let times = format!("sync {:.1} ms{}", *sync_time_us as f64 / 1e3, peers.collect::<String>());
+    [&times].into_iter().chain(warnings).map(|line| format!("{}: {line}", view.endpoint)).collect()
 }
 
 /// Returns a line for each node that is down to its disk reserve, and one with the consequence.
@@ -259,7 +277,7 @@ fn as_json(view: &NodeView, details: &Details) -> Json {
         "disk_low": details.low_disk().is_some(),
         "stopped": (!status.stopped.is_empty()).then_some(&status.stopped),
     });
-    with_details(node, status, &details.node)
+    details.diagnosis.iter().fold(with_details(node, status, &details.node), with_diagnosis)
 }
 
 #[cfg(test)]

@@ -136,6 +136,10 @@ pub(crate) struct ServeArgs {
     /// Election timeout. A node that hears from no leader for a random time in this range starts an election
     #[arg(long, value_name = "MIN..MAX", value_parser = parse::duration_range, default_value = "500ms..1s")]
     pub(crate) election_timeout: DurationRange,
+    /// Leader priority, from 0 to 255. The leader hands over to a healthy voter with a higher one, so give the nodes in
+    /// the preferred site a priority above the others'
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) leader_priority: u8,
     /// Enable lease reads, which the leader serves without contacting other nodes
     ///
     /// By answering a heartbeat, a node promises not to vote for anyone else for the minimum election timeout. Lease

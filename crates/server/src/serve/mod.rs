@@ -80,9 +80,10 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     warn_of_peers(&args, &node);
     let optional = [("redis", server.address(Port::Redis)), ("http", server.address(Port::Http))];
     out::result(cluster, ready_json(&node, api, optional), ready(&node, api, optional))?;
-    manager.report("READY=1");
     warn_of_durability(&args, &node.status());
+    let readiness = tokio::spawn(manager.clone().report_ready(node.clone()));
     let ended = wait_for_end(&node, &args, &mut shutdown, &mut server).await;
+    readiness.abort();
     manager.report("STOPPING=1");
     server.drain().await;
     if let Some(discovery) = discovery {
@@ -193,6 +194,7 @@ async fn start(
         .store_options(args.store_options())
         .client_address(client_address(args, api))
         .verify_interval(args.verify_interval.0)
+        .leader_priority(args.leader_priority)
         .heartbeat_interval(args.heartbeat)
         .election_timeout(args.election_timeout.min..=args.election_timeout.max)
         .options(|options| {

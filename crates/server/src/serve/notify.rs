@@ -13,12 +13,17 @@ use std::{
     time::Duration,
 };
 
+use coracle::Node;
 use tokio::time;
 
 use crate::common::exit::Failure;
 
 /// Maximum time to wait for a busy manager. Without READY=1, a service would never start.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a node without a leader counts as started. The other nodes may be waiting for it.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// Time between two checks whether a node has caught up.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(1);
 /// File with the control groups of this process on Linux.
 const CGROUPS: &str = "/proc/self/cgroup";
 
@@ -54,6 +59,20 @@ impl ServiceManager {
         {
             tracing::warn!(%error, change, "could not notify the service manager");
         }
+    }
+
+    /// Reports that the node is ready once it has caught up with its leader, so that a rolling restart does not stop
+    /// the next node too early. A node without a leader or without disk space cannot catch up, and is not waited for.
+    pub(super) async fn report_ready(self, node: Node) {
+        while self.0.is_some() && node.wait_for_leader(LEADER_WAIT).await.is_some() && node.no_space().is_none() {
+            let next = time::Instant::now() + CATCH_UP_INTERVAL;
+            if let Ok(Ok(_)) = time::timeout(LEADER_WAIT, node.read_barrier()).await {
+                break;
+            }
+            self.report(&format!("EXTEND_TIMEOUT_USEC={}", (4 * LEADER_WAIT).as_micros()));
+            time::sleep_until(next).await;
+        }
+        self.report("READY=1");
     }
 
     /// Resets the manager's watchdog until the process ends. The runtime does not run this task if all of its threads

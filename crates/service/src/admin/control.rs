@@ -24,6 +24,8 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     fn measure(&self) -> pb::Measurements;
     /// Returns the node's name, data counts and readiness.
     fn details(&self) -> pb::NodeDetails;
+    /// Returns the node's sync time, its distance from the other members, and the warnings about both.
+    fn diagnose(&self) -> pb::Diagnosis;
     /// Notes that a complete backup has just been sent.
     fn record_backup(&self);
     /// Counts a gRPC connection until the result is dropped.

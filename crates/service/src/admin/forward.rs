@@ -13,6 +13,7 @@ use coracle::{
     level::Error,
     transport::{Address, AddressError},
 };
+use coracle_etcd::LeaderStatus;
 use coracle_redis::Appointment;
 use parking_lot::Mutex;
 use prost::Message;
@@ -20,10 +21,12 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::{
-    LocalNode, Monitor, NodeControl, NodeSettings, OperatorResult, ResourceMonitor, monitor::LeaderNotes, to_status,
+    Diagnostics, LocalNode, Monitor, NodeControl, NodeSettings, OperatorResult, ResourceMonitor, monitor::LeaderNotes,
+    to_status,
 };
 
 /// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
+/// This and the next timeout grow with the distance to the member.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for a member to describe itself. Sentinel clients wait for the slowest one.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -39,6 +42,7 @@ const MEASURE: u8 = 5;
 const DESCRIBE: u8 = 6;
 const INSPECT: u8 = 7;
 pub(super) const NOTES: u8 = 8;
+const DIAGNOSE: u8 = 9;
 
 // First byte of an answer.
 const DONE: u8 = 0;
@@ -80,6 +84,8 @@ impl LocalNode {
             resources: ResourceMonitor::new(node.data_dir()),
             node,
             monitor: Monitor::default(),
+            diagnostics: Diagnostics::default(),
+            leader_status: watch::Sender::new(LeaderStatus::Electing),
             settings,
             redis: Mutex::default(),
             redis_master: watch::Sender::new(None),
@@ -96,6 +102,10 @@ impl LocalNode {
         local
     }
 
+    async fn ask(&self, member: NodeId, request: Vec<u8>, timeout: Duration) -> Result<Bytes, MemberRequestError> {
+        self.node.ask_member(member, request, self.diagnostics.timeout_for(member, timeout)).await
+    }
+
     /// Sends a request to the leader. Returns `None` if that is this node, or if no leader is known that answers such
     /// requests.
     pub(super) async fn ask_leader<A: Message + Default>(
@@ -106,7 +116,7 @@ impl LocalNode {
         let leader = self.node.status().leader.filter(|leader| *leader != self.node.id())?;
         let request = [&[kind][..], &request.encode_to_vec()].concat();
         let time_max = if matches!(kind, MEMBERS | NOTES) { READ_TIMEOUT } else { CHANGE_TIMEOUT };
-        match self.node.ask_member(leader, request, time_max).await {
+        match self.ask(leader, request, time_max).await {
             Ok(answer) => Some(decode_answer(&answer)),
             Err(MemberRequestError::Unsupported { .. }) => None,
             Err(error) => Some(Err(Error::Unknown(error.to_string()).into())),
@@ -128,11 +138,15 @@ impl LocalNode {
     }
 
     /// Requests the measurements of another member. Returns `None` if it does not answer in time, or has a version
-    /// without them. The details are empty if its version lacks only those.
-    pub(crate) async fn measure_member(&self, member: NodeId) -> Option<(pb::Measurements, pb::NodeDetails)> {
-        let ask = |kind: u8| self.node.ask_member(member, vec![kind], READ_TIMEOUT);
-        let (measured, details) = tokio::try_join!(ask(MEASURE), ask(INSPECT)).ok()?;
-        Some((decode_answer(&measured).ok()?, decode_answer(&details).unwrap_or_default()))
+    /// without them. The other parts are empty if its version lacks only those.
+    pub(crate) async fn measure_member(
+        &self,
+        member: NodeId,
+    ) -> Option<(pb::Measurements, pb::NodeDetails, pb::Diagnosis)> {
+        let ask = |kind: u8| self.ask(member, vec![kind], READ_TIMEOUT);
+        let (measured, details, diagnosis) = tokio::try_join!(ask(MEASURE), ask(INSPECT), ask(DIAGNOSE)).ok()?;
+        let (details, diagnosis) = (decode_answer(&details), decode_answer(&diagnosis));
+        Some((decode_answer(&measured).ok()?, details.unwrap_or_default(), diagnosis.unwrap_or_default()))
     }
 
     /// Asks a member to describe itself. Returns `None` if it does not answer in time, and an empty description if it
@@ -142,7 +156,7 @@ impl LocalNode {
             return Some(self.describe());
         }
         let request = [&[DESCRIBE][..], &self.appointed().encode_to_vec()].concat();
-        match self.node.ask_member(member, request, DESCRIBE_TIMEOUT).await {
+        match self.ask(member, request, DESCRIBE_TIMEOUT).await {
             Ok(answer) => {
                 let description: Description = decode_answer(&answer).unwrap_or_default();
                 self.learn_master(description.appointed.unwrap_or_default());
@@ -155,7 +169,7 @@ impl LocalNode {
 
     /// Learns a member's notes, if it answers in time.
     pub(super) async fn learn_from(&self, member: NodeId) {
-        if let Ok(answer) = self.node.ask_member(member, vec![NOTES], READ_TIMEOUT).await
+        if let Ok(answer) = self.ask(member, vec![NOTES], READ_TIMEOUT).await
             && let Ok(LeaderNotes { notes, .. }) = decode_answer(&answer)
         {
             self.learn(notes);
@@ -192,6 +206,7 @@ impl LocalNode {
             }
             MEASURE => self.measure().encode_to_vec(),
             INSPECT => self.details().encode_to_vec(),
+            DIAGNOSE => self.diagnose().encode_to_vec(),
             NOTES => self.answer_notes(decode(message)?).encode_to_vec(),
             JOIN => {
                 let pb::JoinRequest { address, learner } = decode(message)?;

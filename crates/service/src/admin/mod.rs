@@ -2,11 +2,13 @@
 
 mod completeness;
 mod control;
+mod diagnosis;
 mod forward;
 mod monitor;
 pub mod name;
 pub mod node_state;
 mod notes;
+mod quorum;
 pub mod rates;
 mod readiness;
 mod resources;
@@ -35,6 +37,7 @@ pub(crate) use self::{
     monitor::ConnectionCount,
 };
 use self::{
+    diagnosis::Diagnostics,
     monitor::Monitor,
     notes::{Notes, unix_ms},
     resources::ResourceMonitor,
@@ -64,6 +67,8 @@ pub(crate) struct LocalNode {
     pub(crate) node: Node,
     pub(crate) resources: ResourceMonitor,
     pub(crate) monitor: Monitor,
+    diagnostics: Diagnostics,
+    pub(crate) leader_status: tokio::sync::watch::Sender<coracle_etcd::LeaderStatus>,
     settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
     pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
@@ -98,6 +103,10 @@ impl NodeControl for LocalNode {
 
     fn details(&self) -> pb::NodeDetails {
         self.own_details()
+    }
+
+    fn diagnose(&self) -> pb::Diagnosis {
+        self.own_diagnosis()
     }
 
     fn record_backup(&self) {

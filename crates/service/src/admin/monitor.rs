@@ -17,8 +17,9 @@ use tokio::{
 use super::{
     LocalNode, NodeControl,
     completeness::INCOMPLETE,
-    forward,
+    diagnosis, forward,
     notes::{self, Notes, unix_ms},
+    quorum,
     readiness::{self, LeaderCommits},
 };
 
@@ -48,13 +49,17 @@ pub(super) struct LeaderNotes {
 }
 
 impl LocalNode {
-    /// Loads the notes, and spawns the tasks that exchange and save them on `tasks`.
+    /// Loads the notes. Spawns the tasks that exchange and save them, and that watch the cluster, on `tasks`.
     pub(crate) fn start_monitor(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         self.learn(self.node.data_dir().map(Notes::load).unwrap_or_default());
         if let Some(directory) = self.node.data_dir() {
             tasks.spawn(notes::keep_saved(self.monitor.notes.subscribe(), directory.to_owned()));
         }
         tasks.spawn(Arc::clone(self).exchange_notes());
+        tasks.spawn(Arc::clone(self).ping_members());
+        tasks.spawn(Arc::clone(self).follow_catch_ups());
+        let local = Arc::clone(self);
+        tasks.spawn(async move { quorum::follow(&local.node, &local.leader_status).await });
     }
 
     async fn exchange_notes(self: Arc<Self>) {
@@ -162,6 +167,7 @@ impl LocalNode {
         metrics.push(Metric { name: "coracle_client_connections", help: "Open client connections.", samples });
         let help = "Total user and system CPU time in seconds.";
         metrics.push(Metric::counter("process_cpu_seconds_total", help, resources.cpu_seconds));
+        metrics.extend(diagnosis::metrics(&self.diagnose()));
         Metrics(metrics)
     }
 }

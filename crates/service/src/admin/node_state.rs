@@ -117,6 +117,18 @@ pub fn with_details(mut node: Json, status: &StatusResponse, details: &pb::NodeD
     node
 }
 
+/// Adds a diagnosis to a node's JSON object. Times are in milliseconds.
+pub fn with_diagnosis(mut node: Json, diagnosis: &pb::Diagnosis) -> Json {
+    let peer = |peer: &pb::PeerTiming| {
+        let skew = peer.clock_skew_us.map(|skew| skew as f64 / 1e3);
+        json!({ "id": id(peer.node_id), "round_trip_ms": peer.round_trip_us as f64 / 1e3, "clock_skew_ms": skew })
+    };
+    node["sync_ms"] = json!(diagnosis.sync_time_us as f64 / 1e3);
+    node["peers"] = diagnosis.peers.iter().map(peer).collect();
+    node["warnings"] = json!(diagnosis.warnings);
+    node
+}
+
 /// Returns the committed entries per second, and for each kind of operation its number per second and the quantiles 0.5
 /// and 0.99 of its latency in milliseconds.
 pub fn rates(rates: &Rates) -> Json {

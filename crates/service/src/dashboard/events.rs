@@ -27,6 +27,7 @@ pub(super) fn describe(node: NodeId, observation: &Observation, at: u64) -> Opti
         Observation::SnapshotInstalled { index } => ("snapshot", format!("installed a snapshot at index {index}")),
         Observation::Warning(event) | Observation::Error(event) => ("warning", problem(event)),
         Observation::Event(NodeEvent::Replica(event)) => replica_event(event)?,
+        Observation::Event(NodeEvent::QuorumRestored) => ("election", "regained the quorum".to_owned()),
         Observation::Stopped(reason) => ("warning", format!("stopped: {reason}")),
         _ => return None,
     };
@@ -60,6 +61,10 @@ fn problem(event: &NodeEvent) -> String {
         }
         NodeEvent::Replica(Event::PeerFault { peer, fault }) => format!("ignored a message from {peer}: {fault}"),
         NodeEvent::SnapshotGivenUp { what } => format!("has no disk space for a snapshot: {what}"),
+        NodeEvent::Replica(Event::CatchUpAbandoned { peer, .. }) => {
+            format!("cannot keep its log until {peer} has caught up, and has to send another snapshot")
+        }
+        NodeEvent::QuorumLost => "lost the quorum and is rejecting writes".to_owned(),
         NodeEvent::Removed => "was removed from the cluster".to_owned(),
         NodeEvent::Copied => "found another process with its node ID".to_owned(),
         NodeEvent::StateFailing(_) => "is retrying a failed call to its external state".to_owned(),

@@ -117,7 +117,8 @@ impl Feed {
             push_all(samples, [json!([now_ms(), node_state::rates(&rates)])], SAMPLES_MAX);
         }
         if has_viewers {
-            let own = node_state::node(&measured, &node.details(), &rates);
+            let own =
+                node_state::with_diagnosis(node_state::node(&measured, &node.details(), &rates), &node.diagnose());
             let update = json!({ "now": now_ms(), "node": own, "others": others, "events": new_events });
             // An error means that the last viewer has just left.
             let _ = self.updates.send(event("update", &update));
@@ -135,9 +136,10 @@ impl Feed {
             let requests = members.map(|member| local.measure_member(member.id));
             let measured = join_all(requests).await;
             let (now, State { meter, others, .. }) = (Instant::now(), &mut *self.lock());
-            let measured = measured.iter().flatten();
-            *others =
-                measured.map(|(other, details)| node_state::node(other, details, &meter.add(other, now))).collect();
+            let described = measured.iter().flatten().map(|(other, details, diagnosis)| {
+                node_state::with_diagnosis(node_state::node(other, details, &meter.add(other, now)), diagnosis)
+            });
+            *others = described.collect();
         }
     }
 }

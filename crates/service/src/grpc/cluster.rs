@@ -6,8 +6,8 @@ use coracle::{
     client::{
         Refusal, RefusalKind,
         pb::{
-            self, cluster_server::Cluster, inspection_server::Inspection, metadata_server::Metadata,
-            monitoring_server::Monitoring,
+            self, cluster_server::Cluster, diagnostics_server::Diagnostics, inspection_server::Inspection,
+            metadata_server::Metadata, monitoring_server::Monitoring,
         },
         status,
     },
@@ -127,6 +127,13 @@ impl Monitoring for MonitoringService {
 impl Inspection for MonitoringService {
     async fn inspect(&self, _: Request<pb::InspectRequest>) -> Result<Response<pb::NodeDetails>, Status> {
         Ok(Response::new(self.0.details()))
+    }
+}
+
+#[tonic::async_trait]
+impl Diagnostics for MonitoringService {
+    async fn diagnose(&self, _: Request<pb::DiagnoseRequest>) -> Result<Response<pb::Diagnosis>, Status> {
+        Ok(Response::new(self.0.diagnose()))
     }
 }
 

@@ -6,12 +6,13 @@ use coracle::{
     core::MemberRole,
     level::{Error, Result, auth::UserId, store::Kv},
 };
-use coracle_etcd::{Cluster, Identity, Login, Member, NodeState, Server, refuse};
+use coracle_etcd::{Cluster, Identity, LeaderStatus, Login, Member, NodeState, Server, refuse};
 use futures_util::stream;
 use http_body::Body as _;
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tonic::{Status, body::Body, codegen::http::Request};
 
 use super::{
@@ -55,6 +56,10 @@ impl Cluster for Members {
             term: status.term.0,
             is_leader: status.leader == Some(status.id),
         }
+    }
+
+    fn leader_status(&self) -> watch::Receiver<LeaderStatus> {
+        self.local.leader_status.subscribe()
     }
 
     async fn state(&self) -> NodeState {

@@ -5,6 +5,7 @@ use std::{convert::Infallible, sync::Arc};
 use coracle::client::pb::{
     authentication_server::{self, AuthenticationServer},
     cluster_server::{self, ClusterServer},
+    diagnostics_server::{self, DiagnosticsServer},
     inspection_server::{self, InspectionServer},
     key_value_store_server::{self, KeyValueStoreServer},
     kv_server::{self, KvServer},
@@ -66,7 +67,7 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 13] = [
+pub(super) static ROUTES: [Route; 14] = [
     Route {
         name: key_value_store_server::SERVICE_NAME,
         right: Right::User,
@@ -119,6 +120,14 @@ pub(super) static ROUTES: [Route; 13] = [
         streams: &[],
         needs_leader: false,
         serve: serve!(InspectionServer, |api| Arc::new(MonitoringService(Arc::clone(&api.node)))),
+    },
+    Route {
+        name: diagnostics_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[],
+        streams: &[],
+        needs_leader: false,
+        serve: serve!(DiagnosticsServer, |api| Arc::new(MonitoringService(Arc::clone(&api.node)))),
     },
     Route {
         name: monitoring_server::SERVICE_NAME,

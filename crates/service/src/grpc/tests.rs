@@ -60,6 +60,10 @@ impl NodeControl for FakeNode {
         pb::NodeDetails::default()
     }
 
+    fn diagnose(&self) -> pb::Diagnosis {
+        pb::Diagnosis::default()
+    }
+
     fn record_backup(&self) {}
 
     fn count_connection(&self) -> ConnectionCount {

@@ -1,22 +1,23 @@
 //! Binds the client ports and serves a node on them.
 
+mod grpc_port;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt, future::pending, io, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, fmt, future::pending, net::SocketAddr, sync::Arc};
 
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
 use coracle::{BootstrapControl, Node, storage::simulation::Bug};
 use futures_util::future::{join_all, select_all};
-use tokio::{net::TcpListener, task::JoinSet};
+use tokio::task::JoinSet;
 
+use self::grpc_port::GrpcPort;
 use crate::{
     Error, Port,
     admin::{LocalNode, NodeSettings, SetLogLevel, name},
-    auth::{self, AccessControl, SigningKey, Tickets},
+    auth::{self, AccessControl, SigningKey},
     dashboard::HttpPort,
-    grpc::{self, ApiLimits},
     listener::{PortSecurity, ServingTask, open_files},
     redis::{self, RedisPort, RedisSettings},
 };
@@ -217,45 +218,6 @@ impl Builder {
     }
 }
 
-/// The gRPC port before the node has started.
-struct GrpcPort {
-    not_ready: ServingTask,
-    /// A second handle to the socket, so that clients queue up instead of being refused during the handover.
-    listener: TcpListener,
-    security: PortSecurity,
-    limits: ApiLimits,
-}
-
-impl GrpcPort {
-    fn open(
-        listener: TcpListener,
-        builder: &Builder,
-        connections_max: usize,
-        control: &BootstrapControl,
-    ) -> io::Result<GrpcPort> {
-        let limits = ApiLimits { connections_max, serves_etcd: builder.serves_etcd, ..ApiLimits::default() };
-        let listener = listener.into_std()?;
-        let (first, listener) = (TcpListener::from_std(listener.try_clone()?)?, TcpListener::from_std(listener)?);
-        let (security, message, control) =
-            (builder.security.clone(), builder.not_ready_message.clone(), control.clone());
-        let not_ready = ServingTask::start(move |stop| async move {
-            grpc::reject_requests(first, &security, &message, control, limits, stop).await;
-        });
-        Ok(GrpcPort { not_ready, listener, security: builder.security.clone(), limits })
-    }
-
-    async fn start(self, local: Arc<LocalNode>, access: AccessControl, key: SigningKey) -> ServingTask {
-        let GrpcPort { not_ready, listener, security, limits } = self;
-        not_ready.stop().await;
-        let scheme = if security.has_tls() { "https" } else { "http" };
-        let tickets = Tickets { access: access.clone(), local: Arc::clone(&local), key };
-        let etcd = limits.serves_etcd.then(|| Arc::new(grpc::etcd::EtcdApi::new(tickets, scheme)));
-        ServingTask::start(move |stop| async move {
-            grpc::serve(listener, &security, access, local, etcd, limits, stop).await;
-        })
-    }
-}
-
 /// Bound ports that are waiting for their node. Created by [`Builder::bind`].
 ///
 /// Building a node can take a long time, because a new cluster waits for all of its peers. Meanwhile, the ports answer
@@ -283,7 +245,11 @@ impl Listeners {
     ///
     /// This overrides a client address that was set earlier. If clients cannot use the listen address, as with
     /// `0.0.0.0`, call [`Builder::advertise`].
+    ///
+    /// If the node turns out to be a member that restarts, gRPC connections wait until it has caught up with a leader,
+    /// so that their requests do not fail. They wait at most 15 s, or 3 s if there is no leader.
     pub fn configure(&self, node: coracle::Builder) -> coracle::Builder {
+        self.grpc.iter().for_each(GrpcPort::hold);
         let node = node.bootstrap_control(self.control.clone());
         let Some(bound) = self.address(Port::Grpc) else { return node };
         match self.advertised.clone().or_else(|| (!bound.ip().is_unspecified()).then(|| bound.to_string())) {

@@ -48,7 +48,7 @@ function updateCard(card, node, cluster, window) {
   setText(part("role"), node.isUp ? (ROLES[role] ?? role) : "Unreachable");
   const isKnown = node.last !== undefined;
   setText(part("term"), node.isUp ? `Term ${node.term}, ${voteOf(node)}` : isKnown ? "Last known state" : "No report received");
-  setText(part("problem"), node.isUp ? (node.problem ?? node.not_ready ?? "") : "");
+  setText(part("problem"), node.isUp ? (node.problem ?? node.not_ready ?? node.warnings?.join(". ") ?? "") : "");
   updateLog(part("log"), node, window);
   const { installing } = progressOf(node, cluster);
   const entries = isKnown ? appliedOf(node) : "";
@@ -83,6 +83,10 @@ function usageOf(node) {
   ];
 }
 
+function peerTimes({ peers = [] }, millisOf) {
+  return peers.filter(millisOf).map((peer) => `${nameOf(peer.id)}: ${millisOf(peer)} ms`).join(", ");
+}
+
 function updateDetails(list, node, cluster) {
   const { match } = progressOf(node, cluster);
   showFacts(list, [
@@ -95,6 +99,9 @@ function updateDetails(list, node, cluster) {
     ["Commit index", node.commit],
     ["Applied index", node.applied],
     ["Match index", match],
+    ["Sync time", node.sync_ms === undefined ? undefined : `${node.sync_ms.toFixed(1)} ms`],
+    ["Round trip", peerTimes(node, (peer) => peer.round_trip_ms?.toFixed(1))],
+    ["Clock skew", peerTimes(node, (peer) => peer.clock_skew_ms?.toFixed(0))],
     ["Keys", node.keys],
     ["Leases", node.leases],
     ["Certificate expiry", node.certificate_expiry_ms && formatDate(node.certificate_expiry_ms)],

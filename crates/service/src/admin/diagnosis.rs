@@ -1,0 +1,174 @@
+//! Measures the round-trip time and the clock skew to each member, and names what slows the cluster down.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use coracle::{
+    Detail, Metric, NodeEvent, Observation, Samples,
+    client::pb,
+    core::{Event, NodeId},
+};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::LocalNode;
+
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of recent pings per member. The fastest one counts, because the others have waited in some queue.
+const PINGS_MAX: usize = 5;
+/// Above this round-trip time, elections with the default timeouts often need several attempts.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+const SYNC_TIME_MAX: Duration = Duration::from_millis(500);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct Diagnostics {
+    pings: Mutex<BTreeMap<NodeId, VecDeque<pb::PeerTiming>>>,
+    /// Members for which this node has stopped keeping its log, and whether that was for lack of disk space.
+    abandoned: Mutex<BTreeMap<NodeId, bool>>,
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+impl Diagnostics {
+    fn timing(&self, member: NodeId) -> Option<pb::PeerTiming> {
+        self.pings.lock().get(&member)?.iter().min_by_key(|ping| ping.round_trip_us).copied()
+    }
+
+    /// Returns `timeout` for a request to a nearby member, extended by the distance to this one. A request takes two
+    /// round trips, or three if the member has several addresses.
+    pub(super) fn timeout_for(&self, member: NodeId, timeout: Duration) -> Duration {
+        timeout + 4 * Duration::from_micros(self.timing(member).map_or(0, |timing| timing.round_trip_us))
+    }
+}
+
+impl LocalNode {
+    /// Pings the other members for as long as the node runs.
+    pub(super) async fn ping_members(self: Arc<Self>) {
+        while self.node.is_running() {
+            let status = self.node.raft_status();
+            self.diagnostics.pings.lock().retain(|id, _| status.membership.node(*id).is_some());
+            let others = status.membership.nodes.iter().filter(|member| member.id != status.id);
+            join_all(others.map(|member| self.ping(member.id))).await;
+            // A member that is kept waiting for a snapshot, or has just got one, is at or before the start of the log.
+            let status = self.node.raft_status();
+            let is_behind = |id| status.peers.iter().any(|peer| peer.id == id && peer.match_index <= status.base_index);
+            self.diagnostics.abandoned.lock().retain(|id, _| is_behind(*id));
+            sleep(PING_INTERVAL).await;
+        }
+    }
+
+    async fn ping(&self, member: NodeId) {
+        let ping = self.node.ping(member).await;
+        let mut pings = self.diagnostics.pings.lock();
+        let Some(ping) = ping else { return drop(pings.remove(&member)) };
+        let (round_trip_us, clock_skew_us) = (micros(ping.round_trip), ping.clock_skew_us);
+        let recent = pings.entry(member).or_default();
+        recent.truncate(PINGS_MAX - 1);
+        recent.push_front(pb::PeerTiming { node_id: member.0, round_trip_us, clock_skew_us });
+    }
+
+    /// Records the members that cannot catch up.
+    pub(super) async fn follow_catch_ups(self: Arc<Self>) {
+        let mut observer = self.node.observe(Detail::Changes);
+        while let Some(observation) = observer.next().await {
+            if let Observation::Warning(NodeEvent::Replica(Event::CatchUpAbandoned { peer, is_disk_low })) = observation
+            {
+                self.diagnostics.abandoned.lock().insert(peer, is_disk_low);
+            }
+        }
+    }
+
+    pub(super) fn own_diagnosis(&self) -> pb::Diagnosis {
+        let members = self.node.raft_status().membership.nodes.iter().map(|member| member.id).collect::<Vec<_>>();
+        let peers = members.into_iter().filter_map(|member| self.diagnostics.timing(member)).collect();
+        let mut diagnosis = pb::Diagnosis { sync_time_us: micros(self.node.write_time()), peers, warnings: Vec::new() };
+        let name = |id: NodeId| self.name_of(id).unwrap_or_else(|| id.to_string());
+        diagnosis.warnings = warnings(&diagnosis, &self.diagnostics.abandoned.lock().clone(), name);
+        diagnosis
+    }
+}
+
+fn warnings(
+    diagnosis: &pb::Diagnosis,
+    abandoned: &BTreeMap<NodeId, bool>,
+    name: impl Fn(NodeId) -> String,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if diagnosis.sync_time_us > micros(SYNC_TIME_MAX) {
+        let millis = diagnosis.sync_time_us / 1000;
+        warnings.push(format!("slow disk: recent log syncs took up to {millis} ms, which delays writes and elections"));
+    }
+    for peer in &diagnosis.peers {
+        let name = name(NodeId(peer.node_id));
+        if peer.round_trip_us > micros(ROUND_TRIP_MAX) {
+            let millis = peer.round_trip_us / 1000;
+            warnings.push(format!("slow link: a round trip to {name} takes {millis} ms; check the network"));
+        }
+        // The answer may have taken any part of the round trip.
+        let is_skewed = |skew: &i64| skew.unsigned_abs() > micros(CLOCK_SKEW_MAX) + peer.round_trip_us / 2;
+        if let Some(skew) = peer.clock_skew_us.filter(is_skewed) {
+            let (seconds, side) = (skew.unsigned_abs() as f64 / 1e6, if skew > 0 { "ahead" } else { "behind" });
+            warnings.push(format!("clock skew: the clock of {name} is {seconds:.1} s {side}; check NTP"));
+        }
+    }
+    warnings.extend(abandoned.iter().map(|(peer, is_disk_low)| {
+        let reason = match is_disk_low {
+            true => "the log that it needs does not fit on this node's disk; add disk space or pause writes",
+            false => "the log grows faster than it receives it; use a faster link or pause writes",
+        };
+        format!("{} cannot catch up: {reason}", name(*peer))
+    }));
+    warnings
+}
+
+pub(super) fn metrics(diagnosis: &pb::Diagnosis) -> [Metric; 3] {
+    let gauge = |name, help, micros: fn(&pb::PeerTiming) -> Option<f64>| {
+        let sample =
+            |peer: &pb::PeerTiming| Some((vec![("peer", NodeId(peer.node_id).to_string())], micros(peer)? / 1e6));
+        Metric { name, help, samples: Samples::Gauge(diagnosis.peers.iter().filter_map(sample).collect()) }
+    };
+    let sync_seconds = diagnosis.sync_time_us as f64 / 1e6;
+    [
+        Metric::gauge("coracle_slowest_sync_seconds", "Duration of the slowest recent log syncs.", sync_seconds),
+        gauge("coracle_peer_ping_seconds", "Shortest recent round-trip time.", |peer| Some(peer.round_trip_us as f64)),
+        gauge("coracle_peer_clock_skew_seconds", "Time by which the peer's clock is ahead.", |peer| {
+            peer.clock_skew_us.map(|skew| skew as f64)
+        }),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warn(sync_time_us: u64, round_trip_us: u64, skew_us: i64, abandoned: &[(NodeId, bool)]) -> Vec<String> {
+        let peers = vec![pb::PeerTiming { node_id: 2, round_trip_us, clock_skew_us: Some(skew_us) }];
+        let diagnosis = pb::Diagnosis { sync_time_us, peers, warnings: Vec::new() };
+        warnings(&diagnosis, &abandoned.iter().copied().collect(), |id| format!("n{}", id.0))
+    }
+
+    #[test]
+    fn three_continents_cause_no_warning() {
+        assert_eq!(warn(40_000, 300_000, -1_100_000, &[]), [""; 0]);
+    }
+
+    #[test]
+    fn each_problem_is_named() {
+        let warnings = warn(700_000, 800_000, -2_500_000, &[(NodeId(3), true)]);
+        let starts = [
+            "slow disk: recent log syncs took up to 700 ms",
+            "slow link: a round trip to n2 takes 800 ms",
+            "clock skew: the clock of n2 is 2.5 s behind",
+            "n3 cannot catch up: the log that it needs does not fit",
+        ];
+        assert_eq!(warnings.len(), starts.len());
+        assert!(warnings.iter().zip(starts).all(|(warning, start)| warning.starts_with(start)), "{warnings:?}");
+    }
+}

@@ -1,0 +1,125 @@
+//! The gRPC port from its binding until the node serves on it.
+//!
+//! A member that restarts leaves new connections waiting until it can serve them. Clients with several endpoints then
+//! use the others, whereas a refusal would fail their requests: etcd's Go client, for one, never retries a write.
+
+use std::{io, pin::pin, sync::Arc, time::Duration};
+
+use coracle::{BootstrapControl, Node};
+use parking_lot::Mutex;
+use tokio::{
+    net::TcpListener,
+    time::{Instant, sleep, timeout_at},
+};
+
+use super::Builder;
+use crate::{
+    admin::LocalNode,
+    auth::{AccessControl, SigningKey, Tickets},
+    grpc::{self, ApiLimits},
+    listener::{PortSecurity, ServingTask},
+};
+
+/// Interval at which a starting node is checked for whether it waits for other nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time for which connections wait for the application to begin its node's start.
+const UNDECIDED_MAX: Duration = Duration::from_secs(1);
+/// Longest time for which connections wait. By default, Kubernetes restarts a pod that fails liveness probes for 20 s.
+const HOLD_MAX: Duration = Duration::from_secs(15);
+/// Longest time for which they wait for a leader. Without one, operators need the node's status.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
+
+/// The treatment of new connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// They wait, because a node may be about to start.
+    Undecided,
+    /// They wait, because a node is starting.
+    Holding,
+    /// They are answered.
+    Released,
+}
+
+pub(super) struct GrpcPort {
+    not_ready: ServingTask,
+    /// A second handle to the socket, so that clients queue up instead of being refused during the handover.
+    listener: TcpListener,
+    security: PortSecurity,
+    pub(super) limits: ApiLimits,
+    phase: Arc<Mutex<Phase>>,
+    bound_at: Instant,
+}
+
+impl GrpcPort {
+    pub(super) fn open(
+        listener: TcpListener,
+        builder: &Builder,
+        connections_max: usize,
+        control: &BootstrapControl,
+    ) -> io::Result<GrpcPort> {
+        let limits = ApiLimits { connections_max, serves_etcd: builder.serves_etcd, ..ApiLimits::default() };
+        let listener = listener.into_std()?;
+        let (first, listener) = (TcpListener::from_std(listener.try_clone()?)?, TcpListener::from_std(listener)?);
+        let (security, message, control) =
+            (builder.security.clone(), builder.not_ready_message.clone(), control.clone());
+        let (phase, bound_at) = (Arc::new(Mutex::new(Phase::Undecided)), Instant::now());
+        let shared_phase = Arc::clone(&phase);
+        let not_ready = ServingTask::start(move |stop| async move {
+            let mut stop = pin!(stop);
+            tokio::select! {
+                () = &mut stop => return,
+                () = release(&shared_phase, bound_at, &control) => {}
+            }
+            grpc::reject_requests(first, &security, &message, control, limits, stop).await;
+        });
+        Ok(GrpcPort { not_ready, listener, security: builder.security.clone(), limits, phase, bound_at })
+    }
+
+    /// Lets new connections wait, because the node is about to start.
+    pub(super) fn hold(&self) {
+        let mut phase = self.phase.lock();
+        if *phase == Phase::Undecided {
+            *phase = Phase::Holding;
+        }
+    }
+
+    pub(super) async fn start(self, local: Arc<LocalNode>, access: AccessControl, key: SigningKey) -> ServingTask {
+        let GrpcPort { not_ready, listener, security, limits, phase, bound_at } = self;
+        not_ready.stop().await;
+        let is_holding = *phase.lock() == Phase::Holding;
+        let scheme = if security.has_tls() { "https" } else { "http" };
+        let tickets = Tickets { access: access.clone(), local: Arc::clone(&local), key };
+        let etcd = limits.serves_etcd.then(|| Arc::new(grpc::etcd::EtcdApi::new(tickets, scheme)));
+        ServingTask::start(move |stop| async move {
+            let mut stop = pin!(stop);
+            if is_holding {
+                tokio::select! {
+                    () = &mut stop => return,
+                    _ = timeout_at(bound_at + HOLD_MAX, wait_until_caught_up(&local.node)) => {}
+                }
+            }
+            grpc::serve(listener, &security, access, local, etcd, limits, stop).await;
+        })
+    }
+}
+
+/// Ends the wait once it is clear that no member is restarting, or once it has lasted too long.
+async fn release(phase: &Mutex<Phase>, bound_at: Instant, control: &BootstrapControl) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let mut phase = phase.lock();
+        let time_max = if *phase == Phase::Holding { HOLD_MAX } else { UNDECIDED_MAX };
+        if bound_at.elapsed() >= time_max || control.is_waiting() {
+            *phase = Phase::Released;
+            return;
+        }
+    }
+}
+
+/// Waits until the node has caught up with a leader, unless it finds none.
+async fn wait_until_caught_up(node: &Node) {
+    if node.wait_for_leader(LEADER_WAIT).await.is_some() {
+        // Requests get their own errors if this fails.
+        let _ = node.read_barrier().await;
+    }
+}
