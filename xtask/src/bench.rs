@@ -18,11 +18,13 @@ use crate::{
 const DEFAULT: &str = "core";
 
 /// Benchmarks that start server processes. They do not need the other benchmarks' dependencies.
-const PROCESS_BENCHMARKS: [&str; 6] = [CLUSTER, "connections", "etcd", "expiry", "growth", REDIS];
+const PROCESS_BENCHMARKS: [&str; 7] = [CLUSTER, "connections", "etcd", "expiry", "growth", REDIS, WAN];
 /// Benchmark that compares with etcd by default.
 const CLUSTER: &str = "cluster";
 /// Benchmark that always compares with etcd and Redis.
 const REDIS: &str = "redis";
+/// Benchmark that always compares with etcd.
+const WAN: &str = "wan";
 /// Benchmark that embeds its nodes, and is therefore built like the server.
 const FLUSH: &str = "flush";
 /// Cargo profile for production binaries.
@@ -52,7 +54,7 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
             }
         }
         let is_needed = |peer: &str| name == REDIS || name == peer || peers(&args).contains(&peer);
-        if is_needed("etcd") {
+        if is_needed("etcd") || name == WAN {
             command.env("CORACLE_BENCH_ETCD", etcd()?);
         }
         if is_needed("redis") {

@@ -35,6 +35,8 @@ mod rate;
 #[cfg(feature = "cluster")]
 pub mod redis;
 pub mod table;
+#[cfg(feature = "cluster")]
+pub mod wan;
 
 use bytes::Bytes;
 

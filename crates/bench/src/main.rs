@@ -4,7 +4,7 @@ use std::{io, process::ExitCode};
 
 use clap::Parser;
 #[cfg(feature = "cluster")]
-use coracle_bench::{cluster, connections, etcd, expiry, growth, redis};
+use coracle_bench::{cluster, connections, etcd, expiry, growth, redis, wan};
 use coracle_bench::{counting::Counting, process, protocol};
 
 #[global_allocator]
@@ -28,6 +28,8 @@ enum Benchmark {
     Connections(connections::Options),
     #[cfg(feature = "cluster")]
     Expiry(expiry::Options),
+    #[cfg(feature = "cluster")]
+    Wan(wan::Options),
     #[cfg(feature = "flush")]
     Flush(coracle_bench::flush::Options),
     #[cfg(feature = "groups")]
@@ -72,6 +74,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Connections(options) => connections::run(options),
         #[cfg(feature = "cluster")]
         Benchmark::Expiry(options) => expiry::run(options),
+        #[cfg(feature = "cluster")]
+        Benchmark::Wan(options) => wan::run(options),
         #[cfg(feature = "flush")]
         Benchmark::Flush(options) => coracle_bench::flush::run(options),
         #[cfg(feature = "groups")]

@@ -85,6 +85,8 @@ pub(crate) struct System {
     servers: Vec<Server>,
     /// Address of each node for clients.
     endpoints: Vec<String>,
+    /// Port on which each of the first nodes listens for its peers.
+    peer_ports: Vec<u16>,
     /// Arguments of each node, for restarts.
     arguments: Vec<Vec<String>>,
     /// Leases that clients keep alive, once they are granted.
@@ -113,7 +115,7 @@ impl System {
         loop {
             attempts += 1;
             let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir)?;
-            let system = System::spawn(kind, nodes, options, dir)?;
+            let system = System::spawn(kind, nodes, options, None, dir)?;
             match system.wait_until_ready().await {
                 Ok(_) => return Ok(system),
                 // A server exits if another process took its port in the meantime.
@@ -123,9 +125,22 @@ impl System {
         }
     }
 
-    fn spawn(kind: &Kind, nodes: usize, options: &[String], dir: TempDir) -> Result<System, Failure> {
+    /// Starts nodes that reach each other through relays at these ports, without waiting for them.
+    pub(crate) fn spawn_behind(kind: &Kind, relays: &[u16], dir: &Path) -> Result<System, Failure> {
+        let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir)?;
+        System::spawn(kind, relays.len(), &[], Some(relays), dir)
+    }
+
+    fn spawn(
+        kind: &Kind,
+        nodes: usize,
+        options: &[String],
+        relays: Option<&[u16]>,
+        dir: TempDir,
+    ) -> Result<System, Failure> {
         let ports = free_ports(nodes * 2)?;
-        let (peers, clients) = ports.split_at(nodes);
+        let (peer_ports, clients) = ports.split_at(nodes);
+        let peers = relays.unwrap_or(peer_ports);
         let mut arguments = match kind {
             Kind::Coracle { storage } | Kind::Baseline { storage, .. } => {
                 coracle::arguments(dir.path(), storage, peers, clients)
@@ -134,9 +149,16 @@ impl System {
             Kind::Redis => vec![redis::arguments(dir.path(), clients[0])],
         };
         arguments.iter_mut().for_each(|arguments| arguments.extend_from_slice(options));
+        for (arguments, port) in arguments.iter_mut().zip(peer_ports).filter(|_| relays.is_some()) {
+            // etcd takes the last of two values.
+            let (option, scheme) = if kind.is_coracle() { ("--bind", "") } else { ("--listen-peer-urls", "http://") };
+            arguments.extend([option.to_owned(), format!("{scheme}127.0.0.1:{port}")]);
+        }
         let endpoints = clients.iter().take(arguments.len()).map(|port| format!("127.0.0.1:{port}")).collect();
         let (kind, servers, leases) = (kind.clone(), Vec::new(), OnceCell::new());
-        let mut system = System { kind, servers, endpoints, arguments, leases, next_operation: Rc::default(), dir };
+        let peer_ports = peer_ports.to_vec();
+        let mut system =
+            System { kind, servers, endpoints, peer_ports, arguments, leases, next_operation: Rc::default(), dir };
         for node in 0..system.arguments.len() {
             let server = system.spawn_node(node)?;
             system.servers.push(server);
@@ -148,9 +170,19 @@ impl System {
         Ok(Server::start(&self.kind.program()?, &self.arguments[node], self.log_path(node))?)
     }
 
+    /// Returns each node's process ID, and the port on which it listens for its peers.
+    pub(crate) fn peer_listeners(&self) -> Vec<(u32, u16)> {
+        self.servers.iter().map(Server::pid).zip(self.peer_ports.iter().copied()).collect()
+    }
+
+    /// Kills a node.
+    pub(crate) fn stop(&mut self, node: usize) {
+        self.servers[node].stop();
+    }
+
     /// Kills a node, and starts it again with the same directory.
     pub(crate) fn restart(&mut self, node: usize) -> Result<(), Failure> {
-        self.servers[node].stop();
+        self.stop(node);
         self.servers[node] = self.spawn_node(node)?;
         Ok(())
     }
