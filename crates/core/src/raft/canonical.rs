@@ -363,8 +363,8 @@ impl LeaderReads {
 
 impl FollowerReads {
     fn canonical(&self, clock: Clock) -> impl Form {
-        // The pending request is always the last one.
-        let FollowerReads { arrived, request, last_sequence: _, count } = self;
+        // The pending request is always the last one. The answer time only determines the time of a timer.
+        let FollowerReads { arrived, request, last_sequence: _, answer_time: _, count } = self;
         (arrived, request.as_ref().map(|request| request.canonical(clock)), *count)
     }
 }

@@ -123,7 +123,10 @@ impl Raft {
         !self.is_repairing() && !self.is_rejoining
     }
 
-    /// Answers a pre-vote without any change of the state.
+    /// Answers a pre-vote without any change of the term or the vote.
+    ///
+    /// Two nodes whose pre-votes cross would both campaign and split the vote, which is likely across long distances.
+    /// The one with the older log, or else the higher ID, therefore gives way.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, next_term: Term, last_log_index: Index, last_log_term: Term) {
         let granted = next_term > self.term
             && !self.has_other_leader(from)
@@ -132,6 +135,10 @@ impl Raft {
             && self.is_up_to_date(last_log_index, last_log_term);
         let body = Body::PreVoteResponse { next_term, granted };
         if granted {
+            let has_same_log = (last_log_term, last_log_index) == (self.log.last_term(), self.log.last_index());
+            if matches!(self.role, RoleState::PreCandidate(_)) && (!has_same_log || from < self.config.id) {
+                self.role = RoleState::Follower;
+            }
             self.send_at_once(from, body);
         } else {
             // A rejection contains this node's term, which the sender may adopt. The term therefore has to be durable.

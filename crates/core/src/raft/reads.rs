@@ -1,6 +1,7 @@
 //! Linearizable reads in rounds (C12; thesis §6.4).
 
 use alloc::{collections::VecDeque, vec::Vec};
+use core::time::Duration;
 
 use super::{Raft, RoleState, rules};
 use crate::{Body, Bug, Index, NodeId, Output, ReadId, RejectReason, Time};
@@ -99,6 +100,8 @@ pub(super) struct FollowerReads {
     pub(super) request: Option<ReadRequest>,
     /// Number of the last request.
     pub(super) last_sequence: u64,
+    /// Time that the last answered request took.
+    pub(super) answer_time: Duration,
     pub(super) count: usize,
 }
 
@@ -269,6 +272,7 @@ impl Raft {
             return;
         }
         let Some(request) = self.reads.request.take() else { return };
+        self.reads.answer_time = self.now.since(request.first_sent_at);
         for (first, count) in request.reads {
             self.reads.count -= count as usize;
             self.outputs.results.push(match index {
@@ -281,11 +285,13 @@ impl Raft {
         }
     }
 
-    /// Returns the time at which an unanswered request is repeated.
+    /// Returns the time at which an unanswered request is repeated. A needless repetition starts a round at the
+    /// leader, which the next read would have to wait for.
     #[inline]
     pub(super) fn read_deadline(&self) -> Option<Time> {
         let request = self.reads.request.as_ref()?;
-        Some(request.sent_at.plus(self.config.heartbeat_interval * 2))
+        let expected = self.reads.answer_time.saturating_mul(2).min(self.config.election_timeout_max);
+        Some(request.sent_at.plus(expected.max(self.config.heartbeat_interval * 2)))
     }
 
     /// Repeats an unanswered request under the same number, so that a late answer still counts. The reads fail after

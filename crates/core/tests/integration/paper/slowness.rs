@@ -91,10 +91,33 @@ fn other_than(leader: NodeId) -> NodeId {
 
 #[test]
 fn c12_a_distant_follower_reads_in_two_round_trips() {
+    let (mut slow, leader) = Slow::start(millis(150), Duration::ZERO);
+    let mut read_within = |time| {
+        let read = slow.cluster.read(other_than(leader));
+        slow.run(time);
+        assert!(slow.cluster.node(other_than(leader)).ready.contains_key(&read));
+    };
+    // The repetitions of the first request start rounds that nobody needs.
+    read_within(millis(600));
+    read_within(millis(900));
+    (0..5).for_each(|_| read_within(millis(600)));
+    let is_request = |message: &&Message| matches!(message.body, Body::ReadIndex { sequence: 2.., .. });
+    assert_eq!(slow.sent.iter().filter(is_request).count(), 6);
+}
+
+#[test]
+fn distant_followers_do_not_split_the_vote() {
+    // Every pre-vote takes longer than the timeouts can differ.
     let (mut slow, leader) = Slow::start(millis(200), Duration::ZERO);
-    let read = slow.cluster.read(other_than(leader));
-    slow.run(millis(800));
-    assert!(slow.cluster.node(other_than(leader)).ready.contains_key(&read));
+    let term = slow.term().unwrap();
+    for n in (1..=3).map(id) {
+        slow.cluster.node(n).raft.set_timeouts(millis(100), millis(800), millis(900)).unwrap();
+    }
+    slow.run(SECOND);
+    slow.cluster.isolate(leader);
+    slow.run(2 * SECOND);
+    assert!(slow.leaders().iter().any(|n| *n != leader));
+    assert_eq!(slow.term(), Some(term.next()));
 }
 
 #[test]
