@@ -52,6 +52,7 @@ pub(crate) enum Item {
         is_down: bool,
     },
     LeaderPriority(u8),
+    MayCampaign(crate::pacing::CampaignPermit),
     /// The balancer wants this voter to lead the group.
     HandOver(NodeId),
     /// The coming snapshot request of this name only wants space back.

@@ -70,6 +70,7 @@ mod inbox;
 mod io;
 mod observe;
 mod options;
+mod pacing;
 mod process;
 mod request;
 mod runtime;

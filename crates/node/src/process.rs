@@ -21,6 +21,7 @@ use crate::{
         storage::{CLOSE_DEADLINE, StorageThreads},
     },
     options::ProcessOptions,
+    pacing::Pacer,
     runtime::NodeRuntime,
 };
 
@@ -32,6 +33,7 @@ pub(crate) struct Process {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) host: Arc<GroupHost>,
     pub(crate) disk_watch: Arc<DiskWatch>,
+    pub(crate) pacer: Arc<Pacer>,
     pub(crate) boot_nonce: u64,
     pub(crate) clock: Clock,
     /// Addresses for peers, with the bound ports.
@@ -100,6 +102,7 @@ impl Process {
             transport,
             host,
             disk_watch: Arc::default(),
+            pacer: Arc::new(Pacer::new()),
             boot_nonce,
             clock: Clock::start(),
             addresses,

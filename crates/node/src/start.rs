@@ -156,8 +156,8 @@ pub(crate) async fn start_group(
     let prepared = async {
         let inferred = start.inferred_machine.map(|kind| MachineId::new(kind, None));
         match deletion {
-            Some(deletion) => rejoin(&options, limit, deletion, &resources, &state, &process.transport).await?,
-            None => bootstrap(&options, limit, inferred, &resources, &state, &process.transport).await?,
+            Some(deletion) => rejoin(&options, limit, deletion, &resources, &state, &process).await?,
+            None => bootstrap(&options, limit, inferred, &resources, &state, &process).await?,
         }
         recover_replica(&options, &resources, machine).await
     };

@@ -6,7 +6,7 @@ use coracle::{GroupBuilder, Groups, Node};
 use cpu_time::ProcessTime;
 use tokio::{runtime::Runtime, task::JoinSet};
 
-/// Number of groups that start, or are written to, at a time.
+/// Number of groups that are written to at a time.
 const CONCURRENCY: usize = 512;
 /// Longest wait for one group.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,11 +41,11 @@ fn serve(Options { address, dir, groups: count }: Options) -> Result<(), Failure
             Some("start") => {
                 let peers: Vec<&str> = words.collect();
                 let start = |number| start(groups.group(number).peers(&peers).keep_running());
-                runtime.block_on(for_each(count, start))?;
+                runtime.block_on(for_each(count, usize::MAX, start))?;
                 println!();
             }
             Some("write") => {
-                runtime.block_on(for_each(count, |number| write(groups.get(number))))?;
+                runtime.block_on(for_each(count, CONCURRENCY, |number| write(groups.get(number))))?;
                 println!();
             }
             Some("census") => {
@@ -63,7 +63,7 @@ fn serve(Options { address, dir, groups: count }: Options) -> Result<(), Failure
 }
 
 /// Runs `work` for the groups 1 to `count`.
-async fn for_each<T, E, F>(count: u64, work: impl Fn(u64) -> F) -> Result<(), Failure>
+async fn for_each<T, E, F>(count: u64, concurrency: usize, work: impl Fn(u64) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<T, E>> + Send + 'static,
     T: Send + 'static,
@@ -71,7 +71,7 @@ where
 {
     let (mut numbers, mut running) = (1..=count, JoinSet::new());
     loop {
-        for number in numbers.by_ref().take(CONCURRENCY - running.len()) {
+        for number in numbers.by_ref().take(concurrency - running.len()) {
             running.spawn(work(number));
         }
         let Some(done) = running.join_next().await else { return Ok(()) };
@@ -79,7 +79,7 @@ where
     }
 }
 
-/// Starts a group and waits for its leader, so that only a limited number of groups hold elections at a time.
+/// Starts a group and waits for its leader.
 async fn start(group: GroupBuilder) -> Result<(), Failure> {
     let leader = group.start().await?.wait_for_leader(TIMEOUT).await;
     leader.map(drop).ok_or_else(|| "a group has no leader".into())

@@ -1,13 +1,13 @@
 //! Finds a cluster, or the founders of a new one, at addresses that discovery supplies. [`Search`] decides by the
 //! answers.
 
-use std::{collections::BTreeSet, future, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, Membership};
 use coracle_replica::{JoinRole, Search, SearchStep};
-use coracle_transport::{Address, Transport};
-use tokio::{task::JoinSet, time::sleep};
+use coracle_transport::Address;
+use tokio::task::JoinSet;
 
 use crate::{
     bootstrap::{
@@ -20,6 +20,7 @@ use crate::{
     error::StartError,
     io::identity,
     options::DiscoveredNodes,
+    process::Process,
 };
 
 /// Longest wait before the next look at the search: discovery may have supplied other addresses.
@@ -39,7 +40,7 @@ pub(super) enum Found {
 /// Returns an error if the cluster refuses this node, or another process has its identity.
 pub(super) async fn find_cluster(
     state: &BootstrapState,
-    transport: &Arc<dyn Transport>,
+    process: &Process,
     nodes: &DiscoveredNodes,
     role: JoinRole,
 ) -> Result<Found, StartError> {
@@ -48,13 +49,13 @@ pub(super) async fn find_cluster(
     state.begin_searching(Search::new(state.own.clone(), nodes.founders, cluster, clock.now()));
     tokio::select! {
         cluster = state.invited() => Ok(Found::Existing(cluster)),
-        found = search(state, transport, nodes, role, clock) => found,
+        found = search(state, process, nodes, role, clock) => found,
     }
 }
 
 async fn search(
     state: &BootstrapState,
-    transport: &Arc<dyn Transport>,
+    process: &Process,
     nodes: &DiscoveredNodes,
     role: JoinRole,
     clock: Clock,
@@ -78,11 +79,15 @@ async fn search(
         let now = clock.now();
         if now >= progress_at {
             progress_at = now.plus(PROGRESS_INTERVAL);
-            log_progress(&[state.missing(), undecided.clone()].concat());
+            if let Some(suppressed) = process.pacer.warnings.permit() {
+                log_progress(&[state.missing(), undecided.clone()].concat(), suppressed);
+            }
         }
         let addresses: BTreeSet<String> = nodes.addresses.borrow().iter().map(Address::to_string).collect();
         match state.poll_search(&addresses, now) {
-            Some(SearchStep::Ask { address, question }) => ask(&mut questions, state, transport, address, question),
+            Some(SearchStep::Ask { address, question }) => {
+                ask(&mut questions, state, &process.transport, address, question)
+            }
             Some(SearchStep::Found(membership)) => {
                 let (first, membership) = first_entry(state, membership);
                 return Ok(Found::New(first, membership));
@@ -93,29 +98,30 @@ async fn search(
             }
             Some(SearchStep::Join { members }) => {
                 let members: Vec<Address> = members.iter().filter_map(|text| text.parse().ok()).collect();
-                let round = request_round(state, &**transport, &members, role).await;
+                let round = request_round(state, &*process.transport, &members, role).await;
                 if let Some(cluster) = round.decided(state, &mut undecided)? {
                     return Ok(Found::Existing(cluster));
                 }
-                sleep(backoff.next_wait()).await;
+                process.pacer.pause(backoff.next_wait()).await;
             }
             Some(SearchStep::Refuse(refusal)) => {
                 tracing::error!(%refusal, "cannot join or bootstrap a cluster");
                 return Err(refusal.into());
             }
-            Some(SearchStep::Wait) => sleep(POLL_INTERVAL).await,
+            Some(SearchStep::Wait) => process.pacer.pause(POLL_INTERVAL).await,
             // An invitation was accepted, which ends the search.
             None => future::pending().await,
         }
     }
 }
 
-fn log_progress(missing: &[Missing]) {
+fn log_progress(missing: &[Missing], suppressed: u64) {
     if missing.is_empty() {
         tracing::info!(
+            suppressed,
             "discovered all expected nodes; waiting for the node with the lowest ID to bootstrap the cluster"
         );
         return;
     }
-    tracing::warn!(missing = describe(missing), "no cluster yet; still trying the discovered addresses");
+    tracing::warn!(missing = describe(missing), suppressed, "no cluster yet; still trying the discovered addresses");
 }

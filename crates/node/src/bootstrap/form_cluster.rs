@@ -14,6 +14,7 @@ use crate::{
     cluster::bootstrap_state::BootstrapState,
     error::StartError,
     io::identity,
+    process::Process,
 };
 
 /// Longest wait before the next look at the founding: questions from peers may have changed its state.
@@ -31,7 +32,7 @@ pub(super) struct Answered {
 /// Waits until the cluster's first entry is decided. Returns its data, and the membership in it.
 pub(super) async fn form_cluster(
     state: &BootstrapState,
-    transport: &Arc<dyn Transport>,
+    process: &Process,
     peers: &[Address],
 ) -> Result<(Bytes, Membership), StartError> {
     let clock = Clock::start();
@@ -44,10 +45,12 @@ pub(super) async fn form_cluster(
         let now = clock.now();
         if now >= progress_at {
             progress_at = now.plus(PROGRESS_INTERVAL);
-            log_progress(&state.own.addresses, &state.with_founding(|founding| founding.missing()));
+            if let Some(suppressed) = process.pacer.warnings.permit() {
+                log_progress(&state.own.addresses, &state.with_founding(|founding| founding.missing()), suppressed);
+            }
         }
         match state.poll_founding(now) {
-            Step::Ask { address, question } => ask(&mut questions, state, transport, address, question),
+            Step::Ask { address, question } => ask(&mut questions, state, &process.transport, address, question),
             Step::Found(membership) => return Ok(first_entry(state, membership)),
             Step::Copy { first, membership } => {
                 tracing::info!(cluster = %membership.cluster, "a peer bootstrapped the new cluster");
@@ -59,7 +62,7 @@ pub(super) async fn form_cluster(
                 let until = until.map_or(poll_at, |until| until.min(poll_at));
                 tokio::select! {
                     Some(answered) = questions.join_next() => record_answer(state, clock, answered)?,
-                    () = tokio::time::sleep(until.since(now)) => {}
+                    () = process.pacer.pause(until.since(now)) => {}
                 }
             }
         }
@@ -117,14 +120,18 @@ fn record_answer(
     Ok(())
 }
 
-fn log_progress(own: &[String], missing: &[Missing]) {
+fn log_progress(own: &[String], missing: &[Missing], suppressed: u64) {
     if missing.is_empty() {
-        tracing::info!("all peers responded; waiting for the node with the lowest ID to bootstrap the cluster");
+        tracing::info!(
+            suppressed,
+            "all peers responded; waiting for the node with the lowest ID to bootstrap the cluster"
+        );
         return;
     }
     tracing::warn!(
         missing = describe(missing),
         own = own.join(", "),
+        suppressed,
         "waiting for all peers to respond before bootstrapping the cluster"
     );
 }

@@ -20,6 +20,7 @@ use crate::{
     handle::Node,
     inbox::Control,
     options::{BootstrapMode, GroupOptions},
+    process::Process,
 };
 
 /// Longest time between two rounds of requests.
@@ -34,7 +35,7 @@ const FIRST_INTERVAL: Duration = Duration::from_millis(10);
 /// The cluster's reason to refuse the node.
 pub(super) async fn join_cluster(
     state: &BootstrapState,
-    transport: &dyn Transport,
+    process: &Process,
     options: &GroupOptions,
     missing: &mut Vec<Missing>,
 ) -> Result<ClusterId, JoinRefusal> {
@@ -42,10 +43,12 @@ pub(super) async fn join_cluster(
     let accepted = async {
         match &options.founding {
             BootstrapMode::Join(members) => {
-                request_until_accepted(state, transport, members, options.join_role, missing).await
+                request_until_accepted(state, process, members, options.join_role, missing).await
             }
             _ => loop {
-                tracing::info!("standing by; waiting to be added to a cluster");
+                if let Some(suppressed) = process.pacer.warnings.permit() {
+                    tracing::info!(suppressed, "standing by; waiting to be added to a cluster");
+                }
                 tokio::time::sleep(PROGRESS_INTERVAL).await;
             },
         }
@@ -124,7 +127,7 @@ pub(super) fn request_backoff() -> Backoff {
 
 async fn request_until_accepted(
     state: &BootstrapState,
-    transport: &dyn Transport,
+    process: &Process,
     members: &[Address],
     role: JoinRole,
     missing: &mut Vec<Missing>,
@@ -132,14 +135,17 @@ async fn request_until_accepted(
     let mut progress_at = Instant::now() + PROGRESS_INTERVAL;
     let mut backoff = request_backoff();
     loop {
-        if let Some(cluster) = request_round(state, transport, members, role).await.decided(state, missing)? {
+        let round = request_round(state, &*process.transport, members, role).await;
+        if let Some(cluster) = round.decided(state, missing)? {
             return Ok(cluster);
         }
         if Instant::now() >= progress_at {
             progress_at = Instant::now() + PROGRESS_INTERVAL;
-            tracing::warn!(asked = describe(missing), "no member has accepted this node yet");
+            if let Some(suppressed) = process.pacer.warnings.permit() {
+                tracing::warn!(asked = describe(missing), suppressed, "no member has accepted this node yet");
+            }
         }
-        tokio::time::sleep(backoff.next_wait()).await;
+        process.pacer.pause(backoff.next_wait()).await;
     }
 }
 

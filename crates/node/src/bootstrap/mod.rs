@@ -56,6 +56,7 @@ use crate::{
     error::{Configuration, StartError},
     io::resources::Resources,
     options::{BootstrapMode, DiscoveredNodes, GroupOptions},
+    process::Process,
 };
 
 /// Time between two log lines about a bootstrap that waits for other nodes.
@@ -72,7 +73,7 @@ pub(crate) async fn bootstrap(
     inferred: Option<MachineId>,
     resources: &Resources,
     state: &Arc<SharedNodeState>,
-    transport: &Arc<dyn Transport>,
+    process: &Process,
 ) -> Result<(), StartError> {
     let restored = {
         let state = state.clone();
@@ -82,11 +83,11 @@ pub(crate) async fn bootstrap(
     };
     if let Some(restored) = restored {
         let (own, latest) = (state.own(), &restored.latest);
-        let original = resources.original.get_or_init(|| moved::find_original(own, transport, latest)).await;
+        let original = resources.original.get_or_init(|| moved::find_original(own, &process.transport, latest)).await;
         if let Some(address) = original.clone() {
             return Err(FoundingRefusal::Copied { address, id: own.id }.into());
         }
-        join_cluster::check_own_cluster(options, own, transport, &restored).await?;
+        join_cluster::check_own_cluster(options, own, &process.transport, &restored).await?;
         warn_of_ignored_options(options, state, &restored);
         state.set_membership(restored.membership);
         state.set_peers(records(&restored.latest));
@@ -106,12 +107,12 @@ pub(crate) async fn bootstrap(
         }
         BootstrapMode::Peers(peers) => peers,
         BootstrapMode::Join(_) | BootstrapMode::Standby => {
-            let cluster = join(options, limit, state, transport).await?;
+            let cluster = join(options, limit, state, process).await?;
             return complete_join(options.group, resources, state, cluster, None).await;
         }
-        BootstrapMode::Discover(nodes) => return discover(options, nodes, limit, resources, state, transport).await,
+        BootstrapMode::Discover(nodes) => return discover(options, nodes, limit, resources, state, process).await,
     };
-    let forming = form_cluster::form_cluster(&state.bootstrap, transport, peers);
+    let forming = form_cluster::form_cluster(&state.bootstrap, process, peers);
     let (first, membership) = match timeout(limit, forming).await {
         Ok(formed) => formed?,
         Err(_) => return Err(timed_out(limit, &state.bootstrap.with_founding(|founding| founding.missing()))),
@@ -131,7 +132,7 @@ pub(crate) async fn rejoin(
     deletion: Deletion,
     resources: &Resources,
     state: &Arc<SharedNodeState>,
-    transport: &Arc<dyn Transport>,
+    process: &Process,
 ) -> Result<(), StartError> {
     let group = options.group;
     if !deletion.is_finished {
@@ -140,7 +141,7 @@ pub(crate) async fn rejoin(
     if !matches!(options.founding, BootstrapMode::Join(_) | BootstrapMode::Standby) {
         return Err(Configuration::ReplicaDeleted { group }.into());
     }
-    let cluster = join(options, limit, state, transport).await?;
+    let cluster = join(options, limit, state, process).await?;
     complete_join(group, resources, state, cluster, Some(deletion)).await
 }
 
@@ -151,9 +152,9 @@ async fn discover(
     limit: Duration,
     resources: &Resources,
     state: &Arc<SharedNodeState>,
-    transport: &Arc<dyn Transport>,
+    process: &Process,
 ) -> Result<(), StartError> {
-    let finding = find_cluster::find_cluster(&state.bootstrap, transport, nodes, options.join_role);
+    let finding = find_cluster::find_cluster(&state.bootstrap, process, nodes, options.join_role);
     match timeout(limit, finding).await {
         Ok(found) => match found? {
             Found::New(first, membership) => {
@@ -188,7 +189,7 @@ async fn join(
     options: &GroupOptions,
     limit: Duration,
     state: &Arc<SharedNodeState>,
-    transport: &Arc<dyn Transport>,
+    process: &Process,
 ) -> Result<ClusterId, StartError> {
     if let BootstrapMode::Join(members) = &options.founding
         && members.iter().all(|address| state.own().addresses.contains(&address.to_string()))
@@ -201,7 +202,7 @@ async fn join(
         }
         _ => Vec::new(),
     };
-    let joining = join_cluster::join_cluster(&state.bootstrap, &**transport, options, &mut missing);
+    let joining = join_cluster::join_cluster(&state.bootstrap, process, options, &mut missing);
     match timeout(limit, joining).await {
         Ok(joined) => Ok(joined?),
         Err(_) => Err(timed_out(limit, &missing)),

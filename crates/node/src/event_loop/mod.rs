@@ -1,5 +1,6 @@
 //! The event loop: the one task that owns a group's replica.
 
+mod campaign;
 mod hibernation;
 mod leadership;
 mod long_queries;
@@ -25,6 +26,7 @@ use crate::{
     cluster::{known_peers::KnownPeers, moves::is_current, shared_state::SharedNodeState},
     error::StopReason,
     event_loop::{
+        campaign::Campaign,
         hibernation::Hibernation,
         leadership::Balancing,
         reads::SharedReads,
@@ -40,6 +42,7 @@ use crate::{
     },
     observe::{event::NodeEvent, measurements::count, observation::Observation, observers::Detail, status::Leadership},
     options::GroupOptions,
+    pacing::Pacer,
     process::Process,
     request::{Outcome, OutcomeQueue, RECORD_REQUEST, Request, is_barrier},
 };
@@ -68,6 +71,8 @@ pub(crate) struct EventLoop {
     clock: Clock,
     pub(crate) published: watch::Sender<Arc<Status>>,
     pub(crate) leadership: watch::Sender<Leadership>,
+    pacer: Arc<Pacer>,
+    campaign: Campaign,
     hibernation: Hibernation,
     balancing: Balancing,
     reported: Reported,
@@ -129,6 +134,8 @@ impl EventLoop {
             clock: process.clock,
             published: watch::Sender::new(Arc::new(status)),
             leadership,
+            pacer: process.pacer.clone(),
+            campaign: Campaign::new(&options.replica.raft),
             hibernation: Hibernation::new(process.host.neighbors.clone(), &options.replica.raft),
             balancing: Balancing::new(process.host.neighbors.clone()),
             reported,
@@ -177,12 +184,14 @@ impl EventLoop {
                     continue;
                 }
                 let is_busy = self.replica.raft().is_transferring() || self.replica.is_saving_time();
-                let is_idle = self.pending.is_empty() && !self.reads.has_waiters() && !is_busy;
+                let is_idle = !self.has_requests() && !is_busy;
                 if is_idle || end_at.is_some_and(|at| now >= at) {
                     return Box::pin(self.end(StopReason::Shutdown)).await;
                 }
             }
             self.track_hibernation(&mut items);
+            // The election timer would only repeat pre-votes that cannot be sent yet.
+            let wake = wake.filter(|_| !self.campaign.is_queued() || self.has_requests());
             let publish_at = self.is_changed.then(|| self.published_at.plus(PUBLISH_INTERVAL));
             let expire_at = self.known_peers.next_deadline();
             let wake = [wake, publish_at, end_at, expire_at].into_iter().flatten().min();
@@ -240,6 +249,10 @@ impl EventLoop {
             self.publish(now);
         }
         wake
+    }
+
+    fn has_requests(&self) -> bool {
+        !self.pending.is_empty() || self.reads.has_waiters()
     }
 
     fn check_store(&mut self) {
@@ -301,6 +314,7 @@ impl EventLoop {
             Item::DiskRoom { bytes, applied } => return self.replica.set_disk_room(now, bytes, applied),
             Item::PeerProcess { peer, is_down } => return self.set_peer_down(now, peer, is_down),
             Item::LeaderPriority(priority) => return self.replica.set_leader_priority(now, priority),
+            Item::MayCampaign(permit) => return self.campaign.grant(now, permit),
             Item::HandOver(to) => return self.begin_hand_over(now, to),
             Item::Reclaim(request) => return self.replica.reclaim_with(request),
             Item::Refresh(step) => return self.continue_refresh(now, *step),
@@ -333,6 +347,7 @@ impl EventLoop {
         if let Err(error) = self.replica.set_timeouts(heartbeat_interval, election_timeout_min, election_timeout_max) {
             return tracing::warn!(%error, "ignored invalid timeouts");
         }
+        self.campaign.set_timeout(timeouts);
         self.set_process_timing(timeouts);
     }
 
@@ -403,6 +418,7 @@ impl EventLoop {
         loop {
             let effect = self.replica.poll();
             if let Effect::Wake { at } = effect {
+                self.pace_campaign(now);
                 self.to_wake.drain(..).for_each(|pipeline| pipeline.wake());
                 // The replica learns of unreachable peers in the next turn. In this one, it could react with another
                 // message to the same peer, and so on.
@@ -417,7 +433,7 @@ impl EventLoop {
 
     fn carry_out(&mut self, now: Time, effect: Effect) -> Option<Completion> {
         match effect {
-            Effect::Send(message) => self.send(now, message),
+            Effect::Send(message) => self.send_paced(now, message),
             Effect::Write(persist) => {
                 self.stopwatch.start_write(&self.state.meter);
                 if self.storage.log_blocks() {
@@ -501,7 +517,11 @@ impl EventLoop {
             Event::Repaired => tracing::info!("repaired the log"),
             Event::StateDamaged => self.report_state_damage(now),
             Event::StateRebuilt { index } => tracing::info!(%index, "rebuilt the damaged state; serving reads again"),
-            Event::DiskSlow => tracing::warn!("slow disk: a log write exceeded its timeout"),
+            Event::DiskSlow => {
+                if let Some(suppressed) = self.pacer.warnings.permit() {
+                    tracing::warn!(suppressed, "slow disk: a log write exceeded its timeout");
+                }
+            }
             // The completion that caused this event was logged, with the missing space.
             Event::DiskFull => {}
             Event::SpaceFound => {

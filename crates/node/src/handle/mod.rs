@@ -166,6 +166,12 @@ impl Node {
         Ok(())
     }
 
+    /// Returns the maximum election timeout that the node was started with.
+    #[doc(hidden)]
+    pub fn election_timeout_max(&self) -> Duration {
+        self.shared.options.replica.raft.election_timeout_max
+    }
+
     /// Returns the runtime that the node's event loop runs on.
     pub fn runtime(&self) -> &Handle {
         &self.shared.runtime

@@ -2,16 +2,18 @@
 
 use std::{
     collections::BTreeSet,
+    iter,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use crate::common::{Count, DEADLINE, DiskStore, Mode, stores};
+use crate::common::{Count, DEADLINE, DiskStore, Mode, stores, warnings::Warnings};
 use coracle_core::{GroupId, Index};
 use coracle_node::{
     BootstrapMode, Configuration, Consistency, GroupOptions, Groups, Node, ProcessOptions, StartError, StopReason,
 };
 use coracle_storage::{InMemory, Store};
+use coracle_storage_memory::MemoryStore;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
@@ -112,6 +114,20 @@ async fn c02_each_of_many_groups_bootstraps_its_own_cluster_and_elects_its_own_l
     assert_eq!(stored, clusters);
     let leaders: BTreeSet<_> = groups.iter().map(|nodes| nodes[0].status().leader).collect();
     assert!(leaders.len() > 1, "one process is the leader of all groups");
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_groups_that_wait_for_a_peer_share_a_few_warnings() {
+    let warnings = Warnings::default();
+    let _subscribed = tracing::subscriber::set_default(warnings.clone());
+    let options_of_process = ProcessOptions::new("test", vec![Address::memory(1)]);
+    let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(MemoryNetwork::new().transport()));
+    let process = Groups::open(options_of_process, store, transport).await.unwrap();
+    let waiting = |(number, process): (u64, Groups)| async move { start(&process, options(number, 2)).await.is_ok() };
+    let _waiting: JoinSet<bool> = (1..=200).zip(iter::repeat(process)).map(waiting).collect();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let count = warnings.0.lock().unwrap().matches("waiting for all peers").count();
+    assert!((1..=12).contains(&count), "{count} warnings");
 }
 
 #[tokio::test(flavor = "multi_thread")]

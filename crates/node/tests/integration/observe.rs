@@ -1,14 +1,9 @@
 //! Timeouts and warnings of a bootstrap, subscribers, statistics, and waits for other nodes.
 
-use std::{
-    fmt::{self, Write},
-    slice,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{slice, sync::Arc, time::Duration};
 
 use crate::{
-    common::{Count, DEADLINE, DiskStore, cluster, cluster_with, options, start, stores},
+    common::{Count, DEADLINE, DiskStore, cluster, cluster_with, options, start, stores, warnings::Warnings},
     join::{join, leader, leave, spawn_start, standby},
 };
 use coracle_core::{NodeId, Role};
@@ -21,11 +16,6 @@ use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
 use tokio::{runtime::Handle, time::timeout};
-use tracing::{
-    Event, Level, Metadata, Subscriber,
-    field::{Field, Visit},
-    span,
-};
 
 /// Starts a node with further options on the runtime of the test.
 async fn start_with(
@@ -87,34 +77,6 @@ async fn an_operator_continues_a_bootstrap_without_an_absent_node() {
     let (first, second) = (first.unwrap(), second.unwrap());
     assert_eq!((first.status().members.len(), second.status().members.len()), (2, 2));
     assert!(controls[0].missing().is_empty());
-}
-
-/// Collects the warnings of its thread.
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<String>>);
-
-struct Fields<'a>(&'a mut String);
-
-impl Visit for Fields<'_> {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        writeln!(self.0, "{field}: {value:?}").unwrap();
-    }
-}
-
-impl Subscriber for Warnings {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() <= Level::WARN
-    }
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-    fn event(&self, event: &Event<'_>) {
-        event.record(&mut Fields(&mut self.0.lock().unwrap()));
-    }
-    fn enter(&self, _: &span::Id) {}
-    fn exit(&self, _: &span::Id) {}
 }
 
 #[tokio::test]

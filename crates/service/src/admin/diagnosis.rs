@@ -41,6 +41,13 @@ impl Diagnostics {
         self.pings.lock().get(&member)?.iter().min_by_key(|ping| ping.round_trip_us).copied()
     }
 
+    /// Returns the round-trip time to the most distant member that responds.
+    pub(super) fn round_trip_max(&self) -> Duration {
+        let members: Vec<NodeId> = self.pings.lock().keys().copied().collect();
+        let timings = members.into_iter().filter_map(|member| self.timing(member));
+        Duration::from_micros(timings.map(|timing| timing.round_trip_us).max().unwrap_or(0))
+    }
+
     /// Returns `timeout` for a request to a nearby member, extended by the distance to this one. A request takes two
     /// round trips, or three if the member has several addresses.
     pub(super) fn timeout_for(&self, member: NodeId, timeout: Duration) -> Duration {

@@ -59,7 +59,7 @@ impl LocalNode {
         tasks.spawn(Arc::clone(self).ping_members());
         tasks.spawn(Arc::clone(self).follow_catch_ups());
         let local = Arc::clone(self);
-        tasks.spawn(async move { quorum::follow(&local.node, &local.leader_status).await });
+        tasks.spawn(async move { quorum::follow(&local.node, &local.diagnostics, &local.leader_status).await });
     }
 
     async fn exchange_notes(self: Arc<Self>) {

@@ -6,20 +6,21 @@ use coracle::{Detail, Node, NodeEvent, NodeRole, Observer};
 use coracle_etcd::LeaderStatus;
 use tokio::{sync::watch, time::timeout};
 
-/// Time without a leader after which the quorum counts as lost. A failover takes about half of it.
-const LEADERLESS_MAX: Duration = Duration::from_secs(2);
+use super::diagnosis::Diagnostics;
+
+/// Minimum time without a leader after which the quorum counts as lost.
+const LEADERLESS_MIN: Duration = Duration::from_secs(2);
 
 /// Keeps `status` up to date, and reports the loss and the return of the quorum.
-pub(super) async fn follow(node: &Node, status: &watch::Sender<LeaderStatus>) {
+pub(super) async fn follow(node: &Node, diagnostics: &Diagnostics, status: &watch::Sender<LeaderStatus>) {
     let (mut observer, mut had_leader) = (node.observe(Detail::Changes), false);
     loop {
-        if timeout(LEADERLESS_MAX, wait_until(node, &mut observer, true)).await.is_err() {
+        let limit = leaderless_max(node.election_timeout_max(), diagnostics.round_trip_max(), node.write_time());
+        if timeout(limit, wait_until(node, &mut observer, true)).await.is_err() {
             status.send_replace(LeaderStatus::Lost);
             let is_reported = had_leader && node.status().role() != Some(NodeRole::Removed);
             if is_reported {
-                tracing::warn!(
-                    "lost the quorum: no leader for {LEADERLESS_MAX:?}; rejecting writes until one is elected"
-                );
+                tracing::warn!("lost the quorum: no leader for {limit:.1?}; rejecting writes until one is elected");
                 node.publish_event(NodeEvent::QuorumLost);
             }
             wait_until(node, &mut observer, true).await;
@@ -35,11 +36,30 @@ pub(super) async fn follow(node: &Node, status: &watch::Sender<LeaderStatus>) {
     }
 }
 
+/// Returns the time that two elections take. Each needs a timeout, two round trips and two syncs.
+fn leaderless_max(election_timeout: Duration, round_trip: Duration, write_time: Duration) -> Duration {
+    election_timeout.saturating_mul(2).max(LEADERLESS_MIN).saturating_add(4 * (round_trip + write_time))
+}
+
 async fn wait_until(node: &Node, observer: &mut Observer, has_leader: bool) {
     while node.raft_status().leader.is_some() != has_leader {
         if observer.next().await.is_none() {
             // The node has stopped.
             pending::<()>().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_elections_do_not_count_as_a_lost_quorum() {
+        let limit = |millis: [u64; 3]| {
+            let [timeout, round_trip, write_time] = millis.map(Duration::from_millis);
+            leaderless_max(timeout, round_trip, write_time).as_millis()
+        };
+        assert_eq!([[100, 0, 0], [1000, 300, 0], [1000, 0, 700], [5000, 0, 0]].map(limit), [2000, 3200, 4800, 10_000]);
     }
 }

@@ -1,8 +1,9 @@
-//! Processes with many groups: listing, hibernation, leader placement, and deletion.
+//! Processes with many groups: listing, hibernation, leader placement, pacing, and deletion.
 
 mod deletion;
 mod hibernation;
 mod leaders;
+mod pacing;
 
 use std::{sync::Arc, time::Duration};
 

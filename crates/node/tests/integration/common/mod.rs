@@ -1,6 +1,8 @@
 //! A store whose log can hang and fail, and nodes that use it.
 #![allow(dead_code, reason = "each test uses some of the helpers")]
 
+pub(crate) mod warnings;
+
 use std::{
     collections::BTreeSet,
     sync::{
