@@ -11,7 +11,7 @@ use coracle_replica::{Completion, Input, LongQuery, RequestError, RequestId};
 use coracle_storage::{LoadedState, StorageError};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::request::Request;
+use crate::{pacing::CampaignPermit, request::Request};
 
 /// A signal that shared state has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,8 @@ pub(crate) enum Item {
         is_down: bool,
     },
     LeaderPriority(u8),
-    MayCampaign(crate::pacing::CampaignPermit),
+    /// The process has room for this group's campaign.
+    MayCampaign(CampaignPermit),
     /// The balancer wants this voter to lead the group.
     HandOver(NodeId),
     /// The coming snapshot request of this name only wants space back.

@@ -11,21 +11,22 @@ use tokio::{
 
 /// Maximum number of groups that campaign at a time.
 const CAMPAIGNS_MAX: usize = 128;
-/// Maximum number of those whose last campaign timed out. Groups without a quorum must not hold up the others.
+/// Maximum number of those that have already failed, or lack a quorum. The rest is kept for those that can succeed.
 const RETRIES_MAX: usize = CAMPAIGNS_MAX / 2;
 /// Maximum number of starting groups that poll their peers in each [`POLL_SLOT`].
 const POLLS_MAX: usize = 32;
 const POLL_SLOT: Duration = Duration::from_millis(20);
-/// Maximum number of warnings in each [`WARNING_INTERVAL`] that all groups could give at once.
-const WARNINGS_MAX: u32 = 3;
-const WARNING_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum number of log lines of one kind in each [`LOG_INTERVAL`], shared by all groups.
+const LINES_MAX: u32 = 3;
+const LOG_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The limits that the groups of a process share. Groups are served in the order of their arrival.
 pub(crate) struct Pacer {
     campaigns: Arc<Semaphore>,
     retries: Arc<Semaphore>,
     polls: Semaphore,
-    pub(crate) warnings: LogLimit,
+    pub(crate) progress_log: LogLimit,
+    pub(crate) disk_log: LogLimit,
 }
 
 /// The right to campaign, until it is dropped.
@@ -40,7 +41,8 @@ impl Pacer {
             campaigns: Arc::new(Semaphore::new(CAMPAIGNS_MAX)),
             retries: Arc::new(Semaphore::new(RETRIES_MAX)),
             polls: Semaphore::new(POLLS_MAX),
-            warnings: LogLimit::new(WARNINGS_MAX, WARNING_INTERVAL),
+            progress_log: LogLimit::new(LINES_MAX, LOG_INTERVAL),
+            disk_log: LogLimit::new(LINES_MAX, LOG_INTERVAL),
         }
     }
 

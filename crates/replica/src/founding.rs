@@ -212,6 +212,7 @@ struct PeerState {
     backoff: Backoff,
     /// Answer to the last question; `None` if that was not answered.
     answer: Option<Answer>,
+    answered_at: Time,
     /// Reason why there is no answer.
     failure: String,
 }
@@ -247,6 +248,7 @@ impl Founding {
                 is_left_out: false,
                 backoff: Backoff::new(now),
                 answer: None,
+                answered_at: now,
                 failure: "not contacted yet".to_owned(),
             })
             .collect();
@@ -309,7 +311,7 @@ impl Founding {
             return;
         }
         if let Some(peer) = self.finish_question(address, now) {
-            peer.answer = Some(answer);
+            (peer.answer, peer.answered_at) = (Some(answer), now);
             peer.is_left_out = false;
         }
     }

@@ -27,6 +27,7 @@ pub(super) fn run(groups: usize, dir: &Path) -> io::Result<()> {
 
     let began = Instant::now();
     ask_all(&mut hosts, &start)?;
+    println!("| Create all groups at once, until each has a leader | {:.1} s |", began.elapsed().as_secs_f64());
     ask_all(&mut hosts[..1], "write")?;
     println!("| Create all groups, and write to each | {:.1} s |", began.elapsed().as_secs_f64());
     let settled = settle(&mut hosts, |census| census.is_even(groups) && census.awake == 0)?;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_core::{ClusterId, Membership};
 use coracle_replica::{JoinRole, Search, SearchStep};
 use coracle_transport::Address;
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
     bootstrap::{
@@ -79,7 +79,7 @@ async fn search(
         let now = clock.now();
         if now >= progress_at {
             progress_at = now.plus(PROGRESS_INTERVAL);
-            if let Some(suppressed) = process.pacer.warnings.permit() {
+            if let Some(suppressed) = process.pacer.progress_log.permit() {
                 log_progress(&[state.missing(), undecided.clone()].concat(), suppressed);
             }
         }
@@ -102,13 +102,13 @@ async fn search(
                 if let Some(cluster) = round.decided(state, &mut undecided)? {
                     return Ok(Found::Existing(cluster));
                 }
-                process.pacer.pause(backoff.next_wait()).await;
+                sleep(backoff.next_wait()).await;
             }
             Some(SearchStep::Refuse(refusal)) => {
                 tracing::error!(%refusal, "cannot join or bootstrap a cluster");
                 return Err(refusal.into());
             }
-            Some(SearchStep::Wait) => process.pacer.pause(POLL_INTERVAL).await,
+            Some(SearchStep::Wait) => sleep(POLL_INTERVAL).await,
             // An invitation was accepted, which ends the search.
             None => future::pending().await,
         }

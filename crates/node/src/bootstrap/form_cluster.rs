@@ -45,7 +45,7 @@ pub(super) async fn form_cluster(
         let now = clock.now();
         if now >= progress_at {
             progress_at = now.plus(PROGRESS_INTERVAL);
-            if let Some(suppressed) = process.pacer.warnings.permit() {
+            if let Some(suppressed) = process.pacer.progress_log.permit() {
                 log_progress(&state.own.addresses, &state.with_founding(|founding| founding.missing()), suppressed);
             }
         }

@@ -46,7 +46,7 @@ pub(super) async fn join_cluster(
                 request_until_accepted(state, process, members, options.join_role, missing).await
             }
             _ => loop {
-                if let Some(suppressed) = process.pacer.warnings.permit() {
+                if let Some(suppressed) = process.pacer.progress_log.permit() {
                     tracing::info!(suppressed, "standing by; waiting to be added to a cluster");
                 }
                 tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -141,7 +141,7 @@ async fn request_until_accepted(
         }
         if Instant::now() >= progress_at {
             progress_at = Instant::now() + PROGRESS_INTERVAL;
-            if let Some(suppressed) = process.pacer.warnings.permit() {
+            if let Some(suppressed) = process.pacer.progress_log.permit() {
                 tracing::warn!(asked = describe(missing), suppressed, "no member has accepted this node yet");
             }
         }

@@ -36,6 +36,10 @@ impl Hibernation {
             is_hibernating: false,
         }
     }
+
+    pub(super) fn is_down(&self, peer: NodeId) -> bool {
+        self.down.contains(&peer)
+    }
 }
 
 impl EventLoop {

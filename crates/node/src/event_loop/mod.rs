@@ -26,7 +26,7 @@ use crate::{
     cluster::{known_peers::KnownPeers, moves::is_current, shared_state::SharedNodeState},
     error::StopReason,
     event_loop::{
-        campaign::Campaign,
+        campaign::CampaignPacing,
         hibernation::Hibernation,
         leadership::Balancing,
         reads::SharedReads,
@@ -72,7 +72,7 @@ pub(crate) struct EventLoop {
     pub(crate) published: watch::Sender<Arc<Status>>,
     pub(crate) leadership: watch::Sender<Leadership>,
     pacer: Arc<Pacer>,
-    campaign: Campaign,
+    campaign: CampaignPacing,
     hibernation: Hibernation,
     balancing: Balancing,
     reported: Reported,
@@ -135,7 +135,7 @@ impl EventLoop {
             published: watch::Sender::new(Arc::new(status)),
             leadership,
             pacer: process.pacer.clone(),
-            campaign: Campaign::new(&options.replica.raft),
+            campaign: CampaignPacing::new(&options.replica.raft),
             hibernation: Hibernation::new(process.host.neighbors.clone(), &options.replica.raft),
             balancing: Balancing::new(process.host.neighbors.clone()),
             reported,
@@ -190,8 +190,6 @@ impl EventLoop {
                 }
             }
             self.track_hibernation(&mut items);
-            // The election timer would only repeat pre-votes that cannot be sent yet.
-            let wake = wake.filter(|_| !self.campaign.is_queued() || self.has_requests());
             let publish_at = self.is_changed.then(|| self.published_at.plus(PUBLISH_INTERVAL));
             let expire_at = self.known_peers.next_deadline();
             let wake = [wake, publish_at, end_at, expire_at].into_iter().flatten().min();
@@ -347,7 +345,7 @@ impl EventLoop {
         if let Err(error) = self.replica.set_timeouts(heartbeat_interval, election_timeout_min, election_timeout_max) {
             return tracing::warn!(%error, "ignored invalid timeouts");
         }
-        self.campaign.set_timeout(timeouts);
+        self.campaign.set_timeouts(timeouts);
         self.set_process_timing(timeouts);
     }
 
@@ -418,7 +416,7 @@ impl EventLoop {
         loop {
             let effect = self.replica.poll();
             if let Effect::Wake { at } = effect {
-                self.pace_campaign(now);
+                let at = self.pace_campaign(now, at);
                 self.to_wake.drain(..).for_each(|pipeline| pipeline.wake());
                 // The replica learns of unreachable peers in the next turn. In this one, it could react with another
                 // message to the same peer, and so on.
@@ -518,7 +516,7 @@ impl EventLoop {
             Event::StateDamaged => self.report_state_damage(now),
             Event::StateRebuilt { index } => tracing::info!(%index, "rebuilt the damaged state; serving reads again"),
             Event::DiskSlow => {
-                if let Some(suppressed) = self.pacer.warnings.permit() {
+                if let Some(suppressed) = self.pacer.disk_log.permit() {
                     tracing::warn!(suppressed, "slow disk: a log write exceeded its timeout");
                 }
             }

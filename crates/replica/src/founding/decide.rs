@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coracle_core::{MemberRole, Membership, NodeId, NodeRecord, Time};
 
-use super::{Answer, AnswerState, DISAGREEMENT_MAX, Founder, Founding, FoundingRefusal, PeerState, Step};
+use super::{Answer, AnswerState, BACKOFF_MAX, DISAGREEMENT_MAX, Founder, Founding, FoundingRefusal, PeerState, Step};
 
 impl Founding {
     /// Returns the decision, or `None` if more answers are needed.
@@ -33,7 +33,9 @@ impl Founding {
                 return None;
             }
             let since = *self.disagreement.get_or_insert(now);
-            return (now.since(since) >= DISAGREEMENT_MAX).then_some(Step::Refuse(refusal));
+            // A busy driver polls rarely, and the lists may have been corrected meanwhile.
+            let is_current = answers.iter().all(|(peer, _)| now.since(peer.answered_at) <= 2 * BACKOFF_MAX);
+            return (is_current && now.since(since) >= DISAGREEMENT_MAX).then_some(Step::Refuse(refusal));
         }
         let is_lowest = answers.iter().all(|(_, answer)| self.own.id <= answer.id);
         let step = is_lowest.then(|| Step::Found(self.first_membership(&answers)));

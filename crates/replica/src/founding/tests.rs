@@ -336,6 +336,19 @@ fn c02_lists_may_name_a_node_by_any_of_its_addresses() {
 }
 
 #[test]
+fn c02_lists_that_are_corrected_between_two_polls_are_not_refused() {
+    let mut world = World::new(&[10, 20, 30]);
+    let list = std::mem::replace(&mut world.processes[1].list, vec![address(0), address(1)]);
+    (0..3).for_each(|n| world.start(n));
+    world.run(Duration::from_secs(1));
+    world.processes[1].list = list;
+    world.start(1);
+    world.now = world.now.plus(2 * DISAGREEMENT_MAX);
+    world.run(A_WHILE);
+    assert!(world.firsts().iter().all(Option::is_some));
+}
+
+#[test]
 fn c02_disagreement_between_lists_names_the_other_node() {
     let mut world = World::new(&[10, 20, 30]);
     world.processes[1].list = vec![address(0), address(1)];

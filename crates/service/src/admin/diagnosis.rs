@@ -41,10 +41,9 @@ impl Diagnostics {
         self.pings.lock().get(&member)?.iter().min_by_key(|ping| ping.round_trip_us).copied()
     }
 
-    /// Returns the round-trip time to the most distant member that responds.
-    pub(super) fn round_trip_max(&self) -> Duration {
-        let members: Vec<NodeId> = self.pings.lock().keys().copied().collect();
-        let timings = members.into_iter().filter_map(|member| self.timing(member));
+    /// Returns the round-trip time to the most distant of these members that responds.
+    pub(super) fn round_trip_max(&self, members: impl Iterator<Item = NodeId>) -> Duration {
+        let timings = members.filter_map(|member| self.timing(member));
         Duration::from_micros(timings.map(|timing| timing.round_trip_us).max().unwrap_or(0))
     }
 

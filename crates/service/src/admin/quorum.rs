@@ -1,4 +1,4 @@
-//! Notices when this node has had no leader for longer than an election takes.
+//! Notices when this node has had no leader for longer than a failover takes.
 
 use std::{future::pending, time::Duration};
 
@@ -15,7 +15,8 @@ const LEADERLESS_MIN: Duration = Duration::from_secs(2);
 pub(super) async fn follow(node: &Node, diagnostics: &Diagnostics, status: &watch::Sender<LeaderStatus>) {
     let (mut observer, mut had_leader) = (node.observe(Detail::Changes), false);
     loop {
-        let limit = leaderless_max(node.election_timeout_max(), diagnostics.round_trip_max(), node.write_time());
+        let round_trip = diagnostics.round_trip_max(node.raft_status().membership.voters());
+        let limit = leaderless_max(node.election_timeout_max(), round_trip, node.write_time());
         if timeout(limit, wait_until(node, &mut observer, true)).await.is_err() {
             status.send_replace(LeaderStatus::Lost);
             let is_reported = had_leader && node.status().role() != Some(NodeRole::Removed);

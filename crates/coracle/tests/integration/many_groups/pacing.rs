@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 use super::{Processes, SECOND, leads, within};
@@ -37,7 +38,7 @@ async fn groups_without_a_quorum_take_turns_until_it_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn groups_without_a_quorum_do_not_delay_other_elections() {
+async fn a_group_whose_peer_returns_with_an_older_log_skips_the_queue() {
     let mut processes = Processes::open(3).await;
     processes.create(MANY).await;
     // Only the first process has the whole log of these groups, so the second cannot lead them.
@@ -54,4 +55,23 @@ async fn groups_without_a_quorum_do_not_delay_other_elections() {
         processes.all[1].group(number).keep_running().start().await.unwrap();
     }
     within(2 * SECOND, "they have a leader", || behind.clone().all(|it| processes.leader(it) == Some(0))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn groups_that_lose_their_quorum_do_not_delay_a_failover() {
+    let processes = Processes::open(4).await;
+    let create = async |numbers: RangeInclusive<u64>, members: [usize; 3]| {
+        let peers = members.map(|at| format!("/memory/{}", at + 1));
+        let start = |number, at: usize| {
+            processes.all[at].group(number).peers(&peers).leader_priority(u8::from(at == 1)).keep_running().start()
+        };
+        try_join_all(numbers.flat_map(|number| members.map(|at| start(number, at)))).await.unwrap();
+    };
+    // All groups lose their leader. Both survivors have many that also lose their quorum, and share a few that keep it.
+    let spared = 2001..=2020;
+    tokio::join!(create(MANY, [0, 1, 2]), create(1001..=1500, [1, 2, 3]), create(spared.clone(), [0, 1, 3]));
+    within(60 * SECOND, "one process leads all", || processes.leader_counts() == [0, 1020, 0, 0]).await;
+    within(60 * SECOND, "all groups hibernate", || processes.is_hibernating()).await;
+    tokio::join!(processes.kill(1), processes.kill(2));
+    within(2 * SECOND, "they have a new leader", || spared.clone().all(|it| processes.leader(it).is_some())).await;
 }
