@@ -23,7 +23,7 @@ use crate::{
     open::{TransportOptions, check_reach},
     open_transport, runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
-    space::Space,
+    space::{Space, Volume},
 };
 
 /// Default idle time after which a group hibernates.
@@ -58,6 +58,7 @@ pub struct Groups {
     binds: Option<Arc<(Vec<Address>, TransportOptions)>>,
     nodes: Arc<Mutex<BTreeMap<u64, Started>>>,
     opening: Arc<Semaphore>,
+    volume: Arc<Volume>,
 }
 
 /// The latest node of a group.
@@ -237,7 +238,13 @@ impl GroupsBuilder {
         identify(&store, &options.cluster_name, None, process.new_id).await?;
         let groups = coracle_node::Groups::open_on(&runtime, options, store, transport).await?;
         groups.set_leader_balancing(balances_leaders);
-        Ok(Groups { groups, binds, nodes: Arc::default(), opening: Arc::new(Semaphore::new(OPENING_MAX)) })
+        Ok(Groups {
+            groups,
+            binds,
+            nodes: Arc::default(),
+            opening: Arc::new(Semaphore::new(OPENING_MAX)),
+            volume: Arc::default(),
+        })
     }
 }
 
@@ -298,11 +305,11 @@ impl GroupBuilder {
         let _reservation = process.groups.reserve(options.group)?;
         let (store, group, limits) = (process.groups.store()?, options.group, kv.limits.clone());
         let (id, custom, mut start) = (process.id(), settings.machine, settings.start);
-        let mode = options.founding.clone();
+        let (mode, volume) = (options.founding.clone(), process.volume.clone());
         let turn = process.opening.acquire().await;
         let (Machine { machine, changes, .. }, space, start) = blocking(move || {
             let machine = Machine::open(custom, &*store, group, limits, &mode, &mut start)?.on_node(id);
-            let space = Space::new(&store, group, &machine, kv.disk_reserve, &mut start);
+            let space = Space::new(&store, volume, group, &machine, kv.disk_reserve, &mut start);
             Ok((machine, space, start))
         })
         .await?;

@@ -52,7 +52,7 @@ impl PreparedNode {
             new_store,
         } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
-        let space = Space::new(&store, options.group, &machine, kv.disk_reserve, &mut start);
+        let space = Space::new(&store, Arc::default(), options.group, &machine, kv.disk_reserve, &mut start);
         let Machine { machine, changes, .. } = machine.on_node(id);
         let node = coracle_node::Node::start_on(&runtime, options, start, store, transport, machine).await?;
         if let (true, Some(url)) = (is_alone, new_store) {

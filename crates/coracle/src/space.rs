@@ -51,6 +51,32 @@ pub struct Defragmented {
     pub after_bytes: u64,
 }
 
+/// The latest measurement of a store and its volume, with its round. All groups share it, because measuring a store
+/// takes time in proportion to their number.
+#[derive(Default)]
+pub(crate) struct Volume(Mutex<Option<(u64, Reading)>>);
+
+#[derive(Clone, Copy)]
+struct Reading {
+    unflushed: u64,
+    reusable: u64,
+    disk: files::DiskSpace,
+}
+
+impl Volume {
+    fn read(&self, round: u64, store: &dyn Store) -> Option<Reading> {
+        let mut latest = self.0.lock();
+        if latest.is_none_or(|(last, _)| last != round) {
+            // Read before the free space: a flush in between then counts twice, instead of not at all.
+            let (unflushed, reusable) = (store.unflushed_bytes(), store.reusable_bytes());
+            // Some network and user-space file systems report no size.
+            let disk = files::disk_space(store.directory()?).ok().filter(|disk| disk.size_bytes > 0)?;
+            *latest = Some((round, Reading { unflushed, reusable, disk }));
+        }
+        latest.map(|(_, reading)| reading)
+    }
+}
+
 /// Access to a node's disk. It does not keep the store open.
 pub(crate) struct Space {
     store: Weak<dyn Store>,
@@ -71,6 +97,7 @@ impl Space {
     /// commands can be told apart.
     pub(crate) fn new(
         store: &Arc<dyn Store>,
+        volume: Arc<Volume>,
         group: GroupId,
         machine: &Machine,
         reserve_bytes: Option<u64>,
@@ -88,8 +115,10 @@ impl Space {
         });
         if space.size.is_some() && space.directory.is_some() {
             let space = space.clone();
-            let room = move || space.measure().filter(|disk| disk.reserve_bytes > 0).map(|disk| disk.room_bytes);
-            start.disk_reserve = Some(DiskReserve::new(room, may_grow));
+            let room = move |round| {
+                space.measure(&volume, round).filter(|disk| disk.reserve_bytes > 0).map(|disk| disk.room_bytes)
+            };
+            start.disk_reserve = Some(DiskReserve::in_rounds(room, may_grow));
         }
         space
     }
@@ -99,13 +128,9 @@ impl Space {
     }
 
     /// Measures the disk, and logs when the node reaches its reserve or recovers. May wait for the device.
-    fn measure(&self) -> Option<DiskUsage> {
-        // Read before the free space: a flush in between then counts twice, instead of not at all.
-        let (unflushed, reusable) =
-            self.store.upgrade().map(|store| (store.unflushed_bytes(), store.reusable_bytes()))?;
+    fn measure(&self, volume: &Volume, round: u64) -> Option<DiskUsage> {
+        let Reading { unflushed, reusable, disk } = volume.read(round, &*self.store.upgrade()?)?;
         let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(0, |size| size.bytes);
-        // Some network and user-space file systems report no size.
-        let disk = files::disk_space(self.directory.as_ref()?).ok().filter(|disk| disk.size_bytes > 0)?;
         let (free_bytes, reserve_bytes) =
             (disk.free_bytes, self.reserve_bytes.unwrap_or(default_reserve(disk.size_bytes)));
         let room_bytes = room(free_bytes, reserve_bytes, unflushed.saturating_add(snapshot), reusable);
@@ -255,6 +280,18 @@ mod tests {
     fn reusable_space_covers_unflushed_data_and_half_of_the_reserve() {
         assert_eq!([0, 5, 20, 1000].map(|reusable| room(100, 100, 10, reusable)), [0, 0, 10, 50]);
         assert_eq!([room(300, 100, 10, 0), room(50, 100, 0, 1000)], [190, 0]);
+    }
+
+    #[test]
+    fn c30_groups_share_one_measurement_per_round() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = crate::open_store(&format!("file:{}", dir.path().display()).parse().unwrap()).unwrap();
+        let (volume, kv) = (Volume::default(), store.kv(GroupId(1)).unwrap());
+        let unflushed = |round| volume.read(round, &*store).unwrap().unflushed;
+        let before = unflushed(0);
+        kv.write(vec![coracle_storage::KvOp::Put("a".into(), "b".into())], coracle_core::Index(1)).unwrap();
+        assert_eq!(unflushed(0), before);
+        assert!(unflushed(1) > before);
     }
 
     #[test]

@@ -27,8 +27,8 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    /// Waits for `duration`, and then for as long as the group hibernates and its member records need no attention.
-    /// Returns false as soon as the event loop has ended.
+    /// Waits for `duration`, and then for as long as the group hibernates or is queued, and its member records need no
+    /// attention. Returns false as soon as the event loop has ended.
     pub(crate) async fn wait(&mut self, duration: Duration) -> bool {
         let state = &self.state;
         let mut activity = state.activity.subscribe();
@@ -42,7 +42,7 @@ impl Background {
             let has_silent_peer = self.status.borrow().peers.iter().any(|peer| !peer.is_active);
             tokio::select! {
                 () = sleep(SILENT_PEER_INTERVAL), if has_silent_peer => {}
-                _ = activity.wait_for(|activity| *activity != Activity::Hibernating) => {}
+                _ = activity.wait_for(|activity| matches!(activity, Activity::Awake | Activity::Ended)) => {}
                 () = claimed => {}
                 () = changed => {}
             }

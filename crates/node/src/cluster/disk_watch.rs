@@ -20,7 +20,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Room below which the interval is a tenth as long.
 const TIGHT_BYTES: u64 = 2 << 30;
-/// A hibernating group is measured once in this many intervals. The turn that follows also checks its state's health.
+/// A hibernating or queued group is measured once in this many intervals. The next turn also checks its state's health.
 const HIBERNATING_ROUNDS: u64 = 60;
 
 /// See the module. One task and one blocking call serve all groups.
@@ -46,7 +46,7 @@ impl DiskWatch {
     }
 
     pub(crate) async fn run(&self) {
-        let (mut groups, mut is_tight) = (Vec::new(), false);
+        let (mut groups, mut is_tight, mut measurements) = (Vec::new(), false, 0);
         for round in 0_u64.. {
             let began = Instant::now();
             loop {
@@ -60,34 +60,36 @@ impl DiskWatch {
                 }
                 let added = mem::take(&mut *self.added.lock());
                 groups.extend(added.iter().cloned());
-                is_tight = measure(added).await.unwrap_or_default() || is_tight;
+                is_tight = measure(added, &mut measurements).await.unwrap_or_default() || is_tight;
             }
             let (mut due, mut position) = (Vec::new(), round);
             let period = HIBERNATING_ROUNDS * if is_tight { 10 } else { 1 };
             groups.retain(|group| {
                 position += 1;
                 let activity = group.state.activity();
-                if activity == Activity::Awake || activity == Activity::Hibernating && position % period == 0 {
+                if activity == Activity::Awake || activity != Activity::Ended && position % period == 0 {
                     due.push(group.clone());
                 }
                 activity != Activity::Ended
             });
-            is_tight = measure(due).await.unwrap_or(is_tight);
+            is_tight = measure(due, &mut measurements).await.unwrap_or(is_tight);
         }
     }
 }
 
 /// Measures the room of each group, on another thread because the system call can block. Returns whether any is short
 /// of space, or `None` if nothing was measured.
-async fn measure(groups: Vec<Arc<Watched>>) -> Option<bool> {
+async fn measure(groups: Vec<Arc<Watched>>, count: &mut u64) -> Option<bool> {
     if groups.is_empty() {
         return None;
     }
+    let round = mem::replace(count, *count + 1);
     let measuring = task::spawn_blocking(move || {
-        let rooms = groups.iter().filter_map(|group| {
-            // Read first: the measurement covers at least these entries.
-            let applied = group.state.status()?.applied_index;
-            let bytes = group.span.in_scope(|| (group.reserve.room)())?;
+        // Read first: the measurement covers at least these entries.
+        let applied: Vec<_> =
+            groups.iter().filter_map(|group| Some((group, group.state.status()?.applied_index))).collect();
+        let rooms = applied.into_iter().filter_map(|(group, applied)| {
+            let bytes = group.span.in_scope(|| (group.reserve.room)(round))?;
             group.inbox.push([Item::DiskRoom { bytes, applied }]);
             Some(bytes)
         });

@@ -64,6 +64,8 @@ pub(crate) enum Activity {
     Awake,
     /// The group is idle and has no timers (C17).
     Hibernating,
+    /// The group has no leader, and waits for its turn to campaign.
+    Queued,
     Ended,
 }
 

@@ -58,9 +58,13 @@ impl CampaignPacing {
     }
 
     pub(super) fn grant(&mut self, now: Time, permit: CampaignPermit) {
-        if matches!(self.phase, Phase::Queued { .. }) {
+        if self.is_queued() {
             self.phase = Phase::Running { _permit: permit, since: now };
         }
+    }
+
+    pub(super) fn is_queued(&self) -> bool {
+        matches!(self.phase, Phase::Queued { .. })
     }
 }
 

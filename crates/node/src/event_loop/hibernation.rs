@@ -23,7 +23,7 @@ pub(super) struct Hibernation {
     timing: Timing,
     /// Peers that the replica takes to be down.
     down: BTreeSet<NodeId>,
-    is_hibernating: bool,
+    activity: Activity,
 }
 
 impl Hibernation {
@@ -33,7 +33,7 @@ impl Hibernation {
             is_enabled: false,
             timing: Timing::of(config),
             down: BTreeSet::new(),
-            is_hibernating: false,
+            activity: Activity::Awake,
         }
     }
 
@@ -93,20 +93,25 @@ impl EventLoop {
     #[inline]
     pub(super) fn track_hibernation(&mut self, items: &mut Vec<Item>) {
         let is_hibernating = self.replica.is_hibernating();
-        if is_hibernating == self.hibernation.is_hibernating {
+        let activity = match self.campaign.is_queued() {
+            _ if is_hibernating => Activity::Hibernating,
+            true => Activity::Queued,
+            false => Activity::Awake,
+        };
+        if activity == self.hibernation.activity {
             if is_hibernating {
                 // The backoff after a failed transfer may have ended, which changes nothing else.
                 self.publish_successors();
             }
             return;
         }
-        self.hibernation.is_hibernating = is_hibernating;
+        self.hibernation.activity = activity;
         if is_hibernating {
             self.publish(self.clock.now());
             items.shrink_to_fit();
             self.inbox.shrink();
             self.pending.shrink_to_fit();
         }
-        self.state.activity.send_replace(if is_hibernating { Activity::Hibernating } else { Activity::Awake });
+        self.state.activity.send_replace(activity);
     }
 }

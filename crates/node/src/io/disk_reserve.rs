@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 /// commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
 #[derive(Clone)]
 pub struct DiskReserve {
-    pub(crate) room: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
+    pub(crate) room: Arc<dyn Fn(u64) -> Option<u64> + Send + Sync>,
     pub(crate) may_grow: fn(&[u8]) -> bool,
 }
 
@@ -16,6 +16,15 @@ impl DiskReserve {
     /// `room` returns how many bytes the node can write before it reaches the reserve, or `None` for no limit. It may
     /// block. `may_grow` returns whether a command can grow the state.
     pub fn new(room: impl Fn() -> Option<u64> + Send + Sync + 'static, may_grow: fn(&[u8]) -> bool) -> DiskReserve {
+        DiskReserve::in_rounds(move |_| room(), may_grow)
+    }
+
+    /// Like [`DiskReserve::new`], but `room` receives a round number. Groups may share one measurement per round.
+    #[doc(hidden)]
+    pub fn in_rounds(
+        room: impl Fn(u64) -> Option<u64> + Send + Sync + 'static,
+        may_grow: fn(&[u8]) -> bool,
+    ) -> DiskReserve {
         DiskReserve { room: Arc::new(room), may_grow }
     }
 }
