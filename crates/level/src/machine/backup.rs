@@ -11,9 +11,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    compare, deletions, expiry, format,
+    compare, expiry, format,
     head::{KeyExpiry, StoredValue},
-    history, layout, leases, snapshot, users,
+    layout, leases,
+    past::{deletions, history},
+    snapshot, users,
 };
 use crate::api::{LeaseId, Revision};
 

@@ -7,12 +7,12 @@ use coracle_core::LogTime;
 use coracle_storage::Page;
 
 use super::{
-    deletions,
     expiry::Summary,
     format,
     head::{KeyExpiry, ValueHead},
-    history, layout,
+    layout,
     leases::{self, Lease},
+    past::{deletions, history},
     snapshot::{self, Writer},
 };
 use crate::api::{LeaseId, Revision, Value, history::Record};

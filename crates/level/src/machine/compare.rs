@@ -2,7 +2,7 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | comparison table | `v` | version byte, encoded [`Table`] |
+//! | comparison table | `v` | version byte, encoded [`Rounds`] |
 //! | ID of this copy of the state | `v`, `c` | version byte, ID |
 //!
 //! The second row is local: it is in no snapshot and no hash. A verdict names the copy that was hashed, so it survives
@@ -15,11 +15,12 @@ use super::{
     LevelMachine, hash,
     layout::{VERSION, after_version, damaged, numbered_key},
 };
+use crate::machine::tables::{Origin, Row, Table};
 use crate::{
     api::{Committed, Revision},
     machine::{
         command::{CommandReply, encode_reply},
-        comparison::{COMPARISON_FORMAT, ComparisonFeed, Message, Table, is_comparison},
+        comparison::{COMPARISON_FORMAT, ComparisonFeed, Message, Table as Rounds, is_comparison},
     },
 };
 
@@ -30,24 +31,35 @@ const COPY: &[u8] = &[COMPARISON, b'c'];
 /// The table in memory, and this replica's local state.
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
-    table: Table,
+    table: Rounds,
     /// ID of this copy of the state, assigned when it is first hashed.
     copy: Option<u64>,
     pub(super) feed: ComparisonFeed,
 }
 
-impl Comparisons {
-    /// Loads the rows of a state that was opened or installed.
-    pub(super) fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
-        self.table = kv.get(&[COMPARISON])?.map_or_else(|| Ok(Table::default()), |bytes| parse(&bytes))?;
+impl Table for Comparisons {
+    const KINDS: &[u8] = &[COMPARISON];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        self.table = kv.get(&[COMPARISON])?.map_or_else(|| Ok(Rounds::default()), |bytes| parse(&bytes))?;
         self.copy = kv.get(COPY)?.map(|bytes| parse_copy(&bytes)).transpose()?;
         self.feed.switch_round(&self.table, None);
         Ok(())
     }
 
-    /// Returns the table as a row, once there has been a comparison.
-    pub(super) fn row(&self) -> Option<(Bytes, Bytes)> {
-        (self.table.newest_round() > 0).then(|| (Bytes::from_static(&[COMPARISON]), self.table.encode(VERSION)))
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        (self.table.newest_round() > 0)
+            .then(|| (Bytes::from_static(&[COMPARISON]), self.table.encode(VERSION)))
+            .into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [COMPARISON] => {
+                snapshot.since(COMPARISON_FORMAT, row, parse(value)?.newest_round() <= snapshot.revision)?
+            }
+            _ => return Ok(None),
+        }))
     }
 }
 
@@ -85,7 +97,7 @@ impl LevelMachine {
         let feed = self.comparisons();
         let mut table = self.comparisons.table.clone();
         let condemned = table.apply(index, self.expiry.time(), message);
-        let open = |table: &Table| table.open.as_ref().map(|round| round.index);
+        let open = |table: &Rounds| table.open.as_ref().map(|round| round.index);
         if open(&table) == open(&self.comparisons.table) {
             feed.update(&table);
         } else {
@@ -121,14 +133,14 @@ impl LevelMachine {
     /// Pins the state before the current entry.
     fn pin_for_hash(&mut self) -> Result<crate::machine::comparison::Hashing> {
         self.write_pending()?;
-        self.is_any_pinned = true;
+        self.past.is_any_pinned = true;
         Ok(hash::in_pieces(self.source()))
     }
 }
 
 /// Decodes the row of the table.
-pub(super) fn parse(bytes: &[u8]) -> Result<Table> {
-    Table::decode(VERSION, bytes).map_err(|error| damaged(&[COMPARISON], &error.to_string()))
+pub(super) fn parse(bytes: &[u8]) -> Result<Rounds> {
+    Rounds::decode(VERSION, bytes).map_err(|error| damaged(&[COMPARISON], &error.to_string()))
 }
 
 fn parse_copy(bytes: &[u8]) -> Result<u64> {

@@ -7,7 +7,9 @@ use coracle_core::{EntryBatch, EntryKind, LogTime};
 use coracle_storage::ScanRange;
 
 use super::{
-    LevelMachine, format, garbage,
+    LevelMachine,
+    collections::garbage,
+    format,
     layout::{self, FIRST_SCAN_ROWS},
 };
 use crate::{
@@ -71,7 +73,7 @@ impl Estimate<'_> {
                 }
                 Ok((_, ReadRequest::Events(query))) => {
                     let behind = self.machine.applied.0.saturating_sub(query.from.revision.0);
-                    self.machine.history.span().and_then(|_| self.reads(behind))
+                    self.machine.past.history.span().and_then(|_| self.reads(behind))
                 }
                 Ok((_, ReadRequest::Leases { limit, .. })) => self.charge(limit as usize),
                 Ok((None, ReadRequest::Open { .. }) | (_, ReadRequest::History)) | Err(_) => Some(()),

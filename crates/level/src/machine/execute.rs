@@ -1,99 +1,109 @@
-//! Execution of a log entry's command, at most once per session.
+//! Executes a log entry's command, at most once per session.
 
 use bytes::Bytes;
-use coracle_core::Index;
 use coracle_storage::Result;
 
 use super::{
     LevelMachine,
-    command::{self, CommandRef, CommandReply, OpRef, encode_reply, read_command, read_put},
+    collections::first_layout,
+    command::{self, CommandReply, Request, encode_failure, encode_reply},
     commit::Cause,
-    first_layout, format,
+    format,
     owners::Actor,
     sessions::Admission,
-    transaction::{Transaction, separate},
+    transaction::{Failure, separate},
 };
-use crate::api::{Committed, Error, IdempotencyKey, Limits, Revision, SessionId};
+use crate::api::{
+    Committed, Error, IdempotencyKey, Limits, Revision, SessionId, Step, StepResult, WriteRequest, WriteResponse,
+    procedure::Notice,
+};
 
 impl LevelMachine {
     /// Executes the command in the entry at `index`. Returns the encoded reply.
-    pub(super) fn execute(&mut self, index: Index, data: &[u8]) -> Result<Bytes> {
-        if let Some(reply) = self.execute_comparison(index.0, data)? {
+    pub(super) fn execute(&mut self, index: u64, entry: &Bytes) -> Result<Bytes> {
+        if let Some(reply) = self.execute_comparison(index, entry)? {
             return Ok(reply);
         }
-        if self.format >= format::QUOTA && command::is_quota(data) {
-            return Ok(self.execute_quota(data));
+        if self.format >= format::QUOTA && command::is_quota(entry) {
+            return Ok(self.execute_quota(entry));
         }
-        let (previous, data) = if self.format >= format::ORDER { command::split_previous(data) } else { (None, data) };
+        let (previous, data) =
+            if self.format >= format::ORDER { command::split_previous(entry) } else { (None, &entry[..]) };
         let (user, command) = command::split_user(data);
         if user.is_none() && command::is_user_command(command) {
-            return Ok(self.execute_user_command(index.0, command));
+            return Ok(self.execute_user_command(index, command));
         }
-        let order = previous.map_or(Ok(()), |(session, previous)| self.sessions.check_previous(session, previous));
-        let update = command::is_update(command).then(|| command::decode_update(command));
-        match (order.and_then(|()| self.admit(index.0, user, command, update.as_ref())), update) {
-            (Ok(()), None) => self.execute_command(index.0, command),
-            (Ok(()), Some(update)) => self.execute_update(index.0, update),
-            (Err(error), _) => Ok(command::encode_failure(command, error)),
-        }
-    }
-
-    /// Executes a plain transaction, or a command on sessions.
-    fn execute_command(&mut self, index: u64, data: &[u8]) -> Result<Bytes> {
-        if let Some((key, value, once)) = read_put(data) {
-            return self.execute_ops(index, &[OpRef::Put { key, value }], once);
-        }
-        let reply = match read_command(data) {
-            Ok(CommandRef::Txn { ops, once }) => return self.execute_ops(index, &ops, once),
-            Ok(CommandRef::OpenSession { limits }) => {
+        let request = command::decode_request(entry, command);
+        let admitted = previous
+            .map_or(Ok(()), |(session, previous)| self.sessions.check_previous(session, previous))
+            .and_then(|()| self.admit(index, user, &request))
+            .and_then(|()| format::check(self.format, command, request));
+        let fail = |error| encode_failure(command, error);
+        match admitted {
+            Ok(Request::Update(update, once)) => self.execute_update(index, &update, once, fail),
+            Ok(Request::Plain(steps, once)) => {
+                // The reply has room for an error, and an integer for each increment.
+                let reply_bytes = 512 + 8 * steps.iter().filter(|step| matches!(step, Step::Increment(..))).count();
+                self.execute_once(index, once, reply_bytes, fail, |machine| {
+                    let committed = separate(machine.write_plain(index, &steps))?;
+                    Ok((encode_reply(&committed.map(CommandReply::Committed)), true))
+                })
+            }
+            Ok(Request::OpenSession(limits)) => {
                 self.sessions.open(index, limits, self.actor.owner(), &mut self.batch);
-                Ok(CommandReply::SessionOpened(SessionId(index)))
+                Ok(encode_reply(&Ok(CommandReply::SessionOpened(SessionId(index)))))
             }
-            Ok(CommandRef::CloseSession { session }) => {
-                self.close_session(session.0).map(|()| CommandReply::SessionClosed)
+            Ok(Request::CloseSession(session)) => {
+                Ok(encode_reply(&self.close_session(session.0).map(|()| CommandReply::SessionClosed)))
             }
-            Err(error) => Err(error),
-        };
-        Ok(encode_reply(&reply))
-    }
-
-    fn execute_ops(&mut self, index: u64, ops: &[OpRef<'_>], once: Option<IdempotencyKey>) -> Result<Bytes> {
-        let execute =
-            |machine: &mut LevelMachine| Ok(encode_reply(&machine.transact(index, ops)?.map(CommandReply::Committed)));
-        match once {
-            Some(once) => self.execute_once(index, once, reply_bytes(ops), execute, |error| encode_reply(&Err(error))),
-            None => execute(self),
+            Err(error) => Ok(fail(error)),
         }
     }
 
-    /// Executes a command once. The session keeps its reply, also if that is an error, for repeated attempts.
-    pub(super) fn execute_once(
+    fn execute_update(
         &mut self,
         index: u64,
-        once: IdempotencyKey,
-        reply_bytes: usize,
-        execute: impl FnOnce(&mut LevelMachine) -> Result<Bytes>,
-        encode_error: impl FnOnce(Error) -> Bytes,
+        update: &WriteRequest,
+        once: Option<IdempotencyKey>,
+        fail: impl FnOnce(Error) -> Bytes,
     ) -> Result<Bytes> {
-        self.execute_in_session(index, once, reply_bytes, |machine| Ok((execute(machine)?, true)), encode_error)
+        if self.reads_ranges(update) {
+            self.write_pending()?;
+        }
+        // The size of the reply is not known in advance, so the last one that a session accepts may exceed its limit.
+        let reply = self.execute_once(index, once, 0, fail, |machine| {
+            let updated = separate(machine.update(index, update))?;
+            // After a conflict, a procedure runs again under the same key.
+            Ok((command::encode_updated(&updated), !matches!(updated, Ok(WriteResponse::Conflict(_)))))
+        })?;
+        if let (WriteRequest::Effects(effects), Some(once)) = (update, once)
+            && effects.is_announced
+            && self.procedures.has_subscribers()
+            && let Ok(WriteResponse::Completed(revision, reply)) = command::decode_updated(&reply)
+        {
+            self.procedures.notify(|| Notice::Completed { once, revision, reply });
+        }
+        Ok(reply)
     }
 
-    /// Executes a command unless its session has a reply. `execute` also returns whether the session keeps its reply.
-    pub(super) fn execute_in_session(
+    /// Executes a command, unless its session has a reply. `execute` also returns whether the session keeps its reply
+    /// for retries.
+    fn execute_once(
         &mut self,
         index: u64,
-        once: IdempotencyKey,
+        once: Option<IdempotencyKey>,
         reply_bytes: usize,
+        fail: impl FnOnce(Error) -> Bytes,
         execute: impl FnOnce(&mut LevelMachine) -> Result<(Bytes, bool)>,
-        encode_error: impl FnOnce(Error) -> Bytes,
     ) -> Result<Bytes> {
+        let Some(once) = once else { return Ok(execute(self)?.0) };
         // Another user's session would reveal that user's replies, and could suppress its writes.
         if !self.actor.may_use(|| self.sessions.owner(once.session.0)) {
-            return Ok(encode_error(Error::SessionExpired(once.session)));
+            return Ok(fail(Error::SessionExpired(once.session)));
         }
         match self.sessions.admit(index, once, reply_bytes, &mut self.batch) {
             Admission::Repeated(reply) => Ok(reply),
-            Admission::Rejected(error) => Ok(encode_error(error)),
+            Admission::Rejected(error) => Ok(fail(error)),
             Admission::Execute => {
                 let (reply, is_final) = execute(self)?;
                 if is_final {
@@ -107,38 +117,25 @@ impl LevelMachine {
         }
     }
 
-    /// Executes a transaction. The outer error is the store's, the inner one the transaction's.
-    fn transact(&mut self, index: u64, ops: &[OpRef<'_>]) -> Result<crate::api::Result<Committed>> {
-        if let Err(error) = Limits::CEILING.check_lengths(ops.iter().map(OpRef::field)) {
-            return Ok(Err(error));
+    /// Executes a plain write. Unlike a transaction's, its revision is the entry's even if nothing changes.
+    fn write_plain(&mut self, index: u64, steps: &[Step]) -> std::result::Result<Committed, Failure> {
+        Limits::CEILING.check_lengths(steps.iter().map(|step| {
+            let value_bytes = if let Step::Put { value, .. } = step { value.len() } else { 0 };
+            (step.written_key().map_or(&[][..], |key| key), value_bytes)
+        }))?;
+        if self.format >= format::PROCEDURES {
+            first_layout::check(steps.iter())?;
         }
-        if self.format >= format::PROCEDURES
-            && let Err(error) = first_layout::check_ops(ops)
-        {
-            return Ok(Err(error));
-        }
-        if let [OpRef::Put { key, value }] = ops
-            && self.put_directly(index, key, value)?
-        {
-            return Ok(Ok(Committed { revision: Revision(index), integers: Vec::new() }));
-        }
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
-        let integers = match separate(transaction.run(ops))? {
-            Ok(integers) => integers,
-            Err(error) => return Ok(Err(error)),
+        let revision = Revision(index);
+        let cause = match steps {
+            [Step::Put { key, value, .. }] if self.put_directly(index, key, value)? => {
+                return Ok(Committed { revision, integers: Vec::new() });
+            }
+            [Step::Put { .. }] => Cause::Put,
+            _ => Cause::Steps,
         };
-        let cause = if let [OpRef::Put { .. }] = ops { Cause::Put } else { Cause::Steps };
-        let changes = transaction.into_changes();
-        if let Err(error) = self.size.check(&changes) {
-            return Ok(Err(error));
-        }
-        self.commit(index, changes, cause)?;
-        Ok(Ok(Committed { revision: Revision(index), integers }))
+        let (results, _) = self.transact(index, cause, |machine, it| machine.run_steps(index, it, steps))?;
+        let integer = |result: &StepResult| if let StepResult::Integer(sum) = result { Some(*sum) } else { None };
+        Ok(Committed { revision, integers: results.iter().filter_map(integer).collect() })
     }
-}
-
-/// Returns the maximum length of the reply to a transaction: its integers, and room for the other fields or an error.
-fn reply_bytes(ops: &[OpRef<'_>]) -> usize {
-    let integers = ops.iter().filter(|op| matches!(op, OpRef::Increment { .. })).count();
-    512 + 8 * integers
 }

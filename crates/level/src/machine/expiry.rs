@@ -27,10 +27,11 @@ use super::{
     head::{EXPIRING, KeyExpiry, ValueHead},
     layout::{self, FIRST_SCAN_ROWS, VERSION, after_version, damaged, numbered_key, parse_numbered},
     leases::{self, Leases},
-    owners::Actor,
+    owners::{self, Actor},
     transaction::{Changes, Failure, Transaction},
 };
 use crate::api::{Error, LeaseId, Revision, limits::within};
+use crate::machine::tables::{Origin, Row, Table};
 
 /// Kind of the row of the time.
 pub(super) const TIME: u8 = b't';
@@ -79,12 +80,12 @@ impl Summary {
 }
 
 /// Time of the log, and everything that expires with it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Expiry {
     /// Time of the last time entry.
     time: LogTime,
-    /// Moment at which this replica applied the last time entry.
-    applied_at: Instant,
+    /// Moment at which this replica applied the last time entry, or loaded the state.
+    applied_at: Option<Instant>,
     /// Current time according to the replica, for reads only.
     pub(super) current: Option<LogTime>,
     /// Number of keys that expire.
@@ -105,53 +106,10 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    pub(super) fn load(kv: &dyn KvStore) -> Result<Expiry> {
-        let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
-        let is_unlimited = format::load(kv)? >= format::MASS_EXPIRY;
-        let written = kv.get(&[SUMMARY])?.map(|value| Summary::decode(&value)).transpose()?;
-        if written.is_some() && !is_unlimited {
-            return Err(damaged(&[SUMMARY], "it needs cluster format 5"));
-        }
-        let mut leases = Leases::load(kv, is_unlimited)?;
-        let keys = match written {
-            Some(summary) => usize::try_from(summary.keys).unwrap_or(usize::MAX),
-            None if is_unlimited => 0,
-            None => count_keys(kv, &mut leases)?,
-        };
-        let first = layout::scan(kv, &layout::all(EXPIRING_KEY), 1, 1)?;
-        Ok(Expiry {
-            time,
-            applied_at: Instant::now(),
-            current: None,
-            keys,
-            next_key: first.first().map(|(row, _)| position(row)).transpose()?,
-            ending_lease: None,
-            backlog: written.and_then(|summary| summary.backlog),
-            is_unlimited,
-            written,
-            leases,
-        })
-    }
-
-    /// Sets the cluster format in force, which never falls.
-    pub(super) fn set_format(&mut self, format: u32, batch: &mut Batch) {
-        if format >= format::MASS_EXPIRY && !std::mem::replace(&mut self.is_unlimited, true) {
-            self.leases.store_keys(batch);
-        }
-    }
-
     /// Returns the summary, or `None` if the state has no row for it.
     fn summary(&self) -> Option<Summary> {
         let has_row = self.is_unlimited && (self.keys > 0 || self.backlog.is_some());
         has_row.then_some(Summary { keys: self.keys as u64, backlog: self.backlog })
-    }
-
-    /// Adds the summary to the batch if it has changed.
-    pub(super) fn write(&mut self, batch: &mut Batch) {
-        let summary = self.summary();
-        if std::mem::replace(&mut self.written, summary) != summary {
-            batch.set_table(|| (Bytes::from_static(&[SUMMARY]), summary.map(|summary| summary.row().1)));
-        }
     }
 
     /// Returns the time of the last time entry.
@@ -166,7 +124,8 @@ impl Expiry {
 
     /// Returns the time that has probably been reached, for reads. An idle group rarely writes time entries.
     pub(super) fn probable_time(&self) -> LogTime {
-        let passed = self.current.map_or_else(|| self.applied_at.elapsed(), |current| current.since(self.time));
+        let elapsed = || self.applied_at.map(|at| at.elapsed()).unwrap_or_default();
+        let passed = self.current.map_or_else(elapsed, |current| current.since(self.time));
         let intervals = passed.as_millis() / TIME_RESOLUTION.as_millis();
         self.time.after(TIME_RESOLUTION.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX)))
     }
@@ -311,11 +270,71 @@ impl Expiry {
         }
         Ok(ended)
     }
+}
 
-    /// Returns the time, the summary and the leases as rows of the store.
-    pub(super) fn rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
+impl Table for Expiry {
+    const KINDS: &[u8] = &[TIME, SUMMARY, leases::LEASE, leases::LEASE_OWNER];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
+        let is_unlimited = format::load(kv)? >= format::MASS_EXPIRY;
+        let written = kv.get(&[SUMMARY])?.map(|value| Summary::decode(&value)).transpose()?;
+        if written.is_some() && !is_unlimited {
+            return Err(damaged(&[SUMMARY], "it needs cluster format 5"));
+        }
+        let mut leases = Leases::load(kv, is_unlimited)?;
+        let keys = match written {
+            Some(summary) => usize::try_from(summary.keys).unwrap_or(usize::MAX),
+            None if is_unlimited => 0,
+            None => count_keys(kv, &mut leases)?,
+        };
+        let first = layout::scan(kv, &layout::all(EXPIRING_KEY), 1, 1)?;
+        *self = Expiry {
+            time,
+            applied_at: Some(Instant::now()),
+            current: None,
+            keys,
+            next_key: first.first().map(|(row, _)| position(row)).transpose()?,
+            ending_lease: None,
+            backlog: written.and_then(|summary| summary.backlog),
+            is_unlimited,
+            written,
+            leases,
+        };
+        Ok(())
+    }
+
+    fn write(&mut self, batch: &mut Batch) {
+        let summary = self.summary();
+        if std::mem::replace(&mut self.written, summary) != summary {
+            batch.set_table(|| (Bytes::from_static(&[SUMMARY]), summary.map(|summary| summary.row().1)));
+        }
+    }
+
+    fn set_format(&mut self, format: u32, batch: &mut Batch) {
+        if format >= format::MASS_EXPIRY && !std::mem::replace(&mut self.is_unlimited, true) {
+            self.leases.store_keys(batch);
+        }
+    }
+
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
         let time = (self.time > LogTime::ZERO).then(|| time_row(self.time));
         time.into_iter().chain(self.summary().map(Summary::row)).chain(self.leases.rows())
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [TIME] => decode_time(value).map(|_| true)?,
+            [SUMMARY] => snapshot.since(format::MASS_EXPIRY, row, Summary::decode(value).map(|_| true)?)?,
+            // A client may choose any ID once there is a history.
+            [leases::LEASE, ..] => {
+                leases::parse(row, value)?.0 <= snapshot.revision || snapshot.format >= format::HISTORY
+            }
+            [leases::LEASE_OWNER, ..] => {
+                snapshot.since(format::HISTORY, row, owners::parse(row, value).map(|_| true)?)?
+            }
+            _ => return Ok(None),
+        }))
     }
 }
 
@@ -378,7 +397,7 @@ impl LevelMachine {
     /// Applies the time entry at `index`: deletes the keys, leases and pins that have expired, and garbage.
     pub(super) fn apply_time(&mut self, index: u64, time: LogTime) -> Result<()> {
         self.expiry.time = self.expiry.time.max(time);
-        self.expiry.applied_at = Instant::now();
+        self.expiry.applied_at = Some(Instant::now());
         let time = self.expiry.time;
         let is_any_due = self.expiry.next_deadline().is_some_and(|next| next <= time);
         if is_any_due || self.is_counting() || !self.garbage.is_empty() {
@@ -386,7 +405,7 @@ impl LevelMachine {
             self.write_pending()?;
         }
         // The pins end first, because they need no history of the keys that expire now.
-        self.pins.end_expired(time, &mut self.batch);
+        self.past.pins.end_expired(time, &mut self.batch);
         // The collections that expire now are not in the store's queue yet, so they wait for the next time entry.
         let queued = self.garbage.end();
         if is_any_due {

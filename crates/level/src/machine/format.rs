@@ -7,8 +7,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::{Index, Membership};
 use coracle_storage::{KvStore, Result};
 
-use super::{LevelMachine, layout, size};
-use crate::api::{Condition, Error, Expiry, Step, UserCommand, UserRole, WriteRequest};
+use super::{
+    LevelMachine,
+    command::{self, Request},
+    layout, size,
+};
+use crate::api::{self, Condition, Error, Expiry, Step, UserCommand, UserRole, WriteRequest};
 
 /// First format with conditional updates, expiry, leases, replicated pins and watches.
 pub(super) const UPDATES: u32 = 2;
@@ -52,6 +56,25 @@ pub(super) fn row(format: u32) -> Option<(Bytes, Bytes)> {
 pub(super) fn decode(value: &[u8]) -> Result<u32> {
     let format = layout::after_version(&[ROW], value, 4)?.try_into().map(u32::from_be_bytes);
     format.ok().filter(|format| *format > 1).ok_or_else(|| layout::damaged(&[ROW], "it has no valid cluster format"))
+}
+
+/// Rejects a command that `format` does not allow. Older replicas cannot decode it, and do nothing with it either.
+pub(super) fn check(format: u32, command: &[u8], request: api::Result<Request>) -> api::Result<Request> {
+    if format < UPDATES && command::is_update(command) {
+        return Err(command::unsupported());
+    }
+    Err(match &request {
+        Ok(Request::Update(update, _)) if format < COLLECTIONS && needs_collections(update) => {
+            unsupported("steps for collections")
+        }
+        Ok(Request::Update(update, _)) if format < PROCEDURES && needs_procedures(update) => {
+            Error::Unsupported(format!("procedures require cluster format {PROCEDURES}; upgrade all members"))
+        }
+        Ok(Request::Update(update, _)) if format < HISTORY && needs_history(update) => {
+            Error::Unsupported(format!("the request requires cluster format {HISTORY}; upgrade all members"))
+        }
+        _ => return request,
+    })
 }
 
 /// Returns whether an update has steps that replicas of format 2 do not decode. They do nothing with such a command.
@@ -112,15 +135,9 @@ impl LevelMachine {
 
     /// Sets the format that is in force at `revision`, when the state was opened or replaced.
     pub(crate) fn restore_format(&mut self, format: u32, revision: u64) {
-        self.format = format;
-        self.sessions.set_format(format);
-        self.expiry.set_format(format, &mut self.batch);
-        self.users.feed().set_format(format);
+        self.enter_format(format);
         if format >= UPDATES {
-            self.changes.start(revision);
-        }
-        if format >= OWNERS {
-            self.adopt_owners();
+            self.past.changes.start(revision);
         }
         if format >= QUOTA && revision == 0 {
             self.size.start_empty();
@@ -131,6 +148,15 @@ impl LevelMachine {
         self.publish_size();
         self.publish_totals();
         self.publish_for_procedures();
+    }
+
+    fn enter_format(&mut self, format: u32) {
+        self.format = format;
+        self.set_table_formats();
+        if format >= OWNERS {
+            self.adopt_owners();
+        }
+        // An applied entry is committed, so no member can go back to an older version any more.
         if format >= CHECKSUMS {
             self.kv.enable_checksums();
         }
@@ -146,20 +172,10 @@ impl LevelMachine {
             self.write_pending()?;
         }
         if self.format < UPDATES {
-            self.deletions.begin(index.0, &mut self.batch);
-            self.changes.start(index.0);
+            self.past.deletions.begin(index.0, &mut self.batch);
+            self.past.changes.start(index.0);
         }
-        self.sessions.set_format(format);
-        self.users.feed().set_format(format);
-        if self.format < OWNERS && format >= OWNERS {
-            self.adopt_owners();
-        }
-        // An applied entry is committed, so no member can go back to an older version any more.
-        if format >= CHECKSUMS {
-            self.kv.enable_checksums();
-        }
-        self.expiry.set_format(format, &mut self.batch);
-        self.format = format;
+        self.enter_format(format);
         if let Some((row, value)) = row(format) {
             self.batch.set(row, Some(value));
         }

@@ -4,10 +4,12 @@ use bytes::Bytes;
 use coracle_core::LogTime;
 
 use super::{
-    compare, deletions, expiry,
+    compare, expiry,
     head::StoredValue,
     layout::{self, ReplyRow, SessionRow},
-    leases, pins, replies,
+    leases,
+    past::{deletions, pins},
+    replies,
     size::Size,
     users,
 };

@@ -5,9 +5,9 @@ use coracle_storage::{Result, SnapshotSource};
 use super::{
     LevelMachine, expiry,
     head::ValueHead,
-    history,
     layout::{self, RowScan},
     leases,
+    past::history,
     snapshot::Source,
 };
 use crate::machine::{StateHash, comparison::Hashing};
@@ -50,7 +50,7 @@ pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
     };
     machine.table_rows().for_each(|(row, bytes)| add(&row, &bytes));
     let ranges = [layout::DATA, expiry::EXPIRING_KEY, leases::LEASED_KEY].map(layout::all);
-    let floor = machine.history.span().map(|(floor, _)| floor);
+    let floor = machine.past.history.span().map(|(floor, _)| floor);
     let changes = floor.map(|floor| history::rows_from(floor, machine.applied.0));
     for range in ranges.into_iter().chain(changes).chain(machine.garbage.queued_rows().map(|rows| rows.range)) {
         for row in RowScan::new(&*machine.kv, range) {
@@ -63,7 +63,9 @@ pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
         let (_, replaced) = layout::parse_history(&row)?;
         let (head, _) = ValueHead::decode(&row, &bytes)?;
         let is_kept = floor.is_some_and(|floor| replaced >= floor);
-        if replaced <= machine.applied.0 && (is_kept || machine.pins.is_replicated_history(head.modified.0, replaced)) {
+        if replaced <= machine.applied.0
+            && (is_kept || machine.past.pins.is_replicated_history(head.modified.0, replaced))
+        {
             add(&row, &bytes);
         }
     }

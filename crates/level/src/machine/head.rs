@@ -13,8 +13,11 @@ use bytes::{Buf, BufMut, Bytes};
 use coracle_core::LogTime;
 use coracle_storage::Result;
 
-use super::layout::{VERSION, after_version, damaged};
-use crate::api::{Expiry, LeaseId, Revision, Value, collection::CollectionHead};
+use super::{
+    collections,
+    layout::{VERSION, after_version, damaged},
+};
+use crate::api::{Expiry, LeaseId, Revision, Value};
 
 /// Version of the rows of keys that expire.
 pub(super) const EXPIRING: u8 = 3;
@@ -77,7 +80,7 @@ pub(super) struct ValueHead {
     pub(super) expiry: KeyExpiry,
     /// Length of the value that follows the header. It is implied by the row, not encoded.
     pub(super) value_len: usize,
-    /// The collection's version if the value is a [`CollectionHead`]. It is also implied by the row.
+    /// The collection's version if the value is a collection's head. It is also implied by the row.
     pub(super) collection: Option<u64>,
 }
 
@@ -92,7 +95,7 @@ impl ValueHead {
             version,
             expiry,
             value_len: value.len(),
-            collection: collection(value),
+            collection: collections::version(value),
         }
     }
 
@@ -153,7 +156,14 @@ impl ValueHead {
         }
         let (created, modified) = (Revision(created), Revision(modified));
         Ok((
-            ValueHead { created, modified, version, expiry, value_len: rest.len(), collection: collection(rest) },
+            ValueHead {
+                created,
+                modified,
+                version,
+                expiry,
+                value_len: rest.len(),
+                collection: collections::version(rest),
+            },
             rest,
         ))
     }
@@ -180,10 +190,6 @@ impl From<StoredValue> for Value {
         let StoredValue { head: ValueHead { created, modified, version, .. }, value } = stored;
         Value { value, created, modified, version }
     }
-}
-
-fn collection(value: &[u8]) -> Option<u64> {
-    CollectionHead::parse(value).map(|head| head.version)
 }
 
 fn number_len(number: u64) -> usize {

@@ -18,7 +18,8 @@
 use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle_storage::{KvStore, Page, Result, ScanRange, StorageError};
+use coracle_core::Index;
+use coracle_storage::{KvOp, KvStore, Page, Result, ScanRange, StorageError};
 use smallvec::SmallVec;
 
 use super::head::{HEAD_BYTES_MAX, ValueHead};
@@ -44,6 +45,8 @@ const AFTER_END: [u8; 2] = [0, 1];
 pub(super) const SCAN_ROWS: usize = 1024;
 /// Maximum size of the rows requested from the store at once.
 pub(super) const SCAN_BYTES: usize = 1 << 20;
+/// Maximum number of rows deleted with one batch outside of `apply`.
+pub(super) const DELETED_ROWS: usize = 4096;
 /// Number of rows in the first request of [`RowScan`]. Each following request is larger, because many scans end after a
 /// few rows.
 pub(super) const FIRST_SCAN_ROWS: usize = 16;
@@ -409,6 +412,17 @@ pub(super) fn after_version<'a>(row: &[u8], bytes: &'a [u8], len: usize) -> Resu
 pub(super) fn damaged(row: &[u8], what: &str) -> StorageError {
     let shown = &row[..row.len().min(64)];
     StorageError::damaged(format!("the row \"{}\"", shown.escape_ascii()), what)
+}
+
+/// Deletes all rows of a kind.
+pub(super) fn delete_all(kv: &dyn KvStore, kind: u8, applied: Index) -> Result<()> {
+    let mut rest = all(kind);
+    loop {
+        let page = scan(kv, &rest, DELETED_ROWS, SCAN_BYTES)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        rest.from = Bound::Excluded(last.clone());
+        kv.write(page.into_iter().map(|(row, _)| KvOp::Delete(row)).collect(), applied)?;
+    }
 }
 
 #[cfg(test)]

@@ -11,9 +11,11 @@ use coracle_storage::{KvStore, Queried, QueryJob, Result};
 
 use super::{
     LevelMachine,
-    history::RangeRead,
     owners::Actor,
-    pins::{Pins, SnapshotPin},
+    past::{
+        history::RangeRead,
+        pins::{Pins, SnapshotPin},
+    },
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
     transaction::{Failure, separate},
 };
@@ -89,13 +91,13 @@ impl LevelMachine {
     /// Starts a read at `at`, which must be readable.
     pub(super) fn begin_read(&self, at: Option<Revision>, task: Task) -> Result<Queried> {
         let revision = at.unwrap_or(Revision(self.applied.0));
-        let (kv, pins, expired_at) = (self.kv.clone(), self.pins.clone(), self.view(at).expired_at);
+        let (kv, pins, expired_at) = (self.kv.clone(), self.past.pins.clone(), self.view(at).expired_at);
         let mut read = LongRead { kv, pins, at, revision, expired_at, pin: None, task };
         if let Some(answer) = read.run(FIRST_STEP)? {
             return Ok(Queried::Answer(answer));
         }
         let changes = if let Task::Range(range, _) = &read.task { range.needed_changes() } else { None };
-        read.pin = Some(self.pins.pin_for_read(revision.0).retaining(changes));
+        read.pin = Some(self.past.pins.pin_for_read(revision.0).retaining(changes));
         Ok(Queried::Job(Box::new(read)))
     }
 }

@@ -5,7 +5,6 @@
 pub(crate) mod backup;
 mod backup_writer;
 mod batch;
-mod changes;
 mod collections;
 pub(crate) mod command;
 mod commit;
@@ -13,27 +12,22 @@ mod compare;
 pub(crate) mod comparison;
 mod cost;
 pub(crate) mod deadlines;
-mod deletions;
 mod effects;
 mod execute;
 mod expiry;
-mod first_layout;
 mod format;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
-mod garbage;
 mod hash;
 mod head;
-mod history;
-mod key_counts;
 mod layout;
 mod leases;
 mod long_read;
 pub(crate) mod map_store;
 pub(crate) mod memory;
 mod owners;
-mod pins;
+mod past;
 pub(crate) mod procedure_feed;
 mod put;
 mod queries;
@@ -46,7 +40,7 @@ pub mod session_table;
 mod sessions;
 pub(crate) mod size;
 mod snapshot;
-mod sweep;
+mod tables;
 mod transaction;
 mod updates;
 mod user_feed;
@@ -67,49 +61,25 @@ use coracle_storage::{
 pub use self::{
     backup::{BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupSummary, read_backup},
     backup_writer::BackupWriter,
-    changes::ChangeFeed,
     comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict},
+    past::changes::ChangeFeed,
     size::DataSize,
     user_feed::UserFeed,
 };
 use self::{
     batch::Batch,
-    changes::ChangeRecorder,
+    collections::{garbage::Garbage, key_counts::KeyCounts},
     compare::Comparisons,
-    deletions::Deletions,
     expiry::Expiry,
-    garbage::Garbage,
-    history::{Blocks, History, Trim},
-    key_counts::KeyCounts,
     owners::Actor,
-    pins::Pins,
+    past::Past,
     procedure_feed::ProcedurePublisher,
     sessions::Sessions,
     size::{Size, SizeFeed},
-    sweep::Sweep,
     users::Users,
 };
 use crate::api::{Limits, UserId};
 
-/// Kinds of the rows of tables that are also in memory.
-const TABLES: [u8; 16] = [
-    compare::COMPARISON,
-    layout::SESSION,
-    layout::REPLY,
-    pins::PIN,
-    deletions::DELETION,
-    users::USER,
-    owners::OWNER,
-    expiry::TIME,
-    expiry::SUMMARY,
-    leases::LEASE,
-    size::SIZE,
-    garbage::QUEUE,
-    key_counts::KEY_COUNTS,
-    history::EXTENT,
-    history::BLOCK,
-    leases::LEASE_OWNER,
-];
 /// Number of rows that find expiring keys, after which an installation writes them.
 const INDEX_ROWS: usize = 65_536;
 
@@ -142,37 +112,30 @@ impl Default for LevelOptions {
 pub struct LevelMachine {
     kv: Arc<dyn KvStore>,
     options: LevelOptions,
-    pins: Arc<Pins>,
     applied: Index,
     flushed: Index,
     /// Cluster format in force at `applied`.
     format: u32,
+    // The replicated state, which `tables` lists.
     sessions: Sessions,
     expiry: Expiry,
-    deletions: Deletions,
     users: Users,
     size: Size,
-    size_feed: SizeFeed,
     key_counts: KeyCounts,
     garbage: Garbage,
-    history: History,
-    blocks: Blocks,
-    trim: Trim,
+    comparisons: Comparisons,
+    past: Past,
     /// Sender of the command that is being executed.
     actor: Actor,
     /// User named by the command that is being executed.
     author: UserId,
-    changes: ChangeRecorder,
+    size_feed: SizeFeed,
     procedures: ProcedurePublisher,
     backups: BackupFeed,
     health: rebuild::Health,
-    comparisons: Comparisons,
     batch: Batch,
-    sweep: Sweep,
     /// Reusable buffer for the key of a row.
     row: Vec<u8>,
-    /// Whether any revision may be pinned. Checked when `apply` is called, and set when an entry pins its revision.
-    is_any_pinned: bool,
 }
 
 impl LevelMachine {
@@ -189,50 +152,53 @@ impl LevelMachine {
             kv.replace_end(Index::ZERO)?;
         }
         let flushed = kv.flush()?;
-        let pins = Arc::new(Pins::default());
-        pins.load(&*kv)?;
         layout::check_version(&*kv)?;
+        let past = Past::new(flushed.0);
         let mut machine = LevelMachine {
-            sessions: Sessions::load(&*kv)?,
-            expiry: Expiry::load(&*kv)?,
-            deletions: Deletions::load(&*kv)?,
-            users: Users::load(&*kv, UserFeed::default())?,
-            size: Size::load(&*kv)?,
-            size_feed: SizeFeed::default(),
-            key_counts: KeyCounts::load(&*kv)?,
-            garbage: Garbage::load(&*kv)?,
-            history: History::default(),
-            blocks: Blocks::default(),
-            trim: Trim::default(),
-            actor: Actor::Anyone,
-            author: UserId::ANYONE,
-            changes: ChangeRecorder::new(flushed.0),
-            backups: BackupFeed::default(),
-            health: rebuild::Health::default(),
-            comparisons: Comparisons::default(),
-            format: 1,
             options: LevelOptions { limits: options.limits.clamped(), ..options },
-            procedures: ProcedurePublisher::new(&kv, pins.clone()),
-            pins,
             applied: flushed,
             flushed,
+            format: 1,
+            sessions: Sessions::default(),
+            expiry: Expiry::default(),
+            users: Users::default(),
+            size: Size::default(),
+            key_counts: KeyCounts::default(),
+            garbage: Garbage::default(),
+            comparisons: Comparisons::default(),
+            actor: Actor::Anyone,
+            author: UserId::ANYONE,
+            size_feed: SizeFeed::default(),
+            procedures: ProcedurePublisher::new(&kv, past.pins.clone()),
+            backups: BackupFeed::default(),
+            health: rebuild::Health::default(),
             batch: Batch::new(kv.is_durable()),
-            sweep: Sweep::default(),
             row: Vec::new(),
-            is_any_pinned: false,
+            past,
             kv,
         };
         machine.users.feed().set_stored(flushed > Index::ZERO);
-        machine.load_history()?;
-        machine.sweep = Sweep::open(&*machine.kv, &machine.pins, flushed)?;
-        machine.comparisons.load(&*machine.kv)?;
-        machine.restore_format(format::load(&*machine.kv)?, flushed.0);
+        machine.load(flushed)?;
         Ok(machine)
+    }
+
+    /// Loads the stored state, which is durable and ends at `index`.
+    fn load(&mut self, index: Index) -> Result<()> {
+        self.load_tables()?;
+        self.past.restart(&*self.kv, index)?;
+        let format = format::load(&*self.kv)?;
+        self.batch = Batch::new(self.kv.is_durable());
+        if !self.batch.keeps_tables() {
+            tables::kinds().try_for_each(|kind| layout::delete_all(&*self.kv, kind, index))?;
+        }
+        (self.applied, self.flushed) = (index, index);
+        self.restore_format(format, index.0);
+        Ok(())
     }
 
     /// Returns the feed of applied changes, which serves watches on this replica.
     pub fn changes(&self) -> ChangeFeed {
-        self.changes.feed()
+        self.past.changes.feed()
     }
 
     /// Returns the feed that publishes the user table.
@@ -247,24 +213,18 @@ impl LevelMachine {
 
     /// Returns a snapshot of the present state.
     fn source(&self) -> snapshot::Source {
-        let pin = self.pins.pin_for_snapshot(self.applied.0).retaining(self.history.span().map(|(floor, _)| floor));
+        let pin =
+            self.past.pins.pin_for_snapshot(self.applied.0).retaining(self.past.history.span().map(|(floor, _)| floor));
         snapshot::Source::new(self.kv.clone(), pin, self.format, self.table_rows(), self.garbage.queued_rows())
     }
 
     /// Writes the collected changes to the store, with the index of the last executed entry.
     fn write(&mut self) -> Result<()> {
-        self.sessions.write(&mut self.batch);
-        self.size.write(&mut self.batch);
-        self.key_counts.write(&mut self.batch);
-        self.garbage.write(&mut self.batch);
-        self.deletions.write(&mut self.batch);
-        self.expiry.write(&mut self.batch);
-        self.history.write(&mut self.batch);
-        self.blocks.write(&mut self.batch);
+        self.write_tables();
         let batch = self.batch.take();
-        let _guard = self.pins.lock_write();
-        if let span @ Some(_) = self.history.span() {
-            self.pins.set_history(span);
+        let _guard = self.past.pins.lock_write();
+        if let span @ Some(_) = self.past.history.span() {
+            self.past.pins.set_history(span);
         }
         self.kv.write(batch, self.applied)?;
         self.publish_totals();
@@ -276,17 +236,6 @@ impl LevelMachine {
     fn write_pending(&mut self) -> Result<()> {
         if self.batch.is_empty() && !self.sessions.is_dirty() { Ok(()) } else { self.write() }
     }
-
-    /// Returns the rows of all tables in memory, for a snapshot or a hash.
-    fn table_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
-        let tables =
-            [self.sessions.rows(), self.pins.rows(), self.deletions.rows(), self.users.rows(), self.history.rows()];
-        let size = (self.format >= format::QUOTA).then(|| self.size.row());
-        let single = format::row(self.format).into_iter().chain(size).chain(self.comparisons.row());
-        let counts = (self.format >= format::PROCEDURES).then(|| self.key_counts.row());
-        let single = single.chain(counts).chain(self.garbage.row());
-        single.chain(tables.into_iter().flatten()).chain(self.expiry.rows())
-    }
 }
 
 impl StateMachine for LevelMachine {
@@ -295,7 +244,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
-        self.is_any_pinned = self.pins.is_any_pinned();
+        self.past.is_any_pinned = self.past.pins.is_any_pinned();
         let written = self.applied.0;
         for entry_batch in entries {
             if entry_batch.first() != self.applied.next() {
@@ -306,7 +255,7 @@ impl StateMachine for LevelMachine {
             }
             for (index, entry) in entry_batch.iter() {
                 match entry.kind {
-                    EntryKind::Command => replies.push(self.execute(index, &entry.data)?),
+                    EntryKind::Command => replies.push(self.execute(index.0, &entry.data)?),
                     EntryKind::Membership => self.apply_membership(index, &entry.data)?,
                     EntryKind::Noop => {
                         // Older versions ignore the time, so it counts only where the format allows it.
@@ -316,17 +265,16 @@ impl StateMachine for LevelMachine {
                     }
                 }
                 self.applied = index;
-                self.changes.end_entry((entry_batch.last().0 - index.0) as usize);
+                self.past.changes.end_entry((entry_batch.last().0 - index.0) as usize);
                 if self.batch.bytes() >= self.options.write_bytes_max {
                     self.write()?;
                 }
             }
-            self.changes.end_run(entry_batch, self.expiry.time());
+            self.past.changes.end_run(entry_batch, self.expiry.time());
         }
-        self.sweep.step(&*self.kv, &self.pins, &mut self.batch)?;
-        self.trim_history(written)?;
+        self.past.collect(&*self.kv, written, &mut self.batch)?;
         self.write()?;
-        self.blocks.split(&*self.kv)?;
+        self.past.blocks.split(&*self.kv)?;
         // After a crash, a node without a quorum authenticates clients with the stored table.
         if self.users.is_changed() && self.kv.is_durable() {
             self.flushed = self.kv.flush()?;
@@ -335,7 +283,7 @@ impl StateMachine for LevelMachine {
         self.users.publish();
         self.publish_size();
         self.publish_for_procedures();
-        self.changes.publish(self.applied.0);
+        self.past.changes.publish(self.applied.0);
         self.publish_if_rebuilt();
         Ok(())
     }
@@ -347,7 +295,7 @@ impl StateMachine for LevelMachine {
     fn next_deadline(&self) -> Option<LogTime> {
         let time = self.expiry.time();
         let work = [self.is_counting().then_some(time), self.garbage.next_deadline(time)];
-        [self.expiry.next_deadline(), self.pins.next_deadline()].into_iter().chain(work).flatten().min()
+        [self.expiry.next_deadline(), self.past.pins.next_deadline()].into_iter().chain(work).flatten().min()
     }
 
     fn is_overdue(&self) -> bool {
@@ -395,7 +343,7 @@ impl StateMachine for LevelMachine {
         reader.check_revision(index.0)?;
         self.comparisons.feed.forget_copy();
         self.procedures.hide();
-        self.pins.clear();
+        self.past.pins.clear();
         self.kv.replace_begin()?;
         let mut expiring = Page::new();
         while let Some(page) = reader.rows()? {
@@ -408,27 +356,7 @@ impl StateMachine for LevelMachine {
         }
         self.kv.replace_add(expiring)?;
         self.kv.replace_end(index)?;
-        self.pins.load(&*self.kv)?;
-        self.load_history()?;
-        self.sweep = Sweep::open(&*self.kv, &self.pins, index)?;
-        self.sessions = Sessions::load(&*self.kv)?;
-        self.expiry = Expiry::load(&*self.kv)?;
-        self.deletions = Deletions::load(&*self.kv)?;
-        self.size = Size::load(&*self.kv)?;
-        self.key_counts = KeyCounts::load(&*self.kv)?;
-        self.garbage = Garbage::load(&*self.kv)?;
-        self.users = Users::load(&*self.kv, self.users.feed())?;
-        self.comparisons.load(&*self.kv)?;
-        let format = format::load(&*self.kv)?;
-        self.batch = Batch::new(self.kv.is_durable());
-        if !self.batch.keeps_tables() {
-            for kind in TABLES {
-                sweep::delete_all(&*self.kv, kind, index)?;
-            }
-        }
-        self.applied = index;
-        self.flushed = index;
-        self.restore_format(format, index.0);
+        self.load(index)?;
         self.publish_if_rebuilt();
         Ok(())
     }
@@ -450,7 +378,9 @@ impl StateMachine for LevelMachine {
     }
 
     fn maintain(&mut self) -> Result<()> {
-        self.sweep_idle()
+        self.past.collect_idle(&*self.kv, self.applied.0, &mut self.batch)?;
+        self.garbage.trim(&*self.kv, layout::DELETED_ROWS as u64, &mut self.batch)?;
+        self.write_pending()
     }
 
     fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {

@@ -98,14 +98,14 @@ impl LevelMachine {
     pub(super) fn adopt_owners(&mut self) {
         for (id, owner) in self.users.take_owners() {
             let exists = self.sessions.set_owner(id, owner)
-                || self.pins.set_owner(id, owner)
+                || self.past.pins.set_owner(id, owner)
                 // Last, because a client may have chosen the ID of a session or a pin for its lease.
                 || self.expiry.leases.set_owner(id, owner);
             if !exists {
                 delete_row(id, Some(owner), &mut self.batch);
             } else if self.users.is_removed(owner) {
                 self.sessions.close(id, &mut self.batch);
-                self.pins.unpin(id, &mut self.batch);
+                self.past.pins.unpin(id, &mut self.batch);
             }
         }
     }
@@ -116,7 +116,7 @@ impl LevelMachine {
     /// Before format 4, these tables have no owners, so only this replica's snapshots are affected.
     pub(super) fn release_all_of(&mut self, user: UserId) {
         self.sessions.close_all_of(user, &mut self.batch);
-        self.pins.release_all_of(user, &mut self.batch);
+        self.past.pins.release_all_of(user, &mut self.batch);
     }
 
     /// Closes a session, unless it belongs to another user.
@@ -153,7 +153,8 @@ impl LevelMachine {
                 }
             }
             WriteRequest::Pin { revision: Some(revision), .. } | WriteRequest::Unpin(revision) => {
-                if self.pins.is_replicated(revision.0) && !self.actor.may_use(|| self.pins.owner(revision.0)) {
+                if self.past.pins.is_replicated(revision.0) && !self.actor.may_use(|| self.past.pins.owner(revision.0))
+                {
                     return Err(foreign("pin", revision.0).into());
                 }
             }

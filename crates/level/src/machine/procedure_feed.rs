@@ -17,15 +17,16 @@ use smallvec::SmallVec;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
-    LevelMachine, format,
+    LevelMachine,
+    collections::SPACES_MAX,
+    format,
     head::ValueHead,
     layout,
-    pins::Pins,
+    past::pins::Pins,
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
 };
 use crate::api::{
     Error, KeyRange, Result, Revision, ScanPage,
-    collection::SPACES_MAX,
     procedure::{KeyCount, Notice, StateReader, StoredKey},
 };
 

@@ -24,7 +24,7 @@ impl LevelMachine {
     /// - The put exceeds the quota, and needs an error.
     /// - Procedures are reading, and would see the put before the batch's earlier changes.
     pub(super) fn put_directly(&mut self, index: u64, key: &[u8], value: &[u8]) -> Result<bool> {
-        if self.history.is_enabled() || self.batch.has_data() && self.procedures.is_used() {
+        if self.past.history.is_enabled() || self.batch.has_data() && self.procedures.is_used() {
             return Ok(false);
         }
         let stores_size = self.format >= format::QUOTA && self.batch.keeps_tables();
@@ -42,7 +42,7 @@ impl LevelMachine {
                 let needs_batch = |before: ValueHead| {
                     before.expiry != KeyExpiry::Never
                         || before.collection.is_some()
-                        || self.is_needed(before.modified, index)
+                        || self.past.is_needed(before.modified, index)
                 };
                 let head = ValueHead::after(before, Revision(index), KeyExpiry::Never, value);
                 if before.is_some_and(needs_batch) || !self.size.allows(size::growth(&row, before, Some(head))) {
@@ -67,8 +67,8 @@ impl LevelMachine {
         }
         if let (Ok(true), Some((before, head))) = (&is_written, written) {
             self.record(&row, before, Some(head));
-            if self.changes.is_on() {
-                self.changes.put(head.created, head.version);
+            if self.past.changes.is_on() {
+                self.past.changes.put(head.created, head.version);
             }
         }
         self.row = row;

@@ -87,11 +87,11 @@ impl LevelMachine {
             Query::Hold => {
                 // Such pins are not replicated, so their quotas apply in every cluster format.
                 let (actor, max) = (self.users.actor(user)?, self.options.holds_max);
-                self.pins.pin_for_read(self.applied.0).hold(user, actor, max, self.expiry.expired_at())?;
+                self.past.pins.pin_for_read(self.applied.0).hold(user, actor, max, self.expiry.expired_at())?;
                 return reply(QueryReply::Held(Revision(self.applied.0)));
             }
             Query::Release(revision) => {
-                self.pins.unpin_for_client(revision.0, user);
+                self.past.pins.unpin_for_client(revision.0, user);
                 return reply(QueryReply::Released);
             }
         };
@@ -103,9 +103,13 @@ impl LevelMachine {
     fn read_revision(&self, at: Option<Revision>) -> crate::api::Result<Revision> {
         match at {
             None => Ok(Revision(self.applied.0)),
-            Some(revision) if self.pins.is_readable(revision.0) => Ok(revision),
+            Some(revision) if self.past.pins.is_readable(revision.0) => Ok(revision),
             Some(revision)
-                if self.history.span().is_some_and(|(floor, _)| (floor..=self.applied.0).contains(&revision.0)) =>
+                if self
+                    .past
+                    .history
+                    .span()
+                    .is_some_and(|(floor, _)| (floor..=self.applied.0).contains(&revision.0)) =>
             {
                 Ok(revision)
             }
@@ -115,15 +119,16 @@ impl LevelMachine {
 
     /// Returns the state that a read at `at` shows.
     pub(super) fn view(&self, at: Option<Revision>) -> View<'_> {
-        let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
-        let expired_at = at.map_or_else(|| self.expiry.expired_at(), |revision| self.pins.omitted_until(revision.0));
+        let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.past.pins });
+        let expired_at =
+            at.map_or_else(|| self.expiry.expired_at(), |revision| self.past.pins.omitted_until(revision.0));
         View { kv: &*self.kv, pinned, expired_at }
     }
 
     /// Returns the current revision if it has due keys, and the history or a replicated pin shows them. A listing must
     /// then show them too, because it may continue at that revision, or be repeated there.
     fn revision_with_due_keys(&self) -> Option<Revision> {
-        let is_kept = || self.history.is_enabled() || self.pins.is_replicated(self.applied.0);
+        let is_kept = || self.past.history.is_enabled() || self.past.pins.is_replicated(self.applied.0);
         (self.expiry.expired_at().is_some() && is_kept()).then_some(Revision(self.applied.0))
     }
 
@@ -143,20 +148,20 @@ impl LevelMachine {
         }
         let revision = self.read_revision(at)?;
         let value = match lookup {
-            ReadRequest::Count(range) if self.history.is_enabled() => {
+            ReadRequest::Count(range) if self.past.history.is_enabled() => {
                 let query = RangeQuery { revision: at, limit: 0, values: false, count: true, ..RangeQuery::new(range) };
                 let answer = |page: RangePage| ReadResponse::Count(page.count);
                 return Ok(self.begin_read(at, Task::Range(Box::new(self.range_read(query)?), answer))?);
             }
             ReadRequest::Count(range) => return Ok(self.begin_read(at, Task::count(range))?),
             ReadRequest::Range(mut query) => {
-                query.revision.map_or(Ok(()), |revision| self.history.check(revision, self.applied.0))?;
+                query.revision.map_or(Ok(()), |revision| self.past.history.check(revision, self.applied.0))?;
                 query.revision = query.revision.or(at).or_else(|| self.revision_with_due_keys());
                 let (at, read) = (query.revision, Box::new(self.range_read(*query)?));
                 return Ok(self.begin_read(at, Task::Range(read, ReadResponse::Range))?);
             }
             ReadRequest::Events(query) => ReadResponse::Events(self.events(&query)?),
-            ReadRequest::History => ReadResponse::History(self.history.status()),
+            ReadRequest::History => ReadResponse::History(self.past.history.status()),
             ReadRequest::Leases { from, limit } => {
                 let leases = self.expiry.leases.live_from(from.0, self.expiry.time());
                 let status = |(id, lease): (u64, &leases::Lease)| {

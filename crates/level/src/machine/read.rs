@@ -9,7 +9,7 @@ use coracle_storage::{KvStore, Result, ScanRange};
 use super::{
     head::StoredValue,
     layout::{self, RowScan, SCAN_BYTES, SCAN_ROWS},
-    pins::Pins,
+    past::pins::Pins,
 };
 use crate::api::KeyRange;
 
@@ -43,7 +43,7 @@ pub(super) struct PageLimits {
 
 /// State that a read shows. Only the machine's own thread may read the newest state.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a> {
+pub(crate) struct View<'a> {
     pub(super) kv: &'a dyn KvStore,
     /// Pinned revision, or `None` for the newest state.
     pub(super) pinned: Option<PinnedRevision<'a>>,
@@ -72,7 +72,7 @@ impl View<'_> {
 
 /// Work that a read may still do before it pauses.
 #[derive(Clone, Copy)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     pub(super) rows: usize,
     pub(super) bytes: usize,
 }

@@ -19,7 +19,7 @@ pub(super) struct Health {
     /// Index that a rebuild must reach before the state is published again.
     hidden_until: Option<Index>,
     /// Whether the changes that were published before the rebuild may be wrong.
-    is_history_suspect: bool,
+    are_changes_suspect: bool,
     /// Whether a comparison has found that the current state differs from the majority.
     pub(super) has_diverged: bool,
 }
@@ -60,7 +60,7 @@ impl LevelMachine {
     /// Returns a backup of the present state.
     pub(super) fn backup(&self) -> Box<dyn SnapshotSource> {
         // It lacks the history, because a restored cluster starts a new one.
-        let (pin, tables) = (self.pins.pin_for_snapshot(self.applied.0), self.table_rows());
+        let (pin, tables) = (self.past.pins.pin_for_snapshot(self.applied.0), self.table_rows());
         let source = snapshot::Source::new(self.kv.clone(), pin, self.format, tables, self.garbage.queued_rows());
         Box::new(Backup { source: Some(source), damage: self.health.damage.clone() })
     }
@@ -78,15 +78,15 @@ impl LevelMachine {
     /// Sets the data aside and continues with an empty state, which stays hidden until it has reached `required`.
     pub(super) fn start_rebuild(&mut self, reason: &str, required: Index) -> Result<()> {
         // If the store is fine, the rows themselves are wrong, perhaps for a long time.
-        self.health.is_history_suspect |= self.health.has_diverged || self.kv.check_health().is_ok();
+        self.health.are_changes_suspect |= self.health.has_diverged || self.kv.check_health().is_ok();
         self.health.hidden_until = Some(Index::MAX);
         std::mem::take(&mut self.health.damage).get_or_init(|| ("the state".to_owned(), reason.to_owned()));
-        self.changes.pause();
+        self.past.changes.pause();
         self.procedures.hide();
         // An empty user table would admit anonymous clients.
         self.users.feed().set_paused(true);
         // Readers on other threads check their pin after each read, so they never use the empty store.
-        self.pins.clear();
+        self.past.pins.clear();
         if !self.kv.set_aside(reason)? && self.kv.is_durable() {
             let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
             return Err(StorageError::Invalid(what.to_owned()));
@@ -111,8 +111,8 @@ impl LevelMachine {
         feed.set_paused(false);
         feed.set_format(self.format);
         self.users.publish_again();
-        let keeps_history = !std::mem::take(&mut self.health.is_history_suspect);
-        self.changes.resume((self.format >= format::UPDATES).then_some(self.applied.0), keeps_history);
+        let keeps_buffer = !std::mem::take(&mut self.health.are_changes_suspect);
+        self.past.changes.resume((self.format >= format::UPDATES).then_some(self.applied.0), keeps_buffer);
         self.publish_for_procedures();
     }
 }

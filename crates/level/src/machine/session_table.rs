@@ -12,6 +12,7 @@ use super::{
     format,
     map_store::{Map, MapStore},
     sessions::Sessions,
+    tables::Table,
 };
 use crate::api::{IdempotencyKey, SessionId, SessionLimits};
 
@@ -33,14 +34,16 @@ impl SessionTable {
     /// # Errors
     /// Fails if a row is corrupt.
     pub fn load(rows: BTreeMap<Bytes, Bytes>, tracks_changes: bool) -> Result<SessionTable> {
-        let sessions = Sessions::load(&MapStore::from(Map { rows, applied: None }))?;
+        let mut sessions = Sessions::default();
+        sessions.load(&MapStore::from(Map { rows, applied: None }))?;
         Ok(SessionTable::of(sessions, tracks_changes))
     }
 
     fn of(mut sessions: Sessions, tracks_changes: bool) -> SessionTable {
         // From this format on, a session always admits its oldest write, so large replies cannot block it.
-        sessions.set_format(format::ORDER);
-        SessionTable { sessions, batch: Batch::new(tracks_changes) }
+        let mut batch = Batch::new(tracks_changes);
+        sessions.set_format(format::ORDER, &mut batch);
+        SessionTable { sessions, batch }
     }
 
     /// Opens the session that the entry at `index` requests, and evicts others beyond the limit.
@@ -72,6 +75,6 @@ impl SessionTable {
 
     /// Returns all rows, which are the same on every replica.
     pub fn rows(&self) -> Page {
-        self.sessions.rows()
+        self.sessions.rows(format::ORDER).collect()
     }
 }

@@ -16,6 +16,7 @@ use crate::api::{
     Error, IdempotencyKey, SessionId, SessionLimits, UserId,
     limits::{SESSION_PENDING, SESSION_PENDING_BYTES, within},
 };
+use crate::machine::tables::{Origin, Row, Table};
 
 /// Maximum size of the replies that a session keeps in a cluster of format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
@@ -69,32 +70,6 @@ pub enum Admission {
 }
 
 impl Sessions {
-    /// Loads the table from the store.
-    pub(super) fn load(kv: &dyn KvStore) -> Result<Sessions> {
-        let (mut sessions, mut uses) = (Sessions::default(), BTreeSet::new());
-        for row in RowScan::new(kv, layout::all(layout::SESSION)) {
-            let (row, bytes) = row?;
-            let id = layout::parse_session(&row)?;
-            let stored = SessionRow::decode(&row, &bytes)?;
-            if !uses.insert(stored.last_used) {
-                return Err(layout::damaged(&row, "another session was last used by the same entry"));
-            }
-            sessions.insert(id, Session::new(stored, None));
-        }
-        for row in [layout::REPLY, replies::SHARED_ROW].into_iter().flat_map(|kind| RowScan::new(kv, layout::all(kind)))
-        {
-            let (row, bytes) = row?;
-            let (id, sequence) = replies::parse_key(&row)?;
-            let session = sessions.table.get_mut(&id).ok_or_else(|| layout::damaged(&row, "its session is missing"))?;
-            session.replies.load(&row, sequence, bytes, session.floor)?;
-        }
-        Ok(sessions)
-    }
-
-    pub(super) fn set_format(&mut self, format: u32) {
-        self.format = format;
-    }
-
     /// Opens the session that the entry at `index` requests. Each owner has the limit to itself, and at the limit loses
     /// its least recently used session.
     pub(super) fn open(&mut self, index: u64, limits: SessionLimits, owner: Option<UserId>, batch: &mut Batch) {
@@ -261,27 +236,6 @@ impl Sessions {
         !self.dirty.is_empty()
     }
 
-    /// Adds the rows of changed sessions to the batch.
-    pub(super) fn write(&mut self, batch: &mut Batch) {
-        for id in std::mem::take(&mut self.dirty) {
-            if let Some(session) = self.table.get_mut(&id) {
-                session.replies.write(id, batch);
-                batch.set(layout::session_key(id), Some(session.row().encode()));
-            }
-        }
-    }
-
-    /// Returns the table as rows of the store.
-    pub(super) fn rows(&self) -> Page {
-        let mut rows = Page::new();
-        for (&id, session) in &self.table {
-            rows.push((layout::session_key(id), session.row().encode()));
-            rows.extend(session.replies.rows(id));
-            rows.extend(session.owner.map(|owner| owners::row(id, owner)));
-        }
-        rows
-    }
-
     /// Returns the reply that a session keeps for a write.
     pub(super) fn reply(&self, id: u64, sequence: u64) -> Option<&[u8]> {
         self.table.get(&id)?.replies.get(sequence)
@@ -293,6 +247,69 @@ impl Sessions {
 
     pub(super) fn contains(&self, id: u64) -> bool {
         self.table.contains_key(&id)
+    }
+}
+
+impl Table for Sessions {
+    const KINDS: &[u8] = &[layout::SESSION, layout::REPLY];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        let (mut sessions, mut uses) = (Sessions::default(), BTreeSet::new());
+        for row in RowScan::new(kv, layout::all(layout::SESSION)) {
+            let (row, bytes) = row?;
+            let id = layout::parse_session(&row)?;
+            let stored = SessionRow::decode(&row, &bytes)?;
+            if !uses.insert(stored.last_used) {
+                return Err(layout::damaged(&row, "another session was last used by the same entry"));
+            }
+            sessions.insert(id, Session::new(stored, None));
+        }
+        for row in [layout::REPLY, replies::SHARED_ROW].into_iter().flat_map(|kind| RowScan::new(kv, layout::all(kind)))
+        {
+            let (row, bytes) = row?;
+            let (id, sequence) = replies::parse_key(&row)?;
+            let session = sessions.table.get_mut(&id).ok_or_else(|| layout::damaged(&row, "its session is missing"))?;
+            session.replies.load(&row, sequence, bytes, session.floor)?;
+        }
+        *self = sessions;
+        Ok(())
+    }
+
+    fn write(&mut self, batch: &mut Batch) {
+        for id in std::mem::take(&mut self.dirty) {
+            if let Some(session) = self.table.get_mut(&id) {
+                session.replies.write(id, batch);
+                batch.set(layout::session_key(id), Some(session.row().encode()));
+            }
+        }
+    }
+
+    fn set_format(&mut self, format: u32, _: &mut Batch) {
+        self.format = format;
+    }
+
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        let mut rows = Page::new();
+        for (&id, session) in &self.table {
+            rows.push((layout::session_key(id), session.row().encode()));
+            rows.extend(session.replies.rows(id));
+            rows.extend(session.owner.map(|owner| owners::row(id, owner)));
+        }
+        rows.into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [layout::SESSION, ..] => {
+                let (id, last_used) = (layout::parse_session(row)?, SessionRow::decode(row, value)?.last_used);
+                id <= last_used && last_used <= snapshot.revision
+            }
+            [layout::REPLY, ..] => {
+                layout::parse_reply(row)?;
+                layout::ReplyRow::decode(row, value.clone())?.index <= snapshot.revision
+            }
+            _ => return Ok(None),
+        }))
     }
 }
 

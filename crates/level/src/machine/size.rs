@@ -23,6 +23,7 @@ use super::{
     layout::{self, RowScan},
     transaction::Changes,
 };
+use crate::machine::tables::{Origin, Row, Table};
 use crate::{api::Error, machine::command};
 
 /// Key of the row, and its kind.
@@ -75,13 +76,13 @@ pub(super) struct Size {
     is_dirty: bool,
 }
 
-impl Size {
-    pub(super) fn load(kv: &dyn KvStore) -> Result<Size> {
-        let uncounted = Some(Bytes::from_static(&[layout::DATA]));
-        let unknown = Size { bytes: 0, quota: NO_QUOTA, uncounted, is_dirty: false };
-        kv.get(&[SIZE])?.map_or(Ok(unknown), |value| Size::decode(&value))
+impl Default for Size {
+    fn default() -> Size {
+        Size { bytes: 0, quota: NO_QUOTA, uncounted: Some(Bytes::from_static(&[layout::DATA])), is_dirty: false }
     }
+}
 
+impl Size {
     pub(super) fn decode(value: &[u8]) -> Result<Size> {
         let mut rest = layout::after_version(&[SIZE], value, 16)?;
         let (bytes, quota) = (rest.get_u64(), rest.get_u64());
@@ -141,15 +142,34 @@ impl Size {
         }
         Err(Error::QuotaExceeded { quota: self.quota, size: self.bytes.saturating_add_signed(growth) })
     }
+}
 
-    /// Adds the row to the batch if it has changed.
-    pub(super) fn write(&mut self, batch: &mut Batch) {
+impl Table for Size {
+    const KINDS: &[u8] = &[SIZE];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        *self = kv.get(&[SIZE])?.map(|value| Size::decode(&value)).transpose()?.unwrap_or_default();
+        Ok(())
+    }
+
+    fn write(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_dirty) {
             batch.set_table(|| {
                 let (row, value) = self.row();
                 (row, Some(value))
             });
         }
+    }
+
+    fn rows(&self, format: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        (format >= format::QUOTA).then(|| self.row()).into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [SIZE] => snapshot.since(format::QUOTA, row, Size::decode(value).map(|_| true)?)?,
+            _ => return Ok(None),
+        }))
     }
 }
 

@@ -21,15 +21,13 @@ use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotReader, Snapshot
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
-    compare, deletions, expiry, format,
-    garbage::{self, QueuedRows},
+    collections::garbage::QueuedRows,
+    format,
     head::{EXPIRING, StoredValue, ValueHead},
-    history, key_counts,
     layout::{self, SCAN_BYTES, SCAN_ROWS},
-    leases, owners,
-    pins::{self, SnapshotPin},
+    past::{history, pins::SnapshotPin},
     read::{self, PageLimits, PinnedRevision},
-    size, users,
+    tables::{self, Origin},
 };
 use crate::api::KeyRange;
 
@@ -369,26 +367,13 @@ impl<'a, 'b> Reader<'a, 'b> {
             }
             check_row(&key, &value, self.revision, self.format)?;
             self.check_order(&key)?;
-            self.check_format(&key, &value)?;
+            if key[..] == [format::ROW] {
+                self.format = format::decode(&value)?;
+            }
             page.push((key, value));
         }
         self.rows += page.len() as u64;
         Ok(page)
-    }
-
-    /// Checks that the state's cluster format has this kind of row.
-    fn check_format(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
-        let required = match row {
-            [format::ROW] => return format::decode(value).map(|format| self.format = format),
-            [size::SIZE | expiry::SUMMARY | compare::COMPARISON] => format::QUOTA,
-            [garbage::QUEUE | key_counts::KEY_COUNTS] => format::PROCEDURES,
-            [history::EXTENT | leases::LEASE_OWNER, ..] => format::HISTORY,
-            _ => return Ok(()),
-        };
-        if self.format < required {
-            return Err(layout::damaged(row, "row type not allowed in the snapshot's cluster format"));
-        }
-        Ok(())
     }
 
     /// Checks that each key has a single current value. Otherwise a key could expire by the deadline of another value.
@@ -447,46 +432,22 @@ fn is_in_first_version(key: &[u8], value: &[u8]) -> bool {
     }
 }
 
-/// Checks that the state at `revision` can have such a row.
-fn check_row(key: &Bytes, value: &Bytes, revision: u64, format: u32) -> Result<()> {
+/// Checks that the state at `revision` can contain a row.
+fn check_row(row: &[u8], value: &Bytes, revision: u64, format: u32) -> Result<()> {
     let is_value = |replaced: u64| {
-        let (head, _) = ValueHead::decode(key, value)?;
-        Ok::<_, StorageError>(head.created <= head.modified && head.modified.0 < replaced)
+        ValueHead::decode(row, value).map(|(head, _)| head.created <= head.modified && head.modified.0 < replaced)
     };
-    let is_possible = match key.first() {
-        Some(&layout::DATA) => is_value(revision.saturating_add(1))?,
-        Some(&layout::HISTORY) => {
-            let (_, replaced) = layout::parse_history(key)?;
+    let is_consistent = match row {
+        [layout::DATA, ..] => is_value(revision.saturating_add(1))?,
+        [layout::HISTORY, ..] => {
+            let (_, replaced) = layout::parse_history(row)?;
             is_value(replaced)? && replaced <= revision
         }
-        Some(&layout::SESSION) => {
-            let id = layout::parse_session(key)?;
-            let last_used = layout::SessionRow::decode(key, value)?.last_used;
-            id <= last_used && last_used <= revision
-        }
-        Some(&layout::REPLY) => {
-            layout::parse_reply(key)?;
-            layout::ReplyRow::decode(key, value.clone())?.index <= revision
-        }
-        Some(&pins::PIN) => pins::parse(key, value)?.0 <= revision,
-        Some(&leases::LEASE) => leases::parse(key, value)?.0 <= revision || format >= format::HISTORY,
-        Some(&leases::LEASE_OWNER) => owners::parse(key, value).map(|_| true)?,
-        Some(&history::CHANGE) => history::parse_change(key, value)?.0.revision.0 <= revision,
-        Some(&history::EXTENT) => history::is_possible(key, value, revision)?,
-        Some(&deletions::DELETION) => deletions::revision_in(key, value)? <= revision,
-        Some(&users::USER) => users::parse_user(key, value)?.1.id.0 <= revision,
-        Some(&owners::OWNER) => owners::parse(key, value)?.0 <= revision,
-        Some(&compare::COMPARISON) if key.len() == 1 => compare::parse(value)?.newest_round() <= revision,
-        Some(&expiry::TIME) if key.len() == 1 => expiry::decode_time(value).map(|_| true)?,
-        Some(&expiry::SUMMARY) if key.len() == 1 => expiry::Summary::decode(value).map(|_| true)?,
-        Some(&format::ROW) if key.len() == 1 => format::decode(value).map(|_| true)?,
-        Some(&size::SIZE) if key.len() == 1 => size::Size::decode(value).map(|_| true)?,
-        Some(&garbage::ENDED) => garbage::parse(key, value).map(|_| true)?,
-        Some(&garbage::QUEUE) if key.len() == 1 => garbage::Queue::decode(value).map(|_| true)?,
-        Some(&key_counts::KEY_COUNTS) if key.len() == 1 => key_counts::KeyCounts::decode(value).map(|_| true)?,
-        _ => return Err(layout::damaged(key, "row type not allowed in a snapshot")),
+        [format::ROW] => format::decode(value).map(|_| true)?,
+        _ => tables::check(row, value, Origin { revision, format })?
+            .ok_or_else(|| layout::damaged(row, "row type not allowed in a snapshot"))?,
     };
-    if is_possible { Ok(()) } else { Err(layout::damaged(key, "its revisions are inconsistent with the snapshot")) }
+    if is_consistent { Ok(()) } else { Err(layout::damaged(row, "its revisions are inconsistent with the snapshot")) }
 }
 
 fn read_error(error: std::io::Error) -> StorageError {

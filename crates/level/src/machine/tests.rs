@@ -210,7 +210,7 @@ fn history_without_pins_is_deleted() {
     for _ in 0..10 {
         commit(&mut machine, vec![]).unwrap();
     }
-    assert_eq!(machine.sweep.rows(), 0);
+    assert_eq!(machine.past.sweep.rows(), 0);
     let rows = store.read().rows.keys().filter(|row| row.starts_with(b"h")).count();
     assert_eq!(rows, 0);
 }

@@ -11,17 +11,14 @@ use super::{
     head::{KeyExpiry, StoredValue, ValueHead},
     layout,
 };
-use crate::{
-    api::{Error, KeyRange, Revision},
-    machine::command::OpRef,
-};
+use crate::api::{Error, KeyRange, Revision};
 
 /// Maximum number of a key's bytes in an error.
 const SHOWN_KEY_BYTES: usize = 64;
 
 /// Reason for a transaction without effect.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The store failed, which stops the replica.
     Storage(StorageError),
     /// The transaction cannot be executed. Every replica returns the same error.
@@ -50,7 +47,7 @@ pub(super) fn separate<T>(result: std::result::Result<T, Failure>) -> Result<cra
 }
 
 /// Transaction in progress, which changes nothing outside until it has succeeded.
-pub(super) struct Transaction<'a> {
+pub(crate) struct Transaction<'a> {
     kv: &'a dyn KvStore,
     batch: &'a Batch,
     revision: Revision,
@@ -98,17 +95,9 @@ impl<'a> Transaction<'a> {
         self.changes
     }
 
-    /// Executes operations. Returns the new value of each increment.
-    pub(super) fn run(&mut self, ops: &[OpRef<'_>]) -> std::result::Result<Vec<i64>, Failure> {
-        let mut integers = Vec::new();
-        for op in ops {
-            match *op {
-                OpRef::Put { key, value } => self.put(key, value, KeyExpiry::Never)?,
-                OpRef::Delete { key } => drop(self.delete(key)?),
-                OpRef::Increment { key, by } => integers.push(self.increment(key, by)?),
-            }
-        }
-        Ok(integers)
+    /// Drops all changes so far.
+    pub(super) fn discard(&mut self) {
+        self.changes = Changes::default();
     }
 
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], expiry: KeyExpiry) -> Result<()> {

@@ -7,22 +7,19 @@ use coracle_storage::Result;
 
 use super::{
     LevelMachine,
+    collections::first_layout,
     commit::Cause,
     expiry::{EXPIRED_STEP, Expiry},
-    first_layout, format,
+    format,
     head::{StoredValue, ValueHead},
     layout::{self, FIRST_SCAN_ROWS},
-    transaction::{self, Changes, Failure, Transaction, separate},
+    transaction::{self, Failure, Transaction},
 };
-use crate::{
-    api::{
-        Condition, Error, IdempotencyKey, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest,
-        WriteResponse,
-        history::{KEY_NOT_FOUND, LEASE_EXISTS},
-        limits::within,
-        procedure::Notice,
-    },
-    machine::command,
+use crate::api::{
+    Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
+    history::{KEY_NOT_FOUND, LEASE_EXISTS},
+    limits::within,
+    procedure::Notice,
 };
 
 /// Maximum number of keys that the conditions of a transaction read in ranges.
@@ -30,12 +27,9 @@ pub(super) const CHECKED_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys that a transaction clears.
 pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
 
-/// An update with its idempotency key, or the reason why it does not decode.
-pub(super) type DecodedUpdate = crate::api::Result<(WriteRequest, Option<IdempotencyKey>)>;
-
 /// Work done by a transaction's steps so far, checked against its limits.
 #[derive(Default)]
-pub(super) struct Totals {
+pub(crate) struct Totals {
     cleared_keys: usize,
     returned_bytes: usize,
     /// The keys that range steps and nested conditions have read.
@@ -103,45 +97,6 @@ impl Checked {
 }
 
 impl LevelMachine {
-    /// Executes the update in the entry at `index`. Returns the encoded reply.
-    pub(super) fn execute_update(&mut self, index: u64, decoded: DecodedUpdate) -> Result<Bytes> {
-        // Replicas with an older version do nothing with the command either.
-        if self.format < format::UPDATES {
-            return Ok(command::encode_updated(&Err(command::unsupported())));
-        }
-        let (update, once) = match decoded {
-            Ok((update, _)) if self.format < format::COLLECTIONS && format::needs_collections(&update) => {
-                return Ok(command::encode_updated(&Err(format::unsupported("steps for collections"))));
-            }
-            Ok((update, _)) if self.format < format::PROCEDURES && format::needs_procedures(&update) => {
-                let why = format!("procedures require cluster format {}; upgrade all members", format::PROCEDURES);
-                return Ok(command::encode_updated(&Err(Error::Unsupported(why))));
-            }
-            Ok((update, _)) if self.format < format::HISTORY && format::needs_history(&update) => {
-                let why = format!("the request requires cluster format {}; upgrade all members", format::HISTORY);
-                return Ok(command::encode_updated(&Err(Error::Unsupported(why))));
-            }
-            Ok(decoded) => decoded,
-            Err(error) => return Ok(command::encode_updated(&Err(error))),
-        };
-        if reads_ranges(&update) || self.renewal_reads_keys(&update) {
-            self.write_pending()?;
-        }
-        if let WriteRequest::Effects(effects) = &update {
-            return self.execute_effects(index, &update, effects, once);
-        }
-        let execute = |machine: &mut LevelMachine| {
-            let updated = separate(machine.update(index, &update))?;
-            Ok(command::encode_updated(&updated))
-        };
-        match once {
-            // The size of the reply is not known in advance. The last reply that a session accepts may exceed its
-            // limit.
-            Some(once) => self.execute_once(index, once, 0, execute, |error| command::encode_updated(&Err(error))),
-            None => execute(self),
-        }
-    }
-
     pub(super) fn update(&mut self, index: u64, update: &WriteRequest) -> std::result::Result<WriteResponse, Failure> {
         Limits::CEILING.check_update(update)?;
         self.check_owners(update)?;
@@ -152,8 +107,8 @@ impl LevelMachine {
             WriteRequest::Grant(ttl) | WriteRequest::GrantWithId(LeaseId(0), ttl) => self.grant(index, None, *ttl)?,
             WriteRequest::GrantWithId(id, ttl) => self.grant(index, Some(id.0), *ttl)?,
             WriteRequest::History(command) => {
-                self.change_history(index, *command)?;
-                WriteResponse::History(self.history.status())
+                self.past.change_history(index, *command, &mut self.batch)?;
+                WriteResponse::History(self.past.history.status())
             }
             WriteRequest::KeepAlive(leases) => {
                 WriteResponse::KeptAlive(leases.iter().map(|lease| self.keep_alive(*lease)).collect::<Result<_>>()?)
@@ -163,7 +118,7 @@ impl LevelMachine {
                 WriteResponse::Pinned(self.pin_replicated(index, *hold, *revision)?)
             }
             WriteRequest::Unpin(revision) => {
-                self.pins.unpin(revision.0, &mut self.batch);
+                self.past.pins.unpin(revision.0, &mut self.batch);
                 WriteResponse::Unpinned
             }
             WriteRequest::Effects(effects) => self.apply_effects(index, effects)?,
@@ -172,6 +127,26 @@ impl LevelMachine {
                 WriteResponse::Signaled
             }
         })
+    }
+
+    /// Returns whether an update reads ranges of rows in the store, which then needs all changes of earlier entries.
+    pub(super) fn reads_ranges(&self, update: &WriteRequest) -> bool {
+        match update {
+            WriteRequest::Transaction(transaction) => {
+                let mut steps = transaction.then.iter().chain(&transaction.otherwise);
+                let is_range = |step: &Step| {
+                    if let Step::Range(query) = step {
+                        return !query.range.is_empty()
+                            && (query.revision.is_some() || query.range.single_key().is_none());
+                    }
+                    let is_of_collection = matches!(step, Step::Create { .. } | Step::DeleteEmpty { .. });
+                    is_of_collection || matches!(step, Step::Clear { .. } | Step::Trim { .. } | Step::Unrank { .. })
+                };
+                steps.any(is_range) || transaction.all_conditions().any(reads_range)
+            }
+            WriteRequest::Effects(effects) => effects.conditions.iter().any(reads_range),
+            update => matches!(update, WriteRequest::Revoke(_)) || self.renewal_reads_keys(update),
+        }
     }
 
     fn grant(&mut self, index: u64, chosen: Option<u64>, ttl: Duration) -> crate::api::Result<WriteResponse> {
@@ -192,11 +167,11 @@ impl LevelMachine {
     ) -> crate::api::Result<Revision> {
         let revision = match revision {
             None => Revision(index),
-            Some(revision) if self.pins.is_replicated(revision.0) => revision,
+            Some(revision) if self.past.pins.is_replicated(revision.0) => revision,
             Some(revision) => return Err(Error::SnapshotGone(revision)),
         };
-        self.pins.pin_until(revision.0, self.expiry.deadline(hold), self.actor, &mut self.batch)?;
-        self.is_any_pinned = true;
+        self.past.pins.pin_until(revision.0, self.expiry.deadline(hold), self.actor, &mut self.batch)?;
+        self.past.is_any_pinned = true;
         Ok(revision)
     }
 
@@ -206,19 +181,36 @@ impl LevelMachine {
         transaction: &crate::api::Transaction,
     ) -> std::result::Result<Outcome, Failure> {
         if self.format >= format::PROCEDURES {
-            first_layout::check_transaction(transaction)?;
+            first_layout::check(transaction.then.iter().chain(&transaction.otherwise))?;
         }
         let (held, expired) = self.check_conditions(&transaction.conditions)?;
         let steps = if held { &transaction.then } else { &transaction.otherwise };
-        let (results, changes) = self.run_steps(index, &expired, steps)?;
-        self.expiry.check_room(&changes, self.actor)?;
-        self.size.check(&changes)?;
         let clears = steps.iter().any(|step| {
             matches!(step, Step::Clear { .. } | Step::Create { .. } | Step::Trim { .. } | Step::Unrank { .. })
         });
-        let is_changed = self.commit(index, changes, if clears { Cause::Ranges } else { Cause::Steps })?;
-        let revision = Revision(if is_changed { index } else { index - 1 });
+        let cause = if clears { Cause::Ranges } else { Cause::Steps };
+        let (results, revision) = self.transact(index, cause, |machine, transaction| {
+            expired.iter().try_for_each(|key| transaction.delete(key).map(drop))?;
+            machine.run_steps(index, transaction, steps)
+        })?;
         Ok(Outcome { revision, held, results })
+    }
+
+    /// Calls `run` with a new transaction, and commits it unless that fails or exceeds a limit. Returns the result,
+    /// and the entry's revision, or the previous one if no key has changed.
+    pub(super) fn transact<T>(
+        &mut self,
+        index: u64,
+        cause: Cause,
+        run: impl FnOnce(&LevelMachine, &mut Transaction<'_>) -> std::result::Result<T, Failure>,
+    ) -> std::result::Result<(T, Revision), Failure> {
+        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
+        let result = run(self, &mut transaction)?;
+        let changes = transaction.into_changes();
+        self.expiry.check_room(&changes, self.actor)?;
+        self.size.check(&changes)?;
+        let is_changed = self.commit(index, changes, cause)?;
+        Ok((result, Revision(if is_changed { index } else { index - 1 })))
     }
 
     /// Returns whether all conditions hold, and the expired keys that the entry must delete.
@@ -251,7 +243,7 @@ impl LevelMachine {
                 self.compare_keys((range, *relation, operand), &mut checked.keys)?
             }
             Condition::Unchanged(range, revision) => {
-                self.deletions.is_none_after(revision.0, range)
+                self.past.deletions.is_none_after(revision.0, range)
                     && match range.single_key() {
                         Some(key) => self.stored(key, |found| {
                             found.is_none_or(|(head, _)| checked.is_unchanged(key, head, *revision, &self.expiry))
@@ -292,15 +284,13 @@ impl LevelMachine {
         Ok(is_unchanged)
     }
 
-    /// Deletes the `expired` keys and executes steps, without changing the state. Returns their results and changes.
-    fn run_steps(
+    /// Executes steps in a transaction, and returns their results.
+    pub(super) fn run_steps(
         &self,
         index: u64,
-        expired: &[Bytes],
+        transaction: &mut Transaction<'_>,
         steps: &[Step],
-    ) -> std::result::Result<(Vec<StepResult>, Changes), Failure> {
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
-        expired.iter().try_for_each(|key| transaction.delete(key).map(drop))?;
+    ) -> std::result::Result<Vec<StepResult>, Failure> {
         let mut results = Vec::with_capacity(steps.len());
         let mut totals = Totals::default();
         // Elements that belong to no collection, because the last `Create` found a different value.
@@ -317,7 +307,7 @@ impl LevelMachine {
                 results.push(StepResult::Done);
                 continue;
             }
-            let result = self.run_step(index, &mut transaction, step, &mut totals)?;
+            let result = self.run_step(index, transaction, step, &mut totals)?;
             if let Step::If { then, otherwise, .. } = step {
                 let middle = next.saturating_add(*then as usize);
                 match result {
@@ -330,7 +320,7 @@ impl LevelMachine {
             }
             results.push(result);
         }
-        Ok((results, transaction.into_changes()))
+        Ok(results)
     }
 
     /// Changes a key's expiry. Returns whether the key exists.
@@ -402,25 +392,6 @@ impl LevelMachine {
                 StepResult::Branch(conditions.iter().try_fold(true, holds)? && totals.checked.expired.is_empty())
             }
         })
-    }
-}
-
-/// Returns whether an update reads ranges of rows in the store, which then needs all changes of earlier entries.
-fn reads_ranges(update: &WriteRequest) -> bool {
-    match update {
-        WriteRequest::Transaction(transaction) => {
-            let mut steps = transaction.then.iter().chain(&transaction.otherwise);
-            let is_range = |step: &Step| {
-                if let Step::Range(query) = step {
-                    return !query.range.is_empty() && (query.revision.is_some() || query.range.single_key().is_none());
-                }
-                let is_of_collection = matches!(step, Step::Create { .. } | Step::DeleteEmpty { .. });
-                is_of_collection || matches!(step, Step::Clear { .. } | Step::Trim { .. } | Step::Unrank { .. })
-            };
-            steps.any(is_range) || transaction.all_conditions().any(reads_range)
-        }
-        WriteRequest::Effects(effects) => effects.conditions.iter().any(reads_range),
-        update => matches!(update, WriteRequest::Revoke(_)),
     }
 }
 

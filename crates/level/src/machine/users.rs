@@ -21,17 +21,18 @@ use super::{
     format,
     layout::{self, RowScan, VERSION, damaged},
     owners::{self, Actor, OWNER},
-    updates::DecodedUpdate,
+    past::Past,
 };
+use crate::machine::tables::{Origin, Row, Table};
 use crate::{
     api::{
-        Error, Expiry, IdempotencyKey, Limits, PasswordChange, User, UserChange, UserCommand, UserId, UserRole,
+        Error, Expiry, IdempotencyKey, Limits, PasswordChange, Step, User, UserChange, UserCommand, UserId, UserRole,
         UserTable, WriteRequest,
         limits::{expiries, within},
     },
     machine::{
         UserFeed,
-        command::{self, Command, decode_command, encode_administered},
+        command::{self, Request, encode_administered},
     },
 };
 
@@ -61,22 +62,6 @@ pub(super) struct Users {
 }
 
 impl Users {
-    /// Loads the tables from the store, and publishes the users.
-    pub(super) fn load(kv: &dyn KvStore, feed: UserFeed) -> Result<Users> {
-        let mut table = UserTable::new();
-        for row in RowScan::new(kv, layout::all(USER)) {
-            let (row, bytes) = row?;
-            let (name, user) = parse_user(&row, &bytes)?;
-            table.insert(name, Arc::new(user));
-        }
-        let owners = RowScan::new(kv, layout::all(OWNER));
-        let owners = owners.map(|row| row.and_then(|(row, bytes)| owners::parse(&row, &bytes)));
-        let mut users = Users { owners: owners.collect::<Result<_>>()?, feed, ..Users::default() };
-        users.set_table(table);
-        users.publish();
-        Ok(users)
-    }
-
     pub(super) fn feed(&self) -> UserFeed {
         self.feed.clone()
     }
@@ -211,12 +196,42 @@ impl Users {
         within("user_hash_bytes_max", HASH_BYTES_MAX, longest)?;
         Ok(user)
     }
+}
 
-    /// Returns the tables as rows of the store.
-    pub(super) fn rows(&self) -> Page {
+impl Table for Users {
+    const KINDS: &[u8] = &[USER, OWNER];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        let mut table = UserTable::new();
+        for row in RowScan::new(kv, layout::all(USER)) {
+            let (row, bytes) = row?;
+            let (name, user) = parse_user(&row, &bytes)?;
+            table.insert(name, Arc::new(user));
+        }
+        let owners = RowScan::new(kv, layout::all(OWNER));
+        let owners = owners.map(|row| row.and_then(|(row, bytes)| owners::parse(&row, &bytes)));
+        self.owners = owners.collect::<Result<_>>()?;
+        self.set_table(table);
+        self.publish();
+        Ok(())
+    }
+
+    fn set_format(&mut self, format: u32, _: &mut Batch) {
+        self.feed.set_format(format);
+    }
+
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
         let users = self.table.iter().map(|(name, user)| (user_key(name), encode_user(user)));
         let owners = self.owners.iter().map(|(id, owner)| owners::row(*id, *owner));
-        users.chain(owners).collect()
+        users.chain(owners).collect::<Page>().into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [USER, ..] => parse_user(row, value)?.1.id.0 <= snapshot.revision,
+            [OWNER, ..] => owners::parse(row, value)?.0 <= snapshot.revision,
+            _ => return Ok(None),
+        }))
     }
 }
 
@@ -245,13 +260,11 @@ impl LevelMachine {
     }
 
     /// Checks that a user may execute the command in the entry at `index`, and sets the actor for its execution.
-    /// `update` is the decoded command if it is an update.
     pub(super) fn admit(
         &mut self,
         index: u64,
         user: Option<UserId>,
-        command: &[u8],
-        update: Option<&DecodedUpdate>,
+        request: &crate::api::Result<Request>,
     ) -> crate::api::Result<()> {
         (self.actor, self.author) = (Actor::Anyone, user.unwrap_or(UserId::ANYONE));
         let Some(id) = user else {
@@ -271,28 +284,19 @@ impl LevelMachine {
         }
         let Actor::Limited(_) = actor else { return Ok(()) };
         let user = &self.users.by_id[&id];
-        let creates = match update {
-            Some(Ok((update, once))) => self.check_update(user, update, *once)?,
-            Some(Err(error)) => return Err(error.clone()),
-            None => self.check(user, command)?,
+        let creates = match request.as_ref().map_err(Error::clone)? {
+            Request::Update(update, once) => self.check_update(user, update, *once)?,
+            Request::Plain(steps, once) => {
+                steps.iter().filter_map(Step::written_key).try_for_each(|key| user.check_key(key, true))?;
+                self.check_session(user, *once).map(|()| false)?
+            }
+            Request::OpenSession(_) => user.check_writer().map(|()| true)?,
+            Request::CloseSession(session) => self.check_owner(user, session.0).map(|()| false)?,
         };
         if creates && self.format < format::OWNERS {
             self.add_owner(index, id);
         }
         Ok(())
-    }
-
-    /// Checks a command of the first version. Returns whether it creates something.
-    fn check(&self, user: &User, command: &[u8]) -> crate::api::Result<bool> {
-        match decode_command(command)? {
-            Command::Txn { txn, once } => {
-                user.check_txn(&txn)?;
-                self.check_session(user, once)?;
-                Ok(false)
-            }
-            Command::OpenSession { .. } => user.check_writer().map(|()| true),
-            Command::CloseSession { session } => self.check_owner(user, session.0).map(|()| false),
-        }
     }
 
     /// Checks an update. Returns whether it creates something.
@@ -342,7 +346,7 @@ impl LevelMachine {
         }
         let exists = self.sessions.contains(id)
             || self.expiry.leases.live(id, self.expiry.time()).is_some()
-            || self.pins.is_replicated(id);
+            || self.past.pins.is_replicated(id);
         if exists && self.users.owners.get(&id) != Some(&user.id) {
             return Err(Error::PermissionDenied("another user has created this".to_owned()));
         }
@@ -351,7 +355,7 @@ impl LevelMachine {
 
     /// Records the owner of what the entry at `index` creates, in format 3.
     fn add_owner(&mut self, index: u64, owner: UserId) {
-        let LevelMachine { users, sessions, expiry, pins, batch, .. } = self;
+        let LevelMachine { users, sessions, expiry, past: Past { pins, .. }, batch, .. } = self;
         let table = &mut users.owners;
         // Replicas must remove the same rows at the same entry, so this depends on the replicated state alone.
         if table.len() > ENDED_KEPT + 2 * (sessions.len() + expiry.leases.len()) {

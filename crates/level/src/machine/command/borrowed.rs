@@ -36,16 +36,6 @@ pub(crate) enum OpRef<'a> {
     Increment { key: &'a [u8], by: i64 },
 }
 
-impl OpRef<'_> {
-    /// Returns the key and the length of the value.
-    pub(crate) fn field(&self) -> (&[u8], usize) {
-        match self {
-            OpRef::Put { key, value } => (key, value.len()),
-            OpRef::Delete { key } | OpRef::Increment { key, .. } => (key, 0),
-        }
-    }
-}
-
 /// Decodes a command without copying its keys and values.
 pub(crate) fn read_command(bytes: &[u8]) -> Result<CommandRef<'_>> {
     decode(VERSION, "command", bytes)

@@ -15,14 +15,17 @@ use crate::api::{
 mod borrowed;
 mod call;
 mod order;
+mod request;
 mod space;
 mod update;
 mod user;
 
-pub(crate) use borrowed::{CommandRef, OpRef, ValueRef, encode_value, read_command, read_key, read_put};
+use borrowed::{CommandRef, OpRef};
+pub(crate) use borrowed::{ValueRef, encode_value, read_command, read_key, read_put};
 pub use call::{Decode, EncodedCall, encode_call};
 pub use order::encode_ordered;
 pub(crate) use order::split_previous;
+pub(crate) use request::{Request, decode_request};
 pub(crate) use space::{decode_quota, is_quota};
 pub use space::{encode_quota, may_grow};
 pub(crate) use update::{Outline, is_update, outline, unsupported};

@@ -8,19 +8,15 @@ use super::{
     BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
     split_user,
 };
-use crate::api::{
-    Effect, Result, Step, WriteRequest,
-    collection::{CollectionHead, is_client_key},
+use crate::{
+    api::{Result, Step, WriteRequest},
+    machine::collections::effects_may_grow,
 };
 
 /// First byte of the command.
 const QUOTA: u8 = 7;
 /// Maximum length of a value that counts as bookkeeping for a removal, such as a collection's new length.
 const BOOKKEEPING_BYTES_MAX: usize = 32;
-/// Maximum length of a head or an index row that a procedure rewrites when it removes elements.
-const INDEX_BYTES_MAX: usize = 8 << 10;
-/// Number of such rows that a procedure may rewrite beyond one for each row that it removes.
-const INDEX_ROWS_MAX: usize = 8;
 
 /// Encodes a command that sets the quota on the data size, or removes it.
 /// [`decode_administered`](crate::wire::decode_administered) decodes the reply.
@@ -82,25 +78,6 @@ fn steps_may_grow(steps: &[Step]) -> bool {
         }
     }
     short_puts > removals
-}
-
-/// A procedure that removes elements also rewrites their collection's head and some index rows. Storing a string, or
-/// writing without removing anything, is growth.
-fn effects_may_grow(writes: &[(Bytes, Effect)]) -> bool {
-    let (mut removals, mut puts) = (0, 0);
-    for (key, effect) in writes {
-        match effect {
-            Effect::Expire(_) => {}
-            Effect::Delete | Effect::Release => removals += 1,
-            Effect::Put(value, _) => {
-                if value.len() > INDEX_BYTES_MAX || (is_client_key(key) && CollectionHead::parse(value).is_none()) {
-                    return true;
-                }
-                puts += 1;
-            }
-        }
-    }
-    puts > 0 && (removals == 0 || puts > removals + INDEX_ROWS_MAX)
 }
 
 #[cfg(test)]

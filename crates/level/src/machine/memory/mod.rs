@@ -183,7 +183,7 @@ impl backend::Backend for MemoryKv {
             let changes = kv.lock().machine.changes().watch(spec);
             Box::pin(ExpiringWatch::new(changes, &kv.inner))
         };
-        if !self.lock().machine.history.is_enabled() {
+        if !self.lock().machine.past.history.is_enabled() {
             return open(self, spec);
         }
         let kv = Arc::new(self.of_user(self.user));

@@ -16,7 +16,7 @@ use crate::{
     },
     machine::{
         command::{decode_found, decode_updated, encode_lookup, encode_update},
-        history,
+        past::history,
     },
 };
 
@@ -197,10 +197,7 @@ impl Model {
         assert_eq!(rows(machine, layout::HISTORY), kept().filter(|event| event.previous.is_some()).count());
         update(machine, WriteRequest::History(HistoryCommand::Disable)).unwrap();
         (0..3).for_each(|_| machine.maintain().unwrap());
-        assert_eq!(
-            [history::CHANGE, layout::HISTORY, history::BLOCK, history::EXTENT].map(|it| rows(machine, it)),
-            [0; 4]
-        );
+        assert_eq!([history::CHANGE, layout::HISTORY, b'b', history::EXTENT].map(|it| rows(machine, it)), [0; 4]);
     }
 }
 
@@ -285,7 +282,7 @@ fn writes_compact_what_exceeds_the_retention() {
     for _ in 0..1000 {
         update(&mut machine, steps(vec![Step::put("key", [0; 1000])])).unwrap();
     }
-    let status = machine.history.status().unwrap();
+    let status = machine.past.history.status().unwrap();
     assert!((90_000..=102_000).contains(&status.bytes), "{status:?}");
     assert!((85..=100).contains(&rows(&machine, layout::HISTORY)));
 
@@ -293,7 +290,7 @@ fn writes_compact_what_exceeds_the_retention() {
         let put = entry(steps(vec![Step::put("small", "")]));
         run(&mut machine, vec![Entry::time(LogTime::from_millis(1000 * second)), put]);
     }
-    let oldest = machine.history.status().unwrap().oldest.0;
+    let oldest = machine.past.history.status().unwrap().oldest.0;
     assert!((61..=63).contains(&events(&mut machine, &KeyRange::all(), oldest).unwrap().len()));
 }
 
@@ -303,7 +300,7 @@ fn count_of_a_large_range_reads_only_its_ends() {
     update(&mut machine, steps((0..=255).map(|number| Step::put([number], "")).collect())).unwrap();
     update(&mut machine, WriteRequest::History(HistoryCommand::Enable(Retention::default()))).unwrap();
     let range = KeyRange::new([10]..[201]);
-    assert_eq!(machine.blocks.count(&*machine.kv, &range).unwrap(), None, "the older keys are not counted yet");
+    assert_eq!(machine.past.blocks.count(&*machine.kv, &range).unwrap(), None, "the older keys are not counted yet");
     assert_eq!(look_up(&mut machine, ReadRequest::Count(range.clone())), Ok(191_u64));
     machine.maintain().unwrap();
     // Keys that the blocks do not know of show which rows a count reads.

@@ -71,7 +71,7 @@ fn large_reads_show_their_revision_whatever_is_written_meanwhile() {
         (0..20).for_each(|_| drop(apply(&mut machine, vec![Entry::noop()])));
         let answers: Vec<Bytes> = jobs.into_iter().map(|job| Queried::Job(job).finish().unwrap()).collect();
         assert!(answers == expected);
-        assert!(!machine.pins.is_any_pinned());
+        assert!(!machine.past.pins.is_any_pinned());
     }
 }
 
@@ -97,9 +97,9 @@ fn small_reads_are_answered_at_once_and_dropped_ones_release_their_pin() {
     ];
     assert!(small.iter().all(|read| matches!(machine.begin_query(read), Ok(Queried::Answer(_)))));
     let job = begin(&mut machine, &count(None));
-    assert!(machine.pins.is_any_pinned());
+    assert!(machine.past.pins.is_any_pinned());
     drop(job);
-    assert!(!machine.pins.is_any_pinned());
+    assert!(!machine.past.pins.is_any_pinned());
 }
 
 #[test]
@@ -131,5 +131,5 @@ fn installed_snapshot_fails_running_reads() {
     let [counted, opened, at] = jobs.map(|job| decode_found(&Queried::Job(job).finish().unwrap()));
     assert!(matches!((counted, opened), (Err(Error::Unavailable(_)), Err(Error::Unavailable(_)))));
     assert_eq!(at, Err(Error::SnapshotGone(pinned)));
-    assert!(!machine.pins.is_any_pinned());
+    assert!(!machine.past.pins.is_any_pinned());
 }

@@ -373,11 +373,11 @@ impl World {
 
     /// Checks that history without pins is deleted while entries are applied.
     fn check_history_is_deleted(&mut self) {
-        let steps = 2 * self.machine.sweep.rows() + 4;
+        let steps = 2 * self.machine.past.sweep.rows() + 4;
         for _ in 0..steps {
             self.apply(vec![Proposal::Noop]);
         }
-        assert_eq!(self.machine.sweep.rows(), 0);
+        assert_eq!(self.machine.past.sweep.rows(), 0);
         let newest = self.store.boundaries().pop().unwrap();
         assert!(!newest.rows.keys().any(|row| row.starts_with(b"h")));
     }

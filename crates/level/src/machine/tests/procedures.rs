@@ -111,7 +111,7 @@ fn c26_format_6_has_no_procedures_and_no_rules_for_collections() {
     transact(&mut machine, vec![Step::del("a"), Step::del(&rows[1]), Step::del(&rows[2])]).unwrap();
     pass(&mut machine, 1000);
     assert_eq!((scan_all(&mut machine, None), machine.next_deadline()), (vec![(rows[0].clone(), key("v"))], None));
-    assert!(rows[1..].iter().all(|row| !machine.deletions.is_none_after(before, &KeyRange::key(row))));
+    assert!(rows[1..].iter().all(|row| !machine.past.deletions.is_none_after(before, &KeyRange::key(row))));
     assert!(store.read().rows.keys().all(|row| !b"cnw".contains(&row[0])));
     assert_eq!((machine.procedures().is_supported(), machine.procedures().key_count(0)), (false, None));
 }
@@ -324,7 +324,7 @@ fn c23_reader_never_sees_an_entry_before_the_earlier_ones() {
     let plain = |name| encode_command(&txn(vec![put(name, "1")]));
     for command in [plain("a"), encode_update(&effects(vec![set("b", "1"), set("c", "1")]), None), plain("d")] {
         machine.applied = machine.applied.next();
-        machine.execute(machine.applied, &command).unwrap();
+        machine.execute(machine.applied.0, &command).unwrap();
     }
     let visible = || [b"a", b"b", b"c", b"d"].map(|key| state.get(key, None).unwrap().is_some());
     assert_eq!(visible(), [true, false, false, false]);

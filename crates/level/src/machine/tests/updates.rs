@@ -248,7 +248,7 @@ impl World {
         let end = vec![Proposal::Time(1_000_000), Proposal::Plain(vec![])];
         self.act(Action::Apply(end));
         assert_eq!(self.machine.next_deadline(), None);
-        for _ in 0..2 * self.machine.sweep.rows() + 4 {
+        for _ in 0..2 * self.machine.past.sweep.rows() + 4 {
             self.act(Action::Apply(vec![Proposal::Plain(vec![])]));
         }
         let newest = self.store.boundaries().pop().unwrap();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::machine::tables::Table;
 use crate::{
     api::{LeaseId, PasswordChange, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse},
     machine::command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
@@ -150,7 +151,7 @@ fn owners_of_closed_sessions_are_forgotten() {
         let session = open_session(&mut machine, bob);
         reply(&mut machine, encode_command_of(Some(bob), &Command::CloseSession { session }));
     }
-    assert!(machine.users.rows().len() < 1100, "{} rows remain", machine.users.rows().len());
+    assert!(machine.users.rows(3).count() < 1100, "{} rows remain", machine.users.rows(3).count());
     let once = Some(IdempotencyKey { session: kept, sequence: 1, floor: 0 });
     put_as(&mut machine, bob, "b/1", once).unwrap();
 }
@@ -171,7 +172,7 @@ fn replace_password(name: &str, old: &str, new: &str) -> UserCommand {
 fn c26_format_8_ignores_user_commands_that_its_replicas_cannot_decode() {
     let mut machine = open_with(Arc::new(MapStore::new()), 8);
     set(&mut machine, "ada", vec![UserRole::Admin]).unwrap();
-    let before = machine.users.rows();
+    let before = machine.users.rows(3);
     for refused in [
         set(&mut machine, "cron", vec![UserRole::Backup]),
         administer(&mut machine, &replace_password("ada", "hash", "new")),
@@ -179,7 +180,7 @@ fn c26_format_8_ignores_user_commands_that_its_replicas_cannot_decode() {
     ] {
         assert!(matches!(refused, Err(Error::Unsupported(_))), "{refused:?}");
     }
-    assert_eq!(machine.users.rows(), before);
+    assert!(machine.users.rows(3).eq(before));
 }
 
 #[test]

@@ -104,7 +104,7 @@ async fn collected_elements_stay_pinned_and_are_no_changes() {
     transact(&mut machine, vec![Step::del("a")]).unwrap();
     settle(&mut machine);
     assert_eq!((elements(&mut machine, None), elements(&mut machine, Some(pinned))), (0, 3));
-    assert!(machine.deletions.is_none_after(pinned.0, &KeyRange::prefix(ELEMENTS)));
+    assert!(machine.past.deletions.is_none_after(pinned.0, &KeyRange::prefix(ELEMENTS)));
     let (mut watch, mut seen) = (machine.changes().watch(spec), Vec::new());
     while let Some(changes) = watch.next().now_or_never() {
         seen.extend(changes.unwrap().unwrap().changes);

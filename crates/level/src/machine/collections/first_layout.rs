@@ -3,25 +3,15 @@
 //! Such a write may still be in flight when the format switches. It would change a collection's elements without its
 //! head, whose size would then be wrong.
 
-use super::command::OpRef;
 use crate::api::{
-    Error, KeyRange, Result, Step, Transaction,
+    Error, KeyRange, Result, Step,
     collection::{CollectionHead, is_first_layout, split_element},
 };
 
-/// Checks a plain transaction.
-pub(super) fn check_ops(ops: &[OpRef<'_>]) -> Result<()> {
-    let puts_head = |op: &OpRef<'_>| matches!(op, OpRef::Put { value, .. } if CollectionHead::parse(value).is_some());
-    if ops.iter().any(|op| is_first_layout(op.field().0)) && !ops.iter().any(puts_head) {
-        return Err(rejected());
-    }
-    Ok(())
-}
-
-/// Checks both branches of a transaction.
-pub(super) fn check_transaction(transaction: &Transaction) -> Result<()> {
+/// Checks all steps of a transaction.
+pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>) -> Result<()> {
     let (mut writes_element, mut puts_head) = (false, false);
-    for step in transaction.then.iter().chain(&transaction.otherwise) {
+    for step in steps {
         match step {
             Step::Get(_) | Step::Expire { .. } | Step::Range(_) | Step::If { .. } => {}
             Step::Put { key, value, .. } => {

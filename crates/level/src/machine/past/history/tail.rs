@@ -22,20 +22,20 @@ const BYTES_MAX: usize = 256 << 10;
 
 /// All changed keys after `after`, up to and including `last`.
 #[derive(Serialize, Deserialize)]
-pub(in crate::machine) struct Tail {
-    pub(in crate::machine) after: u64,
-    pub(in crate::machine) last: u64,
-    pub(in crate::machine) keys: Vec<(u64, Bytes)>,
+pub(crate) struct Tail {
+    pub(crate) after: u64,
+    pub(crate) last: u64,
+    pub(crate) keys: Vec<(u64, Bytes)>,
 }
 
 impl LevelMachine {
-    pub(in crate::machine) fn write_tail(&self) -> Result<()> {
-        if self.format < format::HISTORY || self.history.is_enabled() || !self.kv.is_durable() {
+    pub(crate) fn write_tail(&self) -> Result<()> {
+        if self.format < format::HISTORY || self.past.history.is_enabled() || !self.kv.is_durable() {
             return Ok(());
         }
-        let Some(tail) = self.changes.last_keys(BYTES_MAX) else { return Ok(()) };
+        let Some(tail) = self.past.changes.last_keys(BYTES_MAX) else { return Ok(()) };
         let row = KvOp::Put(Bytes::from_static(TAIL), encode(&tail));
-        let _guard = self.pins.lock_write();
+        let _guard = self.past.pins.lock_write();
         self.kv.write(vec![row], self.applied)
     }
 

@@ -10,13 +10,13 @@ use crate::{
     machine::command::{read_put, split_previous, split_user},
 };
 
-/// Maximum size of the history.
+/// Maximum size of the buffer.
 const BYTES_MAX: usize = 16 << 20;
-/// Maximum age of the history.
+/// Maximum age of the buffer.
 const AGE_MAX: Duration = Duration::from_secs(600);
 /// Approximate overhead of a listed change in memory.
 const CHANGE_BYTES: usize = 128;
-/// Number of blocks at the end of the history that are searched one by one.
+/// Number of blocks at the end of the buffer that are searched one by one.
 const NEAR: usize = 4;
 
 /// Effect of a log entry on the keys.
@@ -47,7 +47,7 @@ impl EffectList {
     }
 }
 
-/// Part of the history: the effects of a run. Clones share them.
+/// The effects of a run of entries. Clones share them.
 #[derive(Clone, Debug)]
 pub(super) struct Block {
     /// Revision of the first effect.
@@ -128,17 +128,17 @@ fn put_change(data: &Bytes, revision: u64, created: Revision, version: u64, rang
 
 /// The last blocks, bounded by size and age.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    /// Revision after which the history has all changes.
+pub(super) struct Recent {
+    /// Revision after which the buffer has all changes.
     start: u64,
     blocks: VecDeque<Block>,
     bytes: usize,
 }
 
-impl History {
+impl Recent {
     /// Removes everything, and begins after `revision`.
     pub(super) fn restart(&mut self, revision: u64) {
-        *self = History { start: revision, ..History::default() };
+        *self = Recent { start: revision, ..Recent::default() };
     }
 
     pub(super) fn start(&self) -> u64 {

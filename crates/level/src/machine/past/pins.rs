@@ -11,25 +11,28 @@ use coracle_core::LogTime;
 use coracle_storage::{KvStore, Page, Result};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{
+use crate::api::{Error, Revision, UserId};
+use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::{
     batch::Batch,
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     owners::{self, Actor},
 };
-use crate::api::{Error, Revision, UserId};
 
 /// Kind of the rows of replicated pins.
-pub(super) const PIN: u8 = b'p';
+pub(crate) const PIN: u8 = b'p';
 /// Maximum number of replicated pins, without the reserve for admins.
 const PINS_MAX: usize = 1024;
 
 /// Pinned revisions of a machine, shared with the readers of its snapshots on other threads.
 #[derive(Debug, Default)]
-pub(super) struct Pins {
+pub(crate) struct Pins {
     table: Mutex<PinTable>,
     /// Locked while a batch is being written to the store.
     write: Mutex<()>,
 }
+
+pub(crate) type SharedPins = Arc<Pins>;
 
 /// Number of pins of each revision.
 #[derive(Debug, Default)]
@@ -98,7 +101,7 @@ impl Pins {
     }
 
     /// Removes one pin of a client of `user`, if there is one.
-    pub(super) fn unpin_for_client(&self, revision: u64, user: UserId) {
+    pub(crate) fn unpin_for_client(&self, revision: u64, user: UserId) {
         let table = &mut *self.table();
         if table.by_user.get_mut(&user).is_some_and(|held| decrement(held, revision)) {
             table.release_client(revision);
@@ -106,7 +109,7 @@ impl Pins {
     }
 
     /// Ends the replicated pins of a user, and the pins of its clients on this replica.
-    pub(super) fn release_all_of(&self, user: UserId, batch: &mut Batch) {
+    pub(crate) fn release_all_of(&self, user: UserId, batch: &mut Batch) {
         let mut table = self.table();
         for revision in table.by_user.remove(&user).unwrap_or_default().into_keys() {
             table.release_client(revision);
@@ -117,28 +120,28 @@ impl Pins {
     }
 
     /// Publishes the history's floor and the revision of its last change, before that change is written.
-    pub(super) fn set_history(&self, span: Option<(u64, u64)>) {
+    pub(crate) fn set_history(&self, span: Option<(u64, u64)>) {
         self.table().history = span;
     }
 
-    pub(super) fn history(&self) -> Option<(u64, u64)> {
+    pub(crate) fn history(&self) -> Option<(u64, u64)> {
         self.table().history
     }
 
     /// Returns the revision from which all changes and their replaced values must be kept.
-    pub(super) fn retained_from(&self) -> Option<u64> {
+    pub(crate) fn retained_from(&self) -> Option<u64> {
         self.table().retained_from()
     }
 
     /// Returns whether clients can read the revision.
-    pub(super) fn is_readable(&self, revision: u64) -> bool {
+    pub(crate) fn is_readable(&self, revision: u64) -> bool {
         let table = self.table();
         table.clients.contains_key(&revision) || table.replicated.contains_key(&revision)
     }
 
     /// Pins a revision for the reader of a snapshot, until the pin is dropped. The snapshot contains the history of the
     /// replicated pins, so these are pinned as well.
-    pub(super) fn pin_for_snapshot(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
+    pub(crate) fn pin_for_snapshot(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
         let mut table = self.table();
         let replicated: Vec<u64> = table.replicated.keys().copied().collect();
         for pinned in replicated.iter().chain([&revision]) {
@@ -148,7 +151,7 @@ impl Pins {
     }
 
     /// Pins a revision for a read, until the pin is dropped. The revision must be the newest one, or be pinned already.
-    pub(super) fn pin_for_read(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
+    pub(crate) fn pin_for_read(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
         let mut table = self.table();
         *table.snapshots.entry(revision).or_default() += 1;
         SnapshotPin {
@@ -161,18 +164,18 @@ impl Pins {
     }
 
     /// Returns the time up to which procedures treat keys as expired at a pinned revision.
-    pub(super) fn expired_at(&self, revision: u64) -> Option<LogTime> {
+    pub(crate) fn expired_at(&self, revision: u64) -> Option<LogTime> {
         self.table().expired_at.get(&revision).map(|backlog| backlog.time)
     }
 
     /// Returns the time up to which clients' reads omit due keys at a pinned revision. They omit none at a revision
     /// from the history, which shows each key until its deletion.
-    pub(super) fn omitted_until(&self, revision: u64) -> Option<LogTime> {
+    pub(crate) fn omitted_until(&self, revision: u64) -> Option<LogTime> {
         self.table().expired_at.get(&revision).filter(|backlog| !backlog.is_in_history).map(|backlog| backlog.time)
     }
 
     /// Returns whether any revision is pinned.
-    pub(super) fn is_any_pinned(&self) -> bool {
+    pub(crate) fn is_any_pinned(&self) -> bool {
         let table = self.table();
         !table.clients.is_empty()
             || !table.snapshots.is_empty()
@@ -182,7 +185,7 @@ impl Pins {
 
     /// Returns whether the history or a pin needs a value that revision `modified` wrote and revision `replaced`
     /// replaced.
-    pub(super) fn is_needed(&self, modified: u64, replaced: u64) -> bool {
+    pub(crate) fn is_needed(&self, modified: u64, replaced: u64) -> bool {
         let table = self.table();
         table.retained_from().is_some_and(|from| replaced >= from)
             || shows(&table.clients, modified, replaced)
@@ -190,16 +193,9 @@ impl Pins {
             || shows(&table.replicated, modified, replaced)
     }
 
-    /// Loads the replicated pins.
-    pub(super) fn load(&self, kv: &dyn KvStore) -> Result<()> {
-        let rows = RowScan::new(kv, layout::all(PIN)).map(|row| row.and_then(|(row, bytes)| parse(&row, &bytes)));
-        self.table().replicated = rows.collect::<Result<_>>()?;
-        Ok(())
-    }
-
     /// Adds a replicated pin, or sets the deadline of an existing one, which keeps its owner. At a limit, returns the
     /// error for the client.
-    pub(super) fn pin_until(
+    pub(crate) fn pin_until(
         &self,
         revision: u64,
         deadline: LogTime,
@@ -222,17 +218,17 @@ impl Pins {
     }
 
     /// Returns whether a replicated pin of the revision exists.
-    pub(super) fn is_replicated(&self, revision: u64) -> bool {
+    pub(crate) fn is_replicated(&self, revision: u64) -> bool {
         self.table().replicated.contains_key(&revision)
     }
 
     /// Returns the owner of a replicated pin.
-    pub(super) fn owner(&self, revision: u64) -> Option<UserId> {
+    pub(crate) fn owner(&self, revision: u64) -> Option<UserId> {
         self.table().owners.get(&revision).copied()
     }
 
     /// Sets an owner whose row already exists. Returns `false` if there is no such replicated pin.
-    pub(super) fn set_owner(&self, revision: u64, owner: UserId) -> bool {
+    pub(crate) fn set_owner(&self, revision: u64, owner: UserId) -> bool {
         let mut table = self.table();
         let exists = table.replicated.contains_key(&revision);
         if exists {
@@ -242,7 +238,7 @@ impl Pins {
     }
 
     /// Ends a replicated pin, if it exists.
-    pub(super) fn unpin(&self, revision: u64, batch: &mut Batch) {
+    pub(crate) fn unpin(&self, revision: u64, batch: &mut Batch) {
         let mut table = self.table();
         if table.replicated.remove(&revision).is_some() {
             table.released = true;
@@ -252,44 +248,62 @@ impl Pins {
     }
 
     /// Ends the replicated pins whose deadline has passed.
-    pub(super) fn end_expired(&self, now: LogTime, batch: &mut Batch) {
+    pub(crate) fn end_expired(&self, now: LogTime, batch: &mut Batch) {
         let expired = |(revision, deadline): (&u64, &LogTime)| (*deadline <= now).then_some(*revision);
         let expired: Vec<u64> = self.table().replicated.iter().filter_map(expired).collect();
         expired.into_iter().for_each(|revision| self.unpin(revision, batch));
     }
 
     /// Returns the time at which the next replicated pin ends.
-    pub(super) fn next_deadline(&self) -> Option<LogTime> {
+    pub(crate) fn next_deadline(&self) -> Option<LogTime> {
         self.table().replicated.values().min().copied()
     }
 
     /// Returns whether a replicated pin shows a value that revision `modified` wrote and revision `replaced` replaced.
-    pub(super) fn is_replicated_history(&self, modified: u64, replaced: u64) -> bool {
+    pub(crate) fn is_replicated_history(&self, modified: u64, replaced: u64) -> bool {
         shows(&self.table().replicated, modified, replaced)
     }
 
-    /// Returns the replicated pins and their owners as rows of the store.
-    pub(super) fn rows(&self) -> Page {
-        let table = self.table();
-        let pins = table.replicated.iter().map(|(revision, deadline)| encode(*revision, *deadline));
-        pins.chain(table.owners.iter().map(|(revision, owner)| owners::row(*revision, *owner))).collect()
-    }
-
     /// Returns whether a revision lost its last pin since the last call.
-    pub(super) fn take_released(&self) -> bool {
+    pub(crate) fn take_released(&self) -> bool {
         std::mem::take(&mut self.table().released)
     }
 
     /// Ends all pins, before an installed snapshot replaces the state.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         let mut table = self.table();
         let generation = table.generation + 1;
         *table = PinTable { generation, ..PinTable::default() };
     }
 
     /// Locks the writing of batches, or waits until the current batch is written.
-    pub(super) fn lock_write(&self) -> MutexGuard<'_, ()> {
+    pub(crate) fn lock_write(&self) -> MutexGuard<'_, ()> {
         self.write.lock()
+    }
+}
+
+impl Table for SharedPins {
+    const KINDS: &[u8] = &[PIN];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        let rows = RowScan::new(kv, layout::all(PIN)).map(|row| row.and_then(|(row, bytes)| parse(&row, &bytes)));
+        self.table().replicated = rows.collect::<Result<_>>()?;
+        Ok(())
+    }
+
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        let table = self.table();
+        let pins = table.replicated.iter().map(|(revision, deadline)| encode(*revision, *deadline));
+        pins.chain(table.owners.iter().map(|(revision, owner)| owners::row(*revision, *owner)))
+            .collect::<Page>()
+            .into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [PIN, ..] => parse(row, value)?.0 <= snapshot.revision,
+            _ => return Ok(None),
+        }))
     }
 }
 
@@ -303,12 +317,12 @@ fn row_key(revision: u64) -> Bytes {
 }
 
 /// Encodes the row of a replicated pin.
-pub(super) fn encode(revision: u64, deadline: LogTime) -> (Bytes, Bytes) {
+pub(crate) fn encode(revision: u64, deadline: LogTime) -> (Bytes, Bytes) {
     (row_key(revision), numbered_key(VERSION, deadline.as_millis(), &[]))
 }
 
 /// Decodes the row of a replicated pin: the revision and the deadline.
-pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, LogTime)> {
+pub(crate) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, LogTime)> {
     let (revision, rest) = parse_numbered(row)?;
     match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
         Ok(deadline) if rest.is_empty() => Ok((revision, LogTime::from_millis(deadline))),
@@ -329,19 +343,19 @@ fn decrement(pins: &mut BTreeMap<u64, u32>, revision: u64) -> bool {
 
 /// Pin of a revision for the reader of a snapshot, until it is dropped.
 #[derive(Debug)]
-pub(super) struct SnapshotPin {
-    pub(super) pins: Arc<Pins>,
-    pub(super) revision: u64,
+pub(crate) struct SnapshotPin {
+    pub(crate) pins: Arc<Pins>,
+    pub(crate) revision: u64,
     /// Revisions of the replicated pins, which the snapshot contains.
     replicated: Vec<u64>,
     /// The revision from which the reader needs all history.
-    pub(super) retained: Option<u64>,
+    pub(crate) retained: Option<u64>,
     generation: u64,
 }
 
 impl SnapshotPin {
     /// Also keeps the history from a revision on, which must not be compacted yet.
-    pub(super) fn retaining(mut self, from: Option<u64>) -> SnapshotPin {
+    pub(crate) fn retaining(mut self, from: Option<u64>) -> SnapshotPin {
         if let Some(from) = from {
             *self.pins.table().retained.entry(from).or_default() += 1;
         }
@@ -350,12 +364,12 @@ impl SnapshotPin {
     }
 
     /// Returns whether the store still has the pinned state. Everything read before such a check is of that state.
-    pub(super) fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         self.pins.table().generation == self.generation
     }
 
     /// Pins the revision for a client of `user`, within the actor's share of `max` revisions.
-    pub(super) fn hold(
+    pub(crate) fn hold(
         &self,
         user: UserId,
         actor: Actor,
@@ -376,12 +390,12 @@ impl SnapshotPin {
     }
 
     /// Returns whether the snapshot has any history.
-    pub(super) fn has_history(&self) -> bool {
+    pub(crate) fn has_history(&self) -> bool {
         !self.replicated.is_empty() || self.retained.is_some()
     }
 
     /// Returns whether the snapshot contains the value that revision `modified` wrote and revision `replaced` replaced.
-    pub(super) fn contains(&self, modified: u64, replaced: u64) -> bool {
+    pub(crate) fn contains(&self, modified: u64, replaced: u64) -> bool {
         let first = self.replicated.partition_point(|pinned| *pinned < modified);
         let is_pinned = self.replicated.get(first).is_some_and(|pinned| *pinned < replaced);
         replaced <= self.revision && (is_pinned || self.retained.is_some_and(|from| replaced >= from))
@@ -443,7 +457,10 @@ mod tests {
         assert!(!pins.is_needed(6, 8));
         let (row, value) = encode(5, at(200));
         assert_eq!((&row[..], &value[..]), (&b"p\0\0\0\0\0\0\0\x05"[..], &b"\x02\0\0\0\0\0\0\0\xc8"[..]));
-        assert_eq!((pins.rows(), parse(&row, &value).unwrap()), (vec![(row, value)], (5, at(200))));
+        assert_eq!(
+            (Arc::new(pins).rows(3).collect::<Page>(), parse(&row, &value).unwrap()),
+            (vec![(row, value)], (5, at(200)))
+        );
     }
 
     #[test]

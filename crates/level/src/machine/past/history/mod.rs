@@ -13,7 +13,6 @@ mod blocks;
 mod events;
 mod range;
 mod tail;
-mod trim;
 
 use std::{collections::VecDeque, ops::Bound, time::Duration};
 
@@ -22,29 +21,25 @@ use coracle_core::LogTime;
 use coracle_storage::{KvStore, Page, Result, ScanRange};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-pub(super) use self::{
-    blocks::{BLOCK, Blocks},
-    range::RangeRead,
-    tail::Tail,
-    trim::Trim,
-};
-use super::{
-    LevelMachine,
-    batch::Batch,
-    command,
-    commit::Cause,
-    head::ValueHead,
-    layout::{VERSION, after_version, damaged, numbered_key, parse_numbered},
-};
+pub(crate) use self::{blocks::Blocks, range::RangeRead, tail::Tail};
 use crate::api::{
     Error, Revision,
     history::{HISTORY_DISABLED, HistoryCommand, HistoryStatus, Position, Retention},
 };
+use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::{
+    batch::Batch,
+    command,
+    commit::Cause,
+    format,
+    layout::{VERSION, after_version, damaged, numbered_key, parse_numbered, user_key},
+    past::{KeyChange, Past},
+};
 
 /// Kind of the rows of changes.
-pub(super) const CHANGE: u8 = b'j';
+pub(crate) const CHANGE: u8 = b'j';
 /// Key of the extent's row, and its kind.
-pub(super) const EXTENT: u8 = b'y';
+pub(crate) const EXTENT: u8 = b'y';
 const MARKS: &[u8] = &[EXTENT, b'm'];
 
 /// Number of steps in which automatic compaction passes through one retention.
@@ -54,7 +49,7 @@ const CHANGE_BYTES: usize = 48;
 
 /// A change's effect on its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Created,
     Updated,
     Deleted,
@@ -104,7 +99,7 @@ struct Mark {
 
 /// The replicated state of the history, including changes that are not written to the store yet.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     /// `None` while history is disabled.
     extent: Option<Extent>,
     marks: VecDeque<Mark>,
@@ -115,22 +110,16 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn load(kv: &dyn KvStore) -> Result<History> {
-        let extent = kv.get(&[EXTENT])?.map(|value| decode(&[EXTENT], &value)).transpose()?;
-        let marks = kv.get(MARKS)?.map(|value| decode(MARKS, &value)).transpose()?;
-        Ok(History { extent, marks: marks.unwrap_or_default(), ..History::default() })
-    }
-
     /// Returns the oldest readable revision and that of the last change, if history is enabled.
-    pub(super) fn span(&self) -> Option<(u64, u64)> {
+    pub(crate) fn span(&self) -> Option<(u64, u64)> {
         self.extent.map(|extent| (extent.floor, extent.last))
     }
 
-    pub(super) fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.extent.is_some()
     }
 
-    pub(super) fn status(&self) -> Option<HistoryStatus> {
+    pub(crate) fn status(&self) -> Option<HistoryStatus> {
         self.extent.map(|Extent { floor, last, bytes, compacted_bytes, retention }| HistoryStatus {
             oldest: Revision(floor),
             latest: Revision(last),
@@ -140,12 +129,12 @@ impl History {
     }
 
     /// Returns the revision of the last change, given the current one.
-    pub(super) fn latest(&self, current: u64) -> Revision {
+    pub(crate) fn latest(&self, current: u64) -> Revision {
         Revision(self.extent.map_or(current, |extent| extent.last))
     }
 
     /// Checks that a revision is within the history. Without history, only the `current` one is.
-    pub(super) fn check(&self, revision: Revision, current: u64) -> crate::api::Result<()> {
+    pub(crate) fn check(&self, revision: Revision, current: u64) -> crate::api::Result<()> {
         let (floor, last) = self.span().unwrap_or((current, current));
         match revision.0 {
             requested if requested < floor => Err(Error::Compacted { after: revision, oldest: Revision(floor) }),
@@ -185,11 +174,6 @@ impl History {
         }
     }
 
-    /// Returns the rows for a snapshot or a hash.
-    pub(super) fn rows(&self) -> Page {
-        [self.extent_row(), self.marks_row()].into_iter().filter_map(|(row, value)| Some((row, value?))).collect()
-    }
-
     fn extent_row(&self) -> (Bytes, Option<Bytes>) {
         (Bytes::from_static(&[EXTENT]), self.extent.as_ref().map(encode))
     }
@@ -197,9 +181,19 @@ impl History {
     fn marks_row(&self) -> (Bytes, Option<Bytes>) {
         (Bytes::from_static(MARKS), (!self.marks.is_empty()).then(|| encode(&self.marks)))
     }
+}
 
-    /// Adds the rows that have changed to the batch.
-    pub(super) fn write(&mut self, batch: &mut Batch) {
+impl Table for History {
+    const KINDS: &[u8] = &[EXTENT];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        let extent = kv.get(&[EXTENT])?.map(|value| decode(&[EXTENT], &value)).transpose()?;
+        let marks = kv.get(MARKS)?.map(|value| decode(MARKS, &value)).transpose()?;
+        *self = History { extent, marks: marks.unwrap_or_default(), ..History::default() };
+        Ok(())
+    }
+
+    fn write(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_extent_dirty) {
             batch.set_table(|| self.extent_row());
         }
@@ -207,20 +201,36 @@ impl History {
             batch.set_table(|| self.marks_row());
         }
     }
-}
 
-impl LevelMachine {
-    /// Loads the history of a state that was opened or installed.
-    pub(super) fn load_history(&mut self) -> Result<()> {
-        self.history = History::load(&*self.kv)?;
-        self.blocks = Blocks::load(&*self.kv, self.history.is_enabled())?;
-        self.trim = Trim::default();
-        self.pins.set_history(self.history.span());
-        Ok(())
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        [self.extent_row(), self.marks_row()].into_iter().filter_map(|(row, value)| Some((row, value?)))
     }
 
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [CHANGE, ..] => parse_change(row, value)?.0.revision.0 <= snapshot.revision,
+            [EXTENT] => {
+                let Extent { floor, last, .. } = decode(row, value)?;
+                snapshot.since(format::HISTORY, row, 0 < floor && floor <= last && last <= snapshot.revision)?
+            }
+            MARKS => {
+                let is_consistent =
+                    decode::<Vec<Mark>>(row, value)?.iter().all(|mark| mark.revision <= snapshot.revision);
+                snapshot.since(format::HISTORY, row, is_consistent)?
+            }
+            _ => return Ok(None),
+        }))
+    }
+}
+
+impl Past {
     /// Executes the command in the entry at `index`.
-    pub(super) fn change_history(&mut self, index: u64, command: HistoryCommand) -> crate::api::Result<()> {
+    pub(crate) fn change_history(
+        &mut self,
+        index: u64,
+        command: HistoryCommand,
+        batch: &mut Batch,
+    ) -> crate::api::Result<()> {
         let history = &mut self.history;
         match (command, &mut history.extent) {
             (HistoryCommand::Enable(retention), Some(extent)) => extent.retention = retention,
@@ -245,14 +255,15 @@ impl LevelMachine {
             }
         }
         history.is_extent_dirty = true;
-        history.write(&mut self.batch);
+        history.write(batch);
         self.pins.set_history(history.span());
         Ok(())
     }
 
     /// Adds a change by the entry at `index` to the history, which must be enabled.
-    pub(super) fn journal(&mut self, index: u64, key: &[u8], before: Option<ValueHead>, exists: bool, cause: Cause) {
-        let kind = match (before, exists, cause) {
+    pub(super) fn journal(&mut self, index: u64, time: LogTime, change: &KeyChange<'_>, batch: &mut Batch) {
+        let (key, before) = (user_key(change.row), change.before);
+        let kind = match (before, change.after.is_some(), change.cause) {
             (None, ..) => Kind::Created,
             (_, true, _) => Kind::Updated,
             (.., Cause::Garbage) => Kind::Collected,
@@ -261,7 +272,7 @@ impl LevelMachine {
         };
         let history = &mut self.history;
         if history.span().is_some_and(|(_, last)| last != index) {
-            history.begin_revision(index, self.expiry.time());
+            history.begin_revision(index, time);
         }
         let Some(extent) = &mut history.extent else { return };
         let bytes = CHANGE_BYTES + key.len() + before.map_or(0, |before| key.len() + before.value_len);
@@ -269,7 +280,7 @@ impl LevelMachine {
         let mut value = Vec::with_capacity(2 + key.len());
         value.put_slice(&[VERSION, kind as u8]);
         value.put_slice(key);
-        self.batch.set(change_key(Position { revision: Revision(index), index: history.changes }), Some(value.into()));
+        batch.set(change_key(Position { revision: Revision(index), index: history.changes }), Some(value.into()));
         history.changes += 1;
         self.blocks.record(key, kind.growth());
         self.trim.row_added();
@@ -289,13 +300,13 @@ fn change_key(position: Position) -> Bytes {
 }
 
 /// Returns the rows of the changes from a position up to and including a revision.
-pub(super) fn changes(from: Position, last: u64) -> ScanRange {
+pub(crate) fn changes(from: Position, last: u64) -> ScanRange {
     let to = change_key(Position::after(Revision(last)));
     ScanRange { from: Bound::Included(change_key(from)), to: Bound::Excluded(to), reverse: false }
 }
 
 /// Decodes the row of a change: its position, its kind and its key.
-pub(super) fn parse_change<'a>(row: &[u8], value: &'a [u8]) -> Result<(Position, Kind, &'a [u8])> {
+pub(crate) fn parse_change<'a>(row: &[u8], value: &'a [u8]) -> Result<(Position, Kind, &'a [u8])> {
     const KINDS: [Kind; 5] = [Kind::Created, Kind::Updated, Kind::Deleted, Kind::Expired, Kind::Collected];
     let ((revision, index), value) = (parse_numbered(row)?, after_version(row, value, 1)?);
     match (index.try_into().map(u32::from_be_bytes), KINDS.get(usize::from(value[0]))) {
@@ -304,24 +315,13 @@ pub(super) fn parse_change<'a>(row: &[u8], value: &'a [u8]) -> Result<(Position,
     }
 }
 
-/// Returns whether the state at `revision` can have this row of the kind [`EXTENT`].
-pub(super) fn is_possible(row: &[u8], value: &[u8], revision: u64) -> Result<bool> {
-    Ok(match row {
-        [EXTENT] => {
-            decode(row, value).map(|Extent { floor, last, .. }| 0 < floor && floor <= last && last <= revision)?
-        }
-        MARKS => decode::<Vec<Mark>>(row, value)?.iter().all(|mark| mark.revision <= revision),
-        _ => false,
-    })
-}
-
 /// Returns the only row of a history that starts at `revision`.
-pub(super) fn first_row(revision: u64) -> (Bytes, Bytes) {
+pub(crate) fn first_row(revision: u64) -> (Bytes, Bytes) {
     (Bytes::from_static(&[EXTENT]), encode(&Extent::new(revision, Retention::default())))
 }
 
 /// Rewrites snapshot rows so that the history, if there is one, starts at `revision`.
-pub(super) fn restart_at(revision: u64, rows: &mut Page) -> Result<()> {
+pub(crate) fn restart_at(revision: u64, rows: &mut Page) -> Result<()> {
     rows.retain(|(row, _)| row.first() != Some(&CHANGE) && row != MARKS);
     for (row, value) in rows.iter_mut().filter(|(row, _)| row[..] == [EXTENT]) {
         let Extent { retention, .. } = decode(row, value)?;
@@ -331,6 +331,6 @@ pub(super) fn restart_at(revision: u64, rows: &mut Page) -> Result<()> {
 }
 
 /// Returns the rows of the changes in `floor..=last`.
-pub(super) fn rows_from(floor: u64, last: u64) -> ScanRange {
+pub(crate) fn rows_from(floor: u64, last: u64) -> ScanRange {
     changes(Position::before(Revision(floor)), last)
 }

@@ -15,6 +15,7 @@ use std::{
 use bytes::Bytes;
 use coracle_storage::{KvStore, Result};
 
+use crate::machine::tables::{Origin, Row, Table};
 use crate::{
     api::KeyRange,
     machine::{
@@ -24,7 +25,7 @@ use crate::{
 };
 
 /// Kind of the rows.
-pub(in crate::machine) const BLOCK: u8 = b'b';
+const BLOCK: u8 = b'b';
 
 /// Number of keys in a new block. A block is split above twice this number, and merged below it.
 const KEYS: u64 = if cfg!(test) { 2 } else { 96 };
@@ -33,7 +34,7 @@ const STEP_BLOCKS: usize = 16;
 const UNCOUNTED: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
-pub(in crate::machine) struct Blocks {
+pub(crate) struct Blocks {
     /// Number of keys by first key. Unless the map is empty, it has the empty key.
     counts: BTreeMap<Bytes, u64>,
     /// Blocks that may have to be split.
@@ -45,20 +46,6 @@ pub(in crate::machine) struct Blocks {
 }
 
 impl Blocks {
-    pub(super) fn load(kv: &dyn KvStore, is_enabled: bool) -> Result<Blocks> {
-        let mut blocks = Blocks::default();
-        for row in RowScan::new(kv, layout::all(BLOCK)) {
-            let (row, value) = row?;
-            let count = after_version(&row, &value, 8)?.try_into().map(u64::from_be_bytes);
-            blocks.set(Bytes::copy_from_slice(&row[1..]), count.map_err(|_| damaged(&row, "it is not a key count"))?);
-        }
-        blocks.dirty.clear();
-        if is_enabled && !blocks.counts.contains_key(&[][..]) {
-            blocks.start();
-        }
-        Ok(blocks)
-    }
-
     pub(super) fn start(&mut self) {
         self.stop();
         self.set(Bytes::new(), UNCOUNTED);
@@ -100,7 +87,7 @@ impl Blocks {
     }
 
     /// Splits some large blocks. The store must have all applied changes. Returns whether more remain.
-    pub(in crate::machine) fn split(&mut self, kv: &dyn KvStore) -> Result<bool> {
+    pub(crate) fn split(&mut self, kv: &dyn KvStore) -> Result<bool> {
         for _ in 0..STEP_BLOCKS + std::mem::take(&mut self.created) / KEYS as usize {
             let Some(first) = self.large.pop_first() else { break };
             let Some(count) = self.counts.get(&first).copied().filter(|count| *count > 2 * KEYS) else { continue };
@@ -125,7 +112,7 @@ impl Blocks {
 
     /// Returns the number of keys in a range, unless some of its blocks are not counted yet. The store must have all
     /// applied changes.
-    pub(in crate::machine) fn count(&self, kv: &dyn KvStore, range: &KeyRange) -> Result<Option<u64>> {
+    pub(crate) fn count(&self, kv: &dyn KvStore, range: &KeyRange) -> Result<Option<u64>> {
         if range.is_empty() {
             return Ok(Some(0));
         }
@@ -149,12 +136,38 @@ impl Blocks {
         let whole = within.map(|(_, count)| count).sum::<u64>() - partial;
         Ok(Some(scan(from, Bound::Excluded(first.clone()))? + whole + scan(Bound::Included(last.clone()), to)?))
     }
+}
 
-    /// Adds the rows that have changed to the batch.
-    pub(in crate::machine) fn write(&mut self, batch: &mut Batch) {
+impl Table for Blocks {
+    const KINDS: &[u8] = &[BLOCK];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        let mut blocks = Blocks::default();
+        for row in RowScan::new(kv, layout::all(BLOCK)) {
+            let (row, value) = row?;
+            let count = after_version(&row, &value, 8)?.try_into().map(u64::from_be_bytes);
+            blocks.set(Bytes::copy_from_slice(&row[1..]), count.map_err(|_| damaged(&row, "it is not a key count"))?);
+        }
+        blocks.dirty.clear();
+        if !blocks.counts.contains_key(&[][..]) && kv.get(&[super::EXTENT])?.is_some() {
+            blocks.start();
+        }
+        *self = blocks;
+        Ok(())
+    }
+
+    fn write(&mut self, batch: &mut Batch) {
         while let Some(first) = self.dirty.pop_first() {
             let value = || self.counts.get(&first).map(|count| numbered_key(VERSION, *count, &[]));
             batch.set_table(|| ([&[BLOCK][..], &first].concat().into(), value()));
         }
+    }
+
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        std::iter::empty()
+    }
+
+    fn check(_: &[u8], _: &Bytes, _: Origin) -> Result<Option<bool>> {
+        Ok(None)
     }
 }

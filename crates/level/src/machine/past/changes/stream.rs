@@ -14,13 +14,13 @@ use std::{
 
 use futures_core::Stream;
 
-use super::{ChangeFeed, Condition, State, history::Block, index::Place};
+use super::{ChangeFeed, Condition, State, index::Place, recent::Block};
 use crate::api::{Changes, Error, KeyRange, Result, Revision};
 
 /// Number of blocks that a call of `poll_next` searches before it lets other tasks run.
 const BLOCKS_PER_POLL: usize = 32;
 
-/// Watcher: a position in the common history.
+/// A watcher, which is a position in the shared buffer.
 pub(super) struct Watch {
     feed: ChangeFeed,
     registration: Registration,
@@ -30,7 +30,7 @@ pub(super) struct Watch {
     position: u64,
     /// Last revision that the stream has reported; `None` before its first item.
     reported: Option<u64>,
-    /// Part of the history that is being read.
+    /// Block that is being read.
     unread: Option<Unread>,
     /// Waker of the last task that polled the stream. The ticker has it, too.
     waker: Option<Waker>,
@@ -115,7 +115,7 @@ impl Watch {
         }
     }
 
-    /// Returns the next changes in the part of the history that is being read.
+    /// Returns the next changes in the block that is being read.
     fn next_unread(&mut self) -> Option<Changes> {
         let Unread { block, revisions, end } = self.unread.as_mut()?;
         let next = || match revisions {
@@ -134,11 +134,11 @@ impl Watch {
         None
     }
 
-    /// Finds the next part of the history to read. If no other part follows, the next change wakes the task of `cx`.
+    /// Finds the next block to read. If there is none, the next change wakes the task of `cx`.
     fn find_next(&mut self, cx: &Context<'_>) -> Next {
         let Registration { place, number, .. } = &self.registration;
         let mut state = self.feed.lock();
-        let State { history, watchers, newest, condition, .. } = &mut *state;
+        let State { recent, watchers, newest, condition, .. } = &mut *state;
         if *condition == Condition::Rebuilding {
             return Next::End(super::rebuilding());
         }
@@ -152,11 +152,11 @@ impl Watch {
             Some(None) => (*newest, true),
             None => (self.position, false),
         };
-        if after < history.start() {
-            let (after, oldest) = (Revision(self.position), Revision(history.start()));
+        if after < recent.start() {
+            let (after, oldest) = (Revision(self.position), Revision(recent.start()));
             return Next::End(Error::Compacted { after, oldest });
         }
-        let Some(block) = history.after(after) else {
+        let Some(block) = recent.after(after) else {
             self.waiting_since = Some(group.wait(*number, cx.waker()));
             self.position = self.position.max(*newest);
             return Next::Wait;

@@ -2,17 +2,17 @@
 
 use coracle_storage::Result;
 
-use super::{
+use crate::api::{KeyRange, ListPositions, Ranked, RankedScan, RankingKeys, Score, StepResult};
+use crate::machine::{
     head::{KeyExpiry, StoredValue},
     transaction::{Failure, Transaction, parse_integer},
     updates::{CLEARED_KEYS_MAX, Totals},
 };
-use crate::api::{KeyRange, ListPositions, Ranked, RankedScan, RankingKeys, Score, StepResult};
 
 impl Transaction<'_> {
     /// Executes [`Step::Create`](crate::Step::Create). Returns the value before.
     /// The store must have all changes of earlier entries.
-    pub(super) fn create(
+    pub(crate) fn create(
         &mut self,
         key: &[u8],
         value: &[u8],
@@ -29,7 +29,7 @@ impl Transaction<'_> {
     }
 
     /// Executes [`Step::Push`](crate::Step::Push). Returns the new length.
-    pub(super) fn push(&mut self, list: &[u8], value: &[u8], front: bool) -> Result<i64> {
+    pub(crate) fn push(&mut self, list: &[u8], value: &[u8], front: bool) -> Result<i64> {
         let mut positions = self.positions(list)?;
         let key = ListPositions::key(list, positions.push(front));
         self.put(&key, value, KeyExpiry::Never)?;
@@ -42,7 +42,7 @@ impl Transaction<'_> {
     }
 
     /// Executes [`Step::Trim`](crate::Step::Trim).
-    pub(super) fn trim(
+    pub(crate) fn trim(
         &mut self,
         list: &[u8],
         (first, last): (i64, i64),
@@ -71,7 +71,7 @@ impl Transaction<'_> {
     }
 
     /// Executes [`Step::Rank`](crate::Step::Rank). Returns the value of the member's key before.
-    pub(super) fn rank(
+    pub(crate) fn rank(
         &mut self,
         ranking: &[u8],
         name: &[u8],
@@ -111,7 +111,7 @@ impl Transaction<'_> {
 
     /// Executes [`Step::Unrank`](crate::Step::Unrank). Adds the number of members that it reads to `cleared`.
     /// The store must have all changes of earlier entries.
-    pub(super) fn unrank(
+    pub(crate) fn unrank(
         &mut self,
         ranking: &[u8],
         members: Ranked,

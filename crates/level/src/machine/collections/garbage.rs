@@ -17,27 +17,29 @@ use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{LogTime, TIME_RESOLUTION};
 use coracle_storage::{KvStore, Result, ScanRange};
 
-use super::{
-    LevelMachine,
-    batch::Batch,
-    commit::Cause,
-    head::ValueHead,
-    layout::{self, FIRST_SCAN_ROWS, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
-    transaction::Changes,
-};
 use crate::api::{
     KeyRange,
     collection::{ELEMENTS, GUARDS, elements_prefix},
 };
+use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::{
+    LevelMachine,
+    batch::Batch,
+    commit::Cause,
+    format,
+    head::ValueHead,
+    layout::{self, FIRST_SCAN_ROWS, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
+    transaction::Changes,
+};
 
 /// Kind of the rows of ended collections.
-pub(super) const ENDED: u8 = b'c';
+pub(crate) const ENDED: u8 = b'c';
 /// Key of the row with the [`Queue`], and its kind.
-pub(super) const QUEUE: u8 = b'w';
+pub(crate) const QUEUE: u8 = b'w';
 
 /// Work that a time entry does at least, if there is that much. A small row is one unit. Like the other amounts, this
 /// is part of the cluster format.
-pub(super) const STEP: u64 = 1000;
+pub(crate) const STEP: u64 = 1000;
 /// Work that a time entry does at most. The rest stays owed.
 const STEP_MAX: u64 = 100_000;
 /// Work for a collection, apart from its elements.
@@ -47,7 +49,7 @@ const UNIT_BYTES: usize = 1024;
 
 /// The replicated state of the queue, apart from its rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Queue {
+pub(crate) struct Queue {
     first: u64,
     end: u64,
     /// Work that the next time entries must do to keep up with the writes.
@@ -55,13 +57,13 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn row(self) -> (Bytes, Bytes) {
+    pub(crate) fn row(self) -> (Bytes, Bytes) {
         let mut value = vec![VERSION];
         [self.first, self.end, self.owed].into_iter().for_each(|number| value.put_u64(number));
         (Bytes::from_static(&[QUEUE]), value.into())
     }
 
-    pub(super) fn decode(value: &[u8]) -> Result<Queue> {
+    pub(crate) fn decode(value: &[u8]) -> Result<Queue> {
         let mut rest = after_version(&[QUEUE], value, 24)?;
         let queue = Queue { first: rest.get_u64(), end: rest.get_u64(), owed: rest.get_u64() };
         let is_valid = rest.is_empty() && queue.first <= queue.end;
@@ -70,8 +72,8 @@ impl Queue {
 }
 
 /// The queue of ended collections, including changes that are not written to the store yet.
-#[derive(Debug)]
-pub(super) struct Garbage {
+#[derive(Debug, Default)]
+pub(crate) struct Garbage {
     queue: Queue,
     /// The queue in the store.
     written: Queue,
@@ -82,72 +84,54 @@ pub(super) struct Garbage {
 }
 
 /// Rows of the queue, which stay in the store until this is dropped.
-pub(super) struct QueuedRows {
-    pub(super) range: ScanRange,
+pub(crate) struct QueuedRows {
+    pub(crate) range: ScanRange,
     _reader: Arc<()>,
 }
 
 impl Garbage {
-    pub(super) fn load(kv: &dyn KvStore) -> Result<Garbage> {
-        let queue = kv.get(&[QUEUE])?.map_or(Ok(Queue::default()), |value| Queue::decode(&value))?;
-        Ok(Garbage { queue, written: queue, trimmed: 0, readers: Arc::default() })
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queue.first == self.queue.end
     }
 
     /// Returns the position after the last collection.
-    pub(super) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.queue.end
     }
 
     /// Returns whether a full step is waiting. Less can wait for the next regular time entry.
-    pub(super) fn is_overdue(&self) -> bool {
+    pub(crate) fn is_overdue(&self) -> bool {
         !self.is_empty() && self.queue.owed >= STEP
     }
 
     /// Returns when the next step is due, given the time of the last time entry.
-    pub(super) fn next_deadline(&self, time: LogTime) -> Option<LogTime> {
+    pub(crate) fn next_deadline(&self, time: LogTime) -> Option<LogTime> {
         (!self.is_empty()).then(|| if self.is_overdue() { time } else { time.after(TIME_RESOLUTION) })
     }
 
-    /// Returns the queue's row, unless no collection has ever ended.
-    pub(super) fn row(&self) -> Option<(Bytes, Bytes)> {
-        (self.queue.end > 0).then(|| self.queue.row())
-    }
-
     /// Returns the rows of the waiting collections, if there are any.
-    pub(super) fn queued_rows(&self) -> Option<QueuedRows> {
+    pub(crate) fn queued_rows(&self) -> Option<QueuedRows> {
         let rows = || QueuedRows { range: rows(self.queue.first, self.queue.end), _reader: self.readers.clone() };
         (!self.is_empty()).then(rows)
     }
 
     /// Queues a collection.
-    pub(super) fn add(&mut self, key: &[u8], version: u64, batch: &mut Batch) {
+    pub(crate) fn add(&mut self, key: &[u8], version: u64, batch: &mut Batch) {
         batch.set(numbered_key(ENDED, self.queue.end, &[]), Some(numbered_key(VERSION, version, key)));
         self.queue.end = self.queue.end.saturating_add(1);
         self.queue.owed = self.queue.owed.saturating_add(collection_work(key));
     }
 
     /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
-    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+    pub(crate) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         if !self.is_empty() && layout::user_key(row).starts_with(ELEMENTS) {
             let work = |head: Option<ValueHead>| head.map_or(0, |head| element_work(row, head));
             self.queue.owed = self.queue.owed.saturating_add(work(after).saturating_sub(work(before)));
         }
     }
 
-    /// Adds the queue's row to the batch if it has changed.
-    pub(super) fn write(&mut self, batch: &mut Batch) {
-        if std::mem::replace(&mut self.written, self.queue) != self.queue {
-            let (row, value) = self.queue.row();
-            batch.set_table(|| (row, Some(value)));
-        }
-    }
-
     /// Deletes up to `limit` rows of finished collections, unless a snapshot may still need them.
-    pub(super) fn trim(&mut self, kv: &dyn KvStore, mut limit: u64, batch: &mut Batch) -> Result<()> {
+    pub(crate) fn trim(&mut self, kv: &dyn KvStore, mut limit: u64, batch: &mut Batch) -> Result<()> {
         if self.trimmed == self.queue.first || Arc::strong_count(&self.readers) > 1 {
             return Ok(());
         }
@@ -164,6 +148,35 @@ impl Garbage {
     }
 }
 
+impl Table for Garbage {
+    const KINDS: &[u8] = &[QUEUE];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        let queue = kv.get(&[QUEUE])?.map_or(Ok(Queue::default()), |value| Queue::decode(&value))?;
+        *self = Garbage { queue, written: queue, ..Garbage::default() };
+        Ok(())
+    }
+
+    fn write(&mut self, batch: &mut Batch) {
+        if std::mem::replace(&mut self.written, self.queue) != self.queue {
+            let (row, value) = self.queue.row();
+            batch.set_table(|| (row, Some(value)));
+        }
+    }
+
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        (self.queue.end > 0).then(|| self.queue.row()).into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [ENDED, ..] => parse(row, value).map(|_| true)?,
+            [QUEUE] => snapshot.since(format::PROCEDURES, row, Queue::decode(value).map(|_| true)?)?,
+            _ => return Ok(None),
+        }))
+    }
+}
+
 /// Returns the range of the rows from position `first` up to but excluding `end`.
 fn rows(first: u64, end: u64) -> ScanRange {
     let (from, to) = (numbered_key(ENDED, first, &[]), numbered_key(ENDED, end, &[]));
@@ -171,7 +184,7 @@ fn rows(first: u64, end: u64) -> ScanRange {
 }
 
 /// Decodes the row of an ended collection: its position, version and key.
-pub(super) fn parse<'a>(row: &[u8], value: &'a [u8]) -> Result<(u64, u64, &'a [u8])> {
+pub(crate) fn parse<'a>(row: &[u8], value: &'a [u8]) -> Result<(u64, u64, &'a [u8])> {
     let ((position, rest), mut value) = (parse_numbered(row)?, after_version(row, value, 8)?);
     if rest.is_empty() { Ok((position, value.get_u64(), value)) } else { Err(damaged(row, "invalid queue position")) }
 }
@@ -187,7 +200,7 @@ fn element_work(row: &[u8], head: ValueHead) -> u64 {
 impl LevelMachine {
     /// Deletes the next elements of the collections before position `end`. The store must have all changes of earlier
     /// entries, which must have queued those collections, and this entry may only have deleted keys.
-    pub(super) fn collect_garbage(&mut self, index: u64, end: u64) -> Result<()> {
+    pub(crate) fn collect_garbage(&mut self, index: u64, end: u64) -> Result<()> {
         let Queue { first, owed, .. } = self.garbage.queue;
         if first == end {
             return Ok(());
@@ -243,11 +256,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::machine::map_store::MapStore;
 
     #[test]
     fn rows_keep_their_encoding() {
-        let (mut garbage, mut batch) = (Garbage::load(&MapStore::new()).unwrap(), Batch::new(true));
+        let (mut garbage, mut batch) = (Garbage::default(), Batch::new(true));
         garbage.add(b"k", 258, &mut batch);
         garbage.write(&mut batch);
         let stored = |row: &[u8]| batch.row(row).cloned().flatten().unwrap();

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::history::Block;
+use super::recent::Block;
 use crate::api::KeyRange;
 
 /// Maximum number of revisions that a group remembers.

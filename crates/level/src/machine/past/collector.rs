@@ -1,6 +1,7 @@
-//! Deletion of history that no pinned revision needs, a little with each batch.
+//! Garbage collection of the past, a little with each batch.
 //!
-//! This concerns only the rows below the floor of the [MVCC history](super::history), which deletes its own.
+//! [`Trim`] follows the history's change rows up to its floor. [`Sweep`] scans the replaced values below the floor,
+//! which only pins need.
 
 use std::ops::Bound;
 
@@ -8,7 +9,18 @@ use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{KvOp, KvStore, Result, ScanRange};
 
-use super::{LevelMachine, batch::Batch, head::ValueHead, layout, pins::Pins};
+use super::{
+    Past,
+    history::{Kind, parse_change, rows_from},
+    pins::Pins,
+};
+use crate::machine::{
+    batch::Batch,
+    head::ValueHead,
+    layout::{self, SCAN_BYTES},
+    tables::Table,
+    transaction,
+};
 
 /// Maximum number of rows checked with one batch.
 const STEP_ROWS: usize = 256;
@@ -18,12 +30,10 @@ const STEP_BYTES: usize = 1 << 20;
 const OPEN_STEPS_MAX: usize = 256;
 /// Maximum number of steps in one call outside of `apply`.
 const IDLE_STEPS_MAX: usize = 32;
-/// Number of deleted rows in a batch outside of `apply`.
-const DELETED_ROWS: usize = 4096;
 
-/// Progress of the deletion.
+/// Progress of the scan for replaced values that no pin needs.
 #[derive(Debug, Default)]
-pub(super) struct Sweep {
+pub(crate) struct Sweep {
     /// Number of rows of history, or `None` until a pass has counted them.
     rows: Option<usize>,
     /// Upper bound for the rows that this pass has kept so far.
@@ -39,7 +49,7 @@ impl Sweep {
     /// applied.
     ///
     /// A long history is left to the following steps, so that it does not delay the start.
-    pub(super) fn open(kv: &dyn KvStore, pins: &Pins, applied: Index) -> Result<Sweep> {
+    pub(crate) fn open(kv: &dyn KvStore, pins: &Pins, applied: Index) -> Result<Sweep> {
         let (mut rows, mut from) = (0, layout::all(layout::HISTORY).from);
         for _ in 0..if pins.history().is_some() { 0 } else { OPEN_STEPS_MAX } {
             let mut deleted = Vec::new();
@@ -57,23 +67,23 @@ impl Sweep {
     }
 
     /// Counts a row of history that was added to the batch, or that is now below the floor.
-    pub(super) fn row_added(&mut self) {
+    pub(crate) fn row_added(&mut self) {
         (self.rows, self.kept) = (self.rows.map(|rows| rows + 1), self.kept + 1);
     }
 
     /// Schedules a pass that counts the rows again.
-    pub(super) fn recount(&mut self) {
+    pub(crate) fn recount(&mut self) {
         *self = Sweep { is_pass_needed: true, ..Sweep::default() };
     }
 
     /// Returns the number of rows of history.
     #[cfg(test)]
-    pub(super) fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         self.rows.expect("the history was counted at the start")
     }
 
     /// Checks the next rows if a pass is in progress or needed, and adds deletions to the batch.
-    pub(super) fn step(&mut self, kv: &dyn KvStore, pins: &Pins, batch: &mut Batch) -> Result<()> {
+    pub(crate) fn step(&mut self, kv: &dyn KvStore, pins: &Pins, batch: &mut Batch) -> Result<()> {
         // The history of these revisions may be in the current batch, which a pass over the store does not see yet.
         let is_next_pass_needed = pins.take_released();
         let all = layout::all(layout::HISTORY);
@@ -107,28 +117,6 @@ impl Sweep {
     }
 }
 
-impl LevelMachine {
-    /// Continues the sweep between two batches of entries. An idle node would otherwise keep data that was deleted
-    /// while a revision was pinned, and the garbage queue's finished rows.
-    pub(super) fn sweep_idle(&mut self) -> Result<()> {
-        for _ in 0..IDLE_STEPS_MAX {
-            self.sweep.step(&*self.kv, &self.pins, &mut self.batch)?;
-            if self.sweep.next.is_none() && !self.sweep.is_pass_needed {
-                break;
-            }
-        }
-        for _ in 0..IDLE_STEPS_MAX {
-            let has_blocks = self.blocks.split(&*self.kv)?;
-            if !self.trim_history(self.applied.0)? && !has_blocks {
-                break;
-            }
-        }
-        self.blocks.write(&mut self.batch);
-        self.garbage.trim(&*self.kv, DELETED_ROWS as u64, &mut self.batch)?;
-        self.write_pending()
-    }
-}
-
 /// Checks the next rows of history, and passes those that no pinned revision needs to `delete`.
 /// Returns the number of other rows below the floor, and where to continue unless there were none.
 fn check_rows(
@@ -152,13 +140,88 @@ fn check_rows(
     Ok((kept, next))
 }
 
-/// Deletes all rows of a kind.
-pub(super) fn delete_all(kv: &dyn KvStore, kind: u8, applied: Index) -> Result<()> {
-    let mut rest = layout::all(kind);
-    loop {
-        let page = layout::scan(kv, &rest, DELETED_ROWS, STEP_BYTES)?;
-        let Some((last, _)) = page.last() else { return Ok(()) };
-        rest.from = Bound::Excluded(last.clone());
-        kv.write(page.into_iter().map(|(row, _)| KvOp::Delete(row)).collect(), applied)?;
+/// Progress of the deletion of compacted changes.
+#[derive(Debug, Default)]
+pub(super) struct Trim {
+    /// There are no changes before this revision.
+    done_before: u64,
+    /// The last deleted row. A store may be slow to skip deleted rows.
+    last: Option<Bytes>,
+    /// Whether there are no changes at all.
+    is_empty: bool,
+    /// Number of changes added since the last step.
+    added: usize,
+}
+
+impl Trim {
+    pub(super) fn row_added(&mut self) {
+        (self.added, self.is_empty) = (self.added + 1, false);
+    }
+}
+
+impl Past {
+    /// Adds the next deletions to the batch. The store must have all entries up to `written`.
+    pub(crate) fn collect(&mut self, kv: &dyn KvStore, written: u64, batch: &mut Batch) -> Result<()> {
+        self.sweep.step(kv, &self.pins, batch)?;
+        self.trim_history(kv, written, batch).map(drop)
+    }
+
+    /// Takes several steps between two batches of entries. An idle node would otherwise keep data that was deleted
+    /// while a revision was pinned.
+    pub(crate) fn collect_idle(&mut self, kv: &dyn KvStore, applied: u64, batch: &mut Batch) -> Result<()> {
+        for _ in 0..IDLE_STEPS_MAX {
+            self.sweep.step(kv, &self.pins, batch)?;
+            if self.sweep.next.is_none() && !self.sweep.is_pass_needed {
+                break;
+            }
+        }
+        for _ in 0..IDLE_STEPS_MAX {
+            let has_blocks = self.blocks.split(kv)?;
+            if !self.trim_history(kv, applied, batch)? && !has_blocks {
+                break;
+            }
+        }
+        self.blocks.write(batch);
+        Ok(())
+    }
+
+    /// Deletes the next compacted changes, and twice as many as were added. Returns whether more remain.
+    fn trim_history(&mut self, kv: &dyn KvStore, written: u64, batch: &mut Batch) -> Result<bool> {
+        let trim = &mut self.trim;
+        if trim.is_empty {
+            return Ok(false);
+        }
+        let (added, retained) = (std::mem::take(&mut trim.added), self.pins.retained_from());
+        let before = retained.unwrap_or(u64::MAX).min(written + 1);
+        if before <= trim.done_before {
+            return Ok(false);
+        }
+        let rows = rows_from(trim.done_before, before - 1);
+        let rows = ScanRange { from: trim.last.clone().map_or(rows.from, Bound::Excluded), ..rows };
+        let page = layout::scan(kv, &rows, STEP_ROWS + 2 * added, SCAN_BYTES.max(added << 10))?;
+        let Some((last, _)) = page.last() else {
+            (trim.done_before, trim.last) = (before, None);
+            trim.is_empty = retained.is_none() && added == 0;
+            return Ok(false);
+        };
+        trim.last = Some(Bytes::copy_from_slice(last));
+        let has_older_pin = self.pins.is_needed(0, before - 1);
+        for (row, value) in page {
+            let (position, kind, key) = parse_change(&row, &value)?;
+            if kind != Kind::Created {
+                let replaced = layout::history_key(key, position.revision.0);
+                let head = |value: &[u8]| ValueHead::decode(&replaced, value).map(|(head, _)| head);
+                let is_needed = has_older_pin
+                    && transaction::current(kv, batch, &replaced, |value| value.map(head).transpose())??
+                        .is_some_and(|head| self.pins.is_needed(head.modified.0, position.revision.0));
+                if is_needed {
+                    self.sweep.row_added();
+                } else {
+                    batch.set(replaced, None);
+                }
+            }
+            batch.set(row, None);
+        }
+        Ok(true)
     }
 }

@@ -1,10 +1,10 @@
 //! Watches on a [`LevelMachine`](crate::machine::LevelMachine): the last changes, and the streams that read them.
 //!
-//! The machine publishes the effects of entries after it has written them. All watchers of a node share one history, in
+//! The machine publishes the effects of entries after it has written them. All watchers of a node share one buffer, in
 //! which each has a position.
 
-mod history;
 mod index;
+mod recent;
 mod stream;
 mod ticker;
 
@@ -15,8 +15,8 @@ use coracle_core::{EntryBatch, LogTime};
 use parking_lot::{Mutex, MutexGuard};
 
 use self::{
-    history::{Block, Effect, Effects, History},
     index::{Place, WatcherIndex},
+    recent::{Block, Effect, Effects, Recent},
     stream::{Registration, Watch},
     ticker::Ticker,
 };
@@ -26,7 +26,7 @@ use crate::api::{Change, ChangeStream, Error, Revision, WatchSpec, ended_watch};
 /// The changes applied by a [`LevelMachine`](crate::machine::LevelMachine). Any thread can watch them while the machine
 /// runs on another.
 ///
-/// The history holds up to 16 MiB or 10 minutes of changes, in log time. It is reset when the machine is opened or
+/// Its buffer holds up to 16 MiB or 10 minutes of changes, in log time. It is reset when the machine is opened or
 /// installs a snapshot.
 #[derive(Clone)]
 pub struct ChangeFeed {
@@ -35,11 +35,11 @@ pub struct ChangeFeed {
 }
 
 struct State {
-    history: History,
+    recent: Recent,
     watchers: WatcherIndex,
     /// Number of watchers since the start.
     watchers_added: u64,
-    /// Revision up to which the history has the changes.
+    /// Revision up to which the buffer has the changes.
     newest: u64,
     condition: Condition,
 }
@@ -117,9 +117,9 @@ impl fmt::Debug for ChangeFeed {
 }
 
 impl State {
-    /// Checks that the history has all changes after `revision`.
+    /// Checks that the buffer has all changes after `revision`.
     fn check_start(&self, revision: u64) -> crate::api::Result<()> {
-        let oldest = self.history.start();
+        let oldest = self.recent.start();
         if revision >= oldest {
             return Ok(());
         }
@@ -134,7 +134,7 @@ pub(crate) struct ChangeRecorder {
     effects: Effects,
     /// Blocks that are not published yet.
     blocks: Vec<Block>,
-    /// Reusable buffer for blocks that the history no longer needs.
+    /// Reusable buffer for blocks that the buffer no longer needs.
     removed: Vec<Block>,
     /// Reusable buffer for the wakers of the affected watchers.
     woken: Vec<Waker>,
@@ -143,11 +143,11 @@ pub(crate) struct ChangeRecorder {
 impl ChangeRecorder {
     /// Returns a recorder that begins after `revision`, and records nothing until [`start`](ChangeRecorder::start).
     pub(crate) fn new(revision: u64) -> ChangeRecorder {
-        let mut history = History::default();
-        history.restart(revision);
+        let mut recent = Recent::default();
+        recent.restart(revision);
         let watchers = WatcherIndex::default();
         let condition = Condition::Unsupported;
-        let state = State { history, watchers, watchers_added: 0, newest: revision, condition };
+        let state = State { recent, watchers, watchers_added: 0, newest: revision, condition };
         let feed = ChangeFeed { state: Arc::new(Mutex::new(state)), ticker: Arc::default() };
         let (blocks, removed, woken) = (Vec::new(), Vec::new(), Vec::new());
         ChangeRecorder { feed, is_on: false, effects: Effects::default(), blocks, removed, woken }
@@ -159,15 +159,15 @@ impl ChangeRecorder {
 
     /// Returns the revision after which the feed has all changes.
     pub(crate) fn oldest(&self) -> u64 {
-        self.feed.lock().history.start()
+        self.feed.lock().recent.start()
     }
 
     /// Returns the keys that have changed last, of about `bytes_max` in total, or `None` if the feed has never had a
     /// watcher.
     pub(crate) fn last_keys(&self, bytes_max: usize) -> Option<Tail> {
         let state = Some(self.feed.lock()).filter(|state| self.is_on && state.watchers_added > 0)?;
-        let (mut after, mut keys, mut bytes) = (state.history.start(), Vec::new(), 0);
-        for block in state.history.newest_first() {
+        let (mut after, mut keys, mut bytes) = (state.recent.start(), Vec::new(), 0);
+        for block in state.recent.newest_first() {
             block.for_each_key(|revision, key| {
                 bytes += 16 + key.len();
                 keys.extend((bytes <= bytes_max).then(|| (revision, Bytes::copy_from_slice(key))));
@@ -196,7 +196,7 @@ impl ChangeRecorder {
         self.blocks.clear();
         state.condition = Condition::Running;
         state.newest = revision;
-        state.history.restart(revision);
+        state.recent.restart(revision);
         let woken = state.watchers.restart(revision);
         drop(state);
         woken.into_iter().for_each(Waker::wake);
@@ -214,15 +214,15 @@ impl ChangeRecorder {
         woken.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends a pause at `revision`, or with `None` in a format without watches. The history can only be kept if it ends
+    /// Ends a pause at `revision`, or with `None` in a format without watches. The buffer can only be kept if it ends
     /// there.
-    pub(crate) fn resume(&mut self, revision: Option<u64>, keeps_history: bool) {
+    pub(crate) fn resume(&mut self, revision: Option<u64>, keeps_buffer: bool) {
         let mut state = self.feed.lock();
         state.condition = if revision.is_some() { Condition::Running } else { Condition::Unsupported };
         self.is_on = revision.is_some();
-        if let Some(revision) = revision.filter(|revision| !keeps_history || *revision != state.newest) {
+        if let Some(revision) = revision.filter(|revision| !keeps_buffer || *revision != state.newest) {
             state.newest = revision;
-            state.history.restart(revision);
+            state.recent.restart(revision);
             let woken = state.watchers.restart(revision);
             drop(state);
             woken.into_iter().for_each(Waker::wake);
@@ -259,12 +259,12 @@ impl ChangeRecorder {
             return;
         }
         let mut state = self.feed.lock();
-        let State { history, watchers, newest, .. } = &mut *state;
+        let State { recent, watchers, newest, .. } = &mut *state;
         if !watchers.is_empty() {
             watchers.blocks_changed(&self.blocks, &mut self.woken);
         }
         for block in self.blocks.drain(..) {
-            history.push(block, &mut self.removed);
+            recent.push(block, &mut self.removed);
         }
         *newest = revision;
         drop(state);

@@ -112,7 +112,7 @@ impl Selection {
 }
 
 /// A range query outside a transaction, which runs in steps.
-pub(in crate::machine) struct RangeRead {
+pub(crate) struct RangeRead {
     selection: Selection,
     /// `None` once all records are selected.
     pager: Option<Pager>,
@@ -131,12 +131,12 @@ enum Counting {
 
 impl RangeRead {
     /// Returns the oldest revision whose changes the read needs.
-    pub(in crate::machine) fn needed_changes(&self) -> Option<u64> {
+    pub(crate) fn needed_changes(&self) -> Option<u64> {
         self.selection.query.revision.filter(|_| matches!(self.counting, Counting::Undo(_))).map(|revision| revision.0)
     }
 
     /// Reads until the budget is spent. Returns the page once it is complete.
-    pub(in crate::machine) fn advance(&mut self, view: View<'_>, budget: Budget) -> Answer<Option<RangePage>> {
+    pub(crate) fn advance(&mut self, view: View<'_>, budget: Budget) -> Answer<Option<RangePage>> {
         let selection = &mut self.selection;
         if let Some(key) = selection.query.range.single_key().cloned() {
             let found = view.get(&key)?;
@@ -204,15 +204,15 @@ fn keys_of(range: &KeyRange) -> Pager {
 
 impl LevelMachine {
     /// Prepares a query at a readable revision, or of the newest state.
-    pub(in crate::machine) fn range_read(&self, query: RangeQuery) -> Result<RangeRead> {
-        let (range, latest) = (query.range.clone(), self.history.latest(self.applied.0));
+    pub(crate) fn range_read(&self, query: RangeQuery) -> Result<RangeRead> {
+        let (range, latest) = (query.range.clone(), self.past.history.latest(self.applied.0));
         let (mut count, mut counting) = (0, Counting::Done);
         if query.count && range.single_key().is_none() {
             let revision = query.revision.unwrap_or(latest).0;
-            let span = self.history.span().filter(|(floor, _)| *floor <= revision);
+            let span = self.past.history.span().filter(|(floor, _)| *floor <= revision);
             // The blocks include expired keys until they are deleted.
             let span = span.filter(|_| self.view(query.revision).expired_at.is_none());
-            match span.map(|_| self.blocks.count(&*self.kv, &range)).transpose()?.flatten() {
+            match span.map(|_| self.past.blocks.count(&*self.kv, &range)).transpose()?.flatten() {
                 Some(now) if revision >= latest.0 => count = now,
                 Some(now) => (count, counting) = (now, Counting::Undo(rows_from(revision + 1, latest.0))),
                 None => counting = Counting::Scan(keys_of(&range)),
@@ -230,17 +230,17 @@ impl LevelMachine {
 
     /// Runs a query within the entry at `index`. Unless it reads one current key, the store must have all changes of
     /// earlier entries.
-    pub(in crate::machine) fn range_step(
+    pub(crate) fn range_step(
         &self,
         index: u64,
         transaction: &Transaction<'_>,
         query: &RangeQuery,
         totals: &mut Totals,
     ) -> Answer<RangePage> {
-        query.revision.map_or(Ok(()), |revision| self.history.check(revision, index - 1))?;
-        let latest = if transaction.has_changes() { Revision(index) } else { self.history.latest(index - 1) };
+        query.revision.map_or(Ok(()), |revision| self.past.history.check(revision, index - 1))?;
+        let latest = if transaction.has_changes() { Revision(index) } else { self.past.history.latest(index - 1) };
         let mut selection = Selection::new(query.clone(), latest, Limits::CEILING.answer_bytes_max);
-        let pinned = query.revision.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
+        let pinned = query.revision.map(|revision| PinnedRevision { revision: revision.0, pins: &self.past.pins });
         let view = View { kv: &*self.kv, pinned, expired_at: None };
         let room = totals.check_room() + 1;
         let mut keys: Vec<Bytes> = match (query.range.single_key(), pinned) {
@@ -283,7 +283,7 @@ impl LevelMachine {
 
     /// Evaluates a comparison, and adds the keys that it reads in a range to `checked`. Unless it reads one key, the
     /// store must have all changes of earlier entries.
-    pub(in crate::machine) fn compare_keys(
+    pub(crate) fn compare_keys(
         &self,
         (range, relation, operand): (&KeyRange, Relation, &Operand),
         checked: &mut usize,

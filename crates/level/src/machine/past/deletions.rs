@@ -12,21 +12,22 @@ use std::collections::VecDeque;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_storage::{KvStore, Page, Result};
 
-use super::{
+use crate::api::KeyRange;
+use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::{
     batch::Batch,
     layout::{self, RowScan, VERSION, after_version, damaged},
 };
-use crate::api::KeyRange;
 
 /// Kind of the rows.
-pub(super) const DELETION: u8 = b'g';
+pub(crate) const DELETION: u8 = b'g';
 /// Number of deletions kept: the 10,000 that users can rely on, and the one before, whose revision shows that nothing
 /// after it is missing.
 const KEPT: usize = 10_001;
 
 /// The last deletions of keys, in order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Deletions {
+pub(crate) struct Deletions {
     /// Revision after which deletions were counted.
     since: u64,
     /// Number of deletions before those in `last`.
@@ -38,7 +39,35 @@ pub(super) struct Deletions {
 }
 
 impl Deletions {
-    pub(super) fn load(kv: &dyn KvStore) -> Result<Deletions> {
+    /// Begins to count deletions after `revision`.
+    pub(crate) fn begin(&mut self, revision: u64, batch: &mut Batch) {
+        self.since = revision;
+        batch.set_table(|| (Bytes::from_static(&[DELETION]), Some(number_row(revision))));
+    }
+
+    /// Adds the deletion of a key at `revision`.
+    pub(crate) fn add(&mut self, revision: u64, key: Bytes) {
+        self.unwritten = KEPT.min(self.unwritten + 1);
+        self.last.push_back((revision, key));
+        if self.last.len() > KEPT {
+            self.last.pop_front();
+            self.forgotten += 1;
+        }
+    }
+
+    /// Returns whether certainly no key in `range` was deleted after `revision`.
+    pub(crate) fn is_none_after(&self, revision: u64, range: &KeyRange) -> bool {
+        let oldest = if self.last.len() < KEPT { None } else { self.last.front() };
+        let is_complete = revision >= self.since && oldest.is_none_or(|(oldest, _)| revision >= *oldest);
+        let mut later = self.last.iter().rev().take_while(|(deleted, _)| *deleted > revision);
+        is_complete && !later.any(|(_, key)| range.contains(key))
+    }
+}
+
+impl Table for Deletions {
+    const KINDS: &[u8] = &[DELETION];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let mut deletions = Deletions::default();
         let mut last = Vec::new();
         for row in RowScan::new(kv, layout::all(DELETION)) {
@@ -60,60 +89,42 @@ impl Deletions {
             return Err(damaged(&[DELETION], "the deletions are not in order"));
         }
         deletions.last = last.into_iter().map(|(_, revision, key)| (revision, key)).collect();
-        Ok(deletions)
+        *self = deletions;
+        Ok(())
     }
 
-    /// Begins to count deletions after `revision`.
-    pub(super) fn begin(&mut self, revision: u64, batch: &mut Batch) {
-        self.since = revision;
-        batch.set_table(|| (Bytes::from_static(&[DELETION]), Some(number_row(revision))));
-    }
-
-    /// Adds the deletion of a key at `revision`.
-    pub(super) fn add(&mut self, revision: u64, key: Bytes) {
-        self.unwritten = KEPT.min(self.unwritten + 1);
-        self.last.push_back((revision, key));
-        if self.last.len() > KEPT {
-            self.last.pop_front();
-            self.forgotten += 1;
-        }
-    }
-
-    /// Adds the rows of the deletions since the last call to the batch. A large clear goes round the ring many times,
-    /// but writes each row once.
-    pub(super) fn write(&mut self, batch: &mut Batch) {
+    /// A large clear goes round the ring many times, but writes each row once.
+    fn write(&mut self, batch: &mut Batch) {
         let first = self.last.len() - std::mem::take(&mut self.unwritten);
         for (number, (revision, key)) in (self.forgotten + first as u64..).zip(self.last.range(first..)) {
             batch.set_table(|| (row_key(number), Some(encode(number, *revision, key))));
         }
     }
 
-    /// Returns whether certainly no key in `range` was deleted after `revision`.
-    pub(super) fn is_none_after(&self, revision: u64, range: &KeyRange) -> bool {
-        let oldest = if self.last.len() < KEPT { None } else { self.last.front() };
-        let is_complete = revision >= self.since && oldest.is_none_or(|(oldest, _)| revision >= *oldest);
-        let mut later = self.last.iter().rev().take_while(|(deleted, _)| *deleted > revision);
-        is_complete && !later.any(|(_, key)| range.contains(key))
-    }
-
-    /// Returns the table as rows of the store.
-    pub(super) fn rows(&self) -> Page {
+    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
         let beginning = (self.since > 0).then(|| (Bytes::from_static(&[DELETION]), number_row(self.since)));
         let deletions = (self.forgotten..).zip(&self.last).map(|(number, (revision, key))| {
             let row = encode(number, *revision, key);
             (row_key(number), row)
         });
-        beginning.into_iter().chain(deletions).collect()
+        beginning.into_iter().chain(deletions).collect::<Page>().into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [DELETION, ..] => revision_in(row, value)? <= snapshot.revision,
+            _ => return Ok(None),
+        }))
     }
 }
 
 /// Returns the only row of a state whose deletions are tracked after `revision`.
-pub(super) fn first_row(revision: u64) -> (Bytes, Bytes) {
+pub(crate) fn first_row(revision: u64) -> (Bytes, Bytes) {
     (Bytes::from_static(&[DELETION]), number_row(revision))
 }
 
 /// Rewrites snapshot rows so that deletions are tracked only after `revision`.
-pub(super) fn restart_at(revision: u64, rows: &mut Page) {
+pub(crate) fn restart_at(revision: u64, rows: &mut Page) {
     rows.retain_mut(|(row, value)| match row[..] {
         [DELETION] => {
             *value = number_row(revision);
@@ -125,7 +136,7 @@ pub(super) fn restart_at(revision: u64, rows: &mut Page) {
 }
 
 /// Returns the revision in a row of either kind.
-pub(super) fn revision_in(row: &[u8], bytes: &[u8]) -> Result<u64> {
+pub(crate) fn revision_in(row: &[u8], bytes: &[u8]) -> Result<u64> {
     if row.len() > 1 {
         return parse(row, bytes).map(|(_, revision, _)| revision);
     }
@@ -136,7 +147,7 @@ pub(super) fn revision_in(row: &[u8], bytes: &[u8]) -> Result<u64> {
 }
 
 /// Decodes the row of a deletion: the number of earlier deletions, the revision, and the key.
-pub(super) fn parse<'a>(row: &[u8], bytes: &'a [u8]) -> Result<(u64, u64, &'a [u8])> {
+pub(crate) fn parse<'a>(row: &[u8], bytes: &'a [u8]) -> Result<(u64, u64, &'a [u8])> {
     let mut bytes = after_version(row, bytes, 16)?;
     Ok((bytes.get_u64(), bytes.get_u64(), bytes))
 }
@@ -153,7 +164,7 @@ fn number_row(number: u64) -> Bytes {
 }
 
 /// Encodes the row of a deletion.
-pub(super) fn encode(number: u64, revision: u64, key: &[u8]) -> Bytes {
+pub(crate) fn encode(number: u64, revision: u64, key: &[u8]) -> Bytes {
     let mut row = BytesMut::with_capacity(17 + key.len());
     row.put_u8(VERSION);
     row.put_u64(number);
@@ -177,7 +188,7 @@ mod tests {
         let mut deletions = Deletions::default();
         deletions.begin(2, &mut batch);
         deletions.add(3, Bytes::from_static(b"k"));
-        let rows = deletions.rows();
+        let rows: Page = deletions.rows(3).collect();
         assert_eq!((&rows[0].0[..], &rows[0].1[..]), (&b"g"[..], &b"\x02\0\0\0\0\0\0\0\x02"[..]));
         assert_eq!((&rows[1].0[..], &rows[1].1[..]), (&b"g\0\0"[..], &b"\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03k"[..]));
     }
@@ -199,11 +210,13 @@ mod tests {
         assert!(!deletions.is_none_after(9, &b) && deletions.is_none_after(10, &b));
         deletions.write(&mut batch);
         store.write(batch.take(), Index(10_010)).unwrap();
-        let loaded = Deletions::load(&*store).unwrap();
-        assert_eq!((loaded.rows(), loaded.forgotten), (deletions.rows(), 0));
+        let mut loaded = Deletions::default();
+        loaded.load(&*store).unwrap();
+        assert!(loaded.rows(3).eq(deletions.rows(3)) && loaded.forgotten == 0);
         deletions.add(10_011, Bytes::from_static(b"a"));
         deletions.write(&mut batch);
         store.write(batch.take(), Index(10_011)).unwrap();
-        assert_eq!(Deletions::load(&*store).unwrap().rows(), deletions.rows());
+        loaded.load(&*store).unwrap();
+        assert!(loaded.rows(3).eq(deletions.rows(3)));
     }
 }

@@ -4,31 +4,32 @@
 //! |---|---|---|
 //! | key counts | `n` | version byte, number of spaces (u16), keys and expiring keys of each, first uncounted row |
 //!
-//! Keys from before the format switch are counted in steps, like the [data size](super::size).
+//! Keys from before the format switch are counted in steps, like the [data size](crate::machine::size).
 
 use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_storage::{KvStore, Result, ScanRange};
 
-use super::{
+use crate::api::{
+    collection::{SPACES_MAX, client_ranges, space},
+    procedure::KeyCount,
+};
+use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::{
     LevelMachine,
     batch::Batch,
     format,
     head::{KeyExpiry, ValueHead},
     layout::{self, FIRST_SCAN_ROWS, damaged},
 };
-use crate::api::{
-    collection::{SPACES_MAX, client_ranges, space},
-    procedure::KeyCount,
-};
 
 /// Key of the row, and its kind.
-pub(super) const KEY_COUNTS: u8 = b'n';
+pub(crate) const KEY_COUNTS: u8 = b'n';
 
 /// The running counts, including changes that are not written to the store yet.
 #[derive(Debug)]
-pub(super) struct KeyCounts {
+pub(crate) struct KeyCounts {
     /// Counts by space, up to the highest space that has had a key.
     spaces: Vec<KeyCount>,
     /// First row that the counts do not cover, or `None` once they cover all. Before format 7, they cover no row.
@@ -37,14 +38,14 @@ pub(super) struct KeyCounts {
     is_dirty: bool,
 }
 
-impl KeyCounts {
-    pub(super) fn load(kv: &dyn KvStore) -> Result<KeyCounts> {
-        let uncounted = Some(Bytes::from_static(&[layout::DATA]));
-        let unknown = KeyCounts { spaces: Vec::new(), uncounted, is_dirty: false };
-        kv.get(&[KEY_COUNTS])?.map_or(Ok(unknown), |value| KeyCounts::decode(&value))
+impl Default for KeyCounts {
+    fn default() -> KeyCounts {
+        KeyCounts { spaces: Vec::new(), uncounted: Some(Bytes::from_static(&[layout::DATA])), is_dirty: false }
     }
+}
 
-    pub(super) fn decode(value: &[u8]) -> Result<KeyCounts> {
+impl KeyCounts {
+    pub(crate) fn decode(value: &[u8]) -> Result<KeyCounts> {
         let invalid = || damaged(&[KEY_COUNTS], "invalid key counts");
         let mut rest = layout::after_version(&[KEY_COUNTS], value, 2)?;
         let len = usize::from(rest.get_u16());
@@ -60,7 +61,7 @@ impl KeyCounts {
         Ok(KeyCounts { spaces, uncounted, is_dirty: false })
     }
 
-    pub(super) fn row(&self) -> (Bytes, Bytes) {
+    pub(crate) fn row(&self) -> (Bytes, Bytes) {
         let cursor = self.uncounted.as_deref().unwrap_or_default();
         let mut value = Vec::with_capacity(3 + 16 * self.spaces.len() + cursor.len());
         value.put_u8(layout::VERSION);
@@ -74,17 +75,17 @@ impl KeyCounts {
     }
 
     /// Returns the counts by space, once all keys are counted. Later spaces are empty.
-    pub(super) fn totals(&self) -> Option<&[KeyCount]> {
+    pub(crate) fn totals(&self) -> Option<&[KeyCount]> {
         self.uncounted.is_none().then_some(&self.spaces)
     }
 
     /// Declares that the store has no data, so that there is nothing to count.
-    pub(super) fn start_empty(&mut self) {
+    pub(crate) fn start_empty(&mut self) {
         self.uncounted = None;
     }
 
     /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
-    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+    pub(crate) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         let expires = |head: Option<ValueHead>| head.map(|head| head.expiry != KeyExpiry::Never);
         let (before, after) = (expires(before), expires(after));
         if before == after || self.uncounted.as_ref().is_some_and(|first| row >= &first[..]) {
@@ -100,9 +101,17 @@ impl KeyCounts {
             count.expiring.saturating_add_signed(i64::from(after == Some(true)) - i64::from(before == Some(true)));
         self.is_dirty = true;
     }
+}
 
-    /// Adds the row to the batch if it has changed.
-    pub(super) fn write(&mut self, batch: &mut Batch) {
+impl Table for KeyCounts {
+    const KINDS: &[u8] = &[KEY_COUNTS];
+
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        *self = kv.get(&[KEY_COUNTS])?.map(|value| KeyCounts::decode(&value)).transpose()?.unwrap_or_default();
+        Ok(())
+    }
+
+    fn write(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_dirty) {
             batch.set_table(|| {
                 let (row, value) = self.row();
@@ -110,17 +119,28 @@ impl KeyCounts {
             });
         }
     }
+
+    fn rows(&self, format: u32) -> impl Iterator<Item = Row> + Send + use<> {
+        (format >= format::PROCEDURES).then(|| self.row()).into_iter()
+    }
+
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        Ok(Some(match row {
+            [KEY_COUNTS] => snapshot.since(format::PROCEDURES, row, KeyCounts::decode(value).map(|_| true)?)?,
+            _ => return Ok(None),
+        }))
+    }
 }
 
 impl LevelMachine {
     /// Returns whether older keys remain to be counted.
-    pub(super) fn is_counting_keys(&self) -> bool {
+    pub(crate) fn is_counting_keys(&self) -> bool {
         self.format >= format::PROCEDURES && self.key_counts.uncounted.is_some()
     }
 
     /// Counts the next keys. The store must have all changes of earlier entries, and this entry may only have deleted
     /// keys.
-    pub(super) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
+    pub(crate) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let LevelMachine { kv, batch, key_counts: counts, .. } = self;
         let Some(first) = counts.uncounted.take_if(|_| self.format >= format::PROCEDURES) else { return Ok(()) };
         let (mut rows, mut bytes) = (0, 0);

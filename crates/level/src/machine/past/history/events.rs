@@ -9,11 +9,11 @@ use super::{Kind, changes, parse_change, range::record};
 use crate::{
     api::{
         Change, Condition, Error, Revision,
-        collection::is_client_key,
         history::{Event, EventPage, EventQuery, Position, Record},
     },
     machine::{
         LevelMachine,
+        collections::is_client_key,
         head::StoredValue,
         layout::{self, RowScan, damaged},
         read::{Budget, PinnedRevision, View},
@@ -25,12 +25,12 @@ use crate::{
 const PAGE: Budget = Budget { rows: if cfg!(test) { 8 } else { 2048 }, bytes: 1 << 20 };
 
 impl LevelMachine {
-    pub(in crate::machine) fn events(&self, query: &EventQuery) -> std::result::Result<EventPage, Failure> {
+    pub(crate) fn events(&self, query: &EventQuery) -> std::result::Result<EventPage, Failure> {
         let (current, from) = (Revision(self.applied.0), query.from);
-        let (next, latest) = (Position::after(current).max(from), self.history.latest(current.0));
+        let (next, latest) = (Position::after(current).max(from), self.past.history.latest(current.0));
         let mut page = EventPage { events: Vec::new(), next, more: false, latest };
         let after = Revision(from.revision.0.saturating_sub(1));
-        let Some((floor, last)) = self.history.span() else {
+        let Some((floor, last)) = self.past.history.span() else {
             if let Some(last) = self.unchanged_in_tail(&query.range, after.0)? {
                 return Ok(EventPage { next: Position::after(Revision(last)), more: true, ..page });
             }
@@ -40,7 +40,7 @@ impl LevelMachine {
             return match self.check_conditions(slice::from_ref(&unchanged)) {
                 Ok((is_unchanged, _)) if is_unchanged && is_tracked || after >= current => Ok(page),
                 Err(failure @ Failure::Storage(_)) => Err(failure),
-                _ => Err(Error::Compacted { after, oldest: Revision(self.changes.oldest()) }.into()),
+                _ => Err(Error::Compacted { after, oldest: Revision(self.past.changes.oldest()) }.into()),
             };
         };
         if from.revision.0 < floor {
@@ -77,7 +77,7 @@ impl LevelMachine {
         let previous = previous.map(|value| record(key.clone(), value, true));
         let (change, lease) = match kind {
             Kind::Created | Kind::Updated => {
-                let pinned = Some(PinnedRevision { revision: revision.0, pins: &self.pins });
+                let pinned = Some(PinnedRevision { revision: revision.0, pins: &self.past.pins });
                 let value = View { kv: &*self.kv, pinned, expired_at: None }.get(&key)?.ok_or_else(missing)?;
                 let Record { key, value, lease } = record(key, value, true);
                 (Change::Put { key, value }, lease)

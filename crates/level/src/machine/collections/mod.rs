@@ -1,0 +1,64 @@
+//! Everything that the state machine knows about Redis collections. Their key layout is in `api::collection`.
+//!
+//! [`garbage`] deletes the elements of ended collections, and [`key_counts`] counts each collection as one key.
+//! [`steps`] and [`first_layout`] only serve the layout from before cluster format 7.
+
+pub(super) mod first_layout;
+pub(super) mod garbage;
+pub(super) mod key_counts;
+mod steps;
+
+use bytes::Bytes;
+
+use super::{LevelMachine, format, head::ValueHead};
+pub(super) use crate::api::collection::{SPACES_MAX, is_client_key};
+use crate::api::{
+    Effect,
+    collection::{self, CollectionHead},
+};
+
+/// Maximum length of a head or an index row that a procedure rewrites when it removes elements.
+const INDEX_BYTES_MAX: usize = 8 << 10;
+/// Number of such rows that a procedure may rewrite beyond one for each row that it removes.
+const INDEX_ROWS_MAX: usize = 8;
+
+impl LevelMachine {
+    /// Queues a collection for garbage collection if a change to `key` removes or replaces its head.
+    pub(super) fn end_collection(&mut self, key: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        if let Some(version) = before.and_then(|before| before.collection)
+            && self.format >= format::PROCEDURES
+            && after.is_none_or(|head| head.collection != Some(version))
+            && let Some(owner) = collection::owner(key)
+        {
+            self.garbage.add(owner, version, &mut self.batch);
+        }
+    }
+
+    pub(super) fn is_element(&self, key: &[u8]) -> bool {
+        self.format >= format::PROCEDURES && collection::is_element(key)
+    }
+}
+
+/// Returns the collection's version if a value is a head.
+pub(super) fn version(value: &[u8]) -> Option<u64> {
+    CollectionHead::parse(value).map(|head| head.version)
+}
+
+/// A procedure that removes elements also rewrites their collection's head and some index rows. Storing a string, or
+/// writing without removing anything, is growth.
+pub(super) fn effects_may_grow(writes: &[(Bytes, Effect)]) -> bool {
+    let (mut removals, mut puts) = (0, 0);
+    for (key, effect) in writes {
+        match effect {
+            Effect::Expire(_) => {}
+            Effect::Delete | Effect::Release => removals += 1,
+            Effect::Put(value, _) => {
+                if value.len() > INDEX_BYTES_MAX || (is_client_key(key) && version(value).is_none()) {
+                    return true;
+                }
+                puts += 1;
+            }
+        }
+    }
+    puts > 0 && (removals == 0 || puts > removals + INDEX_ROWS_MAX)
+}

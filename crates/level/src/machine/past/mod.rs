@@ -1,0 +1,162 @@
+//! The record of past changes. A commit reports each change here once, and [`Past`] keeps what its readers need.
+//!
+//! | Part | Keeps | For | Replicated |
+//! |---|---|---|---|
+//! | [`history`] | Every change since the last compaction, while enabled | Reads and watches of past revisions | Yes |
+//! | [`pins`] | The values that pinned revisions show | Snapshots and long reads | In part |
+//! | [`deletions`] | The last deleted keys | The `Unchanged` condition | Yes |
+//! | [`changes`] | The last changes, in memory | Watches | No |
+
+pub(super) mod changes;
+mod collector;
+pub(super) mod deletions;
+pub(super) mod history;
+pub(super) mod pins;
+
+use bytes::Bytes;
+use coracle_core::{Index, LogTime};
+use coracle_storage::{KvOp, KvStore, Result};
+
+use self::{
+    changes::ChangeRecorder,
+    collector::{Sweep, Trim},
+    deletions::Deletions,
+    history::{Blocks, History},
+    pins::SharedPins,
+};
+use super::{
+    batch::Batch,
+    commit::Cause,
+    head::ValueHead,
+    layout,
+    transaction::{self, Changes},
+};
+use crate::api::{Change, Revision, Value};
+
+pub(crate) struct Past {
+    pub(super) history: History,
+    pub(super) blocks: Blocks,
+    pub(super) pins: SharedPins,
+    pub(super) deletions: Deletions,
+    pub(super) changes: ChangeRecorder,
+    /// Whether any revision may be pinned. Checked when `apply` is called, and set when an entry pins its revision.
+    pub(super) is_any_pinned: bool,
+    pub(super) sweep: Sweep,
+    trim: Trim,
+    /// The current entry's changes, for watchers.
+    watched: Vec<Change>,
+}
+
+/// A committed change to one key.
+pub(crate) struct KeyChange<'a> {
+    pub(super) row: &'a Bytes,
+    pub(super) before: Option<ValueHead>,
+    /// The new header and row value, or `None` for a deletion.
+    pub(super) after: Option<&'a (ValueHead, Bytes)>,
+    pub(super) cause: Cause,
+}
+
+impl Past {
+    /// Creates an empty record. Watches can start after `revision`.
+    pub(super) fn new(revision: u64) -> Past {
+        let (history, blocks, pins, deletions, sweep, trim, watched) = Default::default();
+        let changes = ChangeRecorder::new(revision);
+        Past { history, blocks, pins, deletions, changes, is_any_pinned: false, sweep, trim, watched }
+    }
+
+    /// Restarts garbage collection after the tables were loaded.
+    pub(super) fn restart(&mut self, kv: &dyn KvStore, applied: Index) -> Result<()> {
+        self.pins.set_history(self.history.span());
+        (self.sweep, self.trim) = (Sweep::open(kv, &self.pins, applied)?, Trim::default());
+        Ok(())
+    }
+
+    /// Returns whether a pinned revision shows a value that `modified` wrote and that the entry at `index` replaces.
+    pub(super) fn is_needed(&self, modified: Revision, index: u64) -> bool {
+        self.is_any_pinned && self.pins.is_needed(modified.0, index)
+    }
+
+    /// Copies the values that the entry at `index` replaces, if pinned revisions or the history show them.
+    ///
+    /// With `split`, the copies are written ahead of the entry's own batch, in parts of that size, and with that applied
+    /// index. Readers ignore such a row as long as the current value exists, and an entry that is executed again after
+    /// a crash writes the same rows.
+    pub(super) fn keep_replaced(
+        &mut self,
+        kv: &dyn KvStore,
+        index: u64,
+        changes: &Changes,
+        split: Option<(usize, Index)>,
+        batch: &mut Batch,
+    ) -> Result<()> {
+        if !self.is_any_pinned {
+            return Ok(());
+        }
+        let (mut part, mut bytes) = (Vec::new(), 0);
+        for (row, change) in changes.iter() {
+            if !change.before.is_some_and(|before| change.after.is_some() && self.is_needed(before.modified, index)) {
+                continue;
+            }
+            let history = layout::history_key(layout::user_key(row), index);
+            let before = transaction::current(kv, batch, row, |it| it.map(Bytes::copy_from_slice))?;
+            if !self.history.is_enabled() {
+                self.sweep.row_added();
+            }
+            match (before, split) {
+                (Some(before), Some((bytes_max, applied))) => {
+                    bytes += history.len() + before.len();
+                    part.push((history, before));
+                    if bytes >= bytes_max {
+                        bytes = 0;
+                        let _guard = self.pins.lock_write();
+                        kv.write(part.drain(..).map(|(row, value)| KvOp::Put(row, value)).collect(), applied)?;
+                    }
+                }
+                (before, _) => batch.set(history, before),
+            }
+        }
+        part.into_iter().for_each(|(row, value)| batch.set(row, Some(value)));
+        Ok(())
+    }
+
+    /// Records a change by the entry at `index`. With `tracks_deletion`, a deletion enters [`Deletions`].
+    pub(super) fn record(
+        &mut self,
+        index: u64,
+        time: LogTime,
+        change: &KeyChange<'_>,
+        tracks_deletion: bool,
+        batch: &mut Batch,
+    ) {
+        if self.history.is_enabled() {
+            self.journal(index, time, change, batch);
+        }
+        let key = || change.row.slice(1..);
+        match (change.after, change.cause) {
+            _ if !self.changes.is_on() => {}
+            (_, Cause::Garbage) => {}
+            (Some((head, _)), Cause::Put) => self.changes.put(head.created, head.version),
+            (Some((head @ ValueHead { created, modified, version, .. }, bytes)), _) => {
+                let value = Value {
+                    value: bytes.slice(head.len()..),
+                    created: *created,
+                    modified: *modified,
+                    version: *version,
+                };
+                self.watched.push(Change::Put { key: key(), value });
+            }
+            (None, Cause::Expiry) => self.watched.push(Change::Expired { key: key() }),
+            (None, _) => self.watched.push(Change::Deleted { key: key() }),
+        }
+        if change.after.is_none() && tracks_deletion {
+            self.deletions.add(index, key());
+        }
+    }
+
+    /// Passes the changes since the last call to the watchers' feed.
+    pub(super) fn end_commit(&mut self) {
+        if !self.watched.is_empty() {
+            self.changes.list(std::mem::take(&mut self.watched));
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The parts of the state that are kept in memory and mirrored in rows, and the one list of them.
+
+use bytes::Bytes;
+use coracle_storage::{KvStore, Result};
+
+use super::{
+    LevelMachine,
+    batch::Batch,
+    collections::{garbage::Garbage, key_counts::KeyCounts},
+    compare::Comparisons,
+    expiry::Expiry,
+    layout,
+    past::{
+        deletions::Deletions,
+        history::{Blocks, History},
+        pins::SharedPins,
+    },
+    sessions::Sessions,
+    size::Size,
+    users::Users,
+};
+
+/// A row's key and value.
+pub(crate) type Row = (Bytes, Bytes);
+
+/// A subsystem of the state machine. Each is listed at the end of this file.
+pub(crate) trait Table {
+    /// First bytes of the rows that [`load`](Table::load) reads. A store that is not durable does not keep them.
+    const KINDS: &[u8];
+
+    /// Replaces the contents with the stored rows, when a state is opened or installed.
+    fn load(&mut self, kv: &dyn KvStore) -> Result<()>;
+
+    /// Adds the changes that were not added to the batch when they were made.
+    fn write(&mut self, _batch: &mut Batch) {}
+
+    /// Follows the cluster format, after [`load`](Table::load) and at each upgrade.
+    fn set_format(&mut self, _format: u32, _batch: &mut Batch) {}
+
+    /// Returns the rows for a snapshot or a hash. They must be the same on all replicas.
+    fn rows(&self, format: u32) -> impl Iterator<Item = Row> + Send + use<Self>;
+
+    /// Returns whether a snapshot's row is consistent with its revision, or `None` if the row is not this table's.
+    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>>;
+}
+
+/// The revision and cluster format of a snapshot that is being read.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    pub(crate) revision: u64,
+    pub(crate) format: u32,
+}
+
+impl Origin {
+    /// Rejects a row that only exists from `format` on. Otherwise passes `is_consistent` through.
+    pub(crate) fn since(self, format: u32, row: &[u8], is_consistent: bool) -> Result<bool> {
+        if self.format < format {
+            return Err(layout::damaged(row, "row type not allowed in the snapshot's cluster format"));
+        }
+        Ok(is_consistent)
+    }
+}
+
+macro_rules! tables {
+    ($($($field:ident).+: $table:ty,)+) => {
+        impl LevelMachine {
+            pub(super) fn load_tables(&mut self) -> Result<()> {
+                $(<$table as Table>::load(&mut self.$($field).+, &*self.kv)?;)+
+                Ok(())
+            }
+
+            pub(super) fn write_tables(&mut self) {
+                $(<$table as Table>::write(&mut self.$($field).+, &mut self.batch);)+
+            }
+
+            pub(super) fn set_table_formats(&mut self) {
+                $(<$table as Table>::set_format(&mut self.$($field).+, self.format, &mut self.batch);)+
+            }
+
+            /// Returns the cluster format's row, followed by the rows of all tables.
+            pub(super) fn table_rows(&self) -> impl Iterator<Item = Row> + Send + use<> {
+                super::format::row(self.format).into_iter()$(.chain(<$table as Table>::rows(&self.$($field).+, self.format)))+
+            }
+        }
+
+        pub(super) fn kinds() -> impl Iterator<Item = u8> {
+            [$(<$table>::KINDS),+].into_iter().flatten().copied()
+        }
+
+        /// Calls [`Table::check`] of the table that owns the row, if there is one.
+        pub(super) fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+            $(if let checked @ Some(_) = <$table as Table>::check(row, value, snapshot)? {
+                return Ok(checked);
+            })+
+            Ok(None)
+        }
+    };
+}
+
+// Replicas of different releases compare hashes of the rows in this order, so new tables go last.
+tables! {
+    size: Size,
+    comparisons: Comparisons,
+    key_counts: KeyCounts,
+    garbage: Garbage,
+    sessions: Sessions,
+    past.pins: SharedPins,
+    past.deletions: Deletions,
+    users: Users,
+    past.history: History,
+    past.blocks: Blocks,
+    expiry: Expiry,
+}
