@@ -16,9 +16,9 @@ use crate::{
     inbox::Item,
 };
 
-/// Shortest time between two rounds.
+/// Minimum interval between balancing rounds.
 const ROUND: Duration = Duration::from_millis(500);
-/// Minimum number of process heartbeats between two rounds, so that each round sees the results of the last ones.
+/// Minimum number of process heartbeats between rounds, so that each round sees the effect of earlier rounds.
 const HEARTBEATS_PER_ROUND: u32 = 3;
 /// Maximum number of transfers per round.
 const TRANSFERS_MAX: usize = 256;

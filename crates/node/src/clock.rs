@@ -1,4 +1,4 @@
-//! The clock of all replicas in a process. It is tokio's, so tests can pause it.
+//! The clock shared by all replicas in a process. It uses tokio's clock, so tests can pause it.
 //!
 //! A paused clock jumps to the next timer whenever its runtime is idle, even if a thread is still working for a node.
 //! Work for other threads therefore carries a [`ClockHold`].
@@ -36,7 +36,7 @@ impl Clock {
         Time::ZERO.plus(self.0.elapsed())
     }
 
-    /// Converts `at`, unless it is beyond the range of the system's clock.
+    /// Converts `at`, unless it overflows the system clock.
     pub(crate) fn instant(self, at: Time) -> Option<std::time::Instant> {
         self.0.into_std().checked_add(at.since(Time::ZERO))
     }
@@ -49,7 +49,7 @@ pub(crate) fn is_paused() -> bool {
     tokio_start.elapsed().is_zero()
 }
 
-/// The runtime of a test with a paused clock. Empty with a real clock, where holds cost nothing.
+/// The test runtime whose clock is paused. Empty with a real clock, where holds cost nothing.
 #[derive(Clone, Debug)]
 pub(crate) struct PausedClock(Option<Handle>);
 
@@ -85,7 +85,7 @@ struct HoldState {
 }
 
 thread_local! {
-    /// The hold of the work that this thread is running.
+    /// The hold for the work that this thread is running.
     static CURRENT: RefCell<Weak<Hold>> = const { RefCell::new(Weak::new()) };
 }
 
@@ -165,7 +165,7 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// Runs `work` on another thread, and returns how far the clock has advanced meanwhile.
+    /// Runs `work` on another thread, and returns how far the clock advanced in the meantime.
     async fn time_on_thread(work: impl FnOnce() + Send + 'static) -> Duration {
         let (clock, hold, (sender, elapsed)) = (Clock::start(), PausedClock::current().hold(), oneshot::channel());
         thread::spawn(move || {

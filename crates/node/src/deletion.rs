@@ -30,32 +30,32 @@ use crate::{
     process::Process,
 };
 
-/// Longest wait for a removal that is in progress.
+/// Timeout for a removal that is in progress.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time between two checks of such a removal.
+/// Poll interval for such a removal.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time between two looks for replicas whose group was deleted while this process was away.
+/// Interval between scans for replicas whose group was deleted while this process was away.
 const ORPHAN_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of groups that are checked for that at a time.
+/// Maximum number of groups that such a scan checks at a time.
 const ORPHAN_CHECKS_MAX: usize = 64;
 
 /// Error from deleting a replica or a group.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeleteError {
-    /// This process has never had a replica of the group.
+    /// This process has never hosted a replica for the group.
     #[error("this process has no replica of group {group}")]
     NotFound {
         /// The group.
         group: GroupId,
     },
-    /// Neither this replica nor a reachable member knows of a committed removal.
+    /// Neither this replica nor a reachable member has seen a committed removal.
     #[error("this process is still a member of group {group}, as far as it can tell; remove it with `leave` first")]
     NotRemoved {
         /// The group.
         group: GroupId,
     },
-    /// The group is starting or being deleted, or it runs although the call needs it stopped.
+    /// The group is starting or being deleted, or is running when the call requires it to be stopped.
     #[error("group {group} is in use in this process; shut it down, or wait until it has started")]
     InUse {
         /// The group.
@@ -74,7 +74,7 @@ pub enum DeleteError {
     Members {
         /// The group.
         group: GroupId,
-        /// The outcome of the membership change.
+        /// The membership change's outcome.
         source: RequestError,
     },
     /// The store cannot delete groups.
@@ -103,7 +103,7 @@ impl From<StartError> for DeleteError {
 }
 
 impl Groups {
-    /// Deletes this process's replica of a group from which it has been removed, and reclaims its space. A running
+    /// Deletes this process's replica after it has been removed from the group, and reclaims its space. A running
     /// replica is shut down first.
     ///
     /// Remove the process with [`Node::leave`](crate::Node::leave) beforehand. This call waits for a removal that is in
@@ -157,7 +157,7 @@ impl Groups {
             };
         };
         let failed = |source| DeleteError::Members { group, source };
-        // A replica that is catching up does not know the members yet, and would take itself for the last one.
+        // A replica that is catching up does not know the members yet, and would mistake itself for the last member.
         if hosted.state.membership() != MembershipState::Member {
             return Err(DeleteError::NotRunning { group });
         }
@@ -221,7 +221,7 @@ async fn stop(process: &Process, hosted: &HostedGroup) {
 #[derive(Clone)]
 struct View {
     members: Membership,
-    /// `None` while the replica catches up: its log then lacks the node for another reason.
+    /// `None` while the replica is catching up, since its log may then omit the node without a removal.
     standing: Option<Standing>,
 }
 
@@ -305,7 +305,7 @@ impl Stopped {
         Tombstone::abandon(self.view.members.cluster, &self.log)
     }
 
-    /// Deletes the replica. Once begun, this runs to its end even if the caller goes away.
+    /// Deletes the replica. Once started, this runs to completion even if the caller is cancelled.
     async fn delete(self, process: &Process, tombstone: Tombstone, is_group_deleted: bool) -> Result<(), DeleteError> {
         let Stopped { group, reservation, .. } = self;
         let deletion = Deletion { tombstone, is_group_deleted, is_finished: false };
@@ -322,8 +322,8 @@ impl Stopped {
     }
 }
 
-/// Deletes the running replicas of groups that another process has deleted. It checks those that were reported, and
-/// those that stay without a leader, since this process may have missed the report.
+/// Deletes running replicas whose group another process has deleted. Checks groups that were reported as deleted, and
+/// groups that stay leaderless, since this process may have missed the report.
 pub(crate) async fn delete_orphans(process: Weak<Process>, host: Arc<GroupHost>) {
     let (mut leaderless, mut due) = (BTreeSet::new(), Instant::now() + ORPHAN_INTERVAL);
     loop {

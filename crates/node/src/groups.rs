@@ -33,7 +33,7 @@ pub struct Groups {
     pub(crate) process: Arc<Process>,
 }
 
-/// The state of a group's replica in a process, as listed by [`Groups::list`].
+/// A replica's state in this process, as listed by [`Groups::list`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum GroupState {
@@ -136,7 +136,7 @@ impl Groups {
         self.process.host.groups()
     }
 
-    /// Returns every group that this process runs or has data of, in order. After a restart, start those that are
+    /// Returns every group that this process runs or stores data for, in order. After a restart, start those that are
     /// [stopped](GroupState::Stopped). The list is empty after shutdown.
     pub fn list(&self) -> Vec<(GroupId, GroupState)> {
         let (host, Ok(resources)) = (&self.process.host, self.process.resources()) else { return Vec::new() };
@@ -155,10 +155,10 @@ impl Groups {
         self.process.host.node(group)
     }
 
-    /// Turns leader balancing on or off. Default: off.
+    /// Enables or disables leader balancing. Default: disabled.
     ///
-    /// While it is on, this process hands groups that it leads to members whose processes lead clearly fewer. Turn it
-    /// on in all processes. It respects [leader priorities](Node::set_leader_priority), but may undo a manual
+    /// While it is enabled, this process transfers leaderships to members whose processes lead clearly fewer groups.
+    /// Enable it in all processes. It respects [leader priorities](Node::set_leader_priority), but may undo a manual
     /// [transfer](Node::transfer).
     pub fn set_leader_balancing(&self, is_on: bool) {
         self.process.is_balancing.send_replace(is_on);

@@ -1,4 +1,4 @@
-//! Queue of everything that a node's event loop processes.
+//! The event loop's input queue.
 
 use std::{
     collections::BTreeSet,
@@ -16,30 +16,29 @@ use crate::{pacing::CampaignPermit, request::Request};
 /// A signal that shared state has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Control {
-    /// Another node sent a membership from outside of the log.
+    /// Another node sent a membership hint.
     PeersHinted,
-    /// A peer rejected this node as one that is not a member.
+    /// A peer rejected this node as a non-member.
     Rejected,
-    /// A peer supports another cluster format than before.
+    /// A peer's supported cluster format has changed.
     PeerFormatChanged,
     /// A member has moved.
     PeerMoved,
     /// A peer rejected this node as a copy.
     Copied,
-    /// A call to the external state has failed, and is repeated.
+    /// An external state call has failed and is being retried.
     StateFailing,
-    /// A member asks for the position of a loaded state.
+    /// A member wants a loaded state's position confirmed.
     StateQuestioned,
 }
 
-/// One thing for the event loop to process.
 pub(crate) enum Item {
     Request(Request),
     Cancel(RequestId),
     /// Any other input for the replica.
     Input(Input),
     Control(Control),
-    /// Options with other timeouts.
+    /// A configuration with new timeouts.
     Timeouts(Box<Config>),
     /// Free space beyond the disk reserve, once the entries up to `applied` are stored.
     DiskRoom {
@@ -56,11 +55,10 @@ pub(crate) enum Item {
     MayCampaign(CampaignPermit),
     /// The balancer wants this voter to lead the group.
     HandOver(NodeId),
-    /// The coming snapshot request of this name only wants space back.
+    /// The upcoming snapshot request with this ID only needs to reclaim space.
     Reclaim(RequestId),
-    /// Result of a step of a refresh.
     Refresh(Box<RefreshStep>),
-    /// Progress of a query that runs on its own thread.
+    /// Progress from a query that runs on its own thread.
     LongQuery(Box<QueryStep>),
     /// An event from outside the event loop.
     Event(Box<crate::NodeEvent>),
@@ -71,7 +69,7 @@ pub(crate) enum Item {
     },
 }
 
-/// Limits of an inbox. Completions of storage work need none: there are no more than the replica has asked for.
+/// Inbox limits. Storage completions need no limit, since the replica bounds its outstanding work.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InboxLimits {
     pub(crate) messages_max: usize,
@@ -80,16 +78,16 @@ pub(crate) struct InboxLimits {
     pub(crate) request_bytes_max: usize,
 }
 
-/// Phases of a node, in order.
+/// A node's lifecycle phases, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lifecycle {
-    /// The replica does not exist yet. Messages are dropped: a node without a cluster takes none (C2).
+    /// The replica does not exist yet. Messages are dropped: a node without a cluster accepts none (C2).
     #[default]
     Starting,
     Running,
-    /// Requests in flight may complete, new ones are rejected.
+    /// In-flight requests may complete, but new requests are rejected.
     ShuttingDown,
-    /// The event loop has ended.
+    /// The event loop has exited.
     Closed,
 }
 
@@ -110,7 +108,7 @@ struct State {
     waker: Option<Waker>,
 }
 
-/// See the module. Any thread may add items. The event loop takes all of them at once.
+/// Any thread may push items, and the event loop takes them all at once.
 pub(crate) struct Inbox {
     state: Mutex<State>,
     limits: InboxLimits,
@@ -121,7 +119,7 @@ impl Inbox {
         Inbox { state: Mutex::default(), limits }
     }
 
-    /// Wakes the event loop, only once until it takes the items.
+    /// Wakes the event loop, at most once until it takes the items.
     fn wake(mut state: MutexGuard<'_, State>) {
         state.is_ready = true;
         let waker = state.waker.take();
@@ -131,7 +129,7 @@ impl Inbox {
         }
     }
 
-    /// Adds requests, in order, until one finds no room. The others are rejected: they surely have no effect.
+    /// Pushes requests in order until the inbox is full. The rest are rejected, and definitely have no effect.
     pub(crate) fn push_requests(&self, requests: impl IntoIterator<Item = Request>) {
         let mut state = self.state.lock();
         let mut rejection = (state.lifecycle != Lifecycle::Running).then_some(RejectReason::Stopped);
@@ -164,7 +162,7 @@ impl Inbox {
         self.push([Item::Control(control)]);
     }
 
-    /// Adds an input that has no limit: the completion of storage work, or an operator's command.
+    /// Pushes an input that is exempt from the limits: a storage completion or an admin command.
     pub(crate) fn push_input(&self, input: Input) {
         self.push([Item::Input(input)]);
     }
@@ -175,13 +173,13 @@ impl Inbox {
         if state.lifecycle < Lifecycle::Closed {
             state.items.extend(items);
         }
-        // Each client that leaves cancels its requests, and most have none.
+        // Every disconnecting client cancels its requests, but most have none in flight.
         if state.items.len() > waiting {
             Self::wake(state);
         }
     }
 
-    /// Adds messages from peers while there is room. The others are lost, which Raft repairs.
+    /// Pushes peer messages until the inbox is full. The rest are dropped, which Raft tolerates.
     pub(crate) fn push_messages(&self, messages: impl Iterator<Item = Message>) {
         let mut state = self.state.lock();
         if !matches!(state.lifecycle, Lifecycle::Running | Lifecycle::ShuttingDown) {
@@ -208,7 +206,7 @@ impl Inbox {
         Self::wake(state);
     }
 
-    /// Moves all items into `items`, which must be empty. Returns the phase of the node, and the peers that have become
+    /// Moves all items into `items`, which must be empty. Returns the lifecycle phase, and the peers that have become
     /// unreachable.
     pub(crate) fn take(&self, items: &mut Vec<Item>) -> (Lifecycle, BTreeSet<NodeId>) {
         debug_assert!(items.is_empty());
@@ -219,17 +217,16 @@ impl Inbox {
         (state.lifecycle, mem::take(&mut state.unreachable))
     }
 
-    /// Frees the room that earlier bursts have needed.
+    /// Releases capacity left over from earlier bursts.
     pub(crate) fn shrink(&self) {
         self.state.lock().items.shrink_to_fit();
     }
 
-    /// Returns the number of waiting items.
     pub(crate) fn len(&self) -> usize {
         self.state.lock().items.len()
     }
 
-    /// Returns the number of messages that found no room.
+    /// Returns the number of messages dropped because the inbox was full.
     pub(crate) fn messages_dropped(&self) -> u64 {
         self.state.lock().messages_dropped
     }
@@ -245,8 +242,8 @@ impl Inbox {
         self.state.lock().has_crashed
     }
 
-    /// Ends the node's last phase, and rejects the waiting requests: the replica has not seen them, so they surely have
-    /// no effect.
+    /// Closes the inbox and rejects the queued requests. The replica has not seen them, so they definitely have no
+    /// effect.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.lifecycle = Lifecycle::Closed;
@@ -259,7 +256,7 @@ impl Inbox {
         }
     }
 
-    /// Moves the node on to `lifecycle`, unless it is in a later phase already.
+    /// Advances the node to `lifecycle`, unless it is already in a later phase.
     pub(crate) fn advance(&self, lifecycle: Lifecycle) {
         let mut state = self.state.lock();
         state.lifecycle = state.lifecycle.max(lifecycle);
@@ -293,7 +290,7 @@ impl Inbox {
     }
 }
 
-/// Returns the number of bytes that a request counts with.
+/// Returns the size that a request counts toward the byte limit.
 fn request_len(input: &Input) -> usize {
     match input {
         Input::Propose { command: data, .. } | Input::Query { query: data, .. } => data.len(),
@@ -301,7 +298,7 @@ fn request_len(input: &Input) -> usize {
     }
 }
 
-/// Returns about how many bytes a message occupies.
+/// Estimates a message's size in memory.
 fn message_size(body: &Body) -> usize {
     const FIXED: usize = 64;
     FIXED
@@ -314,23 +311,23 @@ fn message_size(body: &Body) -> usize {
         }
 }
 
-/// Progress of a long query, as reported to the event loop.
+/// A long query's progress, as reported to the event loop.
 pub(crate) enum QueryStep {
     Begun(LongQuery),
     Paused(LongQuery),
-    /// The query comes along, because its state must not be rebuilt before the replica has seen a failure (C31).
+    /// Carries the query, because its state must not be rebuilt before the replica has seen a failure (C31).
     Ended(Completion, Option<LongQuery>),
 }
 
-/// Result of a step, for the event loop.
+/// A refresh step's result, as reported to the event loop.
 pub(crate) enum RefreshStep {
     /// The state machine has looked for a newer state.
     Loaded(Result<Option<LoadedState>, StorageError>),
-    /// The leader has confirmed the state, or refused it for a reason.
+    /// The leader has confirmed the state, or given a reason for refusing it.
     Checked(LoadedState, Result<ConfirmedMembership, String>),
 }
 
-/// Membership in force at a confirmed position, and the index of its entry.
+/// The membership in effect at a confirmed position, and its log index.
 pub(crate) type ConfirmedMembership = (Index, Membership);
 
 #[cfg(test)]
@@ -363,7 +360,7 @@ mod tests {
         Message { from: NodeId(1), to: NodeId(2), term: Term(1), body }
     }
 
-    /// Adds a proposal, and returns the outcome if there is one at once.
+    /// Pushes a proposal, and returns its outcome if it completes immediately.
     fn propose(inbox: &Inbox, len: usize) -> Option<Outcome> {
         let (waiter, mut outcome) = oneshot::channel();
         let id = RequestId(1);
@@ -424,7 +421,6 @@ mod tests {
         assert!(items.is_empty());
     }
 
-    /// Counts its wake-ups.
     #[derive(Default)]
     struct WakeCounter(AtomicUsize);
 
@@ -445,7 +441,7 @@ mod tests {
         assert_eq!(propose(&inbox, 1), None);
         inbox.push_messages([heartbeat()].into_iter());
         assert_eq!(count(), 1);
-        // Items that arrived while the loop did not wait make the inbox ready.
+        // Items that arrived while the loop was busy make the inbox ready.
         assert!(inbox.poll_ready(&mut context).is_ready());
         take();
         let pushes: [&dyn Fn(); 4] = [

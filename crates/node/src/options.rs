@@ -16,9 +16,9 @@ use crate::{
     observe::observers::Observers,
 };
 
-/// First group number that applications cannot use: the side log of group `g` is the log of group `g + SIDE_LOGS`.
+/// First group number that applications cannot use: group `g` stores its side log as group `g + SIDE_LOGS`.
 pub(crate) const SIDE_LOGS: u64 = 1 << 63;
-/// Maximum length of a state machine's name in bytes.
+/// Maximum state machine name length, in bytes.
 const MACHINE_NAME_BYTES_MAX: usize = 128;
 
 /// The way a node with an empty store becomes part of a cluster. A node that already belongs to a cluster ignores this,
@@ -40,7 +40,7 @@ pub enum BootstrapMode {
 }
 
 impl BootstrapMode {
-    /// Returns the addresses at which members of the node's cluster may be.
+    /// Returns the addresses at which to look for cluster members.
     pub(crate) fn addresses(&self) -> Vec<Address> {
         match self {
             BootstrapMode::Peers(given) | BootstrapMode::Join(given) => given.clone(),
@@ -196,7 +196,7 @@ impl NodeOptions {
         [process.problems(), group.problems()].concat()
     }
 
-    /// Divides the options between the node's process and its group.
+    /// Splits the options into process and group options.
     pub(crate) fn split(self) -> (ProcessOptions, GroupOptions) {
         let process = ProcessOptions { cluster_name: self.cluster_name, addresses: self.addresses, bind: self.bind };
         let group = GroupOptions {
@@ -253,7 +253,7 @@ pub struct StartOptions {
 pub(crate) type CommandCheck = fn(&[u8]) -> Result<(), String>;
 
 impl StartOptions {
-    /// Returns all problems that the options have by themselves. A start returns the first of them as an error.
+    /// Validates the options in isolation and returns every problem. Startup fails with the first.
     pub fn problems(&self) -> Vec<Configuration> {
         let mut problems = Vec::new();
         if self.command_timeout.is_some_and(|timeout| timeout.is_zero()) {

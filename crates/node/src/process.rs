@@ -1,4 +1,4 @@
-//! The parts of a process that all its groups share: the store with its identity, the transport, and the threads.
+//! The resources that all groups in a process share: the store with its identity, the transport, and the threads.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use crate::{
     runtime::NodeRuntime,
 };
 
-/// Time for threads to end after the store that they waited for was closed.
+/// Timeout for threads to exit after the store that they were blocked on is closed.
 const CLOSED_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A process that listens for peers and can host groups.
@@ -36,9 +36,9 @@ pub(crate) struct Process {
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) boot_nonce: u64,
     pub(crate) clock: Clock,
-    /// Addresses for peers, with the bound ports.
+    /// Advertised peer addresses, with the bound ports.
     pub(crate) addresses: Vec<Address>,
-    /// The store's identity as of the start. [`Resources::identity`] has later changes.
+    /// The store's identity at startup. [`Resources::identity`] reflects later changes.
     pub(crate) identity: Identity,
     pub(crate) store: Arc<StoreInfo>,
     pub(crate) is_balancing: watch::Sender<bool>,
@@ -51,7 +51,7 @@ struct Open {
     resources: Resources,
     /// Tracks the storage threads.
     tracker: TaskTracker,
-    /// Runtime of the groups and the transport; `None` if it is that of the caller.
+    /// The runtime for the groups and the transport, or `None` for the caller's runtime.
     runtime: Option<NodeRuntime>,
 }
 
@@ -146,7 +146,7 @@ impl Process {
         resources.filter(|_| !is_closing).ok_or(StartError::Closed)
     }
 
-    /// Returns the runtime of the groups, unless it is that of the caller or the process has closed.
+    /// Returns the groups' runtime, unless it is the caller's runtime or the process has closed.
     pub(crate) fn runtime(&self) -> Option<NodeRuntime> {
         self.open.lock().as_ref().and_then(|open| open.runtime.clone())
     }
@@ -162,8 +162,8 @@ impl Process {
         let _ = self.closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
 
-    /// Closes the transport, waits for the threads, and releases the store. All groups must have ended.
-    /// If one of them has unfinished storage work, `is_clean` is false, and the wait is shorter.
+    /// Closes the transport, waits for the threads, and releases the store. All groups must have stopped. If one of
+    /// them has unfinished storage work, `is_clean` is false, and the wait is shorter.
     pub(crate) async fn close(&self, is_clean: bool) {
         self.begin_to_close();
         self.transport.shutdown().await;
@@ -171,7 +171,7 @@ impl Process {
         let store = resources.store.clone();
         drop(resources);
         if !is_clean {
-            // A thread may wait for the store, and end only when that is closed.
+            // A thread may be blocked on the store, and exit only when the store is closed.
             store.close();
         }
         let deadline = if is_clean { CLOSE_DEADLINE } else { CLOSED_DEADLINE };
@@ -183,7 +183,7 @@ impl Process {
         if !has_ended {
             tracing::warn!("a storage thread did not exit in time; abandoning it");
         }
-        // The runtime may end here. The task that called this method has no further waits.
+        // The runtime may shut down here. The calling task does not wait on anything after this.
         drop(runtime);
     }
 }
@@ -218,12 +218,12 @@ pub async fn identify(
     Ok(identity.node)
 }
 
-/// Closes the store and the transport of a start that fails or is aborted.
-/// A call that waits for the store would otherwise block its thread, and with it the runtime's shutdown, forever.
+/// Closes the store and the transport if startup fails or is aborted. A call that waits for the store would otherwise
+/// block its thread, and with it the runtime's shutdown, forever.
 struct CloseOnDrop {
     store: Option<Arc<dyn Store>>,
     transport: Option<Arc<dyn Transport>>,
-    /// Runtime of the transport, if it is not that of the caller.
+    /// The transport's runtime, unless it is the caller's.
     runtime: Option<NodeRuntime>,
 }
 
@@ -237,7 +237,7 @@ impl Drop for CloseOnDrop {
         if let Some(runtime) = runtime {
             runtime.handle().clone().spawn(async move {
                 transport.shutdown().await;
-                // The runtime has to last until here.
+                // The runtime must stay alive until here.
                 drop(runtime);
             });
         }
@@ -269,7 +269,7 @@ fn validate(options: &ProcessOptions) -> Result<(), Configuration> {
     Ok(())
 }
 
-/// Listens, and returns the addresses to advertise. The bound port replaces a port 0.
+/// Listens, and returns the addresses to advertise, with port 0 replaced by the bound port.
 async fn listen(
     options: &ProcessOptions,
     transport: &dyn Transport,

@@ -14,14 +14,14 @@ use coracle_replica::{Input, Reply, RequestError, RequestId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Marks the requests that are read barriers. The counter of the other requests never gets this far.
+/// Marks request IDs as read barriers. Ordinary request IDs never get this high.
 pub(crate) const BARRIER: u64 = 1 << 62;
 
-/// ID of the request that records new addresses and metadata. There is one at a time, and the counters of the other
-/// requests never get here.
+/// Request ID for recording new addresses and metadata. Only one such request is in flight at a time, and other request
+/// IDs never reach this value.
 pub(crate) const RECORD_REQUEST: RequestId = RequestId(1 << 61);
 
-/// Request that makes the state machine load a newer state. The counter of the other requests never gets this far.
+/// Request ID that makes the state machine load a newer state. Ordinary request IDs never get this high.
 pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
 
 /// Returns whether a query is a read barrier, which the state machine does not receive.
@@ -29,18 +29,16 @@ pub(crate) fn is_barrier(request: RequestId) -> bool {
     request.0 & BARRIER != 0
 }
 
-/// Result of a request.
 pub(crate) type Outcome = Result<Reply, RequestError>;
 
-/// A client's request.
 pub(crate) struct Request {
     pub(crate) id: RequestId,
-    /// Input that names `id`, and that the replica answers by a reply.
+    /// An input that carries `id`, and that the replica answers with a reply.
     pub(crate) input: Input,
     pub(crate) waiter: Waiter,
 }
 
-/// Receiver of a request's outcome.
+/// Receives a request's outcome.
 pub(crate) enum Waiter {
     /// A future that waits for this request only.
     One(oneshot::Sender<Outcome>),
@@ -48,7 +46,7 @@ pub(crate) enum Waiter {
 }
 
 impl Waiter {
-    /// Returns whether nothing waits for the outcome any more.
+    /// Returns whether the caller has stopped waiting for the outcome.
     pub(crate) fn is_abandoned(&self) -> bool {
         match self {
             Waiter::One(waiter) => waiter.is_closed(),
@@ -56,8 +54,8 @@ impl Waiter {
         }
     }
 
-    /// Delivers the outcome. Returns a pipeline that the caller has to wake, once for all outcomes that it delivers
-    /// together.
+    /// Delivers the outcome without waking its pipeline. Returns the pipeline, which the caller must wake once per
+    /// batch of outcomes.
     #[must_use]
     pub(crate) fn complete_deferred(self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
         match self {
@@ -88,9 +86,9 @@ pub(crate) struct OutcomeQueue {
 
 #[derive(Default)]
 struct QueueState {
-    /// Outcomes with the slots of their requests.
+    /// Outcomes, each with its request's slot.
     outcomes: Vec<(usize, Outcome)>,
-    /// Bytes of all replies in `outcomes`.
+    /// Total reply size in `outcomes`.
     bytes: usize,
     waker: Option<Waker>,
 }
@@ -100,8 +98,8 @@ impl OutcomeQueue {
         OutcomeQueue { answers_bytes_max, state: Mutex::default(), is_abandoned: AtomicBool::new(false) }
     }
 
-    /// Moves all outcomes into `taken`, which must be empty. Returns false if there is none: the next one then wakes
-    /// the task.
+    /// Moves all outcomes into `taken`, which must be empty. Returns false if there are none, in which case the next
+    /// outcome wakes the task.
     pub(crate) fn take(&self, cx: &mut Context<'_>, taken: &mut Vec<(usize, Outcome)>) -> bool {
         let mut state = self.state.lock();
         mem::swap(&mut state.outcomes, taken);
@@ -120,7 +118,7 @@ impl OutcomeQueue {
     }
 }
 
-/// Receiver of the outcome of one request in a pipeline. Dropping it delivers an unknown outcome.
+/// Receives the outcome for one pipelined request. Dropping it delivers an unknown outcome.
 pub(crate) struct PipelineWaiter {
     /// `None` once the outcome is delivered.
     pub(crate) outcomes: Option<Arc<OutcomeQueue>>,
@@ -129,7 +127,6 @@ pub(crate) struct PipelineWaiter {
 }
 
 impl PipelineWaiter {
-    /// Returns whether the pipeline was dropped.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.outcomes.as_ref().is_none_or(|outcomes| outcomes.is_abandoned.load(Ordering::Relaxed))
     }
@@ -148,8 +145,8 @@ impl PipelineWaiter {
         is_first.then_some(outcomes)
     }
 
-    /// Replaces the answer to a query by a rejection if it exceeds the limit. The client can repeat a query, but not a
-    /// command.
+    /// Replaces a query's answer with a rejection if it exceeds the limit. The client can safely retry a query, but not
+    /// a command.
     fn limit(&self, outcome: Outcome, bytes: usize, bytes_max: usize) -> Outcome {
         match outcome {
             // A single answer may have any size.

@@ -1,4 +1,4 @@
-//! The runtime of a node's event loop, timers and connections.
+//! The runtime for a node's event loop, timers and connections.
 
 use std::{future::poll_fn, pin::pin, sync::Arc};
 
@@ -13,11 +13,11 @@ use crate::{clock, error::StartError};
 #[derive(Clone, Debug)]
 pub struct NodeRuntime {
     handle: Handle,
-    /// `None` for a runtime of the caller.
+    /// `None` if the caller owns the runtime.
     threads: Option<Arc<Threads>>,
 }
 
-/// A runtime whose threads end when it is dropped, also in one of them.
+/// Shuts the runtime down on drop, even from one of its own threads.
 #[derive(Debug)]
 struct Threads(Option<Runtime>);
 

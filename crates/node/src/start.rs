@@ -1,4 +1,4 @@
-//! Start of a group: registration, bootstrap, recovery, and then the event loop.
+//! Group startup: registration, bootstrap, recovery, and then the event loop.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -38,15 +38,15 @@ use crate::{
     runtime::NodeRuntime,
 };
 
-/// Maximum number of groups that a store has ever held. Each leaves a tombstone when it is deleted.
+/// Maximum number of groups over a store's lifetime. Each deleted group leaves a tombstone.
 const RECORDED_GROUPS_MAX: usize = 1_000_000;
 
-/// Owner of a group's process.
+/// The owner of the process that hosts a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
-    /// The group itself: the process closes when the group ends.
+    /// The group itself: the process closes when the group stops.
     Node,
-    /// A [`Groups`](crate::Groups) handle: other groups may go on.
+    /// A [`Groups`](crate::Groups) handle: other groups may keep running.
     Groups,
 }
 
@@ -93,7 +93,7 @@ impl Node {
     }
 }
 
-/// Starts a node in a process of its own. Closes the process if the start fails or is aborted.
+/// Starts a node in its own process. Closes the process if the start fails or is aborted.
 async fn start_single(
     options: NodeOptions,
     start: StartOptions,
@@ -111,7 +111,7 @@ async fn start_single(
     let opening = Process::open(process, store, transport, Some(options.group), runtime);
     let process = match start.bootstrap_timeout {
         None => opening.await?,
-        // Only an own name that does not resolve takes this long.
+        // Only failing to resolve the node's own host name takes this long.
         Some(limit) => timeout(limit, opening).await.unwrap_or_else(|_| {
             let reason = format!("not listening on {} yet", addresses.join(", "));
             Err(StartError::BootstrapTimeout { timeout: limit, missing: addresses, reason })
@@ -125,7 +125,6 @@ async fn start_single(
     started
 }
 
-/// Starts a group in a process.
 pub(crate) async fn start_group(
     process: Arc<Process>,
     options: GroupOptions,
@@ -150,7 +149,7 @@ pub(crate) async fn start_group(
     }
     start.control.attach(&state);
     let inbox = Arc::new(Inbox::new(limits(&options)));
-    // Dropped on failure: the group is not hosted any more then.
+    // Dropped on failure, which unregisters the group.
     let registration = process.host.clone().register(state.clone(), inbox.clone())?;
     let limit = start.bootstrap_timeout.unwrap_or(Duration::MAX);
     let prepared = async {
@@ -168,7 +167,8 @@ pub(crate) async fn start_group(
     Starting { options, start, process, resources, owner, state, inbox, registration }.run(machine, recovered)
 }
 
-/// Returns the record of a group's replica if it is deleted. Refuses a new group if the store cannot record another.
+/// Returns the tombstone if the group's replica is deleted. Refuses a new group if the store cannot record any more
+/// groups.
 async fn read_deletion(
     process: &Process,
     resources: &Resources,
@@ -186,7 +186,7 @@ async fn read_deletion(
     Ok(record.filter(|(_, is_deleted)| *is_deleted).map(|(deletion, _)| deletion))
 }
 
-/// Parts of a group that is ready to run.
+/// A group that is ready to run.
 struct Starting {
     options: GroupOptions,
     start: StartOptions,
@@ -207,7 +207,7 @@ impl Starting {
     ) -> Result<(Replica, Storage), StartError> {
         let Starting { options, process, resources, state, inbox, .. } = self;
         // A group can restart in a running process, and numbers its requests from 0 again. With the process's nonce,
-        // peers would take them for repetitions (C24), and one process would campaign first in all groups.
+        // peers would mistake them for retries (C24), and one process would campaign first in all groups.
         let (clock, boot_nonce) = (process.clock, identity::random()?);
         options.replica.boot_nonce = boot_nonce;
         options.replica.raft.id = process.identity.node;
@@ -233,13 +233,13 @@ impl Starting {
         Ok((replica, storage))
     }
 
-    /// Spawns the event loop, which owns the group's part of the store from here on.
+    /// Spawns the event loop, which owns the group's storage from now on.
     fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start) -> Result<Node, StartError> {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
         let (transport, state_time) = (process.transport.clone(), storage.state_time.clone());
-        // The other resources are dropped with this function. Only the process may hold the threads: they end when it
-        // closes.
+        // The other resources are dropped when this function returns. Only the process may hold the threads, so that
+        // they exit when it closes.
         let event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
         let status = event_loop.published.subscribe();
         let (stop, stopped) = watch::channel(None);
@@ -276,26 +276,26 @@ impl Starting {
         node.answer_forwarded();
         registration.set_running(node.downgrade());
         let end = End { inbox, state, process, owner, registration, observers: start.observers, stop };
-        // The loop is a task of its own, so that its panic can be reported.
+        // The loop runs in its own task, so that a panic can be reported.
         let running = tokio::spawn(Box::new(event_loop).run().in_current_span());
         tokio::spawn(supervise(running, end).in_current_span());
         Ok(node)
     }
 }
 
-/// Parts of a node that are closed or notified after its event loop.
+/// Everything that is closed or notified after the event loop exits.
 struct End {
     inbox: Arc<Inbox>,
     state: Arc<SharedNodeState>,
     process: Arc<Process>,
     owner: Owner,
     registration: Registration,
-    /// Dropped at the end, which ends the streams of all observers.
+    /// Dropped after the last event, which ends every observer's stream.
     observers: Observers,
     stop: watch::Sender<Option<StopReason>>,
 }
 
-/// Closes the node after its event loop has ended or panicked.
+/// Closes the node after its event loop has exited or panicked.
 async fn supervise(running: JoinHandle<Finished>, end: End) {
     let ended = running.await;
     let End { inbox, state, process, owner, mut registration, observers, stop } = end;
@@ -321,7 +321,7 @@ async fn supervise(running: JoinHandle<Finished>, end: End) {
     stop.send_replace(Some(reason));
 }
 
-/// Removes a group's peers from the transport that other groups still use.
+/// Removes a group's peers from the transport, which other groups still use.
 fn remove_peers(process: &Process, state: &SharedNodeState) {
     let (transport, group) = (&*process.transport, state.group());
     for id in state.peer_ids() {
@@ -333,7 +333,7 @@ fn remove_peers(process: &Process, state: &SharedNodeState) {
     }
 }
 
-/// Returns the first problem that the options have by themselves.
+/// Validates the options in isolation, and returns the first problem.
 fn check(options: &GroupOptions, start: &StartOptions) -> Result<(), Configuration> {
     options.problems().into_iter().chain(start.problems()).next().map_or(Ok(()), Err)
 }
@@ -385,8 +385,8 @@ async fn recover_replica(
     recovering.await
 }
 
-/// Starts a node on `runtime`. If the runtime has threads of its own, the node also ends with the caller's runtime: a
-/// remaining handle would otherwise keep its port and its store open.
+/// Starts a node on `runtime`. If that runtime has its own threads, the node also stops when the caller's runtime shuts
+/// down. A leftover handle would otherwise keep its port and its store open.
 pub(crate) async fn run_on(
     runtime: &NodeRuntime,
     starting: impl Future<Output = Result<Node, StartError>>,

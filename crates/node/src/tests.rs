@@ -1,4 +1,4 @@
-//! Helpers for the unit tests of this crate.
+//! Unit test helpers.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::{
     inbox::{Inbox, InboxLimits, Lifecycle},
 };
 
-/// Returns an inbox of a running node, with room for a few items.
+/// Returns a running node's inbox, with room for a few items.
 pub(crate) fn open_inbox() -> Inbox {
     let limits =
         InboxLimits { messages_max: 100, message_bytes_max: 10_000, requests_max: 100, request_bytes_max: 10_000 };
@@ -21,7 +21,7 @@ pub(crate) fn open_inbox() -> Inbox {
     inbox
 }
 
-/// Returns the record of the voter `id` at `/memory/ID`.
+/// Returns a record for the voter `id` at `/memory/ID`.
 pub(crate) fn record(id: u64) -> NodeRecord {
     NodeRecord {
         id: NodeId(id),
@@ -33,7 +33,7 @@ pub(crate) fn record(id: u64) -> NodeRecord {
     }
 }
 
-/// Returns the description of the node `id` at `/memory/ID`, as [`record`] has it.
+/// Describes the node `id` at `/memory/ID`, matching [`record`].
 pub(crate) fn founder(group: u64, id: u64) -> Founder {
     Founder {
         group: GroupId(group),

@@ -1,5 +1,5 @@
-//! Finds a cluster, or the founders of a new one, at addresses that discovery supplies. [`Search`] decides by the
-//! answers.
+//! Finds an existing cluster, or the initial members for a new one, among the discovered addresses. [`Search`]
+//! evaluates the answers.
 
 use std::{collections::BTreeSet, future, time::Duration};
 
@@ -23,18 +23,17 @@ use crate::{
     process::Process,
 };
 
-/// Longest wait before the next look at the search: discovery may have supplied other addresses.
+/// Maximum interval between polls of the search, since discovery may have supplied new addresses.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Cluster that a search has found.
 pub(super) enum Found {
-    /// New cluster: the data of its first entry, and the membership in it.
+    /// A new cluster, with its first entry's data and the membership encoded there.
     New(Bytes, Membership),
     /// Existing cluster that has accepted this node.
     Existing(ClusterId),
 }
 
-/// Waits until this node belongs to a cluster. Also accepts an invitation if this node does not bootstrap one.
+/// Waits until this node belongs to a cluster. Also accepts an invitation if this node is not bootstrapping a cluster.
 ///
 /// # Errors
 /// Returns an error if the cluster refuses this node, or another process has its identity.
@@ -61,7 +60,7 @@ async fn search(
     clock: Clock,
 ) -> Result<Found, StartError> {
     let mut questions: JoinSet<Answered> = JoinSet::new();
-    // Members that have not decided about this node.
+    // Members that have neither accepted nor refused this node.
     let mut undecided: Vec<Missing> = Vec::new();
     let mut progress_at = clock.now().plus(PROGRESS_INTERVAL);
     let mut backoff = request_backoff();
@@ -70,7 +69,7 @@ async fn search(
             let Ok(Answered { address, answer, mismatch }) = answered else { continue };
             let answer = match (answer, mismatch) {
                 (Ok(answer), Some(mismatch)) if answer.state.cluster().is_some() => return Err(mismatch.into()),
-                // A stray node on the network must not stop the founders.
+                // A stray node on the network must not block the bootstrap.
                 (_, Some(mismatch)) => Err(mismatch.to_string()),
                 (answer, None) => answer,
             };

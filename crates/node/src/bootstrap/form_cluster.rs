@@ -1,4 +1,4 @@
-//! Forms a new cluster with listed peers. [`Founding`] decides which questions to send, and when.
+//! Bootstraps a new cluster with a static peer list. [`Founding`] decides which questions to send, and when.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,19 +17,19 @@ use crate::{
     process::Process,
 };
 
-/// Longest wait before the next look at the founding: questions from peers may have changed its state.
+/// Maximum interval between polls of the bootstrap state, which incoming questions may have changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Outcome of a question to a peer.
+/// Outcome of querying a peer.
 pub(super) struct Answered {
     pub(super) address: String,
-    /// The answer, or the reason for having none.
+    /// The answer, or the reason it is missing.
     pub(super) answer: Result<Answer, String>,
     /// Set if the peer has this node's cluster name but runs a different state machine (C28).
     pub(super) mismatch: Option<FoundingRefusal>,
 }
 
-/// Waits until the cluster's first entry is decided. Returns its data, and the membership in it.
+/// Waits until the cluster's first entry is decided, and returns its data and membership.
 pub(super) async fn form_cluster(
     state: &BootstrapState,
     process: &Process,
@@ -69,7 +69,7 @@ pub(super) async fn form_cluster(
     }
 }
 
-/// Sends a question in a task of its own.
+/// Sends a question from a separate task.
 pub(super) fn ask(
     questions: &mut JoinSet<Answered>,
     state: &BootstrapState,
@@ -93,10 +93,10 @@ pub(super) fn ask(
     });
 }
 
-/// Returns the data of the first entry of a cluster that this node bootstraps, and the membership in it.
+/// Returns the first entry's data and membership for a cluster that this node bootstraps.
 pub(super) fn first_entry(state: &BootstrapState, mut membership: Membership) -> (Bytes, Membership) {
     if membership.nodes.len() == 1 {
-        // A cluster of several nodes switches when they have reported the formats that they support.
+        // A multi-node cluster upgrades later, once its members have reported their supported formats.
         membership = membership.with_format(state.format_max);
     }
     tracing::info!(cluster = %membership.cluster, nodes = membership.nodes.len(), "bootstrapped a new cluster");

@@ -1,5 +1,5 @@
-//! Invitations of nodes, sent by the leader: to a node that an operator adds, and to members that are silent.
-//! The leader also answers the administrative calls that other members forward to it here.
+//! Invitations, which the leader sends to nodes that an operator adds and to unresponsive members. This module also
+//! serves the admin calls that other members forward to the leader.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// Delay before the first invitation to an inactive member, and the upper bound of the backoff after it.
+/// Delay before the first invitation to an inactive member, and the maximum backoff after that.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// Backoff bounds for asking the leader about a promotion.
@@ -210,7 +210,7 @@ impl Node {
         timeout(deadline, promoted).await.unwrap_or(Err(PromotionError::TimedOut))
     }
 
-    /// Starts to answer the administrative calls that other members forward to this node.
+    /// Starts serving the admin calls that other members forward to this node.
     pub(crate) fn answer_forwarded(&self) {
         // The node owns the handler, so a strong reference would keep it running.
         let node = self.downgrade();
@@ -219,7 +219,7 @@ impl Node {
             Box::pin(async move {
                 let failed = |failure| Answer::<()>(Err(failure)).encode();
                 let Some(node) = node else { return failed(Failure::Rejected(RejectReason::Stopped)) };
-                // An empty answer tells a later version that this one lacks the operation.
+                // An empty answer tells a newer version that the operation is unsupported.
                 let Ok(operation) = Operation::decode(&request) else { return Bytes::new() };
                 timeout(ANSWER_TIMEOUT, node.perform(operation)).await.unwrap_or_else(|_| failed(Failure::Unknown))
             })
@@ -242,7 +242,7 @@ impl Node {
     }
 }
 
-/// The result of a promotion. New variants go last, because their position is their tag on the wire.
+/// A promotion's result. New variants go last, because their position is their wire tag.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum Promotion {
     Voter(Index),
@@ -251,7 +251,7 @@ enum Promotion {
     NotMember,
 }
 
-/// Returns the result of the promotion of `id`, once a committed membership shows it.
+/// Returns the promotion result for `id`, once a committed membership shows it.
 fn promotion(status: &Status, id: NodeId) -> Option<Promotion> {
     if status.membership_index > status.commit_index || status.membership.is_joint() {
         return None;
@@ -283,8 +283,8 @@ fn invite(state: &SharedNodeState, status: &Status, expected: Option<(NodeId, In
 }
 
 impl Background {
-    /// Looks after the members: follows those that have moved, and sends the membership to silent ones while this node
-    /// is the leader. Their own may be empty or so old that they refuse the leader.
+    /// Tracks members that have moved and, while this node is the leader, sends the membership to unresponsive members.
+    /// Their own membership may be empty, or so stale that they refuse the leader.
     pub(super) async fn look_after_members(mut self, mut moved: MovedMembers) {
         let mut silent: BTreeMap<NodeId, Silence> = BTreeMap::new();
         let mut invitations: JoinSet<()> = JoinSet::new();
@@ -319,7 +319,7 @@ impl Background {
     }
 }
 
-/// Schedule of the invitations to a silent member.
+/// Invitation schedule for an unresponsive member.
 struct Silence {
     due: Instant,
     backoff: Backoff,

@@ -23,16 +23,16 @@ use crate::{
     process::Process,
 };
 
-/// Longest time between two rounds of requests.
+/// Maximum interval between rounds of join requests.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after the first round, in which the leader usually commits the change.
+/// Delay after the first round, usually long enough for the leader to commit the change.
 const FIRST_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits until a member accepts this node, and returns the cluster's ID. `missing` has the members that have not
-/// decided meanwhile.
+/// Waits until a member accepts this node, and returns the cluster ID. In the meantime, `missing` lists the members
+/// that have not decided.
 ///
 /// # Errors
-/// The cluster's reason to refuse the node.
+/// Returns the cluster's reason for refusing the node.
 pub(super) async fn join_cluster(
     state: &BootstrapState,
     process: &Process,
@@ -59,11 +59,11 @@ pub(super) async fn join_cluster(
     }
 }
 
-/// Checks that a node which bootstrapped its cluster is not to join another one. Its directory would keep it in its own
-/// cluster.
+/// Rejects a configuration that tells a node to join one cluster after it has bootstrapped another. Its data directory
+/// would keep it in its own cluster.
 ///
-/// A node that joined its cluster later keeps the option in its configuration, and its addresses may belong to other
-/// clusters by now. So does a node whose cluster was recovered.
+/// Nodes that joined later, and nodes in a recovered cluster, are exempt: they keep the join option in their
+/// configuration, and its addresses may belong to other clusters by now.
 pub(super) async fn check_own_cluster(
     options: &GroupOptions,
     own: &Founder,
@@ -105,7 +105,7 @@ async fn other_clusters(
 
 impl Node {
     /// Returns the configured peers that belong to other clusters, if this node is the only member of a cluster that it
-    /// did not bootstrap, as after a restore. Of two nodes that call this concurrently, at least one finds the other.
+    /// did not bootstrap, as after a restore. If two nodes call this concurrently, at least one finds the other.
     #[doc(hidden)]
     pub async fn foreign_peers(&self) -> Vec<(Address, ClusterId)> {
         let (shared, status) = (&self.shared, self.raft_status());
@@ -120,7 +120,6 @@ impl Node {
     }
 }
 
-/// Returns the pauses between the rounds of requests.
 pub(super) fn request_backoff() -> Backoff {
     Backoff::new(FIRST_INTERVAL, REQUEST_INTERVAL)
 }
@@ -149,7 +148,7 @@ async fn request_until_accepted(
     }
 }
 
-/// Result of one request to each address.
+/// Result of sending one join request to each address.
 pub(super) enum Round {
     Accepted(MembershipHint),
     Refused(JoinRefusal),
@@ -158,8 +157,8 @@ pub(super) enum Round {
 }
 
 impl Round {
-    /// Returns the cluster that this node joins, if a member has accepted it. Otherwise, `missing` gets the members
-    /// that have not decided.
+    /// Returns the cluster to join if a member has accepted this node. Otherwise, stores the undecided members in
+    /// `missing`.
     pub(super) fn decided(
         self,
         state: &BootstrapState,
@@ -182,7 +181,7 @@ impl Round {
     }
 }
 
-/// Asks one address after the other, and the leader that a member names.
+/// Tries each address in turn, following redirects to the leader.
 pub(super) async fn request_round(
     state: &BootstrapState,
     transport: &dyn Transport,
@@ -211,7 +210,7 @@ pub(super) async fn request_round(
                         Err(refusal) => Round::Refused(refusal),
                     };
                 }
-                // The other addresses may be those of this node's cluster.
+                // The remaining addresses may still belong to this node's cluster.
                 Ok(JoinAnswer::Refused(refusal @ JoinRefusal::ClusterName { .. })) => {
                     other_name = Some(refusal);
                     continue;
@@ -233,7 +232,7 @@ pub(super) async fn request_round(
 }
 
 impl Background {
-    /// Repeats the request until this node is a member: a leader of an earlier version accepts before it commits.
+    /// Retries the request until this node is a member, because a leader on an older version accepts before it commits.
     ///
     /// A pending round is cancelled at that point, because a late request would undo an operator's removal.
     pub(super) async fn keep_joining(self, mode: BootstrapMode, role: JoinRole) {

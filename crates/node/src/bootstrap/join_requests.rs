@@ -1,4 +1,4 @@
-//! Requests of nodes that ask to join the cluster, on the members' side.
+//! Member-side handling of join requests.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,27 +19,26 @@ use crate::{
     request::{Outcome, Request, Waiter},
 };
 
-/// Most changes that are in progress at a time.
+/// Maximum number of membership changes in flight.
 const PENDING_MAX: usize = 64;
-/// Most members that do not vote and have never answered. While there are as many, further unknown nodes wait.
+/// Maximum number of non-voting members that have never responded. At this limit, unknown nodes have to wait.
 const SILENT_LEARNERS_MAX: usize = 16;
-/// Most changes that are proposed in a burst.
+/// Token bucket capacity: the maximum number of changes proposed in a burst.
 const BURST_MAX: u32 = 16;
-/// Time after which the burst may have one change more.
+/// Time to refill one token.
 const REFILL_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest and longest time between two changes for the same node. The time doubles with each change, and starts over
-/// after `BACKOFF_MAX` without one.
+/// Backoff bounds between changes for the same node. The backoff doubles with each change, and resets after
+/// `BACKOFF_MAX` without a change.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(64);
-/// First ID of these requests, above those of the node's handles.
+/// First request ID for these changes, above the IDs that node handles use.
 const FIRST_REQUEST: u64 = 1 << 63;
 const PENDING: &str = "the membership change is not committed yet";
 
-/// The membership changes that joining nodes have asked for.
+/// Membership changes requested by joining nodes.
 ///
-/// Each change is an entry in every member's log. So a node that asks too often is told to try later, as are all nodes
-/// while too many ask. These limits do not apply to operators. A joining node repeats its request until it is a member,
-/// so no task waits for a change here.
+/// Each change adds an entry to every member's log, so requests are rate limited, both per node and overall. These
+/// limits do not apply to operators. A joining node retries until it is a member, so no task waits for a change here.
 pub(crate) struct JoinRequests {
     state: Mutex<State>,
 }
@@ -50,10 +49,10 @@ struct State {
     limiter: RateLimiter,
 }
 
-/// Limits the changes for all nodes by a token bucket, and those for each node by a backoff.
+/// Rate limits changes with a global token bucket and a per-node backoff.
 #[derive(Default)]
 struct RateLimiter {
-    /// Tokens that are missing in the bucket.
+    /// Tokens taken from the bucket and not yet refilled.
     taken: u32,
     refilled_at: Option<Instant>,
     /// Nodes with a recent change. The token bucket limits their number.
@@ -67,7 +66,7 @@ struct Backoff {
 }
 
 impl RateLimiter {
-    /// Counts a change for `id`, or returns the reason why the change has to wait.
+    /// Takes a token for `id`, or returns the reason the change has to wait.
     fn take(&mut self, id: NodeId, now: Instant) -> Result<(), &'static str> {
         self.refill(now);
         self.backoffs.retain(|_, backoff| now < backoff.until + BACKOFF_MAX);
@@ -84,7 +83,7 @@ impl RateLimiter {
         Ok(())
     }
 
-    /// Takes back the count of a change that was rejected: it made no log entry.
+    /// Refunds the token for a rejected change, which added no log entry.
     fn give_back(&mut self, id: NodeId, now: Instant) {
         self.taken = self.taken.saturating_sub(1);
         if let Some(backoff) = self.backoffs.get_mut(&id) {
@@ -151,7 +150,7 @@ impl JoinRequests {
                     return Some(JoinAnswer::Refused(JoinRefusal::Membership { why: why.to_owned() }));
                 }
             }
-            // The earlier change was rolled back, was another one, or has an unknown outcome: the node needs a new one.
+            // The earlier change was rolled back, was a different change, or has an unknown outcome, so propose again.
             Some(_) | None => {}
         }
         state.pending.retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
@@ -184,7 +183,7 @@ pub(super) fn is_recorded(status: &Status, id: NodeId) -> bool {
     status.membership.is_voter(id) || is_committed && status.membership.node(id).is_some()
 }
 
-/// Returns whether so many non-voting members have never answered that the unknown node `id` has to wait.
+/// Returns whether the unknown node `id` has to wait because too many non-voting members have never responded.
 fn has_too_many_silent_learners(membership: &Membership, peers: &[Progress], id: NodeId) -> bool {
     let is_learner = |node: &&NodeRecord| matches!(node.role, MemberRole::Learner | MemberRole::Promotable);
     let has_answered = |id| peers.iter().any(|peer| peer.id == id && peer.match_index > Index::ZERO);
@@ -208,7 +207,7 @@ mod tests {
         tests::{node_state, open_inbox, record},
     };
 
-    /// Returns the waiters of the requests in the inbox.
+    /// Drains the inbox and returns the requests' waiters.
     fn take_waiters(inbox: &Inbox) -> Vec<Waiter> {
         let mut items = Vec::new();
         inbox.take(&mut items);
@@ -241,7 +240,7 @@ mod tests {
         let proposed: Vec<u64> =
             (0..1_300).filter(|tenths| is_proposed(&requests, &inbox, 1, after(*tenths))).collect();
         assert_eq!(proposed, [0, 10, 30, 70, 150, 310, 630, 1_270]);
-        // Another node has its own backoff, and the first one starts over after a pause.
+        // Each node has its own backoff, which resets after a pause.
         assert!(is_proposed(&requests, &inbox, 2, after(1_299)));
         let later = after(1_270) + BACKOFF_MAX * 2;
         assert!(is_proposed(&requests, &inbox, 1, later));

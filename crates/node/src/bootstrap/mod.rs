@@ -1,4 +1,4 @@
-//! Makes a node with an empty store a member of a cluster (C2), and lets members accept further nodes.
+//! Brings a node with an empty store into a cluster (C2), and lets members accept new nodes.
 //!
 //! ```text
 //! empty directory
@@ -20,11 +20,11 @@
 //!      └─ Discover ─────▶ as Join if a found node has a cluster, otherwise as Peers
 //! ```
 //!
-//! Each later start restores the state from the log (`persist`), and ignores the options for the bootstrap. A node that
-//! bootstrapped its cluster does not start if it is to join another one. `cluster::bootstrap_state` holds the progress,
-//! and answers other nodes meanwhile. On the members' side, `invite` has the operator's calls and the leader's messages
-//! to silent members, and `join_requests` handles the nodes that ask. `moved` has the nodes that return with their data
-//! and new addresses.
+//! Later starts restore the state from the log (`persist`) and ignore the bootstrap options. A node that bootstrapped
+//! its cluster refuses to start if it is configured to join another. `cluster::bootstrap_state` tracks progress and
+//! answers other nodes in the meantime. On the member side, `invite` implements the operator's calls and the leader's
+//! invitations to unresponsive members, and `join_requests` handles nodes that ask to join. `moved` handles nodes that
+//! come back with their data at new addresses.
 
 mod find_cluster;
 mod form_cluster;
@@ -59,11 +59,11 @@ use crate::{
     process::Process,
 };
 
-/// Time between two log lines about a bootstrap that waits for other nodes.
+/// Interval between progress log lines while a bootstrap waits for other nodes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Restores the node's cluster from the store. If there is none, forms or joins one, as the options say, and persists
-/// it. `inferred` is the state machine that owns the stored data if the store has no record of it.
+/// Restores the node's cluster from the store. If there is none, bootstraps or joins a cluster as configured, and
+/// persists it. `inferred` is the state machine that owns the stored data, in case the store does not record the owner.
 ///
 /// # Errors
 /// Returns an error if the peers or the cluster refuse this node, or nothing is decided within `limit`.
@@ -145,7 +145,7 @@ pub(crate) async fn rejoin(
     complete_join(group, resources, state, cluster, Some(deletion)).await
 }
 
-/// Joins the cluster of the nodes that discovery finds, or bootstraps a new one with them.
+/// Joins the cluster that the discovered nodes belong to, or bootstraps a new cluster with them.
 async fn discover(
     options: &GroupOptions,
     nodes: &DiscoveredNodes,
@@ -166,7 +166,7 @@ async fn discover(
     }
 }
 
-/// Persists the first entry of a new cluster, whose members this node then knows.
+/// Persists a new cluster's first entry, which tells this node the members.
 async fn complete_formation(
     group: GroupId,
     resources: &Resources,
@@ -184,7 +184,7 @@ async fn complete_formation(
     Ok(())
 }
 
-/// Waits until a cluster whose members are known accepts this node, or any cluster invites it.
+/// Waits until the cluster at the given member addresses accepts this node, or any cluster invites it.
 async fn join(
     options: &GroupOptions,
     limit: Duration,
@@ -209,7 +209,7 @@ async fn join(
     }
 }
 
-/// Persists the ID of the cluster that has accepted this node, which must not acknowledge anything before (C2).
+/// Persists the cluster ID after a join is accepted. The node must not acknowledge anything before that (C2).
 async fn complete_join(
     group: GroupId,
     resources: &Resources,
@@ -230,7 +230,7 @@ async fn complete_join(
     Ok(())
 }
 
-/// Address of a node whose answer is missing, and the reason.
+/// Address of a node that has not answered, and the reason.
 type Missing = (String, String);
 
 fn timed_out(limit: Duration, missing: &[Missing]) -> StartError {
@@ -251,7 +251,7 @@ fn records(membership: &Membership) -> BTreeMap<NodeId, NodeRecord> {
     membership.nodes.iter().map(|node| (node.id, node.clone())).collect()
 }
 
-/// Warns if the options differ from the restored state: a node of a cluster ignores them.
+/// Warns if the options differ from the restored state, since a cluster member ignores them.
 fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, restored: &Restored) {
     let own = state.own();
     match (&options.founding, restored.first_membership()) {
@@ -286,7 +286,7 @@ fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, rest
     }
 }
 
-/// Sends a question from outside of any group, and decodes the answer.
+/// Sends a question outside any group, and decodes the answer.
 async fn inquire<A: Wire>(transport: &dyn Transport, to: &Address, inquiry: &Inquiry) -> Result<A, String> {
     let answer = transport.ask(to, inquiry.encode()).await.map_err(|error| error.to_string())?;
     decode_answer(&answer)

@@ -1,4 +1,4 @@
-//! Nodes that return with their data and new addresses.
+//! Nodes that come back with their data at new addresses.
 //!
 //! ```text
 //! the moved node              each member                        the leader
@@ -11,8 +11,8 @@
 //!                                                                no other process has the old ones
 //! ```
 //!
-//! Without a leader, all members may have moved. A node then looks for them at the addresses of its `--peers`, or at
-//! those that discovery supplies. A process that finds another one with its own identity is a copy, and does not start.
+//! If there is no leader, every member may have moved, so a node looks for them at its `--peers` addresses or through
+//! discovery. A process that finds its own identity in another process is a copy, and refuses to start.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,13 +38,13 @@ use crate::{
     request::{RECORD_REQUEST, Request, Waiter},
 };
 
-/// Longest delay of a start by addresses that do not answer.
+/// Maximum time that unresponsive addresses can delay startup.
 pub(super) const START_CHECK_MAX: Duration = Duration::from_secs(2);
-/// Time between two searches for members.
+/// Interval between searches for members.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns a question for processes that run as `node`, on behalf of the one that announces `addresses`. Another
-/// process recognizes a copy by them.
+/// Builds a question for processes that run as `node`, on behalf of the process that announces `addresses`. The
+/// recipient uses these addresses to detect a copy.
 pub(super) fn question_for(own: &Founder, node: &NodeRecord, addresses: Vec<String>) -> Question {
     Question {
         group: own.group,
@@ -94,16 +94,16 @@ async fn find_process(
     None
 }
 
-/// Returns the address of another process that runs as this node: the data directory is a copy. Asks the addresses that
-/// the cluster has for this node in `latest`. This node must not answer questions yet, because one of them may be its
-/// own.
+/// Returns the address of another process that runs as this node, which means that the data directory is a copy. Probes
+/// the addresses that `latest` records for this node. This node must not answer questions yet, because it may be
+/// probing itself.
 pub(super) async fn find_original(
     own: &Founder,
     transport: &Arc<dyn Transport>,
     latest: &Membership,
 ) -> Option<String> {
     let record = latest.node(own.id).filter(|node| node.incarnation == own.incarnation)?;
-    // A copy that was started with the same options has the addresses of the original, and names none.
+    // A copy started with the same options shares the original's addresses, so it announces none.
     let has_moved = own.addresses.iter().all(|address| !record.addresses.contains(address));
     let question = question_for(own, record, if has_moved { own.addresses.clone() } else { Vec::new() });
     let recorded = Introduction::parse_addresses(&record.addresses);
@@ -113,8 +113,8 @@ pub(super) async fn find_original(
     Some(address.to_string())
 }
 
-/// Returns a refusal if the process at `address`, which is to join with `record`, is a copy of the member `known`:
-/// another process runs as that member at a recorded address.
+/// Returns a refusal if the process at `address`, which wants to join with `record`, is a copy: another process already
+/// runs as the member `known` at a recorded address.
 pub(super) async fn find_copy(
     state: &SharedNodeState,
     transport: &Arc<dyn Transport>,
@@ -130,18 +130,18 @@ pub(super) async fn find_copy(
     Some(JoinRefusal::Copied { node: known.id, address: other.to_string() })
 }
 
-/// Follows the members that have moved or have new metadata, this node among them.
+/// Tracks members that have moved or have new metadata, including this node.
 pub(super) struct MovedMembers {
-    /// Has further addresses at which members may be.
+    /// Supplies additional addresses at which to look for members.
     mode: BootstrapMode,
     checks: JoinSet<()>,
     /// At most one search for members.
     search: JoinSet<()>,
     /// Time of the next search, while there is no leader.
     search_at: Option<Instant>,
-    /// At most one change of the membership.
+    /// At most one membership change.
     change: JoinSet<()>,
-    /// At most one announcement of this node's metadata.
+    /// At most one metadata announcement.
     announcement: JoinSet<()>,
 }
 
@@ -151,7 +151,7 @@ impl MovedMembers {
         MovedMembers { mode, checks, search, search_at: None, change, announcement }
     }
 
-    /// Begins everything that is due, in tasks that end with this value.
+    /// Spawns all work that is due. The tasks are aborted when this value is dropped.
     pub(super) fn follow(&mut self, node: &Background, status: &Arc<Status>) {
         for tasks in [&mut self.checks, &mut self.search, &mut self.change, &mut self.announcement] {
             while tasks.try_join_next().is_some() {}
@@ -184,7 +184,7 @@ impl MovedMembers {
                 }
             }
             None => {
-                // An ordinary election is over before the first search.
+                // Leave time for an ordinary election before the first search.
                 let now = Instant::now();
                 let is_due = now >= *self.search_at.get_or_insert(if has_moved { now } else { now + SEARCH_INTERVAL });
                 let given = self.mode.addresses();
@@ -221,7 +221,7 @@ impl Background {
         }
     }
 
-    /// Looks for members at the given addresses: without a leader, all of them may have moved.
+    /// Looks for members at the given addresses. If there is no leader, they may all have moved.
     async fn search(self, given: Vec<Address>, status: Arc<Status>) {
         let own = self.state.own();
         let cluster = self.state.bootstrap.cluster();
@@ -236,14 +236,14 @@ impl Background {
             };
             if let Some(member) = status.membership.node(answer.id).filter(is_member) {
                 let addresses = Introduction::parse_addresses(&answer.addresses);
-                // Refused until it was checked, which begins soon.
+                // The process is refused until it has been checked, which starts soon.
                 let _ = self.state.moves.admit(member, Announced { boot_nonce: answer.boot_nonce, addresses });
             }
         }
     }
 
-    /// Records the new addresses of this node, which is the leader, and of the members that answer it at theirs. Also
-    /// records new metadata.
+    /// On the leader, records new addresses for this node and for members that respond from theirs. Also records new
+    /// metadata.
     async fn record_changes(self, status: Arc<Status>) {
         let mut set = Vec::new();
         for member in &status.membership.nodes {
@@ -255,7 +255,7 @@ impl Background {
             };
             let Some((addresses, client_address)) = moved else { continue };
             let record = NodeRecord { addresses, client_address, role, ..member.clone() };
-            // Other members' addresses do not count: members may have exchanged theirs.
+            // Skip the check against other members' addresses, since members may have swapped addresses.
             let nobody = Membership::new(status.membership.cluster, Vec::new());
             match conflict(&nobody, &record).or_else(|| reach::conflict(&status.membership, &record)) {
                 Some(refusal) => {
@@ -290,13 +290,13 @@ impl Background {
                     tracing::info!(members = updated.join(", "), "updated member metadata");
                 }
             }
-            // The next attempt follows soon, here or on another leader.
+            // This node or the next leader retries soon.
             Ok(Err(error)) => tracing::debug!(%error, "cannot update member records; will retry"),
             Err(_) => {}
         }
     }
 
-    /// Returns this node's addresses for peers and clients, if it has moved and no other process runs as this node.
+    /// Returns this node's peer and client addresses, if it has moved and no other process runs as this node.
     async fn own_addresses(&self, status: &Status, record: &NodeRecord) -> Option<(Vec<String>, String)> {
         let own = self.state.own();
         if !self.has_moved(status) {
@@ -311,15 +311,15 @@ impl Background {
         }
     }
 
-    /// Returns a member's new addresses for peers and clients, if it answers this node from there, and no other process
-    /// runs as the member at the recorded ones.
+    /// Returns a member's new peer and client addresses, if it responds from there and no other process runs as the
+    /// member at the recorded addresses.
     async fn new_addresses(&self, status: &Status, record: &NodeRecord) -> Option<(Vec<String>, String)> {
         let current = self.state.moves.current(record.id)?;
-        // Its responses have passed all checks of the handshake, such as that of its certificate.
+        // Its responses have passed all handshake checks, including the certificate check.
         status.peers.iter().find(|peer| peer.id == record.id && peer.is_active && peer.match_index > Index::ZERO)?;
         let question = question_for(self.state.own(), record, texts(&current.addresses));
         let recorded = Introduction::parse_addresses(&record.addresses);
-        // A process that is still reachable at its earlier addresses has moved, too.
+        // A process that is still reachable at its old addresses also counts as moved.
         let is_other = |answer: &Answer| answer.boot_nonce != current.boot_nonce;
         if find_process(&self.transport, &question, recorded, is_other).await.is_some() {
             return None;

@@ -1,7 +1,7 @@
-//! Persists the cluster of a group, and restores it at the next start.
+//! Persists which cluster a group belongs to, and restores that on the next start.
 //!
-//! Two places hold it: the group's log, and the store's identity. The log is written first, so a crash in between is
-//! repaired from the log. The side log is written together with the group's log.
+//! Both the group's log and the store's identity record it. The log is written first, so a crash between the two writes
+//! is repaired from the log. The side log is written together with the group's log.
 
 use bytes::Bytes;
 use coracle_core::{
@@ -20,10 +20,10 @@ use crate::{
     io::{identity::format_log, resources::Resources},
 };
 
-/// State of a group that an earlier start persisted.
+/// Group state persisted by an earlier run.
 pub(super) struct Restored {
     pub(super) cluster: ClusterId,
-    /// Data of the cluster's first entry, unless this node joined after the entry was compacted.
+    /// The cluster's first entry, unless this node joined after it was compacted.
     pub(super) first: Option<Bytes>,
     /// Latest membership in the log.
     pub(super) latest: Membership,
@@ -31,14 +31,14 @@ pub(super) struct Restored {
 }
 
 impl Restored {
-    /// Returns the first membership of the cluster, if it is known.
+    /// Returns the cluster's initial membership, if known.
     pub(super) fn first_membership(&self) -> Option<Membership> {
         Membership::decode(self.first.clone()?).ok()
     }
 }
 
-/// Reads the group's cluster from its log, and completes the writes that a crash has interrupted. Returns `None` if the
-/// log is empty.
+/// Reads the group's cluster from its log, and completes any writes interrupted by a crash. Returns `None` if the log
+/// is empty.
 ///
 /// Refuses data that does not belong to `machine` (C28). `inferred` is the owner of data without a record, if known.
 pub(super) fn restore(
@@ -64,15 +64,15 @@ pub(super) fn restore(
         recovered = log.recover(own.group, 0)?;
     }
     let cluster = restore_cluster(resources, own, &recovered)?;
-    // Without a known owner nothing is recorded: a wrong record would lock the right state machine out.
+    // Record nothing if the owner is unknown: a wrong record would lock out the right state machine.
     let first = complete_side_log(&*log, own.group, &recovered, &side, owner.map(|_| machine.clone()))?;
     let membership = membership_state(own.id, own.incarnation, &recovered);
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
     Ok(Some(Restored { cluster, first, latest: latest.ok_or_else(no_membership)?, membership }))
 }
 
-/// Persists the first entry of a new cluster. It replaces any entry in the side log: a crash between the writes of the
-/// two logs leaves one that no peer has received.
+/// Persists a new cluster's first entry, overwriting any entry in the side log. A crash between the two log writes can
+/// leave an entry there that no peer has received.
 pub(super) fn persist_first_entry(
     resources: &Resources,
     group: GroupId,
@@ -87,7 +87,7 @@ pub(super) fn persist_first_entry(
     persist_cluster(resources, group, cluster)
 }
 
-/// Persists the cluster that the node joins: its ID is in the base of an otherwise empty log.
+/// Persists the ID of the joined cluster in the base of an otherwise empty log.
 pub(super) fn persist_join(
     resources: &Resources,
     group: GroupId,
@@ -109,7 +109,7 @@ pub(super) fn persist_rejoin(
     machine: MachineId,
     deletion: Deletion,
 ) -> Result<(), StorageError> {
-    // The replica stays deleted until its log is written, so that comes last.
+    // The replica counts as deleted until its log is written, so write the log last.
     persist_cluster(resources, group, cluster)?;
     let log = resources.store.log();
     log.write(&[SideLog { first: None, machine: Some(machine), deletion: Some(deletion) }.batch(group)])?;
@@ -117,12 +117,12 @@ pub(super) fn persist_rejoin(
     log.write(&[LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) }])
 }
 
-/// Writes the cluster's ID to the store's identity, which all groups of the process share.
+/// Writes the cluster ID to the store's identity, which all groups in the process share.
 fn persist_cluster(resources: &Resources, group: GroupId, cluster: ClusterId) -> Result<(), StorageError> {
     resources.identity.set_cluster(&*resources.store, group, cluster)
 }
 
-/// Returns the cluster's ID from the log. Adds it to the identity if a crash kept it from being written there.
+/// Returns the cluster ID from the log, and adds it to the identity if a crash interrupted that write.
 fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLog) -> Result<ClusterId, StartError> {
     let base = recovered.base.membership.as_ref();
     let first = recovered.memberships.first().map(|(_, membership)| membership).or(base).ok_or_else(no_membership)?;
@@ -143,8 +143,8 @@ fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLo
     Ok(first.cluster)
 }
 
-/// Returns the data of the cluster's first entry. Adds what is missing to the side log: that entry if the group's log
-/// still has it, and `machine`.
+/// Returns the cluster's first entry. Backfills the side log with `machine`, and with that entry if the group's log
+/// still holds it.
 fn complete_side_log(
     log: &dyn LogStore,
     group: GroupId,
@@ -169,7 +169,7 @@ fn complete_side_log(
     Ok(side.first)
 }
 
-/// Repairs the first entry of the group's log from its copy if only the copy is whole (C19). Returns whether it has.
+/// Repairs the first log entry from the side log if only that copy is intact (C19). Returns whether it was repaired.
 fn repair_first_entry(
     log: &dyn LogStore,
     group: GroupId,
@@ -186,8 +186,8 @@ fn repair_first_entry(
     Ok(true)
 }
 
-/// Derives the node's relation to its cluster from its log. A log without any trace of the node most likely belongs to
-/// a removed one; a node that is only catching up soon receives the later entries.
+/// Derives the node's membership state from its log. If the log never mentions the node, it has most likely been
+/// removed; a node that is only catching up soon receives the later entries.
 pub(crate) fn membership_state(node: NodeId, incarnation: Incarnation, recovered: &RecoveredLog) -> MembershipState {
     let Base { membership: first, index: base, .. } = &recovered.base;
     let commit_index = recovered.hard_state.commit_index.max(*base);

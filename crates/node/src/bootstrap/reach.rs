@@ -1,10 +1,10 @@
-//! Checks whether nodes can connect to each other, by the networks of their addresses.
+//! Checks whether nodes can reach each other, based on the networks that their addresses belong to.
 
 use coracle_core::{MemberRole, Membership, NodeRecord};
 use coracle_replica::JoinRefusal;
 use coracle_transport::{Address, Route};
 
-/// Networks of addresses. Two nodes with an address in the same network can connect.
+/// The network that an address belongs to. Two nodes can connect if they share a network.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Network {
     Sockets,
@@ -12,11 +12,11 @@ enum Network {
     Memory,
 }
 
-/// Returns a refusal if a member has no network in common with the node of this record.
-/// An address that this version cannot parse may be in any network.
+/// Returns a refusal if a member shares no network with the node in `record`. An address that this version cannot parse
+/// may be in any network.
 pub(super) fn conflict(membership: &Membership, record: &NodeRecord) -> Option<JoinRefusal> {
     let own = networks(record)?;
-    // The first member of a restored cluster has no addresses until it has recorded them.
+    // A restored cluster's first member has no addresses until it records them.
     let remains =
         |node: &&NodeRecord| node.id != record.id && node.role != MemberRole::Retiring && !node.addresses.is_empty();
     let is_apart = |node: &&NodeRecord| networks(node).is_some_and(|theirs| theirs.iter().all(|it| !own.contains(it)));

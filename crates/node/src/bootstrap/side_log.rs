@@ -1,5 +1,5 @@
-//! The side log of a group, which is never compacted: a copy of the cluster's first entry, the state machine that owns
-//! the data (C28), and the tombstone of a deleted replica (C32).
+//! A group's side log, which is never compacted. It holds a copy of the cluster's first entry, the state machine that
+//! owns the data (C28), and a deleted replica's tombstone (C32).
 //!
 //! Any entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 
@@ -10,8 +10,8 @@ use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
 
 use crate::{bootstrap::tombstone::Deletion, options::SIDE_LOGS};
 
-/// Returns the state machine that the store records as the owner of a group's data.
-/// Returns `None` if the data was written by an older version or restored from a backup, or if the record is corrupt.
+/// Returns the state machine that the store records as the owner of the group's data. Returns `None` if the data was
+/// written by an older version or restored from a backup, or if the record is corrupt.
 ///
 /// # Errors
 /// Fails if the log cannot be read.
@@ -25,7 +25,7 @@ pub fn machine_record(group: GroupId, machine: MachineId) -> LogBatch {
     SideLog { machine: Some(machine), ..SideLog::default() }.batch(group)
 }
 
-/// Returns whether a replica of the group was ever deleted from the store.
+/// Returns whether the store has ever deleted its replica of this group.
 ///
 /// # Errors
 /// Fails if the log cannot be read.
@@ -34,17 +34,16 @@ pub fn has_tombstone(log: &dyn LogStore, group: GroupId) -> Result<bool, Storage
     Ok(SideLog::read(log, group)?.deletion.is_some())
 }
 
-/// Contents of a side log.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SideLog {
-    /// Data of the cluster's first entry. Peers may ask for it after the group's log is compacted.
+    /// The cluster's first entry, which peers may request after the group's log has been compacted.
     pub(super) first: Option<Bytes>,
     pub(super) machine: Option<MachineId>,
     pub(super) deletion: Option<Deletion>,
 }
 
 impl SideLog {
-    /// Reads the side log of a group, without its damaged entries.
+    /// Reads a group's side log, skipping corrupt entries.
     pub(super) fn read(log: &dyn LogStore, group: GroupId) -> Result<SideLog, StorageError> {
         let (side, mut found) = (GroupId(group.0 | SIDE_LOGS), SideLog::default());
         for index in 1..=log.recover(side, 0)?.last_index.0.min(3) {
@@ -58,7 +57,7 @@ impl SideLog {
         Ok(found)
     }
 
-    /// Returns the write that replaces the side log of a group.
+    /// Returns a write that replaces the group's side log.
     pub(super) fn batch(&self, group: GroupId) -> LogBatch {
         let first = self.first.clone().map(|data| Entry { kind: EntryKind::Membership, data });
         let machine = self.machine.as_ref().map(|machine| Entry::command(machine.encode()));
@@ -67,7 +66,7 @@ impl SideLog {
     }
 }
 
-/// Returns the write that replaces a log by entries of term 1, of which the first is committed.
+/// Returns a write that replaces a log with entries from term 1, and commits the first entry.
 pub(super) fn replacing_batch(group: GroupId, entries: Vec<Entry>) -> LogBatch {
     LogBatch {
         truncate_from: Some(Index(1)),

@@ -1,6 +1,6 @@
-//! The record of a deleted replica (C32), and the order of writes that deletes one.
+//! Tombstones for deleted replicas (C32), and the write order that makes deletion crash safe.
 //!
-//! The record stays in the side log for good. The replica counts as deleted while the group's log is empty, and has
+//! A tombstone stays in the side log forever. The replica counts as deleted while the group's log is empty, and as
 //! rejoined once it is not.
 
 use coracle_core::GroupId;
@@ -13,7 +13,7 @@ use crate::{bootstrap::side_log::SideLog, io::resources::Resources};
 /// First cluster format with tombstones. Earlier versions would take a deleted replica for a lost log.
 const FORMAT: u32 = 6;
 
-/// See the module.
+/// A deleted replica's tombstone and cleanup progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Deletion {
     pub(crate) tombstone: Tombstone,
@@ -25,19 +25,19 @@ pub(crate) struct Deletion {
 
 impl Wire for Deletion {}
 
-/// Returns a group's record, and whether the replica is still deleted.
+/// Returns a group's tombstone, and whether the replica is still deleted.
 pub(crate) fn read(log: &dyn LogStore, group: GroupId) -> Result<Option<(Deletion, bool)>, StorageError> {
     let Some(deletion) = SideLog::read(log, group)?.deletion else { return Ok(None) };
     Ok(Some((deletion, !deletion.is_finished || log.recover(group, 0)?.is_empty())))
 }
 
-/// Makes the decision to delete a replica durable. The replica cannot start from here on.
+/// Persists the decision to delete a replica, after which the replica cannot start.
 pub(crate) fn begin(resources: &Resources, group: GroupId, deletion: Deletion) -> Result<(), StorageError> {
     resources.identity.raise_format(&*resources.store, FORMAT)?;
     write(resources, group, Deletion { is_finished: false, ..deletion })
 }
 
-/// Deletes the data of a replica whose deletion has begun. After a crash, it is called again.
+/// Deletes a replica's data once its tombstone is durable. Runs again after a crash.
 pub(crate) fn finish(resources: &Resources, group: GroupId, deletion: Deletion) -> Result<(), StorageError> {
     resources.store.delete_group(group)?;
     write(resources, group, Deletion { is_finished: true, ..deletion })

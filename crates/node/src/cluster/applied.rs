@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Index, NodeId};
 
-/// Question for the last index that a member has applied. Its first byte distinguishes it from the questions of a
-/// bootstrap, which begin with their version. Versions without this question send an empty answer.
+/// Requests a member's applied index. The first byte distinguishes it from bootstrap questions, which begin with their
+/// version. Older versions send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppliedQuestion {
     pub(crate) group: GroupId,
@@ -34,7 +34,7 @@ impl AppliedQuestion {
     }
 }
 
-/// Question for the wall clock of a process. Versions without it send an empty answer.
+/// Requests a process's wall clock time. Older versions send an empty answer.
 pub(crate) const CLOCK_QUESTION: &[u8] = &[AppliedQuestion::MARK];
 
 pub(crate) fn encode_clock(now: SystemTime) -> Bytes {

@@ -14,10 +14,10 @@ use crate::{
     inbox::Inbox,
 };
 
-/// Longest wait of a hibernating leader's tasks while a member does not respond.
+/// Maximum sleep for a hibernating leader's tasks while a member is unresponsive.
 const SILENT_PEER_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Context of the tasks that run beside a node's event loop, and end with it.
+/// Context for the tasks that run alongside a node's event loop and exit with it.
 #[derive(Clone)]
 pub(crate) struct Background {
     pub(crate) state: Arc<SharedNodeState>,
@@ -35,7 +35,7 @@ impl Background {
         if timeout(duration, activity.wait_for(|activity| *activity == Activity::Ended)).await.is_ok() {
             return false;
         }
-        // These come before the check, so that no change in between is missed.
+        // Subscribe before checking, so that no change is missed.
         let (claimed, changed) = (state.moves.claimed.notified(), state.metadata.changed.notified());
         if !self.has_record_work() {
             // A silent member may need an invitation before it can accept the leader, let alone wake it.
@@ -60,7 +60,7 @@ impl Background {
             || state.metadata.is_missing(status.id, &status.membership)
     }
 
-    /// Returns whether the membership has other addresses for this node.
+    /// Returns whether the membership lists different addresses for this node.
     pub(crate) fn has_moved(&self, status: &Status) -> bool {
         let own = self.state.own();
         let record = status.membership.node(own.id);

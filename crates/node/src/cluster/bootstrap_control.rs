@@ -30,8 +30,7 @@ impl BootstrapControl {
     /// With discovery, the expected node count does not change, so other nodes must take the absent nodes' places.
     ///
     /// Call this only at the request of an operator who knows that the absent peers do not belong to a cluster yet. If
-    /// one does, and another node has lost its data for that cluster, the result is two clusters with diverging
-    /// histories.
+    /// one does, and another node has lost its data for that cluster, the result is two clusters with diverging logs.
     ///
     /// # Errors
     /// Fails without excluding any peer if one of them responds or is not listed, or if the node is not waiting for
@@ -47,7 +46,7 @@ impl BootstrapControl {
         Ok(())
     }
 
-    /// Gives access to a node. Has no effect if there already is one.
+    /// Attaches a node. Does nothing if a node is already attached.
     pub(crate) fn attach(&self, state: &Arc<SharedNodeState>) {
         let _ = self.0.set(Arc::downgrade(state));
     }

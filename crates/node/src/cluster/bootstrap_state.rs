@@ -1,4 +1,4 @@
-//! Progress of a node's bootstrap, and the answers that other nodes get meanwhile.
+//! A node's bootstrap progress, which determines how it answers other nodes.
 
 use std::{
     collections::BTreeSet,
@@ -17,16 +17,14 @@ use tokio::sync::Notify;
 
 use crate::cluster::known_peers::MembershipHint;
 
-/// See the module.
 pub(crate) struct BootstrapState {
-    /// Description of this node for other nodes.
+    /// This node's description, as sent to other nodes.
     pub(crate) own: Founder,
-    /// State machine that this node runs.
     pub(crate) machine: MachineId,
     /// Highest cluster format that this node supports.
     pub(crate) format_max: u32,
     state: Mutex<State>,
-    /// Copy of `State::cluster.is_some()`, which is read for every frame.
+    /// Caches `State::cluster.is_some()`, which is read for every frame.
     has_cluster: AtomicBool,
     /// Notified when the node accepts an invitation.
     invited: Notify,
@@ -34,22 +32,22 @@ pub(crate) struct BootstrapState {
 
 struct State {
     phase: Phase,
-    /// ID of the node's cluster, once the store has it.
+    /// The cluster ID, once it is persisted.
     cluster: Option<ClusterId>,
-    /// Newest membership from outside of the log that the event loop has not taken yet.
+    /// Newest membership hint that the event loop has not taken yet.
     hint: Option<MembershipHint>,
 }
 
 enum Phase {
-    /// The store is being read, or a decision is being persisted: other nodes get no answer.
+    /// The node is reading the store or persisting a decision, and does not answer other nodes.
     Storing,
-    /// The node forms a cluster with the peers of its list.
+    /// The node is bootstrapping a cluster with its listed peers.
     Forming(Founding),
-    /// The node looks for a cluster, or for others to form one with.
+    /// The node is looking for a cluster, or for other nodes to bootstrap with.
     Searching(Search),
-    /// The node accepts the invitation of any cluster.
+    /// The node accepts an invitation from any cluster.
     Joining,
-    /// The store belongs to a cluster. The data of the cluster's first entry is unknown to a node that joined later.
+    /// The store belongs to a cluster. A node that joined later does not know the cluster's first entry.
     Done { first: Option<Bytes> },
 }
 
@@ -60,7 +58,7 @@ impl BootstrapState {
         BootstrapState { own, machine, format_max, state, has_cluster, invited: Notify::new() }
     }
 
-    /// Returns the ID of the node's cluster, once the store has it.
+    /// Returns the cluster ID, once it is persisted.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.state.lock().cluster
     }
@@ -77,7 +75,7 @@ impl BootstrapState {
         matches!(self.state.lock().phase, Phase::Forming(_) | Phase::Searching(_) | Phase::Joining)
     }
 
-    /// Returns this node's record for a membership.
+    /// Returns this node's member record.
     pub(crate) fn record(&self, role: MemberRole) -> NodeRecord {
         with_format_max(self.own.record(role), self.format_max)
     }
@@ -86,12 +84,12 @@ impl BootstrapState {
         self.state.lock().phase = Phase::Forming(founding);
     }
 
-    /// Runs `act` on the formation in progress.
+    /// Runs `act` on the bootstrap in progress.
     pub(crate) fn with_founding<T>(&self, act: impl FnOnce(&mut Founding) -> T) -> T {
         act(self.state.lock().founding())
     }
 
-    /// Returns the address of each node for which this one waits, and the reason.
+    /// Returns the address of each node that this node is waiting for, and the reason.
     pub(crate) fn missing(&self) -> Vec<(String, String)> {
         match &self.state.lock().phase {
             Phase::Forming(founding) => founding.missing(),
@@ -100,7 +98,7 @@ impl BootstrapState {
         }
     }
 
-    /// Stops waiting for absent nodes, as an operator demands.
+    /// Stops waiting for absent nodes, at an operator's request.
     pub(crate) fn leave_out(&self, absent: &[String]) -> Result<(), LeaveOutError> {
         match &mut self.state.lock().phase {
             Phase::Forming(founding) => founding.leave_out(absent),
@@ -113,9 +111,8 @@ impl BootstrapState {
         self.state.lock().phase = Phase::Searching(search);
     }
 
-    /// Returns the next step of the search in progress, at the addresses that discovery supplies now. Returns `None`
-    /// after the node has accepted an invitation. A final step ends the search under the same lock, as in
-    /// [`BootstrapState::poll_founding`].
+    /// Returns the search's next step, given the currently discovered addresses, or `None` once the node has accepted
+    /// an invitation. A final step ends the search under the same lock, as in [`BootstrapState::poll_founding`].
     pub(crate) fn poll_search(&self, addresses: &BTreeSet<String>, now: Time) -> Option<SearchStep> {
         let mut state = self.state.lock();
         let Phase::Searching(search) = &mut state.phase else { return None };
@@ -127,7 +124,7 @@ impl BootstrapState {
         Some(step)
     }
 
-    /// Passes the answer from `address`, or the reason for having none, to the search in progress.
+    /// Passes the answer from `address`, or the reason it is missing, to the search in progress.
     pub(crate) fn end_question(&self, address: &str, answer: Result<Answer, String>, now: Time) {
         let mut state = self.state.lock();
         let Phase::Searching(search) = &mut state.phase else { return };
@@ -137,8 +134,8 @@ impl BootstrapState {
         }
     }
 
-    /// Returns the next step of the formation in progress. A final step ends the formation under the same lock: a node
-    /// that is about to persist an entry must not look free to form another cluster (C2).
+    /// Returns the next bootstrap step. A final step ends the bootstrap under the same lock: a node that is about to
+    /// persist an entry must not look free to bootstrap another cluster (C2).
     pub(crate) fn poll_founding(&self, now: Time) -> Step {
         let mut state = self.state.lock();
         let step = state.founding().poll(now);
@@ -148,7 +145,7 @@ impl BootstrapState {
         step
     }
 
-    /// Accepts invitations from here on.
+    /// Starts accepting invitations.
     pub(crate) fn begin_joining(&self) {
         self.state.lock().phase = Phase::Joining;
     }
@@ -179,7 +176,7 @@ impl BootstrapState {
         self.has_cluster.store(true, Ordering::Release);
     }
 
-    /// Keeps a membership from outside of the log for the event loop. Returns whether none was waiting.
+    /// Queues a membership hint for the event loop. Returns true if no hint was pending.
     pub(crate) fn add_hint(&self, hint: MembershipHint) -> bool {
         self.state.lock().add_hint(hint)
     }
@@ -188,7 +185,7 @@ impl BootstrapState {
         self.state.lock().hint.take()
     }
 
-    /// Answers a peer that forms a cluster. Returns `None` while this node cannot tell its own state.
+    /// Answers a bootstrapping peer. Returns `None` while this node's own state is undetermined.
     pub(crate) fn answer(&self, question: &Question) -> Option<Answer> {
         let mut state = self.state.lock();
         let cluster = state.cluster;
@@ -208,7 +205,7 @@ impl BootstrapState {
     }
 
     /// Answers an invitation, and returns whether there is a new hint for the event loop. Returns `None` while this
-    /// node cannot tell its own state.
+    /// node's own state is undetermined.
     pub(crate) fn answer_invite(&self, invite: &Invite) -> Option<(InviteAnswer, bool)> {
         let mut state = self.state.lock();
         let bond = state.bond()?;
@@ -294,7 +291,7 @@ mod tests {
         let answer = founder(1, 3).answer(&asked, AnswerState::Unfounded { peers });
         state.with_founding(|founding| founding.answered(&address, answer, Time::ZERO));
         let Step::Found(membership) = state.poll_founding(Time::ZERO) else { panic!("expected Found") };
-        // The entry is not durable yet. The peer was wiped meanwhile, and its new ID is the lowest.
+        // The entry is not durable yet. The peer has since been wiped, and its new ID is the lowest.
         assert_eq!(state.answer(&question(1)), None);
         state.complete(ClusterId(1), Some(membership.encode()));
         let answer = state.answer(&question(1)).expect("the entry is durable");

@@ -1,4 +1,4 @@
-//! Disk measurements for the reserves of all groups in a process (C30).
+//! Measures free disk space for every group's disk reserve (C30).
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -16,14 +16,14 @@ use crate::{
     io::disk_reserve::DiskReserve,
 };
 
-/// Time between two measurements. The leader admits a part of the last reported room, so this bounds the write rate.
+/// Measurement interval. The leader admits only a fraction of the last reported space, so this bounds the write rate.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Room below which the interval is a tenth as long.
+/// Free space below which measurements are ten times as frequent.
 const TIGHT_BYTES: u64 = 2 << 30;
 /// A hibernating or queued group is measured once in this many intervals. The next turn also checks its state's health.
 const HIBERNATING_ROUNDS: u64 = 60;
 
-/// See the module. One task and one blocking call serve all groups.
+/// Measures disk space for all groups with a single task and a single blocking call.
 #[derive(Default)]
 pub(crate) struct DiskWatch {
     /// Groups that have not been measured yet.
@@ -39,7 +39,7 @@ struct Watched {
 }
 
 impl DiskWatch {
-    /// Passes measurements to a group until it ends, starting at once.
+    /// Sends measurements to a group until it stops, starting immediately.
     pub(crate) fn watch(&self, reserve: DiskReserve, state: Arc<SharedNodeState>, inbox: Arc<Inbox>) {
         self.added.lock().push(Arc::new(Watched { reserve, state, inbox, span: Span::current() }));
         self.has_added.notify_one();
@@ -77,7 +77,7 @@ impl DiskWatch {
     }
 }
 
-/// Measures the room of each group, on another thread because the system call can block. Returns whether any is short
+/// Measures each group's free space on another thread, because the system call can block. Returns whether any is short
 /// of space, or `None` if nothing was measured.
 async fn measure(groups: Vec<Arc<Watched>>, count: &mut u64) -> Option<bool> {
     if groups.is_empty() {

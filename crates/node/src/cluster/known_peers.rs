@@ -1,11 +1,12 @@
-//! Peers that a node communicates with: members in force, recently removed members, and nodes of a membership hint.
+//! The peers that a node communicates with: current members, recently removed members, and nodes listed in a membership
+//! hint.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use coracle_core::{Index, Membership, NodeId, NodeRecord, Time};
 
-/// A membership that another node sent outside of the Raft log, and its index in the log.
-/// It gives a node the addresses of its peers before the node's own log does.
+/// A membership received outside the Raft log, with its log index. It tells a node its peers' addresses before the
+/// node's own log does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MembershipHint {
     pub(crate) index: Index,
@@ -21,15 +22,15 @@ impl MembershipHint {
     }
 }
 
-/// The peers of one node, without the node itself.
+/// A node's peers, excluding the node itself.
 #[derive(Debug)]
 pub(crate) struct KnownPeers {
     own: NodeId,
     peers: BTreeMap<NodeId, KnownPeer>,
-    /// Used until this node's membership is as new, or the log is committed beyond the hint's index: the hinted entry
-    /// may have been rolled back.
+    /// Used until this node's membership catches up with it, or the commit index passes the hint's index, since the
+    /// hinted entry may have been rolled back.
     hint: Option<MembershipHint>,
-    /// Time for which a removed peer stays known, so that it receives the commit of its removal (C16).
+    /// Grace period during which a removed peer stays known, so that it learns that its removal has committed (C16).
     grace: Duration,
 }
 
@@ -53,7 +54,7 @@ impl KnownPeers {
         KnownPeers { own, peers: BTreeMap::new(), hint: None, grace }
     }
 
-    /// Uses `hint` from the next [`update`](KnownPeers::update) on.
+    /// Stores `hint` for the next [`update`](KnownPeers::update).
     pub(crate) fn add_hint(&mut self, hint: MembershipHint) {
         hint.store_in(&mut self.hint);
     }
@@ -63,8 +64,8 @@ impl KnownPeers {
         self.hint.as_ref().is_some_and(|hint| hint.index <= commit_index)
     }
 
-    /// Adopts `membership`, the one in force, whose entry is at `index`. A peer that it lacks stays known until the
-    /// membership is committed and the grace time has passed.
+    /// Adopts the effective `membership`, whose entry is at `index`. A removed peer stays known until the membership is
+    /// committed and the grace period has expired.
     pub(crate) fn update(
         &mut self,
         membership: &Membership,
@@ -94,7 +95,7 @@ impl KnownPeers {
         changes
     }
 
-    /// Forgets the peers whose grace time has passed.
+    /// Forgets the peers whose grace period has expired.
     pub(crate) fn expire(&mut self, now: Time) -> Vec<PeerChange> {
         let is_due = |peer: &KnownPeer| peer.forget_at.is_some_and(|at| at <= now);
         let expired: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id).collect();
@@ -102,7 +103,7 @@ impl KnownPeers {
         expired.into_iter().map(PeerChange::Remove).collect()
     }
 
-    /// Returns the time of the next [`expire`](KnownPeers::expire) that has something to do.
+    /// Returns when [`expire`](KnownPeers::expire) next has work to do.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.peers.values().filter_map(|peer| peer.forget_at).min()
     }
@@ -146,7 +147,7 @@ mod tests {
         assert_eq!((ids(&peers), peers.next_deadline()), (vec![2, 3], None), "the removal is not committed");
         update(&mut peers, &[1, 2], 5, 5, 20);
         assert_eq!((peers.expire(at(21)), peers.next_deadline()), (vec![], Some(at(22))));
-        // Another change does not extend the grace time.
+        // Another change does not extend the grace period.
         update(&mut peers, &[1, 2], 6, 6, 21);
         assert_eq!(peers.expire(at(22)), [PeerChange::Remove(NodeId(3))]);
         assert_eq!((ids(&peers), peers.next_deadline()), (vec![2], None));
@@ -185,7 +186,7 @@ mod tests {
         let mut peers = KnownPeers::new(NodeId(3), GRACE);
         peers.add_hint(hint(7, &[1, 2]));
         assert_eq!(update(&mut peers, &[], 0, 0, 0), 2);
-        // A node that catches up goes through old memberships.
+        // A node that is catching up replays old memberships.
         assert_eq!(update(&mut peers, &[1, 4], 1, 1, 0), 1);
         assert_eq!(ids(&peers), [1, 2, 4]);
         peers.add_hint(hint(2, &[5]));

@@ -1,7 +1,7 @@
-//! Requests between members: those of applications, and administrative calls that a follower forwards to the leader.
+//! Requests between members: application requests, and admin calls that a follower forwards to the leader.
 //!
-//! A process answers the question of another one at once.
-//! The first question therefore only starts the work. The sender repeats it until it gets the result.
+//! A process must answer a question immediately, so the first question only starts the work. The sender then polls with
+//! the same question until the result is ready.
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
@@ -12,23 +12,23 @@ use tokio::{runtime::Handle, time::Instant};
 
 use crate::cluster::shared_state::SharedNodeState;
 
-/// Maximum time until a request is answered.
+/// Timeout for answering a request.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which an answer is kept, because the sender may not have received it.
+/// Retention time for an answer, in case the sender did not receive it.
 const ANSWER_KEPT: Duration = Duration::from_secs(10);
 /// Maximum number of requests in progress.
 const REQUESTS_MAX: usize = 64;
-/// Maximum size of the kept answers before further requests wait.
+/// Total size of retained answers above which new requests wait.
 const ANSWERS_BYTES_MAX: usize = 16 << 20;
-/// Approximate memory that an answer needs besides its bytes.
+/// Approximate memory overhead per answer.
 const ANSWER_OVERHEAD: usize = 128;
 
 pub(crate) type Answering = Pin<Box<dyn Future<Output = Bytes> + Send>>;
 pub(crate) type Handler = Arc<dyn Fn(Bytes) -> Answering + Send + Sync>;
-/// Sender of a request, its boot nonce, and its number for the request.
+/// A request's sender, the sender's boot nonce, and the request number.
 type RequestKey = (NodeId, u64, u64);
 
-/// The part of a member that answers a request. The value is the request's first byte, which distinguishes it from
+/// The component that answers a request. The discriminant is the request's first byte, which distinguishes it from
 /// other questions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
@@ -37,7 +37,7 @@ pub(crate) enum Recipient {
     Node = 0xa6,
 }
 
-/// Requests that this node has received, and the functions that answer them.
+/// Incoming requests and their handlers.
 #[derive(Default)]
 pub(crate) struct MemberRequests(Mutex<State>);
 
@@ -49,7 +49,7 @@ struct State {
 }
 
 struct Received {
-    /// `None` while the program works on the request.
+    /// `None` while the application is processing the request.
     answer: Option<Bytes>,
     forget_at: Instant,
 }
@@ -62,8 +62,8 @@ impl State {
         }
     }
 
-    /// Returns whether the limits permit another request. An answer is never removed to make room, because its request
-    /// could then be processed twice.
+    /// Returns whether the limits permit another request. An answer is never evicted, because its request could then be
+    /// processed twice.
     fn has_room(&self) -> bool {
         let (mut in_progress, mut bytes) = (0, 0);
         for received in self.received.values() {
@@ -83,7 +83,7 @@ impl MemberRequests {
 }
 
 impl SharedNodeState {
-    /// Starts to process a member's request, or returns its answer if that is ready.
+    /// Starts processing a member's request, or returns the answer if it is ready.
     pub(crate) fn answer_member(self: &Arc<SharedNodeState>, request: MemberRequest) -> Bytes {
         let MemberRequest { recipient, cluster, member, sender, incarnation, boot_nonce, number, request, .. } =
             request;
@@ -101,7 +101,7 @@ impl SharedNodeState {
         let Some((handler, runtime)) = state.handler(recipient).clone().filter(|_| is_from_member) else {
             return Progress::Unsupported.encode();
         };
-        // The sender repeats a request beyond a limit, like one that is in progress.
+        // The sender retries a request that exceeds a limit, just as if it were in progress.
         if state.has_room() {
             state.received.insert(key, Received { answer: None, forget_at: now + 2 * ANSWER_TIMEOUT });
             drop(state);
@@ -117,20 +117,18 @@ impl SharedNodeState {
     }
 }
 
-/// Request to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberRequest {
     pub(crate) recipient: Recipient,
     pub(crate) group: GroupId,
     pub(crate) cluster: ClusterId,
-    /// Member that answers.
+    /// The member that should answer.
     pub(crate) member: NodeId,
     pub(crate) sender: NodeId,
-    /// Incarnation of the sender.
     pub(crate) incarnation: Incarnation,
-    /// Number that the sender drew at its start.
+    /// Random number that the sender picked at startup.
     pub(crate) boot_nonce: u64,
-    /// Number of the request since then.
+    /// Request counter since that startup.
     pub(crate) number: u64,
     pub(crate) request: Bytes,
 }
@@ -171,7 +169,7 @@ impl MemberRequest {
 /// Response to a [`MemberRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// The node does not answer requests. Versions without them send the same response, which is empty.
+    /// The node has no handler. Older versions without member requests send the same empty response.
     Unsupported,
     Working,
     Answered(Bytes),
@@ -219,7 +217,7 @@ mod tests {
         tests::{node_state, record},
     };
 
-    /// Returns a request of node 2 to node 1.
+    /// Returns a request from node 2 to node 1.
     fn request(number: u64) -> MemberRequest {
         MemberRequest {
             recipient: Recipient::Application,
@@ -274,7 +272,7 @@ mod tests {
         for (number, expected) in [(1, "1"), (1, "1"), (2, "2"), (1, "1")] {
             assert_eq!(answer(&state, &request(number)).await, Progress::Answered(expected.into()));
         }
-        // The sender may not have received the answer, so many other requests do not replace it.
+        // The sender may not have received the answer, so other requests must not evict it.
         for number in 3..=3 * REQUESTS_MAX as u64 {
             assert_eq!(answer(&state, &request(number)).await, Progress::Answered(number.to_string().into()));
         }
@@ -303,7 +301,7 @@ mod tests {
             assert_eq!(state.answer_member(request(number)), Progress::Working.encode());
         }
         assert_eq!(state.member_requests.0.lock().received.len(), REQUESTS_MAX);
-        // A request that has ended makes room.
+        // A completed request frees a slot.
         let next = Progress::Answered((REQUESTS_MAX + 1).to_string().into());
         assert_eq!(answer(&state, &request(1000)).await, next);
     }
@@ -317,7 +315,7 @@ mod tests {
         answer(&state, &request(1)).await;
         assert_eq!(state.answer_member(request(2)), Progress::Working.encode());
         assert_eq!(state.member_requests.0.lock().received.len(), 1, "the second request does not wait");
-        // The time of the answer is over.
+        // Expire the retained answers.
         state.member_requests.0.lock().received.values_mut().for_each(|received| received.forget_at = Instant::now());
         answer(&state, &request(2)).await;
         assert_eq!(state.member_requests.0.lock().received.len(), 1);

@@ -1,7 +1,7 @@
-//! Metadata of members: bytes of the application, in the members' records.
+//! Member metadata: opaque application bytes stored in each member record.
 //!
-//! Each node sets its own. Only the leader changes the membership, so another node announces its metadata to the
-//! leader. It repeats the announcement until the membership has the metadata: the leader may fail before.
+//! Each node sets its own metadata. Only the leader can change the membership, so followers announce their metadata to
+//! it. They retry until the membership contains the metadata, because the leader may fail first.
 
 use std::{collections::BTreeMap, mem};
 
@@ -15,7 +15,7 @@ use crate::{
     error::Configuration,
 };
 
-/// Maximum size of a node's metadata in bytes. The records of all members have to fit into 256 KiB.
+/// Maximum metadata size per node, in bytes. All member records together must fit in 256 KiB.
 const BYTES_MAX: usize = 1024;
 
 /// Error from [`Node::set_metadata`](crate::Node::set_metadata).
@@ -41,7 +41,6 @@ pub enum MetadataError {
     Stopped,
 }
 
-/// Checks the size of a node's metadata.
 pub(crate) fn check(metadata: &Bytes) -> Result<(), MetadataError> {
     match metadata.len() {
         got if got > BYTES_MAX => Err(MetadataError::TooLarge { max: BYTES_MAX, got }),
@@ -55,7 +54,7 @@ impl From<MetadataError> for Configuration {
     }
 }
 
-/// Metadata that this node sets, and that other members have announced to it.
+/// This node's metadata, and metadata that other members have announced to it.
 #[derive(Default)]
 pub(crate) struct OwnMetadata {
     state: Mutex<State>,
@@ -65,11 +64,11 @@ pub(crate) struct OwnMetadata {
 
 #[derive(Default)]
 struct State {
-    /// Metadata of this node; `None` while the program has not set any.
+    /// `None` until the application sets metadata.
     own: Option<Bytes>,
-    /// Reason why the leader has not accepted `own`.
+    /// The reason the leader has not accepted `own`.
     problem: Option<String>,
-    /// Metadata of other members, if this node is the leader.
+    /// Other members' metadata, if this node is the leader.
     announced: BTreeMap<NodeId, Bytes>,
 }
 
@@ -92,25 +91,23 @@ impl OwnMetadata {
             .unwrap_or_else(|| "there is no leader, or it has not recorded the metadata".to_owned())
     }
 
-    /// Returns whether `membership` has other metadata for this node, whose ID is `id`.
+    /// Returns whether `membership` lacks the current metadata for this node, `id`.
     pub(crate) fn is_missing(&self, id: NodeId, membership: &Membership) -> bool {
         let state = self.state.lock();
         let record = membership.node(id);
         record.is_some_and(|node| state.own.as_ref().is_some_and(|own| *own != node.metadata))
     }
 
-    /// Returns whether other members have announced their metadata.
     pub(crate) fn has_announcements(&self) -> bool {
         !self.state.lock().announced.is_empty()
     }
 
-    /// Forgets what other members have announced. This node may lead again when it is outdated.
+    /// Discards other members' announcements, which may be stale by the time this node leads again.
     pub(crate) fn forget_announcements(&self) {
         self.state.lock().announced.clear();
     }
 
-    /// Returns the records of the members with new metadata, this node with the ID `id` among them. Forgets the
-    /// announcements.
+    /// Drains the announcements, and returns the records for all members with new metadata, including this node, `id`.
     pub(crate) fn take_changes(&self, id: NodeId, membership: &Membership) -> Vec<NodeRecord> {
         let mut state = self.state.lock();
         let mut wanted = mem::take(&mut state.announced);
@@ -125,7 +122,7 @@ impl OwnMetadata {
 }
 
 impl SharedNodeState {
-    /// Keeps the metadata of another member, if this node is the leader. Returns whether it is.
+    /// Stores another member's metadata if this node is the leader, and returns whether it is.
     pub(crate) fn accept_metadata(&self, announcement: Announcement) -> bool {
         let Announcement { group: _, cluster, member, incarnation, metadata } = announcement;
         let is_leader = self.status().is_some_and(|status| status.leader == Some(status.id));
@@ -162,11 +159,10 @@ impl Background {
     }
 }
 
-/// Answer to an announcement that the leader has accepted. Other processes, and versions without announcements, send an
-/// empty one.
+/// The leader's acknowledgement for an announcement. Non-leaders and older versions send an empty answer.
 pub(crate) const ACCEPTED: &[u8] = &[1];
 
-/// Metadata of a member, for the leader. Its first byte distinguishes it from other questions.
+/// A member's metadata, sent to the leader. The first byte distinguishes it from other questions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Announcement {
     pub(crate) group: GroupId,

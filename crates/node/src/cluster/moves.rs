@@ -1,7 +1,7 @@
 //! Members that have moved: their processes announce none of the addresses in their records.
 //!
-//! A copy of a member's data directory looks the same when it starts elsewhere. A process is therefore refused until
-//! the member's earlier addresses were asked, and none of them has another process with the same identity.
+//! A copied data directory looks the same when it starts elsewhere. The process is therefore refused until the member's
+//! previous addresses have been probed and none of them hosts another process with the same identity.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use coracle_transport::{Address, Refusal};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-/// Time after which a copy is checked again: the other process may have stopped.
+/// Interval at which a copy is rechecked, since the other process may have stopped.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A process, as it announces itself.
@@ -29,11 +29,11 @@ pub(crate) struct Announced {
 pub(crate) struct Claim {
     pub(crate) node: NodeId,
     pub(crate) process: Announced,
-    /// Addresses of the process that acts as the member now, if the membership does not have them.
+    /// Addresses of the process that currently acts as the member, if the membership does not list them.
     pub(crate) current: Vec<Address>,
 }
 
-/// See the module.
+/// Tracks which process acts as each moved member.
 #[derive(Default)]
 pub(crate) struct Moves {
     state: Mutex<State>,
@@ -50,7 +50,7 @@ struct State {
 
 #[derive(Default)]
 struct Moved {
-    /// The process that acts as the member, once it was checked.
+    /// The process that acts as the member, once it has been checked.
     current: Option<Announced>,
     /// Another process that claims to be the member.
     claimant: Option<(Announced, Check)>,
@@ -70,7 +70,7 @@ impl Moves {
     /// Checks whether a process may act as the member with this record.
     ///
     /// # Errors
-    /// [`Refusal::Moved`] until the process was checked, and [`Refusal::Copied`] if it is a copy.
+    /// Returns [`Refusal::Moved`] until the process has been checked, and [`Refusal::Copied`] if it is a copy.
     pub(crate) fn admit(&self, record: &NodeRecord, process: Announced) -> Result<(), Refusal> {
         let node = record.id;
         let mut state = self.state.lock();
@@ -109,8 +109,8 @@ impl Moves {
         claims
     }
 
-    /// Ends the check of a process that claims to be the member with this record. Unless it is a copy, it acts as the
-    /// member from here on.
+    /// Completes the check on a process that claims to be the member in `record`. Unless it is a copy, it acts as the
+    /// member from now on.
     pub(crate) fn end_check(&self, record: &NodeRecord, is_copy: bool) {
         let mut state = self.state.lock();
         let Some(moved) = state.members.get_mut(&record.id) else { return };
@@ -124,22 +124,22 @@ impl Moves {
         state.changed.insert(record.id);
     }
 
-    /// Forgets a node that is not a member any more. If it becomes one again, its process is checked again.
+    /// Forgets a former member. If it rejoins, its process is checked again.
     pub(crate) fn forget(&self, node: NodeId) {
         self.state.lock().members.remove(&node);
     }
 
-    /// Returns the process that acts as a member that has moved.
+    /// Returns the process that acts as a moved member.
     pub(crate) fn current(&self, node: NodeId) -> Option<Announced> {
         self.state.lock().members.get(&node)?.current.clone()
     }
 
-    /// Returns whether a member has moved, and the membership does not have its new addresses.
+    /// Returns whether any member has moved to addresses that the membership does not list yet.
     pub(crate) fn is_any(&self) -> bool {
         self.state.lock().members.values().any(|moved| moved.current.is_some())
     }
 
-    /// Returns whether a process waits for its check, or a member for the record of its new addresses.
+    /// Returns whether a process is waiting to be checked, or a member's new addresses are waiting to be recorded.
     pub(crate) fn is_pending(&self) -> bool {
         let is_pending = |moved: &Moved| moved.current.is_some() || matches!(moved.claimant, Some((_, Check::Due)));
         self.state.lock().members.values().any(is_pending)
@@ -150,7 +150,7 @@ impl Moves {
         mem::take(&mut self.state.lock().changed)
     }
 
-    /// Returns the addresses to dial for a member: the announced ones, and then the recorded ones.
+    /// Returns the addresses to dial for a member: announced addresses first, then recorded addresses.
     pub(crate) fn addresses(&self, node: NodeId, recorded: Vec<Address>) -> Vec<Address> {
         let mut addresses = self.current(node).map(|current| current.addresses).unwrap_or_default();
         let others: Vec<Address> = recorded.into_iter().filter(|address| !addresses.contains(address)).collect();
@@ -158,7 +158,7 @@ impl Moves {
         addresses
     }
 
-    /// Forgets the members that are removed, or whose records have their new addresses.
+    /// Forgets members that have been removed, or whose new addresses have been recorded.
     pub(crate) fn update(&self, records: &BTreeMap<NodeId, NodeRecord>) {
         self.state.lock().members.retain(|node, moved| {
             let Some(record) = records.get(node) else { return false };
@@ -168,18 +168,18 @@ impl Moves {
     }
 }
 
-/// Returns addresses as records and questions have them.
+/// Formats addresses for records and questions.
 pub(crate) fn texts(addresses: &[Address]) -> Vec<String> {
     addresses.iter().map(Address::to_string).collect()
 }
 
-/// Returns whether a record has one of these addresses.
+/// Returns whether a record lists any of these addresses.
 pub(crate) fn shares_address(record: &NodeRecord, addresses: &[Address]) -> bool {
     addresses.iter().any(|address| record.addresses.contains(&address.to_string()))
 }
 
-/// Returns the role to set again for a member with this role. A member that is being removed or demoted keeps its
-/// record until then.
+/// Returns the role to use when rewriting a member's record. The record stays untouched while the member is being
+/// removed or demoted.
 pub(crate) fn same_role(role: MemberRole) -> Option<MemberRole> {
     match role {
         MemberRole::Voter | MemberRole::Promotable => Some(MemberRole::Voter),
@@ -188,9 +188,8 @@ pub(crate) fn same_role(role: MemberRole) -> Option<MemberRole> {
     }
 }
 
-/// Returns whether `change` still does nothing but replace the addresses or the metadata of members. A member may have
-/// been removed or demoted since its new record was made, and must not come back by it. The other part of the record
-/// may have changed, too.
+/// Returns whether `change` still only replaces member addresses or metadata. A member may have been removed or demoted
+/// since its new record was built, and the change must not undo that. The record's other fields may have changed, too.
 pub(crate) fn is_current(change: &MembershipChange, membership: &Membership) -> bool {
     change.set.iter().all(|record| {
         let Some(node) = membership.node(record.id) else { return false };

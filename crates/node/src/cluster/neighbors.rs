@@ -1,7 +1,7 @@
-//! The processes with which this one shares groups, and the process heartbeats that stand in for the heartbeats of
-//! hibernating groups (C17).
+//! The processes that share groups with this process, and the process heartbeats that stand in for hibernating groups'
+//! heartbeats (C17).
 //!
-//! Process heartbeats are ordinary frames of [`PROCESS_GROUP`], so every transport carries them. They never count as a
+//! Process heartbeats are ordinary frames in [`PROCESS_GROUP`], so every transport carries them. They never count as a
 //! group's acknowledgement: they only decide when a hibernating group has to wake.
 
 use std::{
@@ -21,13 +21,13 @@ use tokio::{sync::Notify, time::sleep};
 
 use crate::inbox::{Inbox, Item};
 
-/// Reserved group of the frames between processes.
+/// Group reserved for process-level frames.
 pub(crate) const PROCESS_GROUP: GroupId = GroupId(u64::MAX);
-/// Number of groups per heartbeat interval that are told that a process is back. The others find out when their peer
-/// sends a message. Waking all of them at once would slow down a process that is still starting its groups.
+/// Number of groups per heartbeat interval that are notified when a process comes back. The rest find out when their
+/// peer sends a message. Waking them all at once would slow down a process that is still starting its groups.
 const ANNOUNCED_PER_TICK: usize = 20;
 
-/// A group's timeouts. Each neighbor is watched with the shortest ones among the shared groups.
+/// A group's timeouts. Each neighbor is watched with the shortest timeouts among the shared groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timing {
     interval: Duration,
@@ -44,7 +44,7 @@ impl Timing {
     }
 }
 
-/// See the module.
+/// Sends process heartbeats, and detects failures in neighboring processes.
 pub(crate) struct Neighbors {
     /// This process's description in handshakes.
     pub(crate) own: GroupHello,
@@ -66,11 +66,12 @@ struct Neighbor {
     is_down: bool,
     /// Groups that have not been told yet that the process is back.
     unannounced: Vec<GroupId>,
-    /// Number of groups that the process leads, by its latest heartbeat.
+    /// Number of groups that the process leads, according to its latest heartbeat.
     leaderships: Option<usize>,
-    /// Number of notices of stopped groups that were sent to the process. Each heartbeat repeats it.
+    /// Number of group stop notices sent to the process. Every heartbeat carries this count.
     notices_sent: u64,
-    /// The number in the process's latest heartbeat, and the number of its notices that this process has accounted for.
+    /// The notice count in the process's latest heartbeat, and the number of notices that this process has accounted
+    /// for.
     notices_received: Option<(u64, u64)>,
 }
 
@@ -107,7 +108,7 @@ impl Neighbor {
 
     /// Wakes all shared groups if a notice was lost, because any of them may have lost its leader.
     fn check_notices(&mut self, sent: u64) {
-        // The number falls if the process has restarted.
+        // The count drops if the process has restarted.
         let received = self.notices_received.filter(|(last, _)| *last <= sent).map_or(sent, |(_, received)| received);
         self.notices_received = Some((sent, received.max(sent)));
         if received < sent {
@@ -142,8 +143,8 @@ impl Neighbors {
         Neighbors { own, leaderships: AtomicUsize::new(0), processes: Mutex::default(), added: Notify::new() }
     }
 
-    /// Watches the process of a group's peer, or updates its addresses and timing. The group is told whenever the
-    /// process goes down or comes back.
+    /// Watches a peer's process on behalf of one group, or updates its addresses and timing. The group is notified
+    /// whenever the process goes down or comes back.
     pub(crate) fn watch(&self, transport: &dyn Transport, peer: Peer, inbox: &Arc<Inbox>, timing: Timing) {
         let (group, peer) = (peer.group, Peer { group: PROCESS_GROUP, ..peer });
         let mut processes = self.processes.lock();
@@ -174,7 +175,7 @@ impl Neighbors {
     /// Tells a peer that a group has stopped in this process. Its heartbeats no longer stand in for that replica.
     pub(crate) fn announce_stop(&self, transport: &dyn Transport, group: GroupId, to: NodeId) {
         transport.send_urgent(self.frame(to, Body::ReadIndex { nonce: group.0, sequence: 0 }));
-        // Counted afterwards, so that no heartbeat with the new number precedes the notice.
+        // Count after sending, so that no heartbeat with the new count overtakes the notice.
         if let Some(neighbor) = self.processes.lock().get_mut(&to) {
             neighbor.notices_sent += 1;
         }
@@ -184,14 +185,15 @@ impl Neighbors {
         Frame { group: PROCESS_GROUP, message: Message { from: self.own.node, to, term: Term(1), body } }
     }
 
-    /// Notes a frame of any group. Under load, it may arrive long before the next process heartbeat.
+    /// Records a frame from any group as a sign of life. Under load, it may arrive long before the next process
+    /// heartbeat.
     pub(crate) fn hear(&self, from: NodeId) {
         if let Some(neighbor) = self.processes.lock().get_mut(&from) {
             neighbor.hear();
         }
     }
 
-    /// Handles a message of [`PROCESS_GROUP`].
+    /// Handles a [`PROCESS_GROUP`] message.
     pub(crate) fn receive(&self, message: &Message) {
         let mut processes = self.processes.lock();
         let Some(neighbor) = processes.get_mut(&message.from) else { return };
@@ -234,8 +236,8 @@ impl Neighbors {
         if is_known && theirs.cluster_name == self.own.cluster_name { Ok(()) } else { Err(Refusal::NoGroup) }
     }
 
-    /// Admits a process at an address that its groups have verified, which a copy of it is not. A new boot nonce means
-    /// that the process has restarted, however briefly it was down.
+    /// Admits a process at an address that its groups have verified, which excludes copies. A new boot nonce means that
+    /// the process has restarted, however briefly it was down.
     pub(crate) fn admit_process(&self, id: NodeId, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
         let mut processes = self.processes.lock();
         let is_verified = |neighbor: &&mut Neighbor| addresses.iter().any(|at| neighbor.peer.addresses.contains(at));

@@ -14,10 +14,10 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Longest wait for members that do not answer.
+/// Timeout for unresponsive members.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A message about a removal. Versions without it send an empty answer.
+/// A message about a removal. Older versions send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RemovalMessage {
     /// Asks for a node's [`Standing`].
@@ -48,7 +48,7 @@ pub(crate) enum Standing {
     Member(Index),
     /// The membership entry at this index is a step toward the node's removal.
     Leaving(Index),
-    /// The membership entry at `index` lacks the node, and is still the latest one at `commit_index`.
+    /// The membership entry at `index` omits the node, and is still the latest membership at `commit_index`.
     Removed { index: Index, membership: Membership, commit_index: Index },
     /// The group's last member has deleted the group.
     GroupDeleted,

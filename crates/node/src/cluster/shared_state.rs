@@ -1,4 +1,4 @@
-//! State of a node that its event loop, its bootstrap, its handles and the transport's tasks share.
+//! Node state shared between the event loop, the bootstrap, the handles and the transport's tasks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +32,6 @@ use crate::{
     },
 };
 
-/// See the module.
 pub(crate) struct SharedNodeState {
     pub(crate) bootstrap: BootstrapState,
     pub(crate) connections: Connections,
@@ -42,23 +41,22 @@ pub(crate) struct SharedNodeState {
     pub(crate) metadata: OwnMetadata,
     pub(crate) meter: Meter,
     pub(crate) moves: Moves,
-    /// Limits log lines about members that have moved, and about copies.
+    /// Rate limits log lines about moved members and copies.
     pub(crate) moved_log: LogLimit,
     pub(crate) state_questions: StateQuestions,
     pub(crate) activity: watch::Sender<Activity>,
     pub(crate) events: EventChannel,
-    /// Voters to which this node may hand its leadership. Empty unless it leads a group that can be balanced.
+    /// Voters that this node may transfer leadership to. Empty unless it leads a group that can be balanced.
     pub(crate) successors: Mutex<Vec<NodeId>>,
-    /// Last applied index, for subscriptions to committed commands. Updated only while there is one.
+    /// The applied index, for command subscriptions. Updated only while a subscription exists.
     pub(crate) applied: watch::Sender<Index>,
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
-    /// Connection to the state machine if its state is outside of the store.
+    /// Link to the state machine, if its state lives outside the store.
     external: OnceLock<Arc<ExternalLink>>,
     state: Mutex<State>,
 }
 
-/// Activity of a node's event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Awake,
@@ -69,7 +67,6 @@ pub(crate) enum Activity {
     Ended,
 }
 
-/// Relation of a node to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MembershipState {
     /// No committed membership in the node's log has listed the node yet.
@@ -80,23 +77,23 @@ pub(crate) enum MembershipState {
 }
 
 struct State {
-    /// Counts once the node belongs to a cluster.
+    /// Only meaningful once the node belongs to a cluster.
     membership: MembershipState,
     /// Nodes that may connect to this one. `None` until the store has been read.
     peers: Option<BTreeMap<NodeId, NodeRecord>>,
     /// Peers that rejected this node because it is not in their membership.
     rejected_by: BTreeSet<NodeId>,
-    /// Description of the missing space while the log waits for some.
+    /// Describes the space shortage while the log is blocked by a full disk.
     no_space: Option<String>,
-    /// Cluster format in force at the end of the log (C26).
+    /// Cluster format in effect at the log's end (C26).
     format: u32,
-    /// Highest cluster format that each peer supports, by its latest handshake.
+    /// Highest cluster format that each peer supports, according to its latest handshake.
     peer_formats: BTreeMap<NodeId, u32>,
-    /// Node that has this node's vote in the current term.
+    /// The candidate that this node voted for in the current term.
     vote: Option<NodeId>,
-    /// Status of the replica, once it runs.
+    /// The replica's status, once it is running.
     status: Option<watch::Receiver<Arc<Status>>>,
-    /// Term and index of the last log entry, as of the last published status.
+    /// The last log entry's term and index, as last published.
     log_end: (Term, Index),
 }
 
@@ -173,7 +170,7 @@ impl SharedNodeState {
         state.peers = Some(peers);
     }
 
-    /// Sets the cluster format in force: peers that do not support it are refused from here on.
+    /// Sets the effective cluster format. From now on, peers that do not support it are refused.
     pub(crate) fn set_format(&self, format: u32) {
         self.state.lock().format = format;
     }
@@ -182,8 +179,8 @@ impl SharedNodeState {
         self.state.lock().peer_formats.clone()
     }
 
-    /// Records the highest cluster format that an admitted process supports, and refuses the process if a later one is
-    /// in force. Returns whether a peer's format has changed.
+    /// Records the highest cluster format that an admitted process supports, and refuses the process if a newer format
+    /// is in effect. Returns whether a peer's format has changed.
     pub(crate) fn admit_format(&self, theirs: &GroupHello, format: u32) -> Result<bool, Refusal> {
         let mut state = self.state.lock();
         let is_peer = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&theirs.node));
@@ -206,11 +203,12 @@ impl SharedNodeState {
     /// Returns the recorded addresses of a node that may connect to this one, and none for any other node.
     pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<Address> {
         let Some(record) = self.peer(node) else { return Vec::new() };
-        // Later versions may have kinds of addresses that this one cannot parse.
+        // Newer versions may use address types that this version cannot parse.
         record.addresses.iter().filter_map(|text| text.parse().ok()).collect()
     }
 
-    /// Returns the addresses at which a member may answer: the new ones if it has moved, and then the recorded ones.
+    /// Returns the addresses at which a member may respond: its new addresses if it has moved, then the recorded
+    /// addresses.
     pub(crate) fn possible_addresses(&self, node: NodeId) -> Vec<Address> {
         self.moves.addresses(node, self.addresses_of(node))
     }
@@ -229,7 +227,7 @@ impl SharedNodeState {
         }
     }
 
-    /// Reports another process that runs as this node. `addresses` are those that it announces.
+    /// Reports another process that runs as this node and announces `addresses`.
     pub(crate) fn report_copy(&self, addresses: &[String]) {
         if let Some(suppressed) = self.moved_log.permit() {
             let copy = addresses.join(", ");
@@ -251,7 +249,7 @@ impl SharedNodeState {
         });
     }
 
-    /// Records that the connection to `peer` was lost or could not be made.
+    /// Records that the connection to `peer` was lost or could not be established.
     pub(crate) fn peer_lost(&self, peer: NodeId) {
         if self.connections.lost(peer) {
             self.observers.publish(Detail::Changes, || Observation::PeerDisconnected { peer });
@@ -266,17 +264,16 @@ impl SharedNodeState {
         self.state.lock().membership = membership;
     }
 
-    /// Returns a description of the missing space while the log waits for some.
+    /// Describes the space shortage while the log is blocked by a full disk.
     pub(crate) fn no_space(&self) -> Option<String> {
         self.state.lock().no_space.clone()
     }
 
-    /// Sets the description of the missing space. Returns whether there was one before.
+    /// Sets or clears the space shortage. Returns whether there was a shortage before.
     pub(crate) fn set_no_space(&self, no_space: Option<String>) -> bool {
         std::mem::replace(&mut self.state.lock().no_space, no_space).is_some()
     }
 
-    /// Returns the node that has this node's vote in the current term.
     pub(crate) fn vote(&self) -> Option<NodeId> {
         self.state.lock().vote
     }
@@ -306,13 +303,13 @@ impl SharedNodeState {
         status.map(|status| status.borrow().clone())
     }
 
-    /// Answers another node's question for the last applied index, if it is for this node and the replica runs.
+    /// Answers an applied index request, if it is addressed to this node and the replica is running.
     pub(crate) fn applied_index(&self, question: AppliedQuestion) -> Option<Index> {
         let is_own = question.member == self.own().id && Some(question.cluster) == self.bootstrap.cluster();
         self.status().filter(|_| is_own).map(|status| status.applied_index)
     }
 
-    /// Records that `peer` rejected this node as one that is not a member. Returns whether this is new.
+    /// Records that `peer` rejected this node as a non-member. Returns whether the rejection is new.
     pub(crate) fn add_rejection(&self, peer: NodeId) -> bool {
         let mut state = self.state.lock();
         state.peers.as_ref().is_some_and(|peers| peers.contains_key(&peer)) && state.rejected_by.insert(peer)
@@ -343,7 +340,7 @@ impl SharedNodeState {
         }
     }
 
-    /// Checks whether a process with this hello may exchange messages of the group with this one.
+    /// Checks whether the process that sent this hello may exchange the group's messages with this node.
     pub(crate) fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
         let cluster = self.bootstrap.cluster();
         let ours = &self.own().cluster_name;
@@ -357,13 +354,13 @@ impl SharedNodeState {
         }
         let state = self.state.lock();
         let Some(peers) = &state.peers else {
-            // A node without a cluster drops all messages. A node of a cluster has not read its members yet.
+            // A node without a cluster drops all messages anyway. A cluster member has not loaded its membership yet.
             return if cluster.is_none() { Ok(()) } else { Err(Refusal::NoGroup) };
         };
         match peers.get(&theirs.node) {
             Some(peer) if peer.incarnation == theirs.incarnation => Ok(()),
             Some(_) => Err(Refusal::Incarnation { node: theirs.node }),
-            // A joining node cannot check more than the cluster's ID.
+            // A joining node can only check the cluster ID.
             None if state.membership == MembershipState::Joining && theirs.cluster.is_some() => Ok(()),
             None => Err(Refusal::Stranger { node: theirs.node }),
         }

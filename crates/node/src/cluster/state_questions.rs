@@ -1,4 +1,4 @@
-//! Asks the leader to confirm the position of a refreshed external state.
+//! Asks the leader to confirm a refreshed external state's position.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 
 use crate::inbox::{Control, Inbox};
 
-/// Maximum number of positions that wait for the event loop of a leader.
+/// Maximum number of positions queued for the leader's event loop.
 const QUESTIONS_MAX: usize = 16;
 
-/// Question to a leader whether a loaded state belongs to its cluster.
-/// Its first byte distinguishes it from other questions. Versions without this question send an empty answer.
+/// Asks the leader whether a loaded state belongs to its cluster. The first byte distinguishes it from other questions.
+/// Older versions send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StateQuestion {
     pub(crate) group: GroupId,
@@ -46,12 +46,12 @@ impl StateQuestion {
     }
 }
 
-/// Positions that members have asked this node to confirm, and the answers of its event loop.
+/// Positions that members have asked this node to confirm, and the event loop's answers.
 #[derive(Default)]
 pub(crate) struct StateQuestions(Mutex<BTreeMap<StatePosition, Option<Bytes>>>);
 
 impl StateQuestions {
-    /// Returns the answer for a position. If there is none yet, the event loop has to give it.
+    /// Returns the answer for a position, or queues the question for the event loop.
     pub(crate) fn ask(&self, position: StatePosition, inbox: &Inbox) -> Bytes {
         let mut questions = self.0.lock();
         // The event loop answers all waiting questions at once.

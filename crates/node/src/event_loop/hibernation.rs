@@ -1,5 +1,5 @@
-//! The event loop's part in hibernation (C17): it tells the replica about its peers' processes, and the node's other
-//! tasks about the replica's sleep.
+//! The event loop's part in hibernation (C17): it tells the replica about its peers' processes, and tells the node's
+//! other tasks when the replica hibernates.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,7 +21,7 @@ pub(super) struct Hibernation {
     /// Whether all members understand process heartbeats.
     is_enabled: bool,
     timing: Timing,
-    /// Peers that the replica takes to be down.
+    /// Peers that the replica considers down.
     down: BTreeSet<NodeId>,
     activity: Activity,
 }
@@ -79,8 +79,8 @@ impl EventLoop {
         }
     }
 
-    /// Notes a message from `peer`, which shows that its replica runs. Whether the process can be watched again is up
-    /// to the process heartbeats.
+    /// Records a message from `peer`, which shows that its replica is running. Process heartbeats decide whether the
+    /// process can be watched again.
     #[inline]
     pub(super) fn note_alive(&mut self, now: Time, peer: NodeId) {
         let Hibernation { neighbors, down, .. } = &self.hibernation;
@@ -89,7 +89,8 @@ impl EventLoop {
         }
     }
 
-    /// Publishes a change between sleeping and waking. A sleeping group gives up the buffers of its busy times.
+    /// Publishes transitions into and out of hibernation. A hibernating group releases the buffers that it grew under
+    /// load.
     #[inline]
     pub(super) fn track_hibernation(&mut self, items: &mut Vec<Item>) {
         let is_hibernating = self.replica.is_hibernating();
@@ -100,7 +101,7 @@ impl EventLoop {
         };
         if activity == self.hibernation.activity {
             if is_hibernating {
-                // The backoff after a failed transfer may have ended, which changes nothing else.
+                // The backoff after a failed transfer may have expired, which changes nothing else.
                 self.publish_successors();
             }
             return;

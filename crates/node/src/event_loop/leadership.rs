@@ -1,4 +1,4 @@
-//! The event loop's part in leader balancing: it counts its leadership, and hands it over on request.
+//! The event loop's part in leader balancing: it counts its leadership, and transfers it on request.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -10,15 +10,15 @@ use coracle_replica::Input;
 
 use crate::{cluster::neighbors::Neighbors, event_loop::EventLoop};
 
-/// Time after which a hand-over is dropped, because the numbers behind it are out of date.
+/// Time after which a pending transfer is dropped, because the leader counts behind it are stale.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Balancing {
     /// `None` in a process with a single group.
     neighbors: Option<Arc<Neighbors>>,
-    /// Whether the process's number of leaderships includes this group.
+    /// Whether the process's leader count includes this group.
     is_counted: bool,
-    /// The voter that gets the leadership if it responds by the given time.
+    /// The transfer target, and the deadline for its response.
     hand_over: Option<(NodeId, Time)>,
 }
 
@@ -54,8 +54,8 @@ impl EventLoop {
         }
     }
 
-    /// Prepares a transfer to `to`. A transfer blocks writes until it ends, so it starts only once the voter has
-    /// responded: a sleeping leader does not know whether a restarted process has started this group yet.
+    /// Prepares a transfer to `to`. A transfer blocks writes until it completes, so it starts only once the voter has
+    /// responded: a hibernating leader does not know whether a restarted process has started this group yet.
     pub(super) fn begin_hand_over(&mut self, now: Time, to: NodeId) {
         self.balancing.hand_over = Some((to, now.plus(RESPONSE_TIMEOUT)));
         self.replica.wake(now);

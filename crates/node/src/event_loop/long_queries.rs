@@ -1,4 +1,4 @@
-//! Schedules the slices of long queries, and drops queries whose callers are gone.
+//! Schedules time slices for long queries, and drops queries whose callers are gone.
 
 use bytes::Bytes;
 use coracle_core::{RejectReason, Time};
@@ -6,14 +6,14 @@ use coracle_replica::{Completion, Input, RequestError, RequestId};
 
 use crate::{event_loop::EventLoop, inbox::QueryStep};
 
-/// Maximum number of a group's queries that take turns. Each may hold most of its answer in memory.
+/// Maximum number of queries per group that run interleaved. Each may hold most of its answer in memory.
 const RUNNING_MAX: usize = 32;
 
-/// Maximum number of queries that wait to join them. Further queries are rejected as busy.
+/// Maximum number of queries waiting to run. Further queries are rejected as busy.
 const WAITING_MAX: usize = 16_384;
 
 impl EventLoop {
-    /// Handles the progress of a long query, and schedules the next slices.
+    /// Handles a long query's progress, and schedules the next slices.
     pub(crate) fn continue_long_queries(&mut self, now: Time, step: QueryStep) {
         let queries = &mut self.storage.long_queries;
         match step {
@@ -45,7 +45,7 @@ impl EventLoop {
         }
     }
 
-    /// Ends a query that the state machine has begun, without an answer.
+    /// Rejects a query that the state machine has already started.
     fn reject_query(&mut self, now: Time, request: RequestId) {
         let busy = Err(RequestError::Rejected(RejectReason::Busy));
         if let Some(pending) = self.reads.remove_running(request) {

@@ -47,22 +47,21 @@ use crate::{
     request::{Outcome, OutcomeQueue, RECORD_REQUEST, Request, is_barrier},
 };
 
-/// Shortest time between two publications of the status. Events publish it at once.
+/// Minimum interval between status updates. Events publish the status immediately.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The end of an event loop.
+/// The event loop's exit status.
 pub(crate) struct Finished {
     pub(crate) reason: StopReason,
     /// Whether the storage has finished all its work.
     pub(crate) is_clean: bool,
 }
 
-/// See the module.
 pub(crate) struct EventLoop {
     replica: Replica,
     known_peers: KnownPeers,
     store: Arc<dyn Store>,
-    /// Whether nothing is sent to peers, since another process may have taken over the store.
+    /// Whether sending to peers is disabled, because another process may have taken over the store.
     is_silent: bool,
     storage: Storage,
     transport: Arc<dyn Transport>,
@@ -81,27 +80,25 @@ pub(crate) struct EventLoop {
     pending: RequestMap<PendingRequest>,
     reads: SharedReads,
     refresh: Refresh,
-    /// Number of requests that were completed in the latest turn that completed any.
+    /// Number of requests completed in the last turn that completed any.
     completed_together: usize,
     stopwatch: Stopwatch,
-    /// Pipelines to wake at the end of the turn, once for all outcomes of the turn.
+    /// Pipelines to wake when the turn ends, once for all its outcomes.
     to_wake: Vec<Arc<OutcomeQueue>>,
     /// Peers to which the transport could not send in this turn.
     unreachable: BTreeSet<NodeId>,
-    /// Time of the last publication of the status.
     published_at: Time,
-    /// Whether the status may have changed since.
+    /// Whether the status may have changed since it was last published.
     is_changed: bool,
-    /// Time of the last poll for damage in the state.
+    /// Time of the last state health check.
     state_checked_at: Time,
-    /// Description of the first storage failure, and whether damaged data caused it. The replica's reason to stop lacks
-    /// both.
+    /// The first storage failure, and whether corrupt data caused it. The replica's stop reason includes neither.
     failure: Option<(String, bool)>,
     /// Whether a snapshot was abandoned for lack of space, and none has succeeded since.
     has_abandoned_snapshot: bool,
     /// Likewise for a snapshot that the state machine refused.
     has_refused_snapshot: bool,
-    /// The reason why the replica has stopped.
+    /// The reason the replica stopped.
     fatal: Option<StopReason>,
 }
 
@@ -160,7 +157,7 @@ impl EventLoop {
         event_loop
     }
 
-    /// Runs until the node is shut down or fails. All references to the store are dropped by then, except those of
+    /// Runs until the node is shut down or fails. All references to the store are dropped by then, except those held by
     /// unfinished storage work.
     pub(crate) async fn run(mut self: Box<Self>) -> Finished {
         let mut items = Vec::new();
@@ -193,14 +190,14 @@ impl EventLoop {
             let publish_at = self.is_changed.then(|| self.published_at.plus(PUBLISH_INTERVAL));
             let expire_at = self.known_peers.next_deadline();
             let wake = [wake, publish_at, end_at, expire_at].into_iter().flatten().min();
-            // With a full inbox, the loop would otherwise keep the runtime's other tasks from running.
+            // With a full inbox, the loop would otherwise starve the runtime's other tasks.
             tokio::task::coop::consume_budget().await;
             let has_due_commands = !self.replica.raft().is_writing() && self.replica.has_delayed_commands();
             if !has_due_commands && !self.has_due_reads() {
                 alarm.wait(wake, &self.inbox).await;
             }
-            // Several requests are likely to follow several replies. Otherwise, the first of them would have a write or
-            // a read round of its own, and the others would wait for its end.
+            // A batch of replies is usually followed by a batch of requests. Without waiting, the first request would
+            // get a write or read round to itself, and the rest would queue behind it.
             let expects_several = gathering != Gathering::ReadyTasks && self.completed_together > 1;
             if self.pending.len() + self.reads.unconfirmed() > 1 || expects_several {
                 gathering.gather(&self.inbox).await;
@@ -208,18 +205,18 @@ impl EventLoop {
         }
     }
 
-    /// Processes all items and carries out the resulting effects. Returns the time of the next turn at the latest.
+    /// Processes all items and executes the resulting effects. Returns the deadline for the next turn.
     fn turn(&mut self, items: &mut Vec<Item>, unreachable: BTreeSet<NodeId>) -> Option<Time> {
-        // The clock is read after the items were taken, and the time comes last: a process that was paused sees the
-        // waiting heartbeats before its timers fire (C11).
+        // Read the clock after taking the items, and advance time last, so that a process that was paused sees the
+        // queued heartbeats before its timers fire (C11).
         let now = self.clock.now();
-        // This check is later than the messages that this turn answers, too.
+        // This check also happens after the messages that this turn answers have arrived.
         self.check_store();
         for peer in unreachable.into_iter().chain(mem::take(&mut self.unreachable)) {
             self.emit(NodeEvent::Unreachable { peer });
             self.replica.handle(now, Input::Unreachable { peer });
         }
-        // The delay ends one turn after the write, so that the requests that have arrived meanwhile join the batch.
+        // The delay ends one turn after the write, so that requests that arrived in the meantime join the batch.
         if !self.replica.raft().is_writing() {
             self.replica.end_delay();
         }
@@ -284,7 +281,7 @@ impl EventLoop {
             }
             Item::Cancel(request) => {
                 if self.pending.remove(&request).is_none() {
-                    // The request has completed meanwhile, or is in `reads`, which skips it.
+                    // The request has already completed, or is in `reads`, which skips it.
                     return;
                 }
                 Input::Cancel { request }
@@ -323,7 +320,7 @@ impl EventLoop {
         self.replica.handle(now, input);
     }
 
-    /// Completes a query with the error of an external state. For the replica, the query is a cancelled one.
+    /// Fails a query with an external state's error. The replica treats the query as cancelled.
     fn fail_query(&mut self, now: Time, request: RequestId, error: String) {
         if let Some(pending) = self.pending.remove(&request) {
             self.finish(now, pending, Err(RequestError::Query(error)));
@@ -332,7 +329,7 @@ impl EventLoop {
         self.complete(now, Completion::Answered { request, answer: Bytes::new() });
     }
 
-    /// Delivers the outcome of a request. Its pipeline is woken at the end of the turn.
+    /// Delivers a request's outcome. Its pipeline is woken when the turn ends.
     pub(crate) fn finish(&mut self, now: Time, pending: PendingRequest, outcome: Outcome) {
         let waiter = pending.end(&self.state.meter, now, &outcome);
         self.to_wake.extend(waiter.complete_deferred(outcome));
@@ -349,15 +346,14 @@ impl EventLoop {
         self.set_process_timing(timeouts);
     }
 
-    /// Returns whether a change of a member's record fits the membership in force. Only this task can decide this,
-    /// because no other change comes between.
+    /// Returns whether a member record update still matches the effective membership. Only this task can check that
+    /// without racing against other changes.
     fn is_current(&self, input: &Input) -> bool {
         let Input::ChangeMembership { change, .. } = input else { return true };
         is_current(change, &self.replica.status().membership)
     }
 
-    /// Passes the completion of storage work to the replica, and reports a problem in it. A repeated problem is logged
-    /// once.
+    /// Passes a storage completion to the replica, and reports any problem in it. A recurring problem is logged once.
     pub(crate) fn complete(&mut self, now: Time, completion: Completion) {
         self.measure_completion(&completion);
         match &completion {
@@ -410,16 +406,16 @@ impl EventLoop {
         }
     }
 
-    /// Carries out effects until the replica has no more. Inline storage work completes within the turn. Returns the
-    /// replica's next deadline.
+    /// Drains and executes the replica's effects. Inline storage work completes within the turn. Returns the replica's
+    /// next deadline.
     fn carry_out_effects(&mut self, now: Time) -> Option<Time> {
         loop {
             let effect = self.replica.poll();
             if let Effect::Wake { at } = effect {
                 let at = self.pace_campaign(now, at);
                 self.to_wake.drain(..).for_each(|pipeline| pipeline.wake());
-                // The replica learns of unreachable peers in the next turn. In this one, it could react with another
-                // message to the same peer, and so on.
+                // Report unreachable peers in the next turn. In this turn, the replica could react by sending to the
+                // same peer again, and loop forever.
                 return if self.unreachable.is_empty() { at } else { Some(now) };
             }
             self.is_changed = true;
@@ -520,7 +516,7 @@ impl EventLoop {
                     tracing::warn!(suppressed, "slow disk: a log write exceeded its timeout");
                 }
             }
-            // The completion that caused this event was logged, with the missing space.
+            // The completion that caused this event has already been logged, including the space shortage.
             Event::DiskFull => {}
             Event::SpaceFound => {
                 self.state.set_no_space(None);
@@ -568,7 +564,7 @@ impl EventLoop {
     }
 }
 
-/// Combines the replica's reason to stop with the first storage failure, and with whether damaged data caused that.
+/// Combines the replica's stop reason with the first storage failure, and with whether corrupt data caused it.
 fn stop_reason(reason: Option<Fatal>, what: String, failure: Option<(String, bool)>) -> StopReason {
     let is_damage = failure.as_ref().is_some_and(|(_, is_damage)| *is_damage);
     let what = match failure {

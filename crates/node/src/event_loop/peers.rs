@@ -1,4 +1,4 @@
-//! Keeps the transport's peers and the node's membership state in step with the log.
+//! Keeps the transport's peers and the node's membership state in sync with the log.
 
 use coracle_core::{MemberRole, NodeId, NodeRecord, Status, Time};
 use coracle_transport::{Address, Peer};
@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl EventLoop {
-    /// Updates the known peers from the membership in force and the latest hint.
+    /// Updates the known peers from the effective membership and the latest hint.
     pub(super) fn sync_peers(&mut self, now: Time) {
         if let Some(hint) = self.state.bootstrap.take_hint() {
             self.known_peers.add_hint(hint);
@@ -45,7 +45,6 @@ impl EventLoop {
         }
     }
 
-    /// Returns the transport's description of a member.
     pub(super) fn transport_peer(&self, node: &NodeRecord) -> Peer {
         let addresses = self.state.moves.addresses(node.id, parse_addresses(node));
         Peer { group: self.state.group(), id: node.id, incarnation: node.incarnation, addresses }
@@ -58,21 +57,21 @@ impl EventLoop {
         self.state.observers.publish(Detail::Changes, || Observation::PeerConnecting { peer });
     }
 
-    /// Passes the new addresses of members that have moved to the transport, before the membership has them.
+    /// Passes moved members' new addresses to the transport before the membership records them.
     pub(super) fn dial_moved_peers(&self) {
         let records = self.known_peers.records();
         let moved = self.state.moves.take_changed();
         moved.iter().filter_map(|id| records.get(id)).for_each(|node| self.set_transport_peer(node));
     }
 
-    /// Passes the cluster formats that the peers support to the replica.
+    /// Tells the replica which cluster formats its peers support.
     pub(super) fn update_peer_formats(&mut self) {
         for (peer, format) in self.state.peer_formats() {
             self.replica.set_peer_format(peer, format);
         }
     }
 
-    /// Derives from the membership, if it is committed, whether this node is a member.
+    /// Updates whether this node is a member, once the membership is committed.
     pub(super) fn update_membership_state(&mut self, now: Time, status: &Status) {
         // A rejoining replica replays the memberships of its former self (C32).
         if status.membership_index > status.commit_index || self.replica.raft().is_rejoining() {

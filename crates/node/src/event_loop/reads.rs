@@ -1,12 +1,12 @@
 //! Linearizable queries that are confirmed together.
 //!
-//! Each query needs a read round that begins after it (C12), and a state with the entries up to the round's index.
-//! Waiting queries therefore share a read barrier, which is one request of the replica. After it, the state machine
-//! answers one query after the other.
+//! Each query needs a read round that starts after it arrives (C12), and a state that has applied the round's index.
+//! Waiting queries therefore share a read barrier, which the replica sees as a single request. Once it completes, the
+//! state machine answers the queries one by one.
 //!
-//! A leader has one round at a time. Queries that arrive during the round of a barrier stay here until its answers are
-//! sent. The clients of these answers can then join the next round. If other reads start that round at once, the
-//! queries do not stay.
+//! A leader runs one round at a time. Queries that arrive during a barrier's round are held here until its answers are
+//! sent, so that the clients receiving those answers can join the next round. If other reads start that round
+//! immediately, the queries are not held.
 
 use std::mem;
 
@@ -19,10 +19,9 @@ use crate::{
     request::{BARRIER, Outcome},
 };
 
-/// Marks the barriers of this module. The counter of the other requests never gets this far.
+/// Marks this module's barrier IDs. Ordinary request IDs never get this high.
 const SHARED: u64 = BARRIER | (1 << 61);
 
-/// Query in progress.
 struct Query {
     request: RequestId,
     query: Bytes,
@@ -31,15 +30,15 @@ struct Query {
 
 /// Linearizable queries in progress.
 pub(crate) struct SharedReads {
-    /// Queries that the replica does not have yet.
+    /// Queries not yet passed to the replica.
     arrived: Vec<Query>,
-    /// Queries that wait, by the request of their barrier.
+    /// Waiting queries, keyed by their barrier's request ID.
     waiting: RequestMap<Vec<Query>>,
-    /// Queries on a thread of the state machine, with the index that their barrier has confirmed.
+    /// Queries running on a state machine thread, with the index that their barrier confirmed.
     running: RequestMap<(PendingRequest, Index)>,
-    /// Number of barriers so far.
+    /// Number of barriers issued so far.
     barriers: u64,
-    /// Number of the queries that have arrived or wait, and their size.
+    /// Count and total size of arrived and waiting queries.
     count: usize,
     bytes: usize,
     count_max: usize,
@@ -61,24 +60,24 @@ impl SharedReads {
         }
     }
 
-    /// Returns the number of queries that wait for their barrier.
+    /// Returns the number of queries waiting for their barrier.
     pub(crate) fn unconfirmed(&self) -> usize {
         self.count
     }
 
-    /// Returns whether a client waits for any of the queries.
+    /// Returns whether a client is waiting for any query.
     pub(crate) fn has_waiters(&self) -> bool {
         let waiting = self.waiting.values().flatten().chain(&self.arrived).map(|query| &query.pending);
         let running = self.running.values().map(|(pending, _)| pending);
         waiting.chain(running).any(|pending| !pending.waiter.is_abandoned())
     }
 
-    /// Returns whether a thread of the state machine has this query.
+    /// Returns whether this query is running on a state machine thread.
     pub(crate) fn is_running(&self, request: RequestId) -> bool {
         !self.running.is_empty() && self.running.contains_key(&request)
     }
 
-    /// Removes the queries that a thread of the state machine has.
+    /// Removes all queries that are running on a state machine thread.
     pub(crate) fn take_running(&mut self) -> Vec<PendingRequest> {
         self.running.drain().map(|(_, (pending, _))| pending).collect()
     }
@@ -93,7 +92,7 @@ impl SharedReads {
         self.running.remove(&request).map(|(pending, _)| pending)
     }
 
-    /// Ends all queries. Those that the replica has seen have an unknown outcome.
+    /// Fails all queries. Queries that the replica has seen get an unknown outcome.
     pub(crate) fn clear(&mut self) {
         for Query { pending, .. } in self.arrived.drain(..) {
             pending.waiter.complete(Err(RequestError::Rejected(RejectReason::Stopped)));
@@ -101,7 +100,7 @@ impl SharedReads {
         *self = SharedReads::new(self.count_max, self.bytes_max);
     }
 
-    /// Stops counting a query.
+    /// Releases a query's share of the limits.
     fn release(&mut self, query: &Bytes) {
         self.count -= 1;
         self.bytes -= query.len();
@@ -111,7 +110,7 @@ impl SharedReads {
 impl EventLoop {
     /// Returns whether queries can be passed to the replica, so that the next turn must not wait for other items.
     pub(crate) fn has_due_reads(&self) -> bool {
-        // Without a barrier, the round is for few queries or for followers, and there are few answers to send first.
+        // Without a barrier, the round serves only a few queries or followers, so there are few answers to send first.
         let must_wait = !self.reads.waiting.is_empty() && self.replica.raft().is_in_last_read_round();
         !self.reads.arrived.is_empty() && !must_wait
     }
@@ -129,8 +128,8 @@ impl EventLoop {
         reads.arrived.push(Query { request, query, pending });
     }
 
-    /// Passes the due queries to the replica: as one barrier, if there are several and the state machine can answer
-    /// them at once.
+    /// Passes the due queries to the replica, batched behind one barrier if there are several and the state machine can
+    /// answer them inline.
     pub(crate) fn confirm_reads(&mut self, now: Time) {
         if !self.has_due_reads() {
             return;
@@ -187,13 +186,13 @@ impl EventLoop {
         }
     }
 
-    /// Returns the outcome of a query after the state machine has failed.
+    /// Returns the outcome for a query after the state machine has failed.
     fn refusal(&self) -> Outcome {
         let reason = if self.failure.is_some() { RejectReason::Stopped } else { self.replica.redirection() };
         Err(RequestError::Rejected(reason))
     }
 
-    /// Takes an answer from a thread of the state machine.
+    /// Handles an answer from a state machine thread.
     pub(crate) fn finish_running_read(&mut self, now: Time, request: RequestId, answer: Bytes) {
         if let Some((pending, index)) = self.reads.running.remove(&request) {
             self.finish(now, pending, Ok(Reply { data: answer, index }));

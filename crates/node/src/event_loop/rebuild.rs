@@ -20,7 +20,7 @@ impl EventLoop {
         }
     }
 
-    /// Logs the start of a rebuild, and rejects the queries that the damaged state will never answer.
+    /// Logs that a rebuild has started, and rejects the queries that the damaged state will never answer.
     pub(crate) fn report_state_damage(&mut self, now: Time) {
         let damage = self.replica.state_damage().unwrap_or_default();
         tracing::error!(damage, "the state is damaged; setting it aside and suspending reads until it is rebuilt");

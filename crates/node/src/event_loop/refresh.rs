@@ -1,10 +1,10 @@
-//! Refresh of an external state that is too old for the leader's log.
+//! Refreshes an external state that is too old for the leader's log.
 //!
-//! 1. The leader sends the first piece of a snapshot. The piece waits, and the state machine loads a newer state from
-//!    another place.
-//! 2. The leader confirms the position of that state (C8).
+//! 1. The leader sends the first snapshot chunk. The chunk is held while the state machine loads a newer state from
+//!    elsewhere.
+//! 2. The leader confirms that state's position (C8).
 //! 3. The state is stored and installed like a snapshot from the leader.
-//! 4. The replica handles the waiting piece. While it installs a state, it declines further snapshots, and the leader
+//! 4. The replica handles the held chunk. It declines further snapshots while it installs a state, so the leader
 //!    continues with entries.
 //!
 //! If a step fails, the leader's snapshot replaces the state.
@@ -28,18 +28,17 @@ use crate::{
     request::REFRESH,
 };
 
-/// Time after a refresh or a piece of a leader's snapshot in which further snapshots come from the leader.
+/// Time after a refresh or a snapshot chunk during which snapshots come only from the leader.
 const LEADER_TIME: Duration = Duration::from_secs(60);
-/// Maximum time for the leader to confirm a position.
+/// Timeout for the leader to confirm a position.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(10);
 /// Backoff bounds for polling the leader.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// State of the refresh of a node.
 #[derive(Default)]
 pub(crate) struct Refresh {
-    /// First piece of the leader's snapshot. It waits while a newer state is loaded.
+    /// The leader's first snapshot chunk, held while a newer state is loaded.
     waiting: Option<Message>,
     /// Whether the loaded state is being stored.
     is_storing: bool,
@@ -48,7 +47,7 @@ pub(crate) struct Refresh {
 }
 
 impl Refresh {
-    /// Returns whether a completion ends the storage of a loaded state.
+    /// Returns whether this completion finishes storing a loaded state.
     pub(crate) fn is_stored_by(&self, completion: &Completion) -> bool {
         let is_end = matches!(completion, Completion::SnapshotStored { .. } | Completion::SnapshotNotStored { .. });
         self.is_storing && is_end
@@ -56,13 +55,12 @@ impl Refresh {
 }
 
 impl EventLoop {
-    /// Stores a piece of the leader's snapshot, unless the state machine first looks for a newer state in another
-    /// place.
+    /// Stores a snapshot chunk from the leader, unless the state machine should first look for a newer state elsewhere.
     pub(crate) fn store_snapshot(&mut self, now: Time, from: NodeId, term: Term, piece: Box<InstallSnapshot>) {
         let refresh = &mut self.refresh;
         let is_leaders_turn = refresh.waiting.is_none() && now < refresh.leader_until;
         if self.storage.external.is_none() || is_leaders_turn {
-            // A transfer that takes long is not interrupted.
+            // Do not interrupt a slow transfer.
             refresh.leader_until = now.plus(LEADER_TIME);
             return self.storage.access_snapshot(SnapshotWork::Store { from, term, piece });
         }
@@ -71,11 +69,11 @@ impl EventLoop {
             refresh.waiting = Some(Message { from, to, term, body });
             self.storage.run_state(StateEffect::Query { request: REFRESH, query: Bytes::new() });
         }
-        // The leader repeats the piece until it gets a response.
+        // The leader resends the chunk until it receives a response.
         self.replica.handle(now, Input::Done(Completion::SnapshotNotStored { what: String::new() }));
     }
 
-    /// Continues after a step of the refresh.
+    /// Continues after a refresh step.
     pub(crate) fn continue_refresh(&mut self, now: Time, step: RefreshStep) {
         let (index, reason) = match step {
             RefreshStep::Loaded(Ok(Some(loaded))) => return self.check_state(loaded),
@@ -99,7 +97,7 @@ impl EventLoop {
         self.finish_refresh(now);
     }
 
-    /// Asks the leader to confirm the position of a loaded state.
+    /// Asks the leader to confirm a loaded state's position.
     fn check_state(&self, loaded: LoadedState) {
         let Some(waiting) = &self.refresh.waiting else { return };
         let (leader, inbox) = (waiting.from, self.inbox.clone());
@@ -111,7 +109,7 @@ impl EventLoop {
         tokio::spawn(checking.in_current_span());
     }
 
-    /// Ends the refresh, and handles the waiting piece of the leader's snapshot.
+    /// Finishes the refresh, and handles the held snapshot chunk.
     pub(crate) fn finish_refresh(&mut self, now: Time) {
         self.refresh.is_storing = false;
         self.refresh.leader_until = now.plus(LEADER_TIME);

@@ -1,4 +1,4 @@
-//! Reports of the event loop to subscribers: events, observations, and the current leader.
+//! The event loop's reports to subscribers: events, observations, and the current leader.
 
 use std::{collections::BTreeMap, mem};
 
@@ -40,7 +40,7 @@ impl Reported {
         }
     }
 
-    /// Forgets a peer that is not a member any more.
+    /// Forgets a former member.
     pub(crate) fn forget(&mut self, peer: NodeId) {
         self.sending.remove(&peer);
         self.round_trips.remove(peer);
@@ -87,7 +87,7 @@ impl EventLoop {
         }
     }
 
-    /// Publishes the call to the external state that fails, unless it has succeeded by now.
+    /// Publishes the failing external state call, unless it has since succeeded.
     pub(crate) fn report_state_failure(&mut self) {
         let failure = self.state.external().and_then(|external| external.failure());
         if let Some(failure) = failure {
@@ -99,7 +99,7 @@ impl EventLoop {
     fn report_members(&mut self) {
         let status = self.replica.status();
         if status.membership_index > status.commit_index {
-            // The commit of the next membership reports both changes.
+            // Both changes are reported when the next membership commits.
             return;
         }
         let members = &status.membership;
@@ -117,7 +117,7 @@ impl EventLoop {
         self.reported.members = status.membership.nodes;
     }
 
-    /// Sends a message, and notes it.
+    /// Sends a message, and records it for statistics and observers.
     #[inline]
     pub(crate) fn send(&mut self, now: Time, message: Message) {
         let to = message.to;
@@ -141,7 +141,7 @@ impl EventLoop {
         self.state.observers.publish(Detail::Traffic, observation);
     }
 
-    /// Notes a message before it is sent. Returns its summary if there is an observer for it.
+    /// Records an outgoing message. Returns its summary if an observer wants it.
     fn note_sent(&mut self, now: Time, message: &Message) -> Option<MessageSummary> {
         if let Body::Heartbeat { round, .. } = message.body
             && round > 0
@@ -156,7 +156,7 @@ impl EventLoop {
         Some(MessageSummary::new(message.to, message))
     }
 
-    /// Notes a message before the replica handles it.
+    /// Records an incoming message before the replica handles it.
     #[inline]
     pub(crate) fn note_received(&mut self, now: Time, message: &Message) {
         let peer = message.from;

@@ -1,4 +1,4 @@
-//! Measures the work of the event loop.
+//! Latency measurements for the event loop.
 
 use std::{collections::VecDeque, time::Instant};
 
@@ -11,31 +11,27 @@ use crate::{
     request::{Outcome, Waiter},
 };
 
-/// Start times of the work in progress. Without measurements, it is empty.
+/// Start times for work in progress. Empty while measurements are disabled.
 #[derive(Default)]
 pub(crate) struct Stopwatch {
-    /// Writes to the log.
     writes: VecDeque<Instant>,
-    /// Batches of entries that the state machine applies.
     applies: VecDeque<Instant>,
-    /// Batches that this node has appended as the leader, and that are not committed: their last indexes, their numbers
-    /// of entries, and the times.
+    /// Uncommitted batches that this node appended as leader: last index, entry count and append time.
     appended: VecDeque<(Index, u64, Time)>,
     /// Term of these batches.
     term: Term,
-    /// Last index of the log at the last measurement.
+    /// Last log index at the previous measurement.
     last_index: Index,
 }
 
 impl Stopwatch {
-    /// Notes that a write to the log begins.
     pub(crate) fn start_write(&mut self, meter: &Meter) {
         if meter.is_on() {
             self.writes.push_back(Instant::now());
         }
     }
 
-    /// Notes that the state machine applies entries, if that is the work that begins.
+    /// Starts timing `effect` if it applies entries.
     pub(crate) fn start_state_work(&mut self, meter: &Meter, effect: &StateEffect) {
         if meter.is_on() && matches!(effect, StateEffect::Apply { .. }) {
             self.applies.push_back(Instant::now());
@@ -43,7 +39,7 @@ impl Stopwatch {
     }
 }
 
-/// Client's request in progress.
+/// A client request in flight.
 pub(crate) struct PendingRequest {
     pub(crate) waiter: Waiter,
     kind: RequestKind,
@@ -54,7 +50,7 @@ pub(crate) struct PendingRequest {
 enum RequestKind {
     Write,
     Read,
-    /// Request of an operator.
+    /// An admin request.
     Other,
 }
 
@@ -68,7 +64,7 @@ impl PendingRequest {
         PendingRequest { waiter, kind, since }
     }
 
-    /// Measures the request, and returns the receiver of its outcome.
+    /// Records the request's latency, and returns its waiter.
     pub(crate) fn end(self, meter: &Meter, now: Time, outcome: &Outcome) -> Waiter {
         if meter.is_on() {
             let (latencies, failures) = match self.kind {
@@ -86,7 +82,7 @@ impl PendingRequest {
 }
 
 impl EventLoop {
-    /// Measures storage work that has ended.
+    /// Records the latency of completed storage work.
     pub(crate) fn measure_completion(&mut self, completion: &Completion) {
         let (started, latencies) = match completion {
             Completion::Written { .. } => (&mut self.stopwatch.writes, &self.state.meter.syncs),
@@ -109,7 +105,7 @@ impl EventLoop {
         }
         let last = raft.last_index();
         if !meter.is_on() || *term != raft.term() {
-            // The entries so far do not count: other leaders have appended them, or nobody asked for measurements.
+            // Skip the entries so far: other leaders appended them, or measurements were disabled.
             appended.clear();
             (*term, *last_index) = (raft.term(), last);
         }

@@ -1,4 +1,4 @@
-//! Waits of the event loop: until the next deadline, and until a batch of items is complete.
+//! Lets the event loop wait for its next deadline, or for a batch of items to fill up.
 
 use std::{
     future::poll_fn,
@@ -15,15 +15,15 @@ use crate::{clock::Clock, inbox::Inbox};
 
 /// Maximum number of further passes over the ready tasks while items keep arriving.
 const TASK_PASSES_MAX: usize = 3;
-/// Maximum number of polls of the I/O driver while items keep arriving. The responses of peers wait meanwhile.
+/// Maximum number of I/O driver polls while items keep arriving. Peer responses wait in the meantime.
 const SOCKET_PASSES_MAX: usize = 4;
 
-/// A timer that may fire too early, but not too late. Deadlines move with every message, and resetting a timer costs
-/// more than a turn of the loop without work.
+/// A timer that may fire early, but never late. Deadlines move with every message, and resetting a timer costs more
+/// than an idle turn.
 pub(crate) struct Alarm {
     clock: Clock,
     sleep: Pin<Box<Sleep>>,
-    /// Time at which `sleep` ends, unless it is not in use.
+    /// The deadline of `sleep`, if it is armed.
     set: Option<Time>,
 }
 
@@ -58,7 +58,7 @@ impl Alarm {
     }
 }
 
-/// Lets each task that is ready run once.
+/// Lets each ready task run once.
 async fn yield_once() {
     let mut has_yielded = false;
     poll_fn(|context| {
@@ -74,13 +74,13 @@ async fn yield_once() {
 /// Sources of further items that the event loop waits for before a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gathering {
-    /// The tasks that are ready now. On several threads, each further yield may wake another thread, which costs more
-    /// than it gains.
+    /// The tasks that are ready now. On a multi-threaded runtime, each further yield may wake another thread, which
+    /// costs more than it gains.
     ReadyTasks,
     /// Also the tasks that these wake or spawn. A connection may spawn a task for each of its requests.
     WokenTasks,
-    /// Also requests that have arrived on sockets meanwhile. A poll of the I/O driver is a system call, which costs
-    /// little beside the sync of a batch.
+    /// Also requests that have since arrived on sockets. Polling the I/O driver takes a system call, which is cheap
+    /// compared with syncing a batch.
     Sockets,
 }
 
@@ -136,14 +136,14 @@ mod tests {
         let clock = Clock::start();
         let mut alarm = Alarm::new(clock);
         let (soon, late) = (Duration::from_millis(20), Duration::from_secs(3600));
-        // The deadline moves forward.
+        // The deadline moves earlier.
         let mut context = Context::from_waker(Waker::noop());
         assert!(alarm.poll_reached(None, &mut context).is_pending());
         assert!(alarm.poll_reached(Some(clock.now().plus(late)), &mut context).is_pending());
         let at = clock.now().plus(soon);
         wait(&mut alarm, at).await;
         assert!(clock.now() >= at);
-        // The deadline moves back: the alarm may fire at the earlier one, and then waits for the later one.
+        // The deadline moves later: the alarm may fire at the old deadline, and then waits for the new one.
         wait(&mut alarm, clock.now()).await;
         assert!(alarm.poll_reached(Some(clock.now().plus(soon)), &mut context).is_pending());
         wait(&mut alarm, clock.now().plus(late)).await;

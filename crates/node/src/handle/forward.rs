@@ -17,23 +17,23 @@ use crate::{
 const ELECTION_WAIT_MIN: Duration = Duration::from_secs(10);
 /// Minimum time for which an operation is retried while the leader is busy with another change or transfer.
 const BUSY_WAIT_MIN: Duration = Duration::from_secs(3);
-/// Maximum duration of one attempt. A transfer gives each voter that it asks the maximum election timeout.
+/// Timeout for one attempt. A transfer gives each target up to the maximum election timeout.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Backoff bounds between attempts.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 
-/// An operation that only the leader can perform. All are safe to repeat. New variants go last, because their position
-/// is their tag on the wire.
+/// An operation that only the leader can perform. All are safe to retry. New variants go last, because their position
+/// is their wire tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Operation {
-    /// Answered with the node's ID and the index of a membership that includes it.
+    /// Answered with the node ID and the index of a membership that includes the node.
     Join { address: String, role: JoinRole },
-    /// Answered with the index of the change. With `is_repeat`, an earlier attempt may have removed the nodes already.
+    /// Answered with the change's index. With `is_repeat`, an earlier attempt may already have removed the nodes.
     Change { change: MembershipChange, is_repeat: bool },
     /// Answered with the new leader. Without a target, any leader but `from` will do.
     Transfer { to: Option<NodeId>, from: NodeId },
-    /// Answered with the result of the member's promotion, if it has one yet.
+    /// Answered with the member's promotion result, if there is one yet.
     Promotion { id: NodeId },
 }
 
@@ -77,9 +77,9 @@ impl<T: Serialize + DeserializeOwned> Wire for Answer<T> {}
 
 /// Retry state of one call.
 pub(crate) struct Attempts {
-    /// End of the retries for lack of a leader.
+    /// Deadline for retrying while there is no leader.
     until: Instant,
-    /// End of the retries because the leader is busy, from the first such rejection on.
+    /// Deadline for retrying while the leader is busy. Set on the first such rejection.
     busy_until: Option<Instant>,
     busy_wait: Duration,
     backoff: Backoff,
@@ -104,7 +104,7 @@ impl Attempts {
         self.may_have_effect |= failure == Failure::Unknown;
         let now = Instant::now();
         let until = match &failure {
-            // Only a leader that runs an older version is named.
+            // The error names a leader only if it runs an older version.
             Failure::Rejected(RejectReason::NotLeader { leader: Some(_) }) => now,
             Failure::Rejected(RejectReason::NotLeader { .. } | RejectReason::NoQuorum | RejectReason::Stopped)
             | Failure::Unknown => self.until,
@@ -193,7 +193,7 @@ pub(crate) fn describe_not_leader(leader: Option<NodeId>) -> String {
     }
 }
 
-/// Wire form of a [`RejectReason`], whose texts are static.
+/// Wire format for [`RejectReason`], which contains static strings.
 mod rejection {
     use coracle_core::RejectReason;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

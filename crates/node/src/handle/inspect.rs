@@ -99,7 +99,7 @@ impl Node {
         self.shared.state_time.is_snapshot_refused()
     }
 
-    /// Publishes an event of the state machine to the node's observers.
+    /// Publishes a state machine event to the node's observers.
     #[doc(hidden)]
     pub fn publish_event(&self, event: NodeEvent) {
         self.shared.inbox.push([Item::Event(Box::new(event))]);
@@ -117,7 +117,7 @@ impl Node {
         self.shared.status.borrow().applied_index
     }
 
-    /// Returns the cluster format in effect at the end of the log. It is 1 until the cluster upgrades.
+    /// Returns the cluster format in effect at the last log entry. It is 1 until the cluster upgrades.
     pub fn format(&self) -> u32 {
         self.shared.status.borrow().format()
     }
@@ -153,7 +153,7 @@ impl Node {
         self.shared.state.meter.read()
     }
 
-    /// Returns the duration of the slowest recent log writes, including their syncs. A single stall does not count.
+    /// Returns how long the slowest recent log writes took, including their syncs. A single stall does not count.
     pub fn write_time(&self) -> Duration {
         self.shared.state.meter.write_time()
     }
@@ -187,7 +187,7 @@ impl Node {
     }
 }
 
-/// Returns the leader's address for clients, if the leader is known and has one.
+/// Returns the leader's client address, if the leader is known and has one.
 fn leader_client_address(status: &Status) -> Option<String> {
     let leader = status.membership.node(status.leader?)?;
     (!leader.client_address.is_empty()).then(|| leader.client_address.clone())

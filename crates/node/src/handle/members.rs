@@ -137,7 +137,7 @@ impl Node {
         }
     }
 
-    /// Asks another member for the last index that it has applied.
+    /// Asks another member for its applied index.
     async fn ask_applied(&self, member: NodeId) -> Result<Index, String> {
         let state = &self.shared.state;
         let cluster = state.bootstrap.cluster().ok_or("this node does not belong to a cluster")?;
@@ -214,7 +214,7 @@ impl Node {
                 let addresses = state.possible_addresses(member);
                 for address in &addresses {
                     // An error leaves the outcome unknown, so a dead address must not get the request before a live
-                    // one. An empty question has no effect, and each version responds to it.
+                    // one. An empty question has no effect, and every version responds to it.
                     if addresses.len() > 1
                         && !may_have_arrived
                         && let Err(error) = transport.ask(address, Bytes::new()).await

@@ -54,7 +54,7 @@ pub struct Node {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// State that all handles of a node share. It does not keep the node's store open, so handles may outlive the node.
+/// State shared by all handles to a node. It does not keep the store open, so handles may outlive the node.
 pub(crate) struct Shared {
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) state: Arc<SharedNodeState>,
@@ -67,7 +67,6 @@ pub(crate) struct Shared {
     pub(crate) stopped: watch::Receiver<Option<StopReason>>,
     pub(crate) next_request: AtomicU64,
     pub(crate) runtime: Handle,
-    /// Maximum time of a command.
     pub(crate) command_timeout: Option<Duration>,
     pub(crate) command_check: Option<CommandCheck>,
     pub(crate) state_time: StateTime,
@@ -133,7 +132,7 @@ impl Node {
         self.submit_as(id, input(id)).await
     }
 
-    /// Submits a request whose input names `id`.
+    /// Submits a request whose input already contains `id`.
     pub(crate) async fn submit_as(&self, id: RequestId, input: Input) -> Result<Reply, RequestError> {
         let inbox = &self.shared.inbox;
         let (waiter, outcome) = oneshot::channel();

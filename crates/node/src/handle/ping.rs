@@ -1,4 +1,4 @@
-//! The distance to another member, and its clock.
+//! Round-trip time and clock skew to another member.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,8 +17,8 @@ use crate::{
 pub struct Ping {
     /// The round-trip time. The first ping also includes the time to connect.
     pub round_trip: Duration,
-    /// The time by which the member's wall clock is ahead, in microseconds and accurate to half of the round trip.
-    /// `None` if the member's version does not report it.
+    /// The member's wall clock minus this node's, in microseconds and accurate to half the round trip. `None` if the
+    /// member's version does not report it.
     pub clock_skew_us: Option<i64>,
 }
 

@@ -24,7 +24,7 @@ pub struct Pipeline<T> {
     outcomes: Arc<OutcomeQueue>,
     queued: Vec<Request>,
     slots: Slots<T>,
-    /// Buffer that is empty between calls.
+    /// Scratch buffer, empty between calls.
     completed: Vec<(usize, Outcome)>,
 }
 
@@ -97,7 +97,7 @@ impl<T> Drop for Pipeline<T> {
     }
 }
 
-/// Contexts of the requests. A slot is reused once its request has completed.
+/// Request contexts. A slot is reused once its request has completed.
 struct Slots<T> {
     entries: Vec<Option<(RequestId, T)>>,
     free: Vec<usize>,

@@ -19,10 +19,10 @@ use tokio::{runtime::Handle, sync::watch, task::coop};
 
 use crate::{handle::Node, io::resources::StoreInfo};
 
-/// Maximum size of the entries that a subscription buffers, unless a single entry is larger.
+/// Maximum bytes that a subscription buffers, unless a single entry is larger.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// A command from the committed part of the log.
+/// A committed command from the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CommittedCommand {
@@ -176,7 +176,7 @@ struct Reader {
     group: GroupId,
     store: Arc<StoreInfo>,
     runtime: Handle,
-    /// Closed when the event loop ends.
+    /// Closed when the event loop exits.
     status: watch::Receiver<Arc<Status>>,
     /// More recent than the status, but only updated while it has receivers.
     applied: watch::Receiver<Index>,

@@ -1,4 +1,4 @@
-//! Answers to the questions that other processes ask outside of any group's log.
+//! Answers the questions that other processes ask outside the Raft log.
 
 use std::time::SystemTime;
 
@@ -82,8 +82,8 @@ impl GroupHost {
 }
 
 impl HostedGroup {
-    /// Returns the refusal of an invitation or a join request from a node with a different state machine (C28).
-    /// A different cluster name takes precedence, and in a bootstrap the asking node decides.
+    /// Refuses an invitation or a join request from a node with a different state machine (C28). A cluster name
+    /// mismatch takes precedence, and during a bootstrap the asking node decides.
     fn refuse_machine(&self, inquiry: &Inquiry, theirs: MachineId) -> Option<Bytes> {
         let (ours, name) = (self.state.bootstrap.machine.clone(), &self.state.own().cluster_name);
         match inquiry {
@@ -98,8 +98,9 @@ impl HostedGroup {
         }
     }
 
-    /// Returns the cluster's ID if a new node asks from the address of a founder that has left. Given the first entry,
-    /// the node would tell its operator to remove that founder again, rather than to join.
+    /// Returns the cluster ID if a new node asks from an address that belonged to an initial member that has left. If
+    /// it received the first entry instead, the node would tell its operator to remove that member again, rather than
+    /// to join.
     fn cluster_without_founder(&self, question: &Question, answer: &AnswerState) -> Option<ClusterId> {
         let AnswerState::Founded { first } = answer else { return None };
         let first = Membership::decode(first.clone()).ok().filter(|first| first.node(question.id).is_none())?;
@@ -108,7 +109,7 @@ impl HostedGroup {
         self.state.status()?.membership.node(founder.id).is_none().then_some(first.cluster)
     }
 
-    /// Answers another node's question about a bootstrap. Returns `None` while the group is not ready to answer.
+    /// Answers another node's bootstrap question. Returns `None` while the group is not ready to answer.
     fn answer(&self, inquiry: Inquiry) -> Option<Bytes> {
         match inquiry {
             Inquiry::Founding(question) => {

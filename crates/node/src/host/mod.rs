@@ -1,4 +1,4 @@
-//! Receiver of the transport's frames and questions, which passes them to the groups of the process.
+//! Routes the transport's frames and questions to the groups in this process.
 
 mod answers;
 
@@ -32,7 +32,7 @@ use crate::{
 /// Maximum number of groups that a process hosts at a time.
 pub(crate) const GROUPS_MAX: usize = 100_000;
 
-/// See the module. The transport's tasks call it, so it never blocks.
+/// The groups that this process hosts. The transport's tasks call it, so it never blocks.
 pub(crate) struct GroupHost {
     boot_nonce: u64,
     state: RwLock<State>,
@@ -48,14 +48,14 @@ pub(crate) struct GroupHost {
 #[derive(Default)]
 struct State {
     groups: BTreeMap<GroupId, HostedGroup>,
-    /// Groups that have ended before their storage work was finished. It may still be carried out.
+    /// Groups that stopped before their storage work finished. That work may still be running.
     unfinished: BTreeSet<GroupId>,
     reserved: BTreeSet<GroupId>,
-    /// Replicas that are deleted, and have not rejoined.
+    /// Deleted replicas that have not rejoined.
     deleted: BTreeMap<GroupId, Deletion>,
     /// Hosted groups that another process has reported as deleted.
     suspects: BTreeSet<GroupId>,
-    /// Number of registrations so far.
+    /// Number of registrations issued so far.
     registrations: u64,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct HostedGroup {
     /// `None` while the group starts.
     node: Option<WeakNode>,
     join_requests: Arc<JoinRequests>,
-    /// Distinguishes this start of the group from earlier ones.
+    /// Distinguishes this run from the group's earlier runs.
     registration: u64,
 }
 
@@ -130,7 +130,6 @@ impl GroupHost {
         self.state.read().groups.values().filter(|hosted| is_wanted(&hosted.state)).cloned().collect()
     }
 
-    /// Returns a running group's node.
     pub(crate) fn node(&self, group: GroupId) -> Option<Node> {
         self.hosted(group)?.node?.upgrade().filter(Node::is_running)
     }
@@ -160,7 +159,7 @@ impl GroupHost {
         mem::take(&mut self.state.write().suspects)
     }
 
-    /// Waits until this start of a group is no longer hosted.
+    /// Waits until this registration is no longer hosted.
     pub(crate) async fn wait_until_gone(&self, hosted: &HostedGroup) {
         let is_hosted = || self.hosted(hosted.state.group()).is_some_and(|now| now.registration == hosted.registration);
         let mut changes = self.group_count.subscribe();
@@ -177,7 +176,6 @@ impl GroupHost {
         !self.state.read().unfinished.is_empty()
     }
 
-    /// Returns the number of frames for groups that are not hosted.
     pub(crate) fn misdirected(&self) -> u64 {
         self.misdirected.load(Ordering::Relaxed)
     }
@@ -186,7 +184,7 @@ impl GroupHost {
         self.state.read().groups.get(&group).cloned()
     }
 
-    /// Returns the table that handles `group` if that is the group of the process heartbeats.
+    /// Returns the neighbor table if `group` is reserved for process heartbeats.
     fn process_group(&self, group: GroupId) -> Option<&Neighbors> {
         self.neighbors.as_deref().filter(|_| group == PROCESS_GROUP)
     }
@@ -204,7 +202,7 @@ impl GroupHost {
         let inbox = self.state.read().groups.get(&group).map(|hosted| hosted.inbox.clone());
         match inbox {
             Some(inbox) => inbox.push_messages(messages),
-            // The group has ended since the transport checked the frame.
+            // The group stopped after the transport checked the frame.
             None => drop(self.misdirected.fetch_add(messages.count() as u64, Ordering::Relaxed)),
         }
     }
@@ -232,7 +230,7 @@ impl Drop for Reservation {
 pub(crate) struct Registration {
     host: Arc<GroupHost>,
     group: GroupId,
-    /// Whether some of the group's storage work may still be running. If so, the group cannot restart in this process.
+    /// Whether the group's storage work may still be running. If so, the group cannot restart in this process.
     pub(crate) is_unfinished: bool,
 }
 
@@ -256,7 +254,7 @@ impl Drop for Registration {
         }
         self.host.group_count.send_replace(state.groups.len());
         drop(state);
-        // A runtime that ends drops the event loop before that closes the inbox. Later requests would wait forever.
+        // A runtime shutdown drops the event loop before it closes the inbox. Later requests would wait forever.
         if let Some(hosted) = hosted {
             hosted.inbox.close();
         }
@@ -279,7 +277,7 @@ impl Host for GroupHost {
     }
 
     fn advertised(&self) -> Vec<Address> {
-        // All groups of a process have its addresses.
+        // All groups in a process share its addresses.
         let any = self.state.read().groups.values().next().map(|hosted| hosted.state.clone());
         any.map(|state| Introduction::parse_addresses(&state.own().addresses)).unwrap_or_default()
     }
@@ -361,7 +359,7 @@ impl Host for GroupHost {
     }
 
     fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        // This refusal does not name its group, so being a stranger is ambiguous if there are several.
+        // This refusal does not name its group, so `Stranger` is ambiguous if there are several groups.
         if !matches!(refusal, Refusal::Stranger { .. }) || self.state.read().groups.len() == 1 {
             self.refused_group(group, peer, refusal);
         }
@@ -404,7 +402,7 @@ mod tests {
         Frame { group: GroupId(group), message: Message { from: NodeId(2), to: NodeId(1), term: Term(1), body } }
     }
 
-    /// Returns the rounds of the heartbeat responses in the inbox.
+    /// Returns the round number from each heartbeat response in the inbox.
     fn rounds(inbox: &Inbox) -> Vec<u64> {
         let mut items = Vec::new();
         inbox.take(&mut items);

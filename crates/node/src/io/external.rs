@@ -23,7 +23,7 @@ use coracle_storage::{
 pub use self::driver::ExternalDriver;
 pub(crate) use self::link::ExternalLink;
 
-/// Error of a state without snapshots. Retrying cannot help, so it stops the node.
+/// Returned by a state that does not support snapshots. Retrying cannot help, so it stops the node.
 #[derive(Debug, thiserror::Error)]
 #[error("snapshots are not supported: implement ExternalState::{0} or ExternalState::{0}_stream")]
 struct NotImplemented(&'static str);
@@ -50,8 +50,7 @@ pub type ExternalError = Box<dyn Error + Send + Sync>;
 /// [`load_stream`](ExternalState::load_stream).
 pub trait ExternalState: Send + 'static {
     /// Applies committed commands in order, stores the result together with `position`, and returns one reply per
-    /// command. Everything must be durable before this returns, because the commands may then be compacted out of the
-    /// log.
+    /// command. Everything must be durable before this returns, because the commands may then be compacted away.
     ///
     /// Every replica applies the same commands in the same order, but batches them differently. The result must depend
     /// only on the state and the commands. `commands` is empty if only the position has advanced.
@@ -132,7 +131,7 @@ pub struct External<S> {
     state: S,
     /// Position of the last applied entry.
     position: StatePosition,
-    /// Last index that is stored with the state. The entries after it have no commands.
+    /// Last index stored with the state. Later entries contain no commands.
     stored: Index,
     driver: ExternalDriver,
 }
@@ -185,7 +184,7 @@ impl<S: ExternalState> StateMachine for External<S> {
         let commands = entries.iter().flat_map(EntryBatch::iter).filter(|(_, entry)| entry.kind == EntryKind::Command);
         let commands: Vec<_> = commands.map(|(index, entry)| (index, entry.data.clone())).collect();
         if commands.is_empty() {
-            // These entries can be applied again after a restart, so they need no write.
+            // These entries can be replayed after a restart, so they need no write.
             self.position = position;
         } else {
             replies.extend(self.store(&commands, position)?);

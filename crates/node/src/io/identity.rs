@@ -1,4 +1,4 @@
-//! Identity of a store (C1), and the cluster format that it records (C26).
+//! A store's identity (C1), and the cluster format that it records (C26).
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,8 +15,8 @@ const RESTORED_GROUP: GroupId = GroupId(1);
 /// A function that generates a node ID.
 pub type IdGenerator = Box<dyn FnOnce() -> NodeId + Send + Sync>;
 
-/// Reads the store's identity. Creates and persists one in a new store, which must have neither a log of `group` nor a
-/// part of a backup.
+/// Reads the store's identity, or creates and persists it in a new store. A new store must contain neither a log for
+/// `group` nor a partly restored backup.
 pub(crate) fn establish(
     store: &dyn Store,
     cluster_name: &str,
@@ -36,7 +36,7 @@ pub(crate) fn establish(
             Some(new_id) => new_id(),
             None => NodeId(random()?),
         };
-        // Memberships mark their format with the largest number, and messages without an ID have 0.
+        // Memberships use the largest ID to mark their format, and messages use 0 for a missing ID.
         if matches!(node, NodeId(0 | u64::MAX)) {
             return Err(Configuration::Invalid { what: format!("invalid node ID {node}: this ID is reserved") }.into());
         }
@@ -60,7 +60,7 @@ pub(crate) fn establish(
     Ok(identity)
 }
 
-/// The identity of an open store, which all groups of a process read and extend.
+/// An open store's identity, which all groups in the process read and extend.
 pub(crate) struct SharedIdentity {
     /// Never locked during a write, so async tasks may read it.
     copy: Mutex<Identity>,
@@ -124,14 +124,14 @@ impl SharedIdentity {
     }
 }
 
-/// Returns the store's log. Before it writes an entry that older versions do not support, it makes the store refuse
-/// them (C26).
+/// Returns the store's log, wrapped so that it locks out older versions before writing an entry that they do not
+/// support (C26).
 pub(crate) fn format_log(store: &Arc<dyn Store>, identity: &Arc<SharedIdentity>) -> Arc<dyn LogStore> {
     Arc::new(FormatLog::new(store.log(), raise_format(store, identity)))
 }
 
-/// Returns a group's snapshots. Before one is complete that older versions do not support, the store refuses them
-/// (C26).
+/// Returns a group's snapshot store, wrapped so that it locks out older versions before completing a snapshot that they
+/// do not support (C26).
 pub(crate) fn format_snapshots(
     store: &Arc<dyn Store>,
     identity: &Arc<SharedIdentity>,

@@ -16,30 +16,29 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{clock::ClockHold, inbox::Inbox};
 
-/// Maximum bytes of entries in one write. The next write takes the rest.
+/// Maximum entry bytes per write. The rest goes into the next write.
 const WRITE_BYTES_MAX: usize = 8 << 20;
 
-/// Time after which a write that found no space is repeated.
+/// Retry interval for a write that failed because the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A write to the log of one group.
 pub(crate) struct GroupWrite {
     pub(crate) group: GroupId,
     pub(crate) persist: Persist,
     /// Receives the completion.
     pub(crate) inbox: Arc<Inbox>,
-    /// Keeps the group from ending before the write is done.
+    /// Keeps the group from stopping before the write is done.
     pub(crate) token: TaskTrackerToken,
     /// Keeps a test's paused clock from advancing before the write is done.
     pub(crate) hold: ClockHold,
 }
 
-/// Starts the thread, which holds `token`. The thread ends when all senders are dropped.
+/// Starts the thread, which holds `token`. The thread exits when all senders are dropped.
 pub(crate) fn start(log: Arc<dyn LogStore>, token: TaskTrackerToken) -> io::Result<mpsc::Sender<GroupWrite>> {
     let (queue, queued) = mpsc::channel();
     thread::Builder::new().name("coracle-log".to_owned()).spawn(move || {
         run(&*log, &queued);
-        // The thread must release the store before the tracker sees its end.
+        // The thread must release the store before the tracker sees it exit.
         drop(log);
         drop(token);
     })?;
@@ -49,8 +48,8 @@ pub(crate) fn start(log: Arc<dyn LogStore>, token: TaskTrackerToken) -> io::Resu
 struct Writer<'a> {
     log: &'a dyn LogStore,
     queued: &'a mpsc::Receiver<GroupWrite>,
-    /// Writes that arrived while another one waited for space: at most one of each group, as a group has one write in
-    /// progress at a time.
+    /// Writes that arrived while an earlier write was waiting for space. There is at most one per group, since a group
+    /// has only one write in flight.
     arrived: Vec<GroupWrite>,
     /// The next portions to write.
     portions: VecDeque<Vec<GroupWrite>>,
@@ -58,10 +57,10 @@ struct Writer<'a> {
     failure: Option<String>,
 }
 
-/// Receivers of the completions.
+/// The inboxes that receive the completions.
 type Inboxes = BTreeMap<GroupId, (Arc<Inbox>, TaskTrackerToken)>;
 
-/// Writes all groups' writes that have queued up during the last write together. This is group commit without a timer.
+/// Batches the writes that all groups queued during the previous write. This is group commit without a timer.
 fn run(log: &dyn LogStore, queued: &mpsc::Receiver<GroupWrite>) {
     let mut writer = Writer { log, queued, arrived: Vec::new(), portions: VecDeque::new(), failure: None };
     while let Some(mut writes) = writer.next() {
@@ -77,7 +76,7 @@ fn run(log: &dyn LogStore, queued: &mpsc::Receiver<GroupWrite>) {
 }
 
 impl Writer<'_> {
-    /// Waits for at least one write, and returns all that are there. Returns `None` when all senders are dropped.
+    /// Waits for at least one write, and returns everything queued. Returns `None` when all senders are dropped.
     fn next(&mut self) -> Option<Vec<GroupWrite>> {
         let mut writes = mem::take(&mut self.arrived);
         if writes.is_empty() {
@@ -87,7 +86,7 @@ impl Writer<'_> {
         Some(writes)
     }
 
-    /// Writes a portion in one call of the store. After a failure, reports that failure to each group instead (C18).
+    /// Writes a portion with a single store call. After a failure, reports that failure to each group instead (C18).
     fn write(&mut self, portion: Vec<GroupWrite>) {
         let mut inboxes = Inboxes::new();
         let writes = portion.into_iter().map(|GroupWrite { group, persist, inbox, token, .. }| {
@@ -104,8 +103,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes once. Without space, nothing was written: the groups share the disk, so all of them wait for the next
-    /// attempt (C18).
+    /// Attempts the write once. If the disk is full, nothing was written. The groups share the disk, so they all wait
+    /// for the next attempt (C18).
     fn attempt(&mut self, writes: &mut GroupWrites, inboxes: &mut Inboxes) {
         let Ok(written) = catch_unwind(AssertUnwindSafe(|| writes.write(self.log))) else {
             self.failure = Some("the log writer thread panicked".to_owned());
@@ -120,7 +119,7 @@ impl Writer<'_> {
             complete(inboxes, group, Completion::NoSpace(no_space.clone()));
         }
         let is_open = self.pause(&no_space);
-        // Writes of groups that have ended are dropped, with their tokens: they were not acknowledged.
+        // Drop the writes and tokens of stopped groups. Those writes were never acknowledged.
         inboxes.retain(|_, (inbox, _)| is_open && !inbox.is_closed());
         for waiting in self.portions.iter_mut().chain([&mut self.arrived]) {
             waiting.retain(|write| !write.inbox.is_closed());
@@ -128,8 +127,8 @@ impl Writer<'_> {
         writes.retain(|group| inboxes.contains_key(&group));
     }
 
-    /// Waits before the next attempt, and reports the missing space to groups that write meanwhile. Returns false when
-    /// all senders are dropped.
+    /// Waits before the next attempt, and reports the full disk to groups that write in the meantime. Returns false
+    /// when all senders are dropped.
     fn pause(&mut self, no_space: &NoSpace) -> bool {
         let end = Instant::now() + RETRY_INTERVAL;
         loop {
@@ -154,7 +153,7 @@ fn complete(inboxes: &Inboxes, group: GroupId, completion: Completion) {
     }
 }
 
-/// Divides writes into portions of limited size.
+/// Splits writes into portions of bounded size.
 fn portions(writes: impl Iterator<Item = GroupWrite>) -> Vec<Vec<GroupWrite>> {
     let mut portions: Vec<Vec<GroupWrite>> = Vec::new();
     let mut bytes = 0;
@@ -201,7 +200,7 @@ mod tests {
         (GroupWrite { group: GroupId(group), persist, inbox: inbox.clone(), token, hold }, inbox)
     }
 
-    /// Records the groups of each write. The function returns the result, given the number of the write.
+    /// Records the groups in each write. The function maps the write's number to its result.
     struct Log {
         calls: Mutex<Vec<Vec<GroupId>>>,
         write: fn(usize) -> Result<()>,
@@ -244,7 +243,7 @@ mod tests {
     }
 
     /// Writes to the groups 1 to 3 together, and then to group 1 again. Returns the number of calls to the store, and
-    /// the completions of each write.
+    /// each write's completions.
     fn write_twice(write: fn(usize) -> Result<()>) -> (usize, Vec<String>) {
         let log = Log::new(write);
         let (queue, queued) = mpsc::channel();
@@ -323,7 +322,7 @@ mod tests {
             Writer { log: &log, queued: &queued, arrived: Vec::new(), portions: VecDeque::new(), failure: None };
         writer.write(vec![first]);
         assert_eq!(log.calls.lock().len(), 1, "the group has ended");
-        // Dropping the last sender ends the wait, too.
+        // Dropping the last sender also ends the wait.
         drop(queue);
         writer.write(vec![second]);
         assert_eq!((log.calls.lock().len(), completions(&second_inbox)), (2, "n".to_owned()));
@@ -345,7 +344,7 @@ mod tests {
         let mut writer =
             Writer { log: &log, queued: &queued, arrived: Vec::new(), portions: VecDeque::new(), failure: None };
         writer.attempt(&mut writes, &mut inboxes);
-        // The token of the first group would keep it from ending.
+        // The first group's token would keep it from stopping.
         let waiting: Vec<GroupId> = inboxes.into_keys().collect();
         assert_eq!((waiting, writes.groups().collect()), (vec![GroupId(2)], vec![GroupId(2)]));
     }

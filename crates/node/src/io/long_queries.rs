@@ -18,10 +18,9 @@ use crate::{
     io::pool::{Pool, panicked},
 };
 
-/// Time for which a query keeps its thread before the others get a turn.
+/// Time that a query may run before it yields its thread.
 const SLICE: Duration = Duration::from_millis(5);
 
-/// Long queries of one group.
 pub(crate) struct LongQueries {
     threads: Arc<Pool>,
     inbox: Arc<Inbox>,
@@ -35,7 +34,7 @@ impl LongQueries {
         LongQueries { threads, inbox, token, running: 0, waiting: VecDeque::new() }
     }
 
-    /// Schedules the next slice of a query. Returns false if no thread can be started.
+    /// Schedules a query's next slice. Returns false if no thread can be spawned.
     pub(crate) fn schedule(&mut self, query: LongQuery) -> bool {
         let (inbox, token) = (self.inbox.clone(), self.token.clone());
         let spawned = self.threads.spawn(move || {

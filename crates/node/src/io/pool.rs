@@ -20,7 +20,7 @@ use crate::{
 
 /// Time without progress after which a pool that may grow starts another thread.
 const STALL: Duration = Duration::from_millis(20);
-/// Idle time after which a thread that a stall has added exits.
+/// Idle timeout for threads that were added after a stall.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Processes the items of a [`SerialQueue`].
@@ -34,14 +34,14 @@ pub(crate) trait Worker<T>: Send {
 
 /// Work that runs on any thread of the pool.
 trait Task: Send + Sync {
-    /// Does some work. Returns whether there is more, which follows the other scheduled tasks.
+    /// Does some work. Returns whether there is more, in which case the task is requeued behind the others.
     fn run(&self) -> bool;
 }
 
 /// A task that waits for a thread, and keeps a test's paused clock from advancing until it is done.
 type Scheduled = (Arc<dyn Task>, ClockHold);
 
-/// A limited number of threads, started on demand. They end after the pool and all its queues are dropped.
+/// A bounded number of threads, spawned on demand. They exit once the pool and all its queues are dropped.
 #[derive(Clone)]
 pub(crate) struct Pool(Arc<Owner>);
 
@@ -50,9 +50,9 @@ struct Owner(Arc<Threads>);
 
 struct Threads {
     name: &'static str,
-    /// Number of threads that run while tasks make progress.
+    /// Thread limit while tasks make progress.
     usual: usize,
-    /// Number of threads that run while all others are stuck in slow tasks.
+    /// Thread limit while all threads are stuck in slow tasks.
     max: usize,
     clock: PausedClock,
     state: Mutex<PoolState>,
@@ -74,7 +74,7 @@ struct PoolState {
 }
 
 impl Pool {
-    /// Creates a pool without threads. It holds `token` until its last thread has ended.
+    /// Creates a pool without threads. It holds `token` until its last thread has exited.
     pub(crate) fn new(name: &'static str, threads_max: usize, token: TaskTrackerToken) -> Pool {
         Pool::growing(name, threads_max, threads_max, token)
     }
@@ -101,7 +101,7 @@ impl Pool {
         })))
     }
 
-    /// Runs `job` in steps between other tasks. The pool must have a queue, and so a thread, already.
+    /// Runs `job` in steps, interleaved with other tasks. The pool must already have a queue, and therefore a thread.
     pub(crate) fn run(&self, job: SnapshotJob, inbox: Arc<Inbox>, token: TaskTrackerToken) {
         self.schedule(Arc::new(SnapshotTask { inbox, job: Mutex::new(Some((job, token))) }));
     }
@@ -167,7 +167,7 @@ impl Threads {
         thread::Builder::new().name(self.name.to_owned()).spawn(move || run(&threads)).map(drop)
     }
 
-    /// Joins the workers if none of them takes a waiting task in time.
+    /// Becomes a worker if no other worker picks up a waiting task in time.
     fn watch(self: &Arc<Self>) {
         let mut state = self.state.lock();
         loop {
@@ -217,19 +217,19 @@ impl Threads {
     }
 }
 
-/// Queue of a worker that runs on the pool's threads, on one at a time. After it is dropped, the worker processes the
-/// remaining items and ends.
+/// A worker's queue, which runs on one pool thread at a time. Once it is dropped, the worker processes the remaining
+/// items and finishes.
 pub(crate) struct SerialQueue<T: Send + 'static>(Arc<Queue<T>>);
 
 struct Queue<T> {
     inbox: Arc<Inbox>,
     pool: Pool,
     state: Mutex<QueueState<T>>,
-    /// `None` once the worker has ended.
+    /// `None` once the worker has finished.
     worker: Mutex<Option<TrackedWorker<T>>>,
 }
 
-/// Fields are dropped in order: the worker releases the store before the tracker sees its end.
+/// Fields are dropped in order: the worker releases the store before the tracker sees it finish.
 struct TrackedWorker<T> {
     worker: Box<dyn Worker<T>>,
     _token: TaskTrackerToken,
@@ -237,13 +237,14 @@ struct TrackedWorker<T> {
 
 struct QueueState<T> {
     items: Vec<T>,
-    /// Whether the queue is scheduled or running, which it is at most once at a time.
+    /// Whether the queue is scheduled or running. It is never scheduled twice.
     is_scheduled: bool,
     is_closed: bool,
 }
 
 impl<T: Send + 'static> SerialQueue<T> {
-    /// Adds an item. The item is dropped if the worker has panicked, which the event loop knows from a completion.
+    /// Adds an item. The item is dropped if the worker has panicked, which a completion has already reported to the
+    /// event loop.
     pub(crate) fn push(&self, item: T) {
         self.0.update(|state| state.items.push(item));
     }
@@ -267,8 +268,8 @@ impl<T: Send + 'static> Queue<T> {
         }
     }
 
-    /// Lets the worker process `items`, and finish if they are the last. A panic ends the worker, and is reported as a
-    /// failure.
+    /// Has the worker process `items`, and finish if they are the last. A panic terminates the worker and is reported
+    /// as a failure.
     fn work(&self, items: Vec<T>, is_last: bool) {
         let mut slot = self.worker.lock();
         let Some(TrackedWorker { worker, .. }) = &mut *slot else { return };
@@ -314,7 +315,7 @@ impl<F: FnOnce() + Send> Task for OnceTask<F> {
 /// Writes a snapshot step by step.
 struct SnapshotTask {
     inbox: Arc<Inbox>,
-    /// `None` once the job has ended.
+    /// `None` once the job has finished.
     job: Mutex<Option<(SnapshotJob, TaskTrackerToken)>>,
 }
 
@@ -322,7 +323,7 @@ impl Task for SnapshotTask {
     fn run(&self) -> bool {
         let mut slot = self.job.lock();
         if self.inbox.is_closed() {
-            // The group has ended. Dropping the job deletes the incomplete snapshot.
+            // The group has stopped. Dropping the job deletes the incomplete snapshot.
             *slot = None;
         }
         let Some((job, _)) = &mut *slot else { return false };

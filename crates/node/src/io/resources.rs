@@ -18,7 +18,6 @@ use crate::{
 /// keeps thousands of groups from taking a thread each.
 const BLOCKING_THREADS_MAX: usize = 16;
 
-/// The store and the threads, for the groups.
 #[derive(Clone)]
 pub(crate) struct Resources {
     pub(crate) store: Arc<dyn Store>,
@@ -35,7 +34,7 @@ impl Resources {
         Resources { store, identity, threads: Arc::new(threads), original: Arc::default(), blocking_threads }
     }
 
-    /// Runs a group's work on the store, once one of the process's threads for blocking calls is free.
+    /// Runs a group's storage work once one of the process's blocking threads is free.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Resources) -> Result<T, StartError> + Send + 'static,
@@ -45,7 +44,7 @@ impl Resources {
     }
 }
 
-/// Runs work that may wait for a device on a thread for blocking calls.
+/// Runs work that may wait for I/O on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
@@ -56,12 +55,12 @@ pub(crate) async fn blocking<T: Send + 'static>(
     })
 }
 
-/// Properties of a store, which are available after it is closed, too. This does not keep the store open.
+/// Store properties that remain available after the store is closed. This does not keep the store open.
 #[derive(Debug)]
 pub(crate) struct StoreInfo {
     pub(crate) engine: &'static str,
     store: Weak<dyn Store>,
-    /// Last known durability, with the doubt about it.
+    /// Last known durability, and the reason it may be weaker than stated.
     durability: Mutex<(Durability, Option<&'static str>)>,
 }
 
@@ -76,7 +75,7 @@ impl StoreInfo {
         self.store.upgrade()
     }
 
-    /// Returns the current durability: the settings of a storage server may change while the node runs.
+    /// Returns the current durability, since a storage server's settings may change while the node runs.
     pub(crate) fn durability(&self) -> (Durability, Option<&'static str>) {
         let mut durability = self.durability.lock();
         if let Some(store) = self.store() {

@@ -1,4 +1,4 @@
-//! Carries out the replica's storage effects: in the event loop if they never block, otherwise on threads that all
+//! Executes the replica's storage effects: inline in the event loop if they never block, otherwise on threads that all
 //! groups share.
 
 use std::{
@@ -31,21 +31,20 @@ use crate::{
     },
 };
 
-/// Time for the storage to finish its work at the end.
+/// Timeout for storage work to finish at shutdown.
 pub(crate) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum number of threads for key-value stores, and the usual number for applications' state machines.
 const STATE_THREADS_MAX: usize = 4;
 /// Maximum number of threads for applications' state machines, while slow calls occupy all others.
 const MACHINE_THREADS_MAX: usize = 256;
-/// Maximum number of threads for long queries. They also use at most half of the cores, which leaves the rest to
-/// writes.
+/// Maximum number of threads for long queries. They also use at most half the cores, which leaves the rest to writes.
 const QUERY_THREADS_MAX: usize = 4;
-/// Time after which a turn of the event loop offloads its remaining state effects. A burst of scans would otherwise
-/// delay heartbeats.
+/// Time after which an event loop turn offloads its remaining state effects. A burst of scans would otherwise delay
+/// heartbeats.
 const INLINE_TIME_MAX: Duration = Duration::from_millis(25);
 
-/// The storage threads of a process: at most seven for any number of groups with one kind of state machine, and up to
-/// four more after the first long query. Slow state machines, external states and stores may have threads of their own.
+/// A process's storage threads: at most seven for any number of groups with one kind of state machine, and up to four
+/// more after the first long query. Slow state machines, external states and stores may have threads of their own.
 pub(crate) struct StorageThreads {
     log: Arc<dyn LogStore>,
     /// `None` if the log never blocks.
@@ -59,7 +58,7 @@ pub(crate) struct StorageThreads {
 }
 
 impl StorageThreads {
-    /// Returns the threads, and a tracker of their end.
+    /// Returns the threads, and a tracker that waits for them to exit.
     pub(crate) fn new(log: Arc<dyn LogStore>) -> io::Result<(StorageThreads, TaskTracker)> {
         let tracker = TaskTracker::new();
         let token = tracker.token();
@@ -75,13 +74,13 @@ impl StorageThreads {
     }
 }
 
-/// Storage of one group. A method that returns a completion has done the work before it returned. Otherwise the
-/// completion arrives in the inbox.
+/// One group's storage. A method that returns a completion has done the work synchronously. Otherwise, the completion
+/// arrives in the inbox.
 pub(crate) struct Storage {
     log: LogAccess,
     state: StateAccess,
     snapshots: SerialQueue<SnapshotWork>,
-    /// Time of the state machine, for the replica.
+    /// The state machine's time, for the replica.
     pub(crate) state_time: StateTime,
     pub(crate) state_health: Option<StateHealth>,
     /// `None` if the state is in the node's store.
@@ -107,17 +106,17 @@ enum StateAccess {
     Queue(SerialQueue<StateEffect>),
 }
 
-/// A state machine that usually does not block, and so runs in the event loop. Effects that may block, such as the
-/// installation of a snapshot, are offloaded to a thread, and later effects follow them there.
+/// A state machine that usually does not block, and so runs in the event loop. Effects that may block, such as
+/// installing a snapshot, are offloaded to a thread, and later effects follow them there.
 struct InlineState {
     runner: Arc<Mutex<StateRunner>>,
     /// Number of effects that the thread has not completed.
     pending: Arc<AtomicUsize>,
     /// Whether the thread has pending effects, or completions that the event loop has not taken yet.
     is_offloaded: bool,
-    /// Time of the first effect in this turn of the event loop.
+    /// Time of the first effect in the current turn.
     first_effect_at: Option<Instant>,
-    /// Queue to the thread, from the first offloaded effect on.
+    /// Queue to the thread, created for the first offloaded effect.
     queue: Option<SerialQueue<StateEffect>>,
     states: Pool,
 }
@@ -131,7 +130,7 @@ impl InlineState {
     fn run(&mut self, effect: StateEffect) -> Option<Completion> {
         let now = Instant::now();
         let has_time = now - *self.first_effect_at.get_or_insert(now) < INLINE_TIME_MAX;
-        // The thread holds the lock while it works, so these conditions come before the lock.
+        // The thread holds the lock while it works, so check these conditions before locking.
         let replaces_state = matches!(effect, StateEffect::InstallSnapshot { .. }) || StateHealth::is_reset(&effect);
         if has_time && !self.is_offloaded && !replaces_state {
             let mut runner = self.runner.lock();
@@ -177,7 +176,6 @@ impl InlineState {
     }
 }
 
-/// Returns the size of the entries to apply.
 fn entry_bytes(effect: &StateEffect) -> usize {
     match effect {
         StateEffect::Apply { entries } => entries.iter().map(EntryBatch::size).sum(),
@@ -241,7 +239,7 @@ impl Storage {
         let long_queries = LongQueries::new(threads.queries.clone(), inbox.clone(), token.clone());
         let state = if let Some(external) = &external {
             external.attach(inbox.clone());
-            // A call may wait for long, and other groups need the common threads.
+            // A call may block for a long time, and other groups need the shared threads.
             let thread = Pool::new("coracle-external", 1, token.clone());
             StateAccess::Queue(thread.queue(runner, inbox.clone(), token.clone())?)
         } else if is_quick {
@@ -260,7 +258,7 @@ impl Storage {
         Ok(Storage { log, state, snapshots: snapshot_queue, state_time, state_health, external, long_queries, tracker })
     }
 
-    /// Returns whether a write to the log waits for a device.
+    /// Returns whether log writes block on I/O.
     pub(crate) fn log_blocks(&self) -> bool {
         matches!(self.log, LogAccess::Threads { .. })
     }
@@ -289,17 +287,17 @@ impl Storage {
     }
 
     /// Takes an offloaded state machine back if its thread is done. Call it before taking the inbox's items, and
-    /// process these before the next effect.
+    /// process them before the next effect.
     pub(crate) fn reclaim(&mut self) {
         if let StateAccess::Inline(state) = &mut self.state {
             state.reclaim();
         }
     }
 
-    /// Returns whether the state machine would answer a query now in [`Storage::run_state`], and not on a thread.
+    /// Returns whether [`Storage::run_state`] would currently answer a query inline rather than on a thread.
     pub(crate) fn answers_at_once(&self) -> bool {
         match &self.state {
-            // A thread that works for the state machine holds its lock.
+            // A thread that is running the state machine holds its lock.
             StateAccess::Inline(state) => !state.is_offloaded && state.runner.lock().worker.machine().is_quick(0),
             StateAccess::Queue(_) => false,
         }

@@ -22,7 +22,6 @@ use crate::{
     request::{REFRESH, is_barrier},
 };
 
-/// A range of log entries to read.
 pub(crate) struct ReadRange {
     pub(crate) request: u64,
     pub(crate) from: Index,
@@ -41,21 +40,20 @@ impl Worker<ReadRange> for LogReader {
     }
 }
 
-/// Runs the state machine.
 pub(crate) struct StateRunner {
     pub(crate) worker: StateWorker,
     /// Threads that write snapshots, so that later work does not wait for them.
     pub(crate) snapshots: Pool,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) token: TaskTrackerToken,
-    /// Whether the state machine has failed. A failed one must not be flushed (C18).
+    /// Whether the state machine has failed, in which case it must not be flushed (C18).
     pub(crate) has_failed: bool,
     /// `None` if the state is in the node's store.
     pub(crate) external: Option<Arc<ExternalLink>>,
 }
 
 impl StateRunner {
-    /// Carries out one effect. Returns `None` if another thread completes it, or if it has no completion.
+    /// Executes one effect. Returns `None` if another thread completes it, or if it has no completion.
     pub(crate) fn run(&mut self, effect: StateEffect) -> Option<Completion> {
         let (work, range) = match &effect {
             StateEffect::Apply { entries } => ("applying", entries.first().zip(entries.last())),
@@ -81,7 +79,7 @@ impl StateRunner {
         if let StateEffect::Query { request, .. } = effect
             && is_barrier(request)
         {
-            // Effects are carried out in order, so the state has all entries that the barrier waits for.
+            // Effects run in order, so the state has applied every entry that the barrier waits for.
             return Some(Completion::Answered { request, answer: Bytes::new() });
         }
         if matches!(effect, StateEffect::Query { request: REFRESH, .. }) {
@@ -123,13 +121,12 @@ impl StateRunner {
         }
     }
 
-    /// Returns whether the state waits to be rebuilt. The worker refuses all other work meanwhile.
+    /// Returns whether the state is waiting to be rebuilt. The worker refuses all other work until then.
     fn is_damaged(&self) -> bool {
         self.worker.health().is_some_and(StateHealth::is_damaged)
     }
 
-    /// Passes a query to a state outside of the store. An error there is for the caller only, because the query has
-    /// changed nothing.
+    /// Passes a query to an external state. An error only affects the caller, because a query changes nothing.
     fn query_external(&mut self, request: RequestId, query: &[u8]) -> Option<Completion> {
         match self.worker.machine().query(query) {
             Ok(answer) => Some(Completion::Answered { request, answer }),
@@ -153,7 +150,7 @@ impl Worker<StateEffect> for StateRunner {
         }
     }
 
-    /// Makes the state durable, so that the next start has fewer entries to apply.
+    /// Flushes the state, so that the next start has fewer entries to replay.
     fn finish(&mut self) {
         let is_unusable = self.has_failed || self.is_damaged() || self.inbox.has_crashed();
         let machine = self.worker.machine();
@@ -166,13 +163,12 @@ impl Worker<StateEffect> for StateRunner {
     }
 }
 
-/// Work on stored snapshots.
 pub(crate) enum SnapshotWork {
     Read { peer: NodeId, content: u64, offset: u64, len: usize },
     Store { from: NodeId, term: Term, piece: Box<InstallSnapshot> },
 }
 
-/// Reads and stores pieces of snapshots.
+/// Reads and stores snapshot chunks.
 pub(crate) struct SnapshotAccess(pub(crate) SnapshotWorker);
 
 impl Worker<SnapshotWork> for SnapshotAccess {

@@ -1,4 +1,4 @@
-//! Connections to peers, as the transport reports handshakes and losses.
+//! Peer connection state, based on the handshakes and disconnects that the transport reports.
 
 use std::{
     collections::BTreeMap,
@@ -8,31 +8,30 @@ use std::{
 use coracle_core::NodeId;
 use parking_lot::Mutex;
 
-/// Maximum number of peers: any process may connect to a node that does not have its members yet.
+/// Maximum number of tracked peers, since any process may connect to a node that does not know its members yet.
 const PEERS_MAX: usize = 1024;
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Connections(Mutex<BTreeMap<NodeId, Connection>>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Connection {
-    /// Time of the handshake; `None` after a loss.
+    /// Handshake time, or `None` after a disconnect.
     pub(crate) since: Option<SystemTime>,
-    /// Smoothed round-trip time of heartbeats.
+    /// Smoothed heartbeat round-trip time.
     pub(crate) round_trip: Option<Duration>,
 }
 
-/// Change of a connection that a handshake has caused.
+/// A connection state change caused by a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handshake {
     First,
-    /// The connection was lost before.
+    /// A lost connection was re-established.
     Again,
 }
 
 impl Connections {
-    /// Records a handshake. Returns `None` if the peer was connected.
+    /// Records a handshake. Returns `None` if the peer was already connected.
     pub(crate) fn connected(&self, peer: NodeId) -> Option<Handshake> {
         let mut connections = self.0.lock();
         let is_full = connections.len() >= PEERS_MAX;
@@ -46,7 +45,7 @@ impl Connections {
         Some(handshake)
     }
 
-    /// Records a loss. Returns whether the peer was connected.
+    /// Records a disconnect. Returns whether the peer was connected.
     pub(crate) fn lost(&self, peer: NodeId) -> bool {
         self.0.lock().get_mut(&peer).is_some_and(|connection| connection.since.take().is_some())
     }

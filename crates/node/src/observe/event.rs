@@ -19,7 +19,8 @@ pub enum NodeEvent {
         /// The peer.
         peer: NodeId,
     },
-    /// This node had a leader, and has now been without one for seconds. Only a node that a server runs reports this.
+    /// This node had a leader, but has now been without one for several seconds. Only reported by nodes that run in a
+    /// server.
     QuorumLost,
     /// This node has a leader again after [`QuorumLost`](NodeEvent::QuorumLost).
     QuorumRestored,
@@ -55,7 +56,7 @@ pub enum NodeEvent {
     /// The node is no longer a member: its removal was committed, or a majority of the voters rejects it. It keeps
     /// running, but takes no part in the cluster.
     Removed,
-    /// A peer rejected this node because another process has the same identity. One data directory is a copy of the
+    /// A peer rejected this node because another process has the same identity. One data directory was copied from the
     /// other, so stop one of the two nodes.
     Copied,
     /// The node has stopped. This is the last event.

@@ -1,4 +1,4 @@
-//! Times between requests to peers and their responses. They are measured only for observers of the traffic.
+//! Request latencies to peers, measured only while the traffic is being observed.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -6,18 +6,18 @@ use coracle_core::{AppendResult, Body, EntryBatch, Message, NodeId, Time};
 
 use crate::observe::observation::kind;
 
-/// Maximum number of requests without a response. When there are more, all are forgotten: most of them are lost.
+/// Maximum number of outstanding requests. Beyond that, all are forgotten, since most must have been lost.
 const REQUESTS_MAX: usize = 4096;
-/// Longest latency. A request is older if its response was lost, or arrived while the traffic was not observed.
+/// Maximum plausible latency. An older request's response was lost, or arrived while the traffic was not being
+/// observed.
 const LATENCY_MAX: Duration = Duration::from_secs(10);
 
-/// Requests without a response, with the times at which they were sent. The key is the receiver, the kind and a number
-/// that the response has, too.
+/// Send times of outstanding requests, keyed by recipient, message kind and a number that the response echoes.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies(BTreeMap<(NodeId, usize, u64), Time>);
 
 impl Latencies {
-    /// Notes a message to a peer if it is a request.
+    /// Records an outgoing message if it is a request.
     pub(crate) fn sent(&mut self, message: &Message, now: Time) {
         let Some(number) = number(message) else { return };
         if self.0.len() >= REQUESTS_MAX {
@@ -29,7 +29,7 @@ impl Latencies {
     /// Returns the time since the latest request that this message answers. Forgets all requests that it answers.
     pub(crate) fn received(&mut self, message: &Message, now: Time) -> Option<Duration> {
         let answered = answered(message)?;
-        // The name of a response follows that of its request.
+        // Each response kind directly follows its request kind.
         let key = |number| (message.from, kind(&message.body) - 1, number);
         let requests = self.0.range(key(*answered.start())..=key(*answered.end()));
         let requests: Vec<_> = requests.map(|(request, _)| *request).collect();
@@ -45,7 +45,7 @@ impl Latencies {
     }
 }
 
-/// Returns the number by which a response names this request; `None` if there is no response.
+/// Returns the number that a response echoes for this request, or `None` if it expects no response.
 fn number(message: &Message) -> Option<u64> {
     Some(match &message.body {
         Body::PreVote { next_term, .. } => next_term.0,
@@ -61,8 +61,8 @@ fn number(message: &Message) -> Option<u64> {
     })
 }
 
-/// Returns the numbers of the requests that a response may answer; `None` for a request. The range is never empty,
-/// whatever a peer sends.
+/// Returns the request numbers that a response may answer, or `None` for a request. The range is never empty, whatever
+/// a peer sends.
 fn answered(message: &Message) -> Option<RangeInclusive<u64>> {
     let only = |number: u64| number..=number;
     Some(match &message.body {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-/// Upper bounds of the [`LatencyHistogram`] buckets. A final overflow bucket holds longer durations.
+/// Upper bounds for the [`LatencyHistogram`] buckets. A final overflow bucket holds longer durations.
 pub const LATENCY_BOUNDS: [Duration; 16] = [
     Duration::from_micros(100),
     Duration::from_micros(250),
@@ -113,7 +113,7 @@ pub struct NodeMeasurements {
     pub state_rebuilds: u64,
 }
 
-/// Histogram that a thread can read while another one adds durations.
+/// Histogram that one thread can read while another records samples.
 #[derive(Default)]
 pub(crate) struct AtomicHistogram {
     counts: [AtomicU64; BUCKETS],
@@ -135,7 +135,7 @@ impl AtomicHistogram {
     }
 }
 
-/// Measurements in progress. The event loop writes them, and any thread reads them.
+/// Live measurements, written by the event loop and readable from any thread.
 #[derive(Default)]
 pub(crate) struct Meter {
     /// Whether latencies are measured.
@@ -170,7 +170,7 @@ impl Meter {
         self.write_micros.store(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Returns all measurements, and begins to measure latencies.
+    /// Returns all measurements, and enables latency measurement.
     pub(crate) fn read(&self) -> NodeMeasurements {
         self.is_on.store(true, Relaxed);
         NodeMeasurements {
@@ -191,7 +191,6 @@ impl Meter {
     }
 }
 
-/// Counts an event.
 pub(crate) fn count(events: &AtomicU64) {
     events.fetch_add(1, Relaxed);
 }

@@ -1,4 +1,4 @@
-//! Numbers of messages to and from each peer, by type.
+//! Message counts per peer, direction and type.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,12 @@ use parking_lot::Mutex;
 
 use crate::observe::observation::{KINDS, kind};
 
-/// Maximum number of peers: any process may send messages to a node that does not have its members yet.
+/// Maximum number of tracked peers, since any process may send messages to a node that does not know its members yet.
 const PEERS_MAX: usize = 1024;
 
-/// Numbers of messages, in the order of [`KINDS`].
+/// Message counts, in [`KINDS`] order.
 type Counts = [u64; KINDS.len()];
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct MessageTotals(Mutex<BTreeMap<NodeId, PeerTotals>>);
 
@@ -32,7 +31,7 @@ impl MessageTotals {
         self.update(message.from, |totals| totals.received[kind(&message.body)] += 1);
     }
 
-    /// Returns the numbers of sent and received messages by name, without types that have none.
+    /// Returns the sent and received message counts by type name, omitting zero counts.
     pub(crate) fn get(&self, peer: NodeId) -> [BTreeMap<&'static str, u64>; 2] {
         let PeerTotals { sent, received } = self.0.lock().get(&peer).copied().unwrap_or_default();
         [sent, received].map(|counts| KINDS.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect())

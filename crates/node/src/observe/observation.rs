@@ -122,7 +122,7 @@ impl Observation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MessageSummary {
-    /// The recipient of a sent message, or the sender of a received message.
+    /// The recipient if the message was sent, or the sender if it was received.
     pub peer: NodeId,
     /// The message type, named as in [`Body`] and the Raft paper. Response names end in `Response`.
     pub kind: &'static str,
@@ -155,7 +155,7 @@ impl MessageSummary {
     }
 }
 
-/// Names of the messages. The name of a response follows that of its request.
+/// Message type names. Each response directly follows its request.
 pub(crate) const KINDS: [&str; 17] = [
     "PreVote",
     "PreVoteResponse",
@@ -176,7 +176,7 @@ pub(crate) const KINDS: [&str; 17] = [
     "TimeoutNow",
 ];
 
-/// Returns the position of a message's name in [`KINDS`].
+/// Returns a message's index in [`KINDS`].
 #[inline]
 pub(crate) fn kind(body: &Body) -> usize {
     match body {

@@ -57,11 +57,11 @@ impl fmt::Debug for Observers {
     }
 }
 
-/// The observers of a node, and the observations that wait for them.
+/// A node's observers and their queued observations.
 #[derive(Default)]
 pub(crate) struct ObserverList {
-    /// Highest detail that an observer has asked for; 0 without observers. Reading it is the only cost of an
-    /// observation without observers.
+    /// Highest detail that any observer has requested, or 0 if there are none. Without observers, an observation costs
+    /// only this load.
     detail: AtomicU8,
     state: Mutex<State>,
 }
@@ -77,7 +77,7 @@ struct Queue {
     detail: Detail,
     events_max: usize,
     waiting: VecDeque<Observation>,
-    /// Number of observations that were dropped before the waiting ones.
+    /// Number of observations dropped ahead of the queued observations.
     missed: u64,
     waker: Option<Waker>,
 }
@@ -118,11 +118,11 @@ impl ObserverList {
             queue.waiting.push_back(observation.clone());
             wakers.extend(queue.waker.take());
         }
-        // The list is unlocked by now: a waker may run its observer at once.
+        // Wake after unlocking, because a waker may run its observer immediately.
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends the streams of all observers, after the waiting observations.
+    /// Ends every observer's stream after its queued observations.
     fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
@@ -152,11 +152,11 @@ impl ObserverList {
         let removed = state.queues.remove(&id);
         self.update_detail(&state);
         drop(state);
-        // A waker may belong to a task that drops an observer of the same node.
+        // A waker may belong to a task that drops another observer on this node.
         drop(removed);
     }
 
-    /// Updates `detail` after a change of the queues. The caller holds the lock, so that the last change wins.
+    /// Updates `detail` after the queues have changed. The caller holds the lock, so that the last change wins.
     fn update_detail(&self, state: &State) {
         let highest = state.queues.values().map(|queue| queue.detail as u8).max();
         self.detail.store(highest.unwrap_or(0), Ordering::Relaxed);

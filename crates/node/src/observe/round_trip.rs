@@ -4,9 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use coracle_core::{NodeId, Time};
 
-/// Shortest time between two measurements of one peer: with many reads, there are thousands of heartbeats per second.
+/// Minimum interval between samples per peer. Heavy read traffic causes thousands of heartbeats per second.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Time after which a heartbeat without an answer counts as lost. A distant peer answers only after further heartbeats.
+/// Time after which an unanswered heartbeat counts as lost. A distant peer's response arrives only after later
+/// heartbeats have been sent.
 const LOST_AFTER: Duration = Duration::from_secs(2);
 
 /// Latest measured heartbeat of each peer.

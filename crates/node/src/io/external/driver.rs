@@ -16,30 +16,29 @@ use tokio::runtime::Handle;
 use super::{ExternalError, ExternalLink};
 use crate::{clock::block_on, observe::event::StateFailure};
 
-/// Default time before a failed call is repeated: the first and the longest one.
+/// Default initial and maximum retry backoff.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(10);
-/// First bytes of a snapshot. The cluster's ID, the term of the last entry (u64 each, little-endian) and the encoded
-/// state follow.
+/// Snapshot magic. It is followed by the cluster ID, the last entry's term (both little-endian u64) and the encoded
+/// state.
 const MARK: [u8; 8] = *b"external";
 const HEAD_BYTES: usize = MARK.len() + 16;
 
-/// The result of a call to the application.
 type Attempt<T> = std::result::Result<T, ExternalError>;
 
-/// Runs the calls to an external state, and repeats those that fail.
+/// Runs calls to an external state, and retries them when they fail.
 pub struct ExternalDriver {
-    /// The first and the longest delay before a retry.
+    /// Initial and maximum retry backoff.
     pub pause: RangeInclusive<Duration>,
     /// Number of attempts after which a call fails.
     pub attempts_max: u32,
     runtime: Handle,
     link: Arc<ExternalLink>,
-    /// Number of failed attempts at the current call.
+    /// Number of failed attempts for the current call.
     failed: u32,
 }
 
 impl ExternalDriver {
-    /// Creates a driver whose futures run in the context of the current runtime.
+    /// Creates a driver whose futures run in the current runtime's context.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -53,11 +52,11 @@ impl ExternalDriver {
         self.link.clone()
     }
 
-    /// Returns the position of a state that has applied `entries`.
+    /// Returns the position after applying `entries`.
     pub fn position_after(mut position: StatePosition, entries: &[EntryBatch]) -> StatePosition {
         for batch in entries {
             (position.term, position.index) = (batch.term(), batch.last());
-            // The first entry of each log is a membership, so a new state gets the cluster's ID.
+            // Every log starts with a membership entry, so a new state learns the cluster ID.
             for entry in batch.entries().iter().filter(|entry| entry.kind == EntryKind::Membership) {
                 let membership = Membership::decode(entry.data.clone());
                 position.cluster = membership.map_or(position.cluster, |membership| membership.cluster);
@@ -74,7 +73,7 @@ impl ExternalDriver {
         block_on(&self.runtime, call).map_err(|error| StorageError::io(operation, io::Error::other(error)))
     }
 
-    /// Repeats a call until it succeeds.
+    /// Retries a call until it succeeds.
     ///
     /// # Errors
     /// Returns the last error if the node is not running, or the attempts are used up.
@@ -92,7 +91,7 @@ impl ExternalDriver {
         }
     }
 
-    /// Returns the snapshot of a state at `position`, whose contents `save` provides.
+    /// Returns a snapshot at `position`, with the contents that `save` provides.
     ///
     /// # Errors
     /// See [`ExternalDriver::retry`].
@@ -105,7 +104,7 @@ impl ExternalDriver {
         Ok(Box::new(Streamed(Read::chain(Cursor::new(encode_head(&position)), state))))
     }
 
-    /// Reads the position at the start of a snapshot up to `index`.
+    /// Reads the position from the header of the snapshot that ends at `index`.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be read, or is not an external state's.
@@ -118,7 +117,7 @@ impl ExternalDriver {
         Ok(StatePosition { cluster: ClusterId(fields.get_u64_le()), term: Term(fields.get_u64_le()), index })
     }
 
-    /// Makes one attempt to load the rest of a snapshot. If another one is due, the node restarts the installation.
+    /// Makes one attempt to load the snapshot's body. To retry, the node restarts the installation.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be read, or the attempt fails.
@@ -139,7 +138,7 @@ impl ExternalDriver {
         })
     }
 
-    /// Reports the result of an attempt. Returns `None`, after a pause, if it has failed and another one is due.
+    /// Reports an attempt's result. Backs off and returns `None` if it failed and should be retried.
     fn conclude<T>(&mut self, operation: &'static str, index: Index, attempt: Attempt<T>) -> Result<Option<T>> {
         let attempts = std::mem::take(&mut self.failed).saturating_add(1);
         let error = match attempt {
@@ -152,7 +151,7 @@ impl ExternalDriver {
             }
             Err(error) => error,
         };
-        // Before the node runs, the caller of its start gets the error.
+        // Until the node is running, the error fails the startup instead.
         if self.link.is_attached() && attempts < self.attempts_max && !error.is::<super::NotImplemented>() {
             if attempts.is_power_of_two() {
                 tracing::warn!(operation, %index, attempts, %error, "external state call failed; retrying before applying more entries");
@@ -178,7 +177,7 @@ fn unreadable(error: io::Error) -> StorageError {
     StorageError::io("read the snapshot", error)
 }
 
-/// A snapshot that is read from the application piece by piece.
+/// A snapshot that is read from the application in chunks.
 struct Streamed<R>(R);
 
 impl<R: Read + Send> SnapshotSource for Streamed<R> {

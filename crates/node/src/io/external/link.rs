@@ -15,10 +15,9 @@ use crate::{
     observe::event::StateFailure,
 };
 
-/// Connection between an external state and its node.
 #[derive(Default)]
 pub(crate) struct ExternalLink {
-    /// Inbox of the node, once it runs.
+    /// The node's inbox, once it is running.
     inbox: OnceLock<Arc<Inbox>>,
     state: Mutex<LinkState>,
     ended: Condvar,
@@ -27,25 +26,25 @@ pub(crate) struct ExternalLink {
 #[derive(Default)]
 struct LinkState {
     failure: Option<StateFailure>,
-    /// Whether the node shuts down. A failed call is not repeated any more.
+    /// Whether the node is shutting down, in which case failed calls are no longer retried.
     has_ended: bool,
-    /// Whether the installation of a snapshot has failed and is due again.
+    /// Whether a snapshot installation has failed and must be retried.
     must_reinstall: bool,
 }
 
 impl ExternalLink {
-    /// Returns the link of a state machine whose state is outside of the store.
+    /// Returns the link if the machine keeps its state outside the store.
     pub(crate) fn of(machine: &mut dyn StateMachine) -> Option<Arc<ExternalLink>> {
         machine.external()?.link().downcast().ok()
     }
 
-    /// Connects the state with its running node. From now on, failed calls are repeated.
+    /// Attaches the state to its running node. From now on, failed calls are retried.
     pub(crate) fn attach(&self, inbox: Arc<Inbox>) {
         // A state machine belongs to one node.
         let _ = self.inbox.set(inbox);
     }
 
-    /// Returns the call that has failed and is repeated.
+    /// Returns the failed call that is being retried.
     pub(crate) fn failure(&self) -> Option<StateFailure> {
         self.state.lock().failure.clone()
     }
@@ -72,13 +71,13 @@ impl ExternalLink {
         }
     }
 
-    /// Ends the repetitions of failed calls, because the node shuts down.
+    /// Stops retrying failed calls, because the node is shutting down.
     pub(crate) fn end(&self) {
         self.state.lock().has_ended = true;
         self.ended.notify_all();
     }
 
-    /// Waits before the next attempt. Returns false if there must be none.
+    /// Waits before the next attempt. Returns false if the call must not be retried.
     pub(super) fn pause(&self, pause: Duration) -> bool {
         let pause = clock::sleep_if_paused(pause, || self.state.lock().has_ended);
         let mut state = self.state.lock();
