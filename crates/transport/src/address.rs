@@ -70,7 +70,7 @@ pub enum Route {
     },
 }
 
-/// The IP versions to use for a name, or the version of an IP address.
+/// The IP versions that a host name may resolve to, or an IP address's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Family {
     Any,
@@ -78,7 +78,7 @@ pub(crate) enum Family {
     V6,
 }
 
-/// The reason why a text is not an address.
+/// Error from parsing an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid address \"{text}\": {reason}; expected /ip4/1.2.3.4/tcp/9490, /dns4/host/tcp/9490/tls, /unix/%2Frun%2Fc.sock, /memory/7 or tcp+msgpack://host:port"
@@ -141,7 +141,7 @@ impl Address {
         Address::from_route(Route::Memory { id }, Family::Any)
     }
 
-    /// Returns the address of the Unix socket at `path`.
+    /// Returns an address for the Unix socket at `path`.
     ///
     /// # Errors
     /// Fails if `path` is empty or contains a NUL byte.
@@ -219,7 +219,7 @@ impl Address {
         Address { text: String::new(), route, family, tls: false }.canonical()
     }
 
-    /// Sets the text according to the other fields.
+    /// Rebuilds the canonical text from the other fields.
     fn canonical(self) -> Address {
         let (family, tls) = (self.family, if self.tls { "/tls" } else { "" });
         let text = match &self.route {
@@ -250,7 +250,7 @@ impl fmt::Display for Address {
 }
 
 impl From<SocketAddr> for Address {
-    /// Returns the address of MessagePack over TCP at the socket address.
+    /// Returns a MessagePack-over-TCP address for the socket address.
     fn from(address: SocketAddr) -> Address {
         Address::from_ip(address.ip(), address.port(), false)
     }

@@ -1,4 +1,4 @@
-//! Parses addresses. A text with an unknown part is rejected.
+//! Address parsing. Unknown components are rejected.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -7,18 +7,18 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use crate::address::{Address, Family};
 
-/// Maximum bytes of an address.
+/// Maximum address length in bytes.
 const TEXT_BYTES_MAX: usize = 4096;
-/// Maximum bytes of a name (RFC 1035 §2.3.4), without the dot of the root.
+/// Maximum DNS name length in bytes (RFC 1035 §2.3.4), without the trailing dot.
 const NAME_BYTES_MAX: usize = 253;
-/// Begins the addresses of a program's own transport.
+/// Prefix for addresses of application-defined transports.
 const CUSTOM: &str = "custom:";
 const NO_TLS: &str = "TLS is only supported over TCP";
 
 /// Parses an address.
 ///
 /// # Errors
-/// The wrong part and its fault.
+/// Returns the invalid component and what is wrong with it.
 pub(crate) fn parse(text: &str) -> Result<Address, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!("too long: {} bytes, maximum {TEXT_BYTES_MAX}", text.len()));
@@ -64,10 +64,9 @@ fn parse_port(text: &str) -> Result<u16, String> {
     text.parse().map_err(|_| format!("invalid port \"{text}\""))
 }
 
-/// Iterates over the protocols of a multiaddr.
+/// Iterates over a multiaddr's protocols.
 struct Parts<'a> {
     words: Vec<&'a str>,
-    /// Index of the next word.
     next: usize,
 }
 
@@ -84,7 +83,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// Returns the next protocol and its text; `None` at the end.
+    /// Returns the next protocol and its text, or `None` at the end.
     fn next(&mut self) -> Result<Option<(Protocol<'a>, String)>, String> {
         let remaining = &self.words[self.next..];
         if remaining.is_empty() {
@@ -101,7 +100,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// Checks that no protocol follows. Ignoring one would give another address than the user wrote.
+    /// Checks that no protocol follows. Ignoring it would produce a different address than the user wrote.
     fn expect_end(&mut self) -> Result<(), String> {
         match self.next()? {
             None => Ok(()),
@@ -156,7 +155,7 @@ fn parse_tcp(host: String, family: Family, mut parts: Parts<'_>) -> Result<Addre
     Ok(if tls { address.over_tls() } else { address })
 }
 
-/// Checks the name of a host, and returns it in lower case.
+/// Validates a host name, and returns it in lower case.
 pub(crate) fn checked_name(name: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
         return Err(format!("\"{name}\" is an IP address; use /ip4 or /ip6"));
@@ -176,7 +175,7 @@ pub(crate) fn checked_path(path: &str) -> Result<(), String> {
     }
 }
 
-/// Checks an address of a program's own transport. Logs and lists show it as it is.
+/// Validates a custom address, which logs and listings show verbatim.
 pub(crate) fn checked_text(text: &str) -> Result<(), String> {
     match text {
         "" => Err("it is empty".to_owned()),
@@ -186,8 +185,7 @@ pub(crate) fn checked_text(text: &str) -> Result<(), String> {
     }
 }
 
-/// Encodes a path as one segment of a multiaddr. All characters but the unreserved ones of RFC 3986 are
-/// percent-encoded.
+/// Encodes a path as one multiaddr segment, percent-encoding everything except RFC 3986's unreserved characters.
 pub(crate) fn encode_path(path: &str) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(path, RESERVED).to_string()

@@ -64,7 +64,7 @@ pub fn check_introduction(host: &dyn Host, introduction: &Introduction) -> Resul
     check_process(host, hello, &Process::new(hello, addresses))
 }
 
-/// Data of another process that concerns all its groups.
+/// Properties that all groups in a remote process share.
 #[derive(Clone)]
 pub(crate) struct Process {
     /// The highest cluster format that the process supports.
@@ -87,7 +87,7 @@ fn check_process(host: &dyn Host, hello: &Hello, process: &Process) -> Result<()
     let mut admitted = Err(Refusal::NoGroup);
     for theirs in &hello.groups {
         match admit(host, theirs, process) {
-            // The loop continues, because the host records the connection for each group.
+            // Keep going, because the host records the connection for each group.
             Ok(()) => admitted = Ok(()),
             Err(refusal) if admitted == Err(Refusal::NoGroup) => admitted = Err(refusal),
             Err(_) => {}
@@ -96,14 +96,14 @@ fn check_process(host: &dyn Host, hello: &Hello, process: &Process) -> Result<()
     admitted
 }
 
-/// Checks whether `host` admits a group of another process.
+/// Checks whether `host` admits a remote group.
 pub(crate) fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), Refusal> {
     host.admit(theirs)?;
     host.admit_process(theirs, process.boot_nonce, &process.addresses)?;
     host.admit_format(theirs, process.format_max)
 }
 
-/// Checks a message that follows one in `term` from the same sender, and updates `term`.
+/// Validates a message whose sender's previous message was in `term`, and updates `term`.
 pub(crate) fn check_term_and_message(term: &mut Term, message: &Message) -> Result<(), Impossible> {
     check_message(message)?;
     if message.term < *term {
@@ -113,7 +113,7 @@ pub(crate) fn check_term_and_message(term: &mut Term, message: &Message) -> Resu
     Ok(())
 }
 
-/// Returns the number of a new inbound connection.
+/// Allocates a number for a new inbound connection.
 pub(crate) fn next_connection() -> u64 {
     static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
     CONNECTIONS.fetch_add(1, Ordering::Relaxed)
@@ -180,19 +180,19 @@ impl FrameError {
 /// An admitted remote process whose every hello lists all its groups. Validates each frame that it sends.
 pub struct Inbound {
     host: Arc<dyn Host>,
-    /// Number of the connection, counted over all connections that this process has admitted.
+    /// Connection number, unique among all connections that this process has admitted.
     connection: u64,
-    /// The nodes in the latest hello of the process.
+    /// The nodes in the remote process's latest hello.
     senders: BTreeMap<(GroupId, NodeId), Sender>,
     /// The process, as of the latest hello.
     process: Process,
 }
 
-/// A node of an admitted process.
+/// A node in an admitted process.
 struct Sender {
     hello: GroupHello,
-    /// Generation of the local replica that has admitted the node. A refused one is checked again with each frame: it
-    /// may have become a member.
+    /// Generation of the local replica that admitted the node. A refused node is rechecked on every frame, since it may
+    /// have become a member.
     admitted_by: Option<u64>,
     /// Term of the last frame. It never decreases, because a connection keeps frames in order.
     term: Term,
@@ -382,7 +382,7 @@ mod tests {
         assert_eq!(inbound.check(&frame(5, 3)), Ok(()), "the other group is not affected");
     }
 
-    /// A host of a group in which cluster format 2 is in force.
+    /// A host whose group uses cluster format 2.
     struct SecondFormatHost(Arc<TestHost>);
 
     impl Host for SecondFormatHost {
@@ -420,7 +420,7 @@ mod tests {
         assert_eq!(inbound.check(&frame(1, 3)), Ok(()));
     }
 
-    /// A host that accepts one process for each node, and records the addresses of all.
+    /// A host that accepts one process per node, and records every process's addresses.
     struct OneProcessHost(Arc<TestHost>, Mutex<Vec<Vec<Address>>>);
 
     impl Host for OneProcessHost {

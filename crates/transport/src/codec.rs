@@ -18,7 +18,7 @@ use crate::{
     session::{Greeting, SessionError},
 };
 
-/// Bytes of a packet before its content: the kind, and the length of the content as a big-endian `u32`.
+/// Packet header size: the kind, then the content length as a big-endian `u32`.
 const HEADER_LEN: usize = 5;
 
 /// A message from one process to another.
@@ -35,7 +35,7 @@ pub enum Packet {
 }
 
 impl Packet {
-    /// Returns the first byte of the encoded packet.
+    /// Returns the encoded packet's first byte.
     fn kind(&self) -> u8 {
         match self {
             Packet::Frame(_) => 0,
@@ -102,7 +102,7 @@ impl PacketDecoder {
         }
         let content = self.bytes.split_to(size).freeze().slice(HEADER_LEN..);
         if self.bytes.is_empty() {
-            // Frees the memory of a large packet.
+            // Release the memory that a large packet needed.
             self.bytes = BytesMut::new();
         }
         let packet = match kind {
@@ -116,7 +116,7 @@ impl PacketDecoder {
     }
 }
 
-/// Returns the length of a packet's content, if it is allowed.
+/// Checks a packet's content length against the limit.
 fn check_len(len: usize, bytes_max: usize) -> Result<u32, SessionError> {
     let allowed = u32::try_from(len).ok().filter(|_| len <= bytes_max);
     allowed.ok_or_else(|| SessionError::Oversized(format!("packet too large: {len} bytes, maximum {bytes_max}")))
@@ -156,11 +156,11 @@ pub fn decode_greeting(bytes: &[u8]) -> Result<Greeting, SessionError> {
     decode(bytes)
 }
 
-/// Decodes one value, and fails if trailing bytes.
+/// Decodes one value, rejecting trailing bytes.
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, SessionError> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
     let value = T::deserialize(&mut deserializer).map_err(malformed)?;
-    // Another value fails to decode at its first byte only if there is none.
+    // Reading the next marker fails only if the input is exhausted.
     match u8::deserialize(&mut deserializer) {
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
         _ => Err(malformed("trailing bytes")),

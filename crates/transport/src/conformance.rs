@@ -1,12 +1,11 @@
 //! The conformance suite that every transport must pass.
 //!
-//! [`transport`] takes a [`Factory`] and runs each check with fresh transports on fresh addresses.
-//! On failure it panics with the name of the check and the rule that was broken.
-//! It needs a tokio runtime of either flavor, with time and I/O enabled.
-//! Deadlines are generous, so that a busy machine does not look like a broken transport.
+//! [`transport`] takes a [`Factory`] and runs each check with fresh transports on fresh addresses. On failure it panics
+//! with the check's name and the rule that was broken. It needs a tokio runtime of either flavor, with time and I/O
+//! enabled. Deadlines are generous, so that a busy machine does not look like a broken transport.
 //!
-//! [`many_groups`] has the further checks for a transport that is to carry thousands of groups, and [`group_costs`]
-//! measures one.
+//! [`many_groups`] adds checks for transports that carry thousands of groups, and [`group_costs`] measures their
+//! overhead.
 //!
 //! Raft tolerates message loss, so a transport may drop any frame. One that never drops frames on a live connection can
 //! return `true` from [`Factory::is_reliable`], and the suite then verifies that.
@@ -102,15 +101,14 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cost {
-    /// A description of the step.
+    /// The step's description.
     pub step: &'static str,
-    /// The time that it took.
+    /// The step's duration.
     pub time: Duration,
     /// The bytes sent in both directions, if the addresses are TCP addresses.
     pub bytes: Option<usize>,
 }
 
-/// The result of a check that did not panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Passed,
@@ -118,7 +116,6 @@ enum Verdict {
     Skipped,
 }
 
-/// Time limit of a check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 macro_rules! run {
@@ -192,7 +189,7 @@ pub async fn group_costs(factory: impl Factory, count: u64) -> Vec<Cost> {
     scale::costs(&factory, count).await
 }
 
-/// Runs a check in a task of its own, so that the message of its panic can be extended by its name.
+/// Runs a check in its own task, so that its name can be added to the panic message.
 async fn run_check(name: &str, check: impl Future<Output = Verdict> + Send + 'static) -> Verdict {
     let mut task = tokio::spawn(check);
     match tokio::time::timeout(CHECK_TIMEOUT, &mut task).await {

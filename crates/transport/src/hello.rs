@@ -30,8 +30,8 @@ impl Hello {
     }
 }
 
-/// Most addresses that are read from an introduction. A node has a few, and a process that is not admitted yet must not
-/// make this one hold more.
+/// Maximum number of addresses read from an introduction. A node needs only a few, and the limit bounds the memory that
+/// an unadmitted process can use.
 const ADDRESSES_MAX: usize = 64;
 
 /// The first message on a connection: the process's hello and its advertised addresses.
@@ -46,7 +46,7 @@ pub struct Introduction {
     pub addresses: Vec<Address>,
 }
 
-/// The fields of an [`Introduction`] as they are encoded: those of version 0.1.0, and further ones that it ignores.
+/// Wire form of an [`Introduction`]: the fields from version 0.1.0, plus newer fields that it ignores.
 #[derive(Serialize, Deserialize)]
 struct IntroductionFields {
     version: u32,
@@ -178,7 +178,7 @@ pub enum Refusal {
     /// The process at an address does not host the expected node.
     #[error("the process at this address does not host node {node} of group {group}")]
     NotHosted {
-        /// Group of the expected node.
+        /// The expected node's group.
         group: GroupId,
         /// The expected node.
         node: NodeId,

@@ -11,7 +11,7 @@
 //! - [`links`] exposes the send queues and other building blocks behind [`session`].
 //! - The `conformance` feature adds the test suite that every adapter must pass.
 //!
-//! This parses an address, and encodes a Raft message for a channel of your own:
+//! This parses an address, and encodes a Raft message for your own channel:
 //!
 //! ```
 //! use coracle_core::{Body, GroupId, Message, NodeId, Term};

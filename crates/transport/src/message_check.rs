@@ -122,7 +122,7 @@ fn check_snapshot(piece: &InstallSnapshot, term: Term) -> Result<(), Impossible>
     check_position(meta.last_included_index, meta.last_included_term)?;
     check_index(meta.membership_index)?;
     check_order(meta.last_included_term, term)?;
-    // Encoded, so that `decode` checks the rules: sorted, no duplicates, at least one voter.
+    // Round-trip through the encoding, so that `decode` checks the rules: sorted, no duplicates, at least one voter.
     Membership::decode(meta.membership.encode()).map(drop).map_err(|_| Impossible::Membership)
 }
 

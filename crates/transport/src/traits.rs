@@ -47,8 +47,8 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the refusal. It is logged, and sent to the remote process.
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal>;
 
-    /// Checks whether the remote process is a copy of a member, or a member that has moved. `boot_nonce` is generated
-    /// at each process start, and `addresses` are the ones it announces (version 0.1.0 announces none). Called after
+    /// Checks whether the remote process is a member that has moved, or a copy. `boot_nonce` is generated at each
+    /// process start, and `addresses` are the addresses that it announces (version 0.1.0 announces none). Called after
     /// [`admit`](Host::admit) has accepted the group.
     ///
     /// # Errors
@@ -93,7 +93,7 @@ pub trait Host: Send + Sync + 'static {
         let _ = (group, peer, refusal);
     }
 
-    /// Reports that `peer` refused the local node of this very group. The default calls [`refused`](Host::refused).
+    /// Reports that `peer` refused the local node in this specific group. The default calls [`refused`](Host::refused).
     fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
         self.refused(group, peer, refusal);
     }

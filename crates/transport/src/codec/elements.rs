@@ -1,11 +1,11 @@
-//! Counts the elements of a packet from its bytes: an element of one byte can take fifty bytes of memory once it is
+//! Counts a packet's elements before decoding it, because a one-byte element can take fifty bytes of memory once
 //! decoded.
 
 use crate::session::SessionError;
 
-/// Number of elements that any packet may have. The largest batch of commands that a node sends has half as many.
+/// Element count that every packet is allowed. The largest command batch that a node sends has half as many.
 const ELEMENTS_MIN: usize = 1 << 20;
-/// Bytes that a larger packet needs for each element.
+/// Minimum bytes per element in a packet with more elements than that.
 const BYTES_PER_ELEMENT: usize = 8;
 
 /// Checks that the arrays and maps in `body` do not have too many elements.
@@ -26,7 +26,7 @@ pub(crate) fn check(body: &[u8]) -> Result<(), SessionError> {
             0xc4 | 0xd9 => (0, read_length(&mut rest, 1)?),
             0xc5 | 0xda => (0, read_length(&mut rest, 2)?),
             0xc6 | 0xdb => (0, read_length(&mut rest, 4)?),
-            // An extension has its type before its data.
+            // An extension's type byte precedes its data.
             0xc7 => (0, read_length(&mut rest, 1)? + 1),
             0xc8 => (0, read_length(&mut rest, 2)? + 1),
             0xc9 => (0, read_length(&mut rest, 4)?.saturating_add(1)),
@@ -52,7 +52,7 @@ pub(crate) fn check(body: &[u8]) -> Result<(), SessionError> {
     Ok(())
 }
 
-/// Reads a length of this many bytes.
+/// Reads a length field that is `bytes` wide.
 fn read_length(rest: &mut &[u8], bytes: usize) -> Result<usize, SessionError> {
     let (length, after) = rest.split_at_checked(bytes).ok_or_else(truncated)?;
     *rest = after;
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn millions_of_empty_items_are_not_decoded() {
-        // Replaces the array with one command of one byte by an array of many empty commands, each of one byte.
+        // Replace the array holding a single one-byte command with an array of many empty commands, one byte each.
         let mut body = encoded(commands(vec![Bytes::from_static(b"x")]));
         assert_eq!(body.split_off(body.len() - 4), [0x91, 0xc4, 1, b'x']);
         let count: u32 = 4 << 20;
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_largest_batches_of_correct_nodes_are_decoded() {
-        /// The most commands in the largest frame: a node's queue counts 16 bytes for each besides its content.
+        /// Maximum number of commands in the largest frame: a node's queue counts 16 bytes of overhead for each.
         const COUNT: usize = (8 << 20) / 16;
         let applied = Forwarded::Applied { index: Index(1 << 40), reply: Bytes::new() };
         for body in [
@@ -118,7 +118,8 @@ mod tests {
     fn every_marker_is_skipped_together_with_its_data() {
         let padding = || [&[0xc6, 0, 0x10, 0, 0][..], &[0xdd; 1 << 20]].concat();
         for marker in 0..=u8::MAX {
-            // The zeros are lengths of 0 or data of a fixed size, so the padding is found again after any marker.
+            // The zeros decode as empty lengths or fixed-size data, so the parser resynchronizes on the padding after
+            // any marker.
             let bytes = [&[marker][..], &[0; 40], &padding()].concat();
             assert!(check(&bytes).is_ok(), "{marker:02x}");
         }

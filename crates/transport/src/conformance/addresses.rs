@@ -1,4 +1,4 @@
-//! Addresses of peers, and addresses to listen on.
+//! Peer addresses and listen addresses.
 
 use std::sync::Arc;
 
@@ -94,7 +94,7 @@ pub(super) async fn listening_on_a_wrong_address_fails(factory: &dyn Factory) ->
     Verdict::Passed
 }
 
-/// Returns an address of another transport than `own`.
+/// Returns an address for a different transport than `own`.
 pub(super) fn unsupported(own: &Address) -> Address {
     match own.route() {
         Route::Memory { .. } => "/ip4/127.0.0.1/tcp/1".parse().unwrap_or_else(|error| panic!("{error}")),

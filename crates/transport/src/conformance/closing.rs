@@ -1,4 +1,4 @@
-//! Shutdown of a transport.
+//! Transport shutdown.
 
 use std::sync::Arc;
 

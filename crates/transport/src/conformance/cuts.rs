@@ -79,17 +79,17 @@ pub(super) async fn frames_split_at_every_byte(factory: &dyn Factory) -> Verdict
     Verdict::Passed
 }
 
-/// Number of bytes at each of which a connection is cut. They cover the handshake and the first frames.
+/// A connection is cut at every byte offset up to this one, which covers the handshake and the first frames.
 const BYTES_CUT: usize = 400;
 
 pub(super) async fn connections_cut_at_every_byte(factory: &dyn Factory) -> Verdict {
-    // Eight pairs of processes share the work, because each mostly waits before it connects again.
+    // Spread the work over eight process pairs, because each spends most of its time in reconnect backoff.
     let cut = |first: usize| cut_at(factory, (first..=BYTES_CUT).step_by(8));
     let (verdict, ..) = tokio::join!(cut(1), cut(2), cut(3), cut(4), cut(5), cut(6), cut(7), cut(8));
     verdict
 }
 
-/// Cuts connections after these numbers of bytes. Then a frame has to arrive.
+/// Cuts a connection at each byte offset, and then expects a frame to arrive.
 async fn cut_at(factory: &dyn Factory, cuts: impl Iterator<Item = usize>) -> Verdict {
     let (a, b) = pair(factory).await;
     let Some(proxy) = Proxy::to(&b.address).await else { return Verdict::Skipped };

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::GroupHello;
 
-/// Returns the introductions of a process's groups, each with a node of its own.
+/// Returns hellos for a process's groups, each with its own node.
 fn groups(process: u64, count: u64) -> Vec<GroupHello> {
     (1..=count).map(|group| hosting(GroupId(group), NodeId(process * 1000 + group))).collect()
 }

@@ -21,7 +21,7 @@ fn refusals(node: NodeId) -> Vec<Refusal> {
     ]
 }
 
-/// Waits until `a` has received the refusal of `b` and reported `b` as unreachable.
+/// Waits until `b` has refused `a`, and `a` has reported `b` as unreachable.
 async fn is_refused(a: &Process, b: &Process, expected: &Refusal) {
     let what = format!("the refused host gets the reason: {expected}");
     eventually(&what, || {

@@ -6,8 +6,7 @@ use coracle_core::{
     InstallSnapshot, MemberRole as Role, Membership, NodeId, NodeRecord, SnapshotMeta, Term,
 };
 
-/// Returns messages of every kind. Their fields have different values, and their lists have no item, one item and
-/// several items.
+/// Returns messages of every kind, with distinct field values, and with empty, single-item and multi-item lists.
 pub(super) fn every_kind() -> Vec<Body> {
     let mut all = elections();
     all.extend(replication());
@@ -86,7 +85,7 @@ fn repairs() -> Vec<Body> {
     ]
 }
 
-/// Returns entries of three terms and of all kinds.
+/// Returns entries of every kind, spanning three terms.
 fn entry_batches() -> Vec<EntryBatch> {
     let change = Entry { kind: EntryKind::Membership, data: membership().encode() };
     vec![
@@ -112,7 +111,7 @@ fn meta() -> SnapshotMeta {
     }
 }
 
-/// Returns a joint configuration with all roles and all fields of a record.
+/// Returns a joint configuration that uses every role and every record field.
 fn membership() -> Membership {
     let record = |id, role, addresses: &[&str], metadata: &'static [u8]| NodeRecord {
         id: NodeId(id),
@@ -134,7 +133,7 @@ fn membership() -> Membership {
 
 /// Returns bytes whose pattern does not repeat at a power of two.
 pub(super) fn pattern(bytes: usize) -> Bytes {
-    // Copies are much faster than single bytes if the compiler does not optimize.
+    // In unoptimized builds, bulk copies are much faster than pushing single bytes.
     let period: Vec<u8> = (0..251).collect();
     let mut pattern = period.repeat(bytes.div_ceil(period.len()));
     pattern.truncate(bytes);

@@ -12,11 +12,10 @@ use super::{
 };
 use crate::Sent;
 
-/// Maximum bytes that this process may hold for a peer that does not read, in its own queue and those of the system.
+/// Maximum bytes that this process may buffer for a peer that does not read, including kernel buffers.
 const BYTES_MAX: usize = 512 << 20;
 
-/// Sends frames until the queue is full. Runs in a thread of its own, because a transport that blocks would block the
-/// suite.
+/// Sends frames until the queue is full. Runs on its own thread, so that a blocking transport cannot hang the suite.
 pub(super) async fn fill(factory: &dyn Factory, a: &Process, b: &Process) {
     let (transport, from, to) = (a.transport.clone(), a.node, b.node);
     let bytes = factory.frame_bytes_max().unwrap_or(1 << 20).min(2 << 20) / 2;

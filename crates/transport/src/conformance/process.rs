@@ -1,4 +1,4 @@
-//! A process of the suite: a transport, and a host that records its calls.
+//! A test process: a transport, and a host that records its calls.
 
 use std::{
     collections::HashMap,
@@ -17,10 +17,10 @@ use tokio::{sync::Notify, time::Instant};
 use super::Factory;
 use crate::{Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Sent, Transport};
 
-/// The group of checks that need only one.
+/// The group that single-group checks use.
 pub(super) const GROUP: GroupId = GroupId(1);
 
-/// Time limit of a condition. No correct transport needs this long, even on a busy machine.
+/// Timeout for a condition. No correct transport needs this long, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until `condition` holds.
@@ -38,7 +38,7 @@ pub(super) async fn ends<T>(what: &str, work: impl Future<Output = T>) -> T {
     ended.unwrap_or_else(|_| panic!("this did not end within {TIMEOUT:?}: {what}"))
 }
 
-/// The settings of a host, and the calls that it has received.
+/// A host's settings, and the calls that it has received.
 pub(super) struct Recorded {
     /// Its groups are sorted.
     pub(super) hello: Hello,
@@ -48,7 +48,7 @@ pub(super) struct Recorded {
     pub(super) lost: Vec<(GroupId, NodeId)>,
     pub(super) refusals: Vec<(GroupId, NodeId, Refusal)>,
     generations: HashMap<GroupId, u64>,
-    /// The latest format of each group's peer.
+    /// The latest format that each group's peer reported.
     pub(super) formats: HashMap<GroupId, u32>,
     /// Number of groups in all hellos so far.
     pub(super) listed: u64,
@@ -64,7 +64,7 @@ impl Recorded {
     }
 }
 
-/// A host that records its calls, and notifies of frames.
+/// A host that records its calls, and signals when frames arrive.
 pub(super) struct Recorder(Mutex<Recorded>, Notify);
 
 impl Recorder {
@@ -139,14 +139,14 @@ impl Host for Recorder {
         self.state().refusals.push((group, peer, refusal.clone()));
     }
 
-    /// Answers a number with this many bytes, and any other question with itself.
+    /// Answers a number with that many bytes, and echoes any other question.
     fn answer(&self, question: Bytes) -> Bytes {
         let len = std::str::from_utf8(&question).ok().and_then(|text| text.parse().ok());
         len.map_or(question, |len: usize| vec![7; len].into())
     }
 }
 
-/// A transport that listens, and its host.
+/// A listening transport and its host.
 pub(super) struct Process {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) host: Arc<Recorder>,
@@ -154,7 +154,6 @@ pub(super) struct Process {
     pub(super) node: NodeId,
 }
 
-/// Returns the introduction of a group.
 pub(super) fn hosting(group: GroupId, node: NodeId) -> GroupHello {
     let incarnation = Incarnation(node.0 + 100);
     GroupHello { group, cluster_name: "conformance".to_owned(), cluster: None, node, incarnation }
@@ -189,7 +188,7 @@ impl Process {
         }
     }
 
-    /// Adds all nodes of the other process as peers.
+    /// Adds all the other process's nodes as peers.
     pub(super) fn add_peer(&self, other: &Process) {
         self.add_peer_at(other, vec![other.address.clone()]);
     }
@@ -201,7 +200,7 @@ impl Process {
         }
     }
 
-    /// Sends a small frame to a node of [`GROUP`].
+    /// Sends a small frame to a node in [`GROUP`].
     pub(super) fn send(&self, to: NodeId, round: u64) -> Sent {
         self.send_body(to, Body::HeartbeatResponse { round, promise: 0 })
     }
@@ -220,8 +219,8 @@ impl Process {
         round
     }
 
-    /// Waits until the last frames of a node, which have these rounds, have arrived at `other`. Checks that none was
-    /// repeated or reordered, and that a reliable transport has lost none.
+    /// Waits until a node's last frames, which carry these rounds, have arrived at `other`. Checks that none was
+    /// duplicated or reordered, and that a reliable transport lost none.
     pub(super) async fn ends_burst(
         &self,
         factory: &dyn Factory,
@@ -271,7 +270,7 @@ impl Process {
         .await;
     }
 
-    /// Returns the rounds of the small frames from a node.
+    /// Returns the round of each small frame received from a node.
     pub(super) fn rounds_in(&self, group: GroupId, from: NodeId) -> Vec<u64> {
         let state = self.host.state();
         let ours = state.received.iter().filter(|frame| (frame.group, frame.message.from) == (group, from));
@@ -318,14 +317,14 @@ pub(super) fn frame(group: GroupId, from: NodeId, to: NodeId, body: Body) -> Fra
     Frame { group, message: Message { from, to, term: Term(9), body } }
 }
 
-/// Returns a number that increases with each frame of any process. It reveals reordered and repeated frames, even after
-/// restarts.
+/// Returns a counter that increases with every frame in any process. It reveals reordered and duplicated frames, even
+/// across restarts.
 pub(super) fn next_round() -> u64 {
     static ROUND: AtomicU64 = AtomicU64::new(1 << 32);
     ROUND.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Checks that no frame was repeated or reordered. Gaps are allowed, because frames may be dropped.
+/// Checks that no frame was duplicated or reordered. Gaps are allowed, because frames may be dropped.
 pub(super) fn assert_increasing(rounds: &[u64]) {
     for pair in rounds.windows(2) {
         assert!(pair[0] < pair[1], "frame {} arrived after frame {}: it was reordered or repeated", pair[1], pair[0]);

@@ -1,4 +1,4 @@
-//! A proxy between two processes over TCP that splits, delays and cuts connections.
+//! A TCP proxy between two processes that splits, delays and cuts connections.
 
 use std::{
     future::pending,
@@ -22,16 +22,16 @@ use tokio::{
 use super::{Factory, process::Process};
 use crate::{Address, Route};
 
-/// The treatment of the connections.
+/// Faults to inject into the connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
-    /// Maximum bytes that are forwarded at once.
+    /// Maximum bytes forwarded per write.
     pub(super) piece_bytes_max: usize,
     /// Whether to forward nothing while the connections stay open.
     pub(super) is_stalled: bool,
     /// Whether to close all connections, including new ones.
     pub(super) is_cut: bool,
-    /// Number of bytes from the connecting side after which a connection is closed.
+    /// Closes each connection after this many bytes from the dialling side.
     pub(super) bytes_max: usize,
 }
 
@@ -39,7 +39,6 @@ const OPEN: Settings = Settings { piece_bytes_max: 64 << 10, is_stalled: false, 
 
 /// A proxy in front of an address.
 pub(super) struct Proxy {
-    /// Address of the proxy.
     pub(super) address: Address,
     settings: watch::Sender<Settings>,
     counts: Arc<Counts>,
@@ -67,7 +66,7 @@ impl Proxy {
         Some(Proxy { address: to.with_port(bound.port()), settings, counts, task })
     }
 
-    /// Changes the treatment of all connections.
+    /// Changes the settings for all connections.
     pub(super) fn set(&self, change: impl FnOnce(&mut Settings)) {
         self.settings.send_modify(change);
     }
@@ -90,7 +89,7 @@ impl Drop for Proxy {
 }
 
 async fn accept(listener: TcpListener, to: (String, u16), settings: watch::Receiver<Settings>, counts: Arc<Counts>) {
-    // The connections end with the proxy.
+    // Dropping the proxy closes its connections.
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let stream = tokio::select! {

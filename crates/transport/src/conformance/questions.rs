@@ -1,4 +1,4 @@
-//! Questions that belong to no group, as processes ask when they bootstrap or join a cluster.
+//! Questions outside any group, which processes send to bootstrap or join a cluster.
 
 use bytes::Bytes;
 
@@ -10,14 +10,14 @@ use super::{
 };
 use crate::{Address, Refusal, Transport, TransportError};
 
-/// Maximum bytes of a question, and of an answer, according to the trait.
+/// Maximum question or answer size, as specified by the trait.
 const BYTES_MAX: usize = 1 << 20;
 
 async fn ask(from: &dyn Transport, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
     ends("a question has an answer or an error within seconds", from.ask(address, question)).await
 }
 
-/// Returns the number of times that a question may be asked.
+/// Returns how many attempts a question is allowed.
 fn attempts(factory: &dyn Factory) -> u32 {
     if factory.is_reliable() { 1 } else { 20 }
 }

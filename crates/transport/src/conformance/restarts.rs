@@ -29,7 +29,7 @@ fn join(process: &Process, cluster: Option<u64>) {
     process.start_group(GroupHello { cluster: cluster.map(ClusterId), ..hosting(GROUP, process.node) });
 }
 
-/// Restarts the sender's [`GROUP`] as a node does it.
+/// Restarts the sender's [`GROUP`] the way a node does.
 fn restart(a: &Process, cluster: Option<u64>, b: &Process) {
     a.transport.remove_peer(GROUP, b.node);
     join(a, cluster);

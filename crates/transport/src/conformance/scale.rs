@@ -31,7 +31,7 @@ fn send(a: &Process, group: u64, b: &Process) -> Sent {
     a.transport.send(frame(GroupId(group), a.node, b.node, body))
 }
 
-/// Sends `frames` frames in each group, and waits for them. Only an unreliable transport needs further ones.
+/// Sends `frames` frames in each group, and waits for them. Only an unreliable transport needs retransmissions.
 async fn burst(factory: &dyn Factory, a: &Process, b: &Process, groups: RangeInclusive<u64>, frames: usize) {
     b.host.state().received.clear();
     for group in groups.clone().flat_map(|group| std::iter::repeat_n(group, frames)) {
@@ -117,7 +117,7 @@ pub(super) async fn each_group_costs_the_same(factory: &dyn Factory) -> Verdict 
     Verdict::Passed
 }
 
-/// Starts a process with many groups, all of which have a peer in a process that hosts only `shared`.
+/// Starts a process with many groups, each with a peer in a process that hosts only `shared`.
 async fn one_shared_group(factory: &dyn Factory, shared: u64) -> (Process, Process) {
     let groups = (1..=GROUPS).map(|group| hosting(GroupId(group), NodeId(1))).collect();
     let a = Process::hosting(factory, 1, &factory.bind(), groups).await;
@@ -180,7 +180,7 @@ pub(super) async fn questions_share_connections(factory: &dyn Factory) -> Verdic
         let (transport, address) = (a.transport.clone(), address.clone());
         questions.spawn(async move {
             let question = Bytes::from(format!("question {number}"));
-            // A bootstrap also asks until it has an answer.
+            // A bootstrap also retries until it receives an answer.
             loop {
                 match transport.ask(&address, question.clone()).await {
                     Ok(answer) => return assert_eq!(answer, question, "a question got the answer to another one"),
@@ -189,7 +189,7 @@ pub(super) async fn questions_share_connections(factory: &dyn Factory) -> Verdic
             }
         });
     }
-    // The time limit applies to each answer: together they take seconds of CPU time in a debug build.
+    // The timeout applies to each answer, since together they take seconds of CPU time in a debug build.
     while let Some(asked) = ends("another question is answered", questions.join_next()).await {
         if let Err(error) = asked {
             std::panic::resume_unwind(error.into_panic());

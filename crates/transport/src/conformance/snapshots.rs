@@ -1,4 +1,4 @@
-//! A snapshot in pieces continues after a cut connection.
+//! A chunked snapshot transfer resumes after a connection is cut.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{
 
 const SIZE: usize = 1 << 20;
 const PIECE: usize = 32 << 10;
-/// Time without an acknowledgement after which a piece is sent again. Copies sent earlier would only fill the queue.
+/// Retransmission timeout for a chunk. Resending sooner would only fill the queue.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 fn meta(a: &Process) -> SnapshotMeta {
@@ -31,7 +31,7 @@ fn meta(a: &Process) -> SnapshotMeta {
     }
 }
 
-/// Returns the number of consecutive bytes that have arrived from the beginning, and checks each piece.
+/// Verifies each chunk, and returns the length of the contiguous prefix that has arrived.
 fn assembled(receiver: &Process, meta: &SnapshotMeta, whole: &Bytes) -> usize {
     let mut end = 0;
     for frame in &receiver.host.state().received {
@@ -60,7 +60,7 @@ pub(super) async fn a_snapshot_resumes_after_a_cut(factory: &dyn Factory) -> Ver
     let (a, b) = pair(factory).await;
     let Some(line) = Line::between(factory, &a, &b).await else { return Verdict::Skipped };
     let (meta, whole) = (meta(&a), pattern(SIZE));
-    // Offset of the last piece, and the time when it was sent.
+    // The last chunk's offset and send time.
     let last = Mutex::new(None::<(usize, Instant)>);
     let step = || {
         let offset = acknowledged(&a);

@@ -1,4 +1,4 @@
-//! The adapter that gives connections over datagrams to an [`Endpoint`](crate::session::Endpoint).
+//! The adapter that provides datagram-based connections to an [`Endpoint`](crate::session::Endpoint).
 
 use std::{
     io,
@@ -35,7 +35,7 @@ pub(super) struct DatagramAdapter<D> {
 
 struct Open<D> {
     socket: Socket<D>,
-    /// The task that receives datagrams. Dropping the set ends it.
+    /// The task that receives datagrams. Dropping the set aborts it.
     receiving: JoinSet<()>,
 }
 
@@ -60,12 +60,12 @@ impl<D: Datagrams> DatagramAdapter<D> {
         self.open().as_ref().map(|open| open.socket.clone()).ok_or(SessionError::Closed)
     }
 
-    /// Waits until the last frames were sent, and informs the other processes that this one closes. Then drops the
-    /// program's object, which frees its address.
+    /// Flushes the last frames and tells the other processes that this one is closing. Then drops the application's
+    /// socket, which frees its address.
     async fn close(&self) {
         let Some(Open { socket, mut receiving }) = self.open().take() else { return };
         self.questions.close();
-        // A session may send its frames for this long. Questions in flight must not take longer.
+        // A session may flush its frames for this long. Questions in flight must not take longer.
         let limit = self.options.session.shutdown_timeout;
         if timeout(limit, socket.ended()).await.is_err() {
             socket.close();
@@ -81,7 +81,7 @@ async fn connect<D: Datagrams>(
     open: Weak<Mutex<Option<Open<D>>>>,
     address: Address,
 ) -> Result<DatagramConnection, SessionError> {
-    // Holds no socket while it waits: a question must not keep the program's object after a shutdown.
+    // Hold no socket while waiting: a question must not keep the application's socket alive after shutdown.
     let socket = open.upgrade().and_then(|open| Some(open.lock().as_ref()?.socket.clone()));
     let connection = socket.ok_or(SessionError::Closed)?.connect(text(&address).unwrap_or_default())?;
     connection.requested().await?;
@@ -127,7 +127,7 @@ impl<D: Datagrams> Adapter for DatagramAdapter<D> {
             let from = visitor.from.clone();
             server.spawn(from, converse(connection, server.clone(), visitor, self.askers.clone(), self.options));
         }
-        // Other processes reconnect, and must not prevent the end.
+        // Other processes reconnect, and must not hold up the shutdown.
         drop(listener);
         self.close().await;
     }
@@ -142,7 +142,7 @@ impl<D: Datagrams> Adapter for DatagramAdapter<D> {
     }
 }
 
-/// Serves a connection that another process made: answers questions, or receives frames.
+/// Serves an inbound connection: answers questions, or receives frames.
 async fn converse(
     mut connection: DatagramConnection,
     server: Server,
@@ -154,7 +154,7 @@ async fn converse(
     let (host, limit) = (server.host(), options.session.handshake_timeout);
     let Some(question) = within(limit, connection.question()).await? else {
         let session = within(limit, server.introduce(connection, host.clone())).await?;
-        // The number of unfinished handshakes is limited, and this one is finished.
+        // The handshake is complete, so release its permit.
         drop(handshake);
         return session.receive().await;
     };

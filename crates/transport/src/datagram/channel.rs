@@ -1,4 +1,4 @@
-//! The end of a connection that two tasks share: one sends its datagrams, and one reads and writes its streams.
+//! A connection end shared by two tasks: one sends its datagrams, and the other reads and writes its streams.
 
 use std::time::Duration;
 
@@ -16,11 +16,10 @@ use super::{
 };
 use crate::session::SessionError;
 
-/// An end with the address of the other process.
+/// A connection end and its remote address.
 pub(super) struct Channel {
-    /// Address of the other process.
     pub(super) address: String,
-    /// Number of the end in the other process that requested the connection; 0 if this process did.
+    /// ID of the remote end that requested the connection, or 0 if this process did.
     pub(super) requested_by: u64,
     end: Mutex<End>,
     /// Notified when there may be something to send.
@@ -38,15 +37,15 @@ impl Channel {
         self.end.lock()
     }
 
-    /// Takes a datagram of the other process.
+    /// Handles an incoming datagram.
     pub(super) fn handle(&self, now: Duration, datagram: &Datagram<'_>) {
         self.end().handle(now, datagram);
         self.sending.notify_one();
         self.streaming.notify_one();
     }
 
-    /// Sends datagrams until the connection has ended. `start` is the time 0 of the end. A datagram that takes longer
-    /// than `send_timeout` counts as lost.
+    /// Sends datagrams until the connection closes. `start` is the end's time origin. A datagram that takes longer than
+    /// `send_timeout` counts as lost.
     pub(super) async fn send(&self, datagrams: &impl Datagrams, start: Instant, send_timeout: Duration) {
         loop {
             let step = self.end().poll(start.elapsed());
@@ -58,7 +57,7 @@ impl Channel {
                         Err(_) => Some(format!("a datagram was not sent within {send_timeout:?}")),
                     };
                     if error.is_some() {
-                        // The end sends the segment again.
+                        // The segment will be retransmitted.
                         self.end().send_error = error;
                     }
                     self.streaming.notify_one();
@@ -84,7 +83,7 @@ impl Channel {
         }
     }
 
-    /// Writes all bytes. Returns when they are in flight, or wait for their transmission.
+    /// Writes all bytes. Returns once they are in flight or queued for transmission.
     pub(super) async fn write(&self, mut bytes: &[u8]) -> Result<(), SessionError> {
         while !bytes.is_empty() {
             let taken = self.end().write(bytes)?;
@@ -110,7 +109,7 @@ impl Channel {
         }
     }
 
-    /// Waits until everything that was written has arrived, or the connection has ended.
+    /// Waits until everything written has been acknowledged, or the connection has closed.
     pub(super) async fn flushed(&self) {
         loop {
             let is_flushed = self.end().is_flushed();
@@ -121,7 +120,7 @@ impl Channel {
         }
     }
 
-    /// Closes the end, and informs the other process by one more datagram.
+    /// Closes this end, and sends one last datagram to tell the remote process.
     pub(super) fn close(&self) {
         self.end().close();
         self.sending.notify_one();

@@ -1,4 +1,4 @@
-//! Greetings, frames and questions over a connection of datagrams.
+//! Greetings, frames and questions over a datagram connection.
 
 use std::sync::Arc;
 
@@ -11,10 +11,9 @@ use crate::{
     session::{Connection, Greeting, QuestionLine, Received, SessionError},
 };
 
-/// Maximum bytes of a greeting, a question and an answer. A process that is not admitted can make this one hold this
-/// much.
+/// Maximum size of a greeting, question or answer. This bounds the memory that an unadmitted process can use.
 pub(super) const OTHER_BYTES_MAX: usize = 1 << 20;
-/// Capacity above which the buffer for a write is freed, after a large frame.
+/// Capacity above which the write buffer is freed after a large frame.
 const KEEP_BYTES_MAX: usize = 1 << 20;
 
 /// A connection. Dropping it closes it.
@@ -24,7 +23,7 @@ pub(super) struct DatagramConnection {
     packets: PacketDecoder,
     /// The first packet, if it was read before the session began.
     first: Option<(Packet, usize)>,
-    /// Bytes of the next write.
+    /// Buffer for the next write.
     out: Vec<u8>,
     /// Whether the other process has offered to answer further questions, which it does after its first answer.
     is_welcome: bool,
@@ -36,7 +35,6 @@ impl DatagramConnection {
         DatagramConnection { channel, frame_bytes_max, packets, first: None, out: Vec::new(), is_welcome: false }
     }
 
-    /// Returns the address of the other process.
     pub(super) fn address(&self) -> &str {
         &self.channel.address
     }
@@ -46,7 +44,7 @@ impl DatagramConnection {
         self.channel.requested().await
     }
 
-    /// Waits for a question; `None` if something else comes, such as the greeting that begins a session.
+    /// Waits for a question. Returns `None` if something else arrives, such as the greeting that starts a session.
     pub(super) async fn question(&mut self) -> Result<Option<Bytes>, SessionError> {
         match self.next(OTHER_BYTES_MAX).await? {
             (Packet::Question(question), _) => Ok(Some(question)),

@@ -1,4 +1,4 @@
-//! One end of a connection over datagrams, without I/O: it gets the time and the received datagrams, and returns those
+//! One end of a datagram connection, without I/O: it takes the time and incoming datagrams, and returns the datagrams
 //! to send.
 
 use std::{io, time::Duration};
@@ -8,27 +8,26 @@ use bytes::BytesMut;
 use super::{format::Datagram, inbox::Inbox, outbox::Outbox};
 use crate::session::SessionError;
 
-/// Number of probes without any datagram from the other end after which the connection is lost. Probes are counted
-/// instead of the time alone, because a process that was paused has to read the waiting datagrams first.
+/// Number of unanswered probes after which the connection is lost. Counting probes rather than time alone lets a
+/// process that was paused read its queued datagrams first.
 const PROBES: u32 = 4;
-/// Time after which a request for a connection is repeated.
+/// Retry interval for connection requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The next action of an end.
 #[derive(Debug)]
 pub(super) enum Step {
     /// Send a datagram.
     Send(Vec<u8>),
     /// Wait until this time, or until something changes.
     Wait(Duration),
-    /// Nothing: the connection has ended.
+    /// Do nothing: the connection is closed.
     Finished,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Open,
-    /// Closed here. One more datagram informs the other end.
+    /// Closed locally. One last datagram tells the remote end.
     Closing,
     Closed,
     /// The other end does not answer.
@@ -37,30 +36,29 @@ enum State {
 
 /// One end of a connection: a stream in each direction.
 pub(super) struct End {
-    /// Number of this end.
+    /// This end's ID.
     number: u64,
-    /// Number of the other end; 0 until its first datagram arrives.
+    /// The remote end's ID, or 0 until its first datagram arrives.
     other: u64,
     state: State,
     outbox: Outbox,
     inbox: Inbox,
-    /// Maximum bytes of a segment.
     segment_bytes_max: usize,
     /// Whether the other end needs a datagram, even if there is no segment to send.
     is_reply_due: bool,
-    /// Time of the last datagram to the other end.
+    /// Time at which the last datagram was sent.
     sent_at: Duration,
     probe_at: Duration,
     probe_interval: Duration,
     /// Number of probes since the last datagram from the other end.
     unanswered_probes: u32,
-    /// The latest error of the program's own function, since the last datagram from the other end.
+    /// The latest error from the application's send function since a datagram last arrived.
     pub(super) send_error: Option<String>,
 }
 
 impl End {
-    /// Creates an end. `other` is the number of the other end, or 0 to request a connection. The connection is lost if
-    /// the other end sends nothing for `timeout`.
+    /// Creates an end. `other` is the remote end's ID, or 0 to request a connection. The connection is lost if the
+    /// remote end is silent for `timeout`.
     pub(super) fn new(number: u64, other: u64, now: Duration, timeout: Duration, segment_bytes_max: usize) -> End {
         let probe_interval = timeout / PROBES;
         End {
@@ -79,7 +77,7 @@ impl End {
         }
     }
 
-    /// Takes a datagram of the other end.
+    /// Handles an incoming datagram.
     pub(super) fn handle(&mut self, now: Duration, datagram: &Datagram<'_>) {
         if self.other == 0 {
             self.other = datagram.from;
@@ -97,11 +95,10 @@ impl End {
         if !datagram.data.is_empty() {
             self.inbox.insert(datagram.number, datagram.data);
         }
-        // A segment is acknowledged, and so is a repeated request for the connection.
+        // Acknowledge segments and retransmitted connection requests.
         self.is_reply_due |= !datagram.data.is_empty() || datagram.to == 0;
     }
 
-    /// Returns the next action.
     pub(super) fn poll(&mut self, now: Duration) -> Step {
         match self.state {
             State::Open => {}
@@ -149,7 +146,7 @@ impl End {
         Step::Send(datagram.encode())
     }
 
-    /// Returns the result of the request for a connection; `None` if the other end has not answered yet.
+    /// Returns the connection request's result, or `None` if the remote end has not answered yet.
     pub(super) fn requested(&self) -> Option<Result<(), SessionError>> {
         match self.ended() {
             None if self.other == 0 => None,
@@ -158,7 +155,7 @@ impl End {
         }
     }
 
-    /// Takes the bytes for which there is room, and returns their number.
+    /// Buffers as many bytes as fit, and returns how many.
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<usize, SessionError> {
         self.ended().map_or_else(|| Ok(self.outbox.write(bytes)), Err)
     }
@@ -168,9 +165,9 @@ impl End {
         self.outbox.is_empty() || self.state != State::Open
     }
 
-    /// Returns the received bytes, or the reason why none will follow; `None` if there are none at the moment.
+    /// Returns the received bytes, or the reason no more will follow. Returns `None` if nothing is available yet.
     pub(super) fn read(&mut self) -> Option<Result<BytesMut, SessionError>> {
-        // The other end waits for the information that there is room again.
+        // The remote end is waiting for a window update.
         self.is_reply_due |= self.inbox.is_full();
         let bytes = self.inbox.read();
         if bytes.is_empty() { self.ended().map(Err) } else { Some(Ok(bytes)) }
@@ -183,7 +180,7 @@ impl End {
         }
     }
 
-    /// Returns the reason why the connection has ended; `None` if it has not.
+    /// Returns the reason the connection closed, or `None` if it is still open.
     fn ended(&self) -> Option<SessionError> {
         match self.state {
             State::Open => None,

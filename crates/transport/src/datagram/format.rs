@@ -1,33 +1,32 @@
-//! The bytes of a datagram.
+//! The datagram wire format.
 
-/// First byte of each datagram. A later format has another number.
+/// Format version, sent as every datagram's first byte.
 const FORMAT: u8 = 1;
-/// Bytes before the data: two of one byte, and five numbers.
+/// Header size: two single bytes and five integers.
 pub(super) const HEADER_LEN: usize = 2 + 5 * 8;
 
-/// A datagram between the two ends of a connection. Each end has a random number.
+/// A datagram between a connection's two ends, each of which has a random ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Datagram<'a> {
-    /// Number of the receiving end; 0 if it does not exist yet, in a request for a connection.
+    /// The receiver's ID, or 0 in a connection request.
     pub(super) to: u64,
-    /// Number of the sending end.
+    /// The sender's ID.
     pub(super) from: u64,
     /// Whether the sending end is closed.
     pub(super) is_closed: bool,
-    /// Whether the sending end has no room for new segments.
+    /// Whether the sender's receive window is full.
     pub(super) is_full: bool,
-    /// Number of the first segment that the sending end has not received.
+    /// Cumulative acknowledgement: the first segment that the sender has not received.
     pub(super) missing: u64,
-    /// The segments after the missing one that the sending end has received: bit 0 stands for the first of them.
+    /// Selective acknowledgement: one bit per segment after `missing`, starting at bit 0.
     pub(super) received: u64,
-    /// Number of the segment in `data`.
+    /// Sequence number of the segment in `data`.
     pub(super) number: u64,
-    /// A segment of the stream; empty if there is none to send.
+    /// A stream segment, or empty if there is nothing to send.
     pub(super) data: &'a [u8],
 }
 
 impl<'a> Datagram<'a> {
-    /// Encodes the datagram.
     pub(super) fn encode(&self) -> Vec<u8> {
         let flags = u8::from(self.is_closed) | (u8::from(self.is_full) << 1);
         let mut out = Vec::with_capacity(HEADER_LEN + self.data.len());
@@ -39,7 +38,7 @@ impl<'a> Datagram<'a> {
         out
     }
 
-    /// Decodes a datagram; `None` if the bytes are something else.
+    /// Decodes a datagram, or returns `None` if the bytes are not a valid datagram.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<Datagram<'a>> {
         let (&[format, flags], mut rest) = bytes.split_first_chunk::<2>()?;
         let mut numbers = [0; 5];

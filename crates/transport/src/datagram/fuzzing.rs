@@ -1,4 +1,4 @@
-//! Body of a fuzz target; not part of the interface.
+//! Fuzz target body. Not part of the public API.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use super::{
 use crate::codec::{Packet, PacketDecoder, encode_packet};
 
 const PACKET_BYTES_MAX: usize = 1 << 16;
-/// Numbers of the tested end, and of the one that sends the input.
+/// IDs for the end under test and the end that sends the input.
 const NEAR: u64 = 1;
 const FAR: u64 = 2;
 
-/// Checks that an end of a connection takes any datagrams, and that the packets in them decode or are rejected. Each
-/// datagram follows its length in two bytes.
+/// Checks that a connection end handles arbitrary datagrams, and that their packets either decode or are rejected. Each
+/// datagram has a two-byte length prefix.
 pub fn datagrams(data: &[u8]) {
     let mut end = End::new(NEAR, FAR, Duration::ZERO, Duration::from_secs(3600), 50);
     // The input may acknowledge these bytes.
@@ -43,7 +43,7 @@ pub fn datagrams(data: &[u8]) {
     }
 }
 
-/// Encodes packets as input for [`datagrams`], with one datagram for each segment of this many bytes.
+/// Encodes packets as input for [`datagrams`], with one datagram per `segment_len` bytes.
 pub fn datagrams_of(packets: &[Packet], segment_len: usize) -> Vec<Vec<u8>> {
     let mut stream = Vec::new();
     let encoded = packets.iter().try_for_each(|packet| encode_packet(packet, PACKET_BYTES_MAX, &mut stream).map(drop));

@@ -1,4 +1,4 @@
-//! The receiving half of a connection: restores the stream from segments in any order.
+//! A connection's receiving half, which reassembles the stream from segments that arrive in any order.
 
 use std::{collections::BTreeMap, mem};
 
@@ -6,29 +6,29 @@ use bytes::BytesMut;
 
 use super::outbox::IN_FLIGHT_MAX;
 
-/// Unread bytes above which the other end sends no new segments.
+/// Receive window: above this many unread bytes, the remote end stops sending new segments.
 const FULL_BYTES: usize = 256 << 10;
-/// Bytes above which segments are dropped. The other end may have sent some before it learned that there is no room.
+/// Bytes above which segments are dropped. The remote end may have sent some before it learned that the window is full.
 const BYTES_MAX: usize = 2 * FULL_BYTES;
 
 /// The stream that one end receives.
 #[derive(Default)]
 pub(super) struct Inbox {
-    /// The stream up to the missing segment, without the bytes that were read.
+    /// Unread bytes, up to the first missing segment.
     unread: BytesMut,
     /// Number of the first missing segment.
     missing: u64,
-    /// Segments that arrived before an earlier one.
+    /// Segments that arrived out of order.
     early: BTreeMap<u64, Vec<u8>>,
 }
 
 impl Inbox {
-    /// Takes a segment. Drops it if it is repeated or there is no room: the other end sends it again.
+    /// Inserts a segment. Duplicates are dropped, as are segments that do not fit, which the remote end retransmits.
     pub(super) fn insert(&mut self, number: u64, data: &[u8]) {
         let ahead = number.checked_sub(self.missing).filter(|ahead| *ahead < IN_FLIGHT_MAX as u64);
         let early_bytes: usize = self.early.values().map(Vec::len).sum();
         match ahead {
-            // Early segments must not take the room of the missing one, without which they cannot be read.
+            // Out-of-order segments must not crowd out the missing segment, without which they cannot be read.
             Some(0) if self.unread.len() < BYTES_MAX => {
                 self.unread.extend_from_slice(data);
                 self.missing += 1;
@@ -44,7 +44,7 @@ impl Inbox {
         }
     }
 
-    /// Returns the unread bytes, and frees their room.
+    /// Takes the unread bytes, which reopens the window.
     pub(super) fn read(&mut self) -> BytesMut {
         mem::take(&mut self.unread)
     }
@@ -54,7 +54,7 @@ impl Inbox {
         self.unread.len() >= FULL_BYTES
     }
 
-    /// Returns the number of the first missing segment, and a bit for each later one that has arrived.
+    /// Returns the first missing segment's number, and a bitmap of the later segments that have arrived.
     pub(super) fn received(&self) -> (u64, u64) {
         let bits = self.early.keys().fold(0_u64, |bits, number| bits | (1_u64 << (number - self.missing - 1)));
         (self.missing, bits)

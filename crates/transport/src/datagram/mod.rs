@@ -28,9 +28,8 @@
 //!
 //! # Wire format
 //!
-//! A process opens a connection to each process that it has frames for.
-//! Each end of a connection has a random ID, and each direction carries a stream of [packets](crate::codec).
-//! The stream is split into numbered segments.
+//! A process opens a connection to each process that it has frames for. Each connection end has a random ID, and each
+//! direction carries a stream of [packets](crate::codec). The stream is split into numbered segments.
 //!
 //! | Bytes | Field |
 //! |---|---|
@@ -108,8 +107,7 @@ pub struct DatagramOptions {
 
 impl Default for DatagramOptions {
     fn default() -> DatagramOptions {
-        // A large frame can take this long over a distant network that loses datagrams. A process that does not answer
-        // is unreachable earlier.
+        // A large frame can take this long over a distant, lossy network. An unresponsive process is detected sooner.
         let write_timeout = Duration::from_secs(50);
         let session = SessionOptions { write_timeout, ..SessionOptions::default() };
         DatagramOptions { datagram_bytes_max: 1200, timeout: Duration::from_secs(3), session }
@@ -117,7 +115,6 @@ impl Default for DatagramOptions {
 }
 
 impl DatagramOptions {
-    /// Returns the maximum bytes of a segment.
     fn segment_bytes_max(&self) -> usize {
         self.datagram_bytes_max.max(100) - format::HEADER_LEN
     }

@@ -1,31 +1,30 @@
-//! The sending half of a connection: splits a stream into segments, and sends lost ones again.
+//! A connection's sending half, which splits the stream into segments and retransmits lost segments.
 
 use std::{collections::VecDeque, mem, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 
-/// Maximum number of segments in flight. Linux has room for so many datagrams of the default size in the receive buffer
-/// of a UDP socket.
+/// Maximum number of segments in flight. This many default-sized datagrams fit in a UDP socket's receive buffer on
+/// Linux.
 pub(super) const IN_FLIGHT_MAX: usize = 64;
-/// Segments in flight at the beginning, as for TCP (RFC 6928).
+/// Initial congestion window in segments, as in TCP (RFC 6928).
 const WINDOW_FIRST: f64 = 10.0;
 const WINDOW_MIN: f64 = 4.0;
-/// Maximum bytes that wait for their first transmission.
+/// Maximum bytes queued for their first transmission.
 const WAITING_BYTES_MAX: usize = 256 << 10;
-/// Time without an acknowledgement after which a segment counts as lost, before a round trip was measured.
+/// Initial retransmission timeout, used until a round trip has been measured.
 const TIMEOUT_FIRST: Duration = Duration::from_millis(200);
-/// Minimum time between the mean round trip and the timeout. Smaller variations are no losses.
+/// Minimum margin between the mean round-trip time and the timeout. Smaller jitter does not count as loss.
 const MARGIN_MIN: Duration = Duration::from_millis(50);
 const TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 /// The stream that one end sends.
 pub(super) struct Outbox {
-    /// Whether the other end has no room for new segments.
+    /// Whether the remote receive window is full.
     pub(super) is_paused: bool,
-    /// Bytes that were never sent.
+    /// Bytes not sent yet.
     waiting: BytesMut,
-    /// Sent segments, beginning with the first one that is not acknowledged. `None` is a segment that arrived before an
-    /// earlier one.
+    /// Sent segments, starting with the first unacknowledged segment. `None` marks a selectively acknowledged segment.
     in_flight: VecDeque<Option<Sent>>,
     /// Number of the first segment in `in_flight`.
     first: u64,
@@ -33,16 +32,16 @@ pub(super) struct Outbox {
     transmissions: u64,
     /// The latest transmission that has certainly arrived.
     arrived: u64,
-    /// Segments that may be in flight. Grows until segments are lost, so that the stream adapts to the network.
+    /// Congestion window in segments. It grows until segments are lost, so that the stream adapts to the network.
     window: f64,
-    /// The window doubles in each round trip below this size, and grows by one segment above it.
+    /// Slow start threshold: below it, the window doubles every round trip, and above it, it grows by one segment.
     threshold: f64,
     /// The latest transmission when the window last shrank. Losses before it do not shrink the window again.
     shrunk_at: u64,
-    /// Mean and mean deviation of the time until an acknowledgement.
+    /// Smoothed round-trip time and its mean deviation.
     round_trip: Option<(Duration, Duration)>,
-    /// Number of timeouts since the last measured round trip. Each doubles the next timeout: no round trip that is
-    /// longer than the timeout can be measured.
+    /// Number of timeouts since the last round-trip sample. Each doubles the next timeout, since a round trip longer
+    /// than the timeout cannot be measured.
     doublings: u32,
 }
 
@@ -72,7 +71,7 @@ impl Outbox {
         }
     }
 
-    /// Takes the bytes for which there is room, and returns their number.
+    /// Buffers as many bytes as fit, and returns how many.
     pub(super) fn write(&mut self, bytes: &[u8]) -> usize {
         let taken = bytes.len().min(WAITING_BYTES_MAX.saturating_sub(self.waiting.len()));
         self.waiting.extend_from_slice(&bytes[..taken]);
@@ -84,7 +83,7 @@ impl Outbox {
         self.waiting.is_empty() && self.in_flight.is_empty()
     }
 
-    /// Returns the next segment to send, with its number: a lost one, or a new one of at most `bytes_max`.
+    /// Returns the next segment to send and its number: a retransmission, or a new segment of at most `bytes_max`.
     pub(super) fn next(&mut self, now: Duration, bytes_max: usize) -> Option<(u64, Bytes)> {
         let window = self.window as usize;
         let is_lost = |sent: &Option<Sent>| sent.as_ref().is_some_and(|sent| self.lost_at(sent) <= now);
@@ -120,8 +119,8 @@ impl Outbox {
         Some((self.first + at as u64, data))
     }
 
-    /// Takes an acknowledgement: the other end has received all segments before `missing`, and those after it whose
-    /// bits are set in `received`.
+    /// Handles an acknowledgement for all segments before `missing`, and for the later segments whose bits are set in
+    /// `received`.
     pub(super) fn acknowledge(&mut self, now: Duration, missing: u64, received: u64) {
         if missing > self.first + self.in_flight.len() as u64 {
             // No correct process acknowledges a segment that was never sent.
@@ -147,7 +146,7 @@ impl Outbox {
     fn confirm(&mut self, now: Duration, sent: &Sent) {
         let step = if self.window < self.threshold { 1.0 } else { 1.0 / self.window };
         self.window = (self.window + step).min(IN_FLIGHT_MAX as f64);
-        // After several attempts, it is unknown which of them has arrived.
+        // After a retransmission, it is unknown which copy was acknowledged.
         if sent.attempts == 1 {
             self.arrived = self.arrived.max(sent.transmission);
             self.doublings = 0;
@@ -159,13 +158,13 @@ impl Outbox {
         }
     }
 
-    /// Returns the time without an acknowledgement after which a segment counts as lost (RFC 6298).
+    /// Returns the retransmission timeout (RFC 6298).
     fn timeout(&self) -> Duration {
         let measured = self.round_trip.map(|(mean, deviation)| mean + (deviation * 4).max(MARGIN_MIN));
         (measured.unwrap_or(TIMEOUT_FIRST) * (1_u32 << self.doublings.min(5))).min(TIMEOUT_MAX)
     }
 
-    /// Returns the time at which a segment counts as lost. That is earlier if a later one has arrived, but not at once:
+    /// Returns when a segment counts as lost. That is sooner if a later segment has arrived, but not immediately, since
     /// the network may have reordered them.
     fn lost_at(&self, sent: &Sent) -> Duration {
         let overtaken = self.round_trip.filter(|_| sent.transmission < self.arrived);

@@ -1,4 +1,4 @@
-//! The connections of one process, which share its two functions for datagrams.
+//! Multiplexes a process's connections over the application's two datagram functions.
 
 use std::{
     collections::HashMap,
@@ -16,12 +16,12 @@ use tokio::{
 use super::{DatagramOptions, Datagrams, channel::Channel, connection::DatagramConnection, end::End, format::Datagram};
 use crate::{LogLimit, links::LOG_INTERVAL};
 
-/// Maximum number of connections, so that datagrams of unknown processes do not fill the memory.
+/// Maximum number of connections, so that datagrams from unknown processes cannot exhaust memory.
 const CHANNELS_MAX: usize = 4096;
-/// Maximum number of connections that wait to be accepted.
+/// Accept queue length.
 const ACCEPTED_MAX: usize = 64;
 
-/// The program's functions, and all connections over them. Clones share both.
+/// The application's functions, and all connections over them. Clones share both.
 pub(super) struct Socket<D> {
     datagrams: Arc<D>,
     shared: Arc<Shared>,
@@ -29,13 +29,13 @@ pub(super) struct Socket<D> {
 
 struct Shared {
     options: DatagramOptions,
-    /// Time 0 of all ends.
+    /// Time origin for all connection ends.
     start: Instant,
-    /// The ends in this process, by their numbers.
+    /// Local connection ends, by ID.
     channels: Mutex<HashMap<u64, Arc<Channel>>>,
-    /// Receives the connections that other processes make. Not set before this process listens.
+    /// The accept queue. Not set until this process listens.
     accepted: OnceLock<mpsc::Sender<DatagramConnection>>,
-    /// Notified when a connection has ended.
+    /// Notified when a connection has closed.
     ended: Notify,
     log: LogLimit,
 }
@@ -51,7 +51,7 @@ impl Shared {
         self.channels.lock()
     }
 
-    /// Returns the receiver of a datagram. A repeated request belongs to the connection that the first one has made.
+    /// Routes a datagram to its connection. A retransmitted request belongs to the connection that the original opened.
     fn receiver(&self, datagram: &Datagram<'_>) -> Option<Arc<Channel>> {
         let channels = self.channels();
         match datagram.to {
@@ -74,8 +74,7 @@ impl<D: Datagrams> Socket<D> {
         Socket { datagrams: Arc::new(datagrams), shared: Arc::new(shared) }
     }
 
-    /// Listens at an address. Returns the address at which other processes reach this one, and the connections that
-    /// they make.
+    /// Listens on an address. Returns the address that other processes should use, and the accept queue.
     pub(super) async fn listen(&self, address: &str) -> io::Result<(String, mpsc::Receiver<DatagramConnection>)> {
         let bound = self.datagrams.listen(address).await?;
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
@@ -92,7 +91,7 @@ impl<D: Datagrams> Socket<D> {
 
     /// Receives datagrams until the task is aborted.
     pub(super) async fn receive(self) {
-        /// Pause after an error, which may last.
+        /// Backoff after an error, which may persist.
         const PAUSE: Duration = Duration::from_millis(100);
         loop {
             match self.datagrams.receive().await {
@@ -119,12 +118,13 @@ impl<D: Datagrams> Socket<D> {
             Some(channel) => channel.handle(self.shared.start.elapsed(), &datagram),
             None if datagram.is_closed || is_full() => {}
             None if datagram.to == 0 => self.accept(from, datagram.from),
-            // The end was closed, or this process has restarted. An end that is closed at once informs the other one.
+            // This end was closed, or the process has restarted. Opening an end and closing it immediately tells the
+            // remote end.
             None => drop(self.open(from, datagram.to, datagram.from)),
         }
     }
 
-    /// Accepts a connection of another process. Without room, that process repeats its request.
+    /// Accepts an inbound connection. If there is no room, the remote process retries.
     fn accept(&self, from: String, requested_by: u64) {
         let Some(Ok(place)) = self.shared.accepted.get().map(mpsc::Sender::try_reserve) else { return };
         if let Ok(number) = random() {
@@ -132,7 +132,7 @@ impl<D: Datagrams> Socket<D> {
         }
     }
 
-    /// Opens an end with this number. `other` is the number of the end at `address`, or 0 to request a connection.
+    /// Opens an end with the ID `number`. `other` is the remote end's ID, or 0 to request a connection.
     fn open(&self, address: String, number: u64, other: u64) -> DatagramConnection {
         let DatagramOptions { timeout, session, .. } = self.shared.options;
         let (now, segment_bytes_max) = (self.shared.start.elapsed(), self.shared.options.segment_bytes_max());
@@ -142,7 +142,7 @@ impl<D: Datagrams> Socket<D> {
         let (Socket { datagrams, shared }, sending) = (self.clone(), channel.clone());
         tokio::spawn(async move {
             sending.send(&*datagrams, shared.start, timeout).await;
-            // The program's object is free as soon as no connection is left.
+            // The application's socket is released once no connection is left.
             drop(datagrams);
             shared.channels().remove(&number);
             shared.ended.notify_one();
@@ -150,7 +150,7 @@ impl<D: Datagrams> Socket<D> {
         DatagramConnection::new(channel, session.queue.frame_bytes_max)
     }
 
-    /// Waits until all connections have ended.
+    /// Waits until all connections have closed.
     pub(super) async fn ended(&self) {
         loop {
             let is_ended = self.shared.channels().is_empty();
@@ -161,15 +161,13 @@ impl<D: Datagrams> Socket<D> {
         }
     }
 
-    /// Closes all connections.
     pub(super) fn close(&self) {
         let channels: Vec<Arc<Channel>> = self.shared.channels().values().cloned().collect();
         channels.iter().for_each(|channel| channel.close());
     }
 }
 
-/// Returns a random number for an end. It also proves that a datagram does not come from a third process, and 0 has
-/// another meaning.
+/// Returns a random ID for an end, which also keeps third parties from forging datagrams. 0 is reserved.
 fn random() -> io::Result<u64> {
     getrandom::u64().map(|number| number.max(1)).map_err(|error| io::Error::other(error.to_string()))
 }

@@ -24,12 +24,12 @@ use crate::{
     session::SessionOptions,
 };
 
-/// Two ends, and a network with virtual time that loses, repeats and reorders their datagrams.
+/// Two ends, and a network with virtual time that loses, duplicates and reorders their datagrams.
 struct Simulation {
     ends: [End; 2],
     now: Duration,
     rng: Rng,
-    /// Datagrams with their receivers, by the time of their arrival.
+    /// Datagrams and their receivers, by arrival time.
     in_flight: BTreeMap<(Duration, u64), (usize, Vec<u8>)>,
     sent: u64,
 }
@@ -42,7 +42,7 @@ impl Simulation {
         Simulation { ends: [end(1, 0), end(2, 1)], now: Duration::ZERO, rng: Rng::new(seed), in_flight, sent }
     }
 
-    /// Sends what is due, and continues to the time of the next event.
+    /// Sends what is due, and advances to the next event.
     fn step(&mut self) {
         let mut next = Duration::MAX;
         for from in 0..2 {
@@ -122,7 +122,7 @@ fn end_without_answers_is_lost() {
     assert!(sent < 10, "{sent} datagrams to a process that does not answer");
 }
 
-/// Limits for the suite, which exceeds some of them and waits for others.
+/// Creates a transport with limits that the suite can exceed or wait out.
 fn transport(datagrams: impl Datagrams) -> Arc<dyn Transport> {
     let (backoff_max, handshake_timeout) = (Duration::from_millis(5), Duration::from_secs(15));
     let mut session = SessionOptions { backoff_max, handshake_timeout, ..SessionOptions::default() };
@@ -133,7 +133,7 @@ fn transport(datagrams: impl Datagrams) -> Arc<dyn Transport> {
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// A network in memory that loses, repeats and reorders datagrams.
+/// An in-memory network that loses, duplicates and reorders datagrams.
 #[derive(Clone)]
 struct Network(Arc<Mutex<State>>);
 
@@ -142,9 +142,9 @@ struct State {
     sockets: HashMap<String, mpsc::UnboundedSender<(String, Vec<u8>)>>,
     /// Number of sockets so far, for their addresses.
     count: u64,
-    /// Pairs of addresses without a connection, in both orders.
+    /// Disconnected address pairs, stored in both orders.
     cut: HashSet<(String, String)>,
-    /// Sender, receiver and content of a datagram that arrives after the next one.
+    /// A datagram held back until after the next one: sender, receiver and content.
     late: Option<(String, String, Vec<u8>)>,
 }
 
@@ -198,7 +198,7 @@ impl Datagrams for Socket {
         received.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Listens at an address, or at a new one instead of "any".
+    /// Listens on an address, or allocates a new address for "any".
     async fn listen(&self, address: &str) -> io::Result<String> {
         let mut state = self.network.state();
         state.count += 1;

@@ -1,4 +1,4 @@
-//! Waits between attempts to connect.
+//! Reconnect backoff.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl Backoff {
     pub fn next_wait(&mut self) -> Duration {
         let whole = self.next.min(self.max);
         self.next = (whole * 2).min(self.max);
-        // Without a random number, the wait is valid and only less spread.
+        // Without a random number, the delay is still valid and only lacks jitter.
         let draw = getrandom::u32().unwrap_or_default();
         whole / 2 + (whole / 2).mul_f64(f64::from(draw) / f64::from(u32::MAX))
     }

@@ -1,4 +1,4 @@
-//! Ends the tasks of a transport.
+//! Shutdown signalling for a transport's tasks.
 
 use tokio::sync::{mpsc, watch};
 

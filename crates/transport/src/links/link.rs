@@ -1,4 +1,4 @@
-//! The queue of frames for one remote process.
+//! The send queue for one remote process.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,9 +53,9 @@ pub struct Counters {
     frames_dropped: AtomicU64,
     bytes_sent: AtomicU64,
     bytes_received: AtomicU64,
-    /// Number of the latest connection that delivered a frame of the node.
+    /// The latest connection that delivered a frame from the node.
     connection: AtomicU64,
-    /// Bytes of the node's frames in each lane of the send queue.
+    /// Bytes queued for the node in each lane.
     pub(super) small_bytes: AtomicUsize,
     pub(super) backlog_bytes: AtomicUsize,
 }
@@ -94,12 +94,12 @@ impl Counters {
         self.bytes_received.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns the number of the latest connection that delivered a frame of the node; 0 before the first one.
+    /// Returns the latest connection that delivered a frame from the node, or 0 if there has been none.
     pub(super) fn connection(&self) -> u64 {
         self.connection.load(Ordering::Relaxed)
     }
 
-    /// Sets the connection that delivers the node's frames from now on, unless a later one does already.
+    /// Switches the node's frames to this connection, unless a newer connection already delivers them.
     pub(super) fn set_connection(&self, connection: u64) {
         self.connection.fetch_max(connection, Ordering::Relaxed);
     }
@@ -110,12 +110,11 @@ impl Counters {
     }
 }
 
-/// State of a link's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Frames are queued: there is a connection, or the next frame causes an attempt to connect.
+    /// Frames are queued: there is a connection, or the next frame triggers a connection attempt.
     Ready,
-    /// Frames are dropped: the last attempt failed, and the next one has to wait.
+    /// Frames are dropped: the last attempt failed, and the link is backing off.
     Down,
     /// Frames are dropped: no peer uses the link any more.
     Closed,
@@ -141,14 +140,14 @@ pub struct Link {
     heard: Notify,
     /// Whether the process accepts a second connection for urgent frames.
     accepts_urgent: AtomicBool,
-    /// Whether an urgent frame has taken that connection since the last check.
+    /// Whether an urgent frame has used that connection since the last check.
     is_bypassed: AtomicBool,
 }
 
 #[derive(Debug)]
 struct Queue {
     phase: Phase,
-    /// Whether to connect although no frame waits.
+    /// Whether to connect even though no frame is queued.
     is_greeting: bool,
     frames: Lanes,
     /// Members that were greeted, or whose frames were dropped for lack of a connection.
@@ -158,7 +157,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct Members {
     all: BTreeMap<(GroupId, NodeId), Arc<Member>>,
-    /// Members that were added or greeted, and are to be introduced even without a frame.
+    /// Members that were added or greeted, and must be introduced even without a frame.
     new: BTreeSet<(GroupId, NodeId)>,
 }
 
@@ -216,7 +215,7 @@ impl Link {
         self.changed.notify_one();
     }
 
-    /// Like [`Link::greet`], and also has a member introduced on the connection.
+    /// Like [`Link::greet`], but also introduces a member on the connection.
     pub(super) fn greet_member(&self, group: GroupId, id: NodeId) {
         self.queue.lock().tried.insert((group, id));
         self.members.lock().new.insert((group, id));
@@ -283,14 +282,14 @@ impl Link {
         self.accepts_urgent.store(accepts, Ordering::Relaxed);
     }
 
-    /// Returns whether an urgent frame may take a second connection, and records that it does.
+    /// Returns whether an urgent frame may use a second connection, and records that it does.
     pub(super) fn bypass(&self) -> bool {
         let accepts = self.accepts_urgent.load(Ordering::Relaxed);
         self.is_bypassed.store(accepts, Ordering::Relaxed);
         accepts
     }
 
-    /// Returns whether an urgent frame has taken the second connection since the last call.
+    /// Returns whether an urgent frame has used the second connection since the last call.
     pub(crate) fn take_bypassed(&self) -> bool {
         self.is_bypassed.swap(false, Ordering::Relaxed)
     }
@@ -329,7 +328,7 @@ impl Link {
         self.members.lock().all.values().cloned().collect()
     }
 
-    /// Returns whether this very member belongs to the link, rather than a later one for the same node.
+    /// Returns whether the link holds this exact member, rather than a later member for the same node.
     pub(crate) fn contains(&self, member: &Arc<Member>) -> bool {
         self.members.lock().all.get(&(member.group, member.id)).is_some_and(|current| Arc::ptr_eq(current, member))
     }
@@ -364,14 +363,14 @@ impl Link {
     }
 }
 
-/// Estimates the bytes of an encoded message without encoding it. The result is never far too low.
+/// Estimates a message's encoded size without encoding it. The estimate is never far too low.
 fn frame_size(message: &Message) -> usize {
-    /// Bytes of the names, numbers and headers of any message.
+    /// Fixed overhead per message: names, numbers and headers.
     const FIXED: usize = 128;
-    /// Bytes of the length or the outcome before each item of a list.
+    /// Overhead per list item, for its length or outcome.
     const ITEM: usize = 16;
-    /// Bytes that a node's record rarely exceeds. A message with a membership is far below the limits, so this is exact
-    /// enough.
+    /// Size that a node record rarely exceeds. Messages that carry a membership are far below the limits, so this is
+    /// accurate enough.
     const NODE: usize = 256;
     FIXED
         + match &message.body {

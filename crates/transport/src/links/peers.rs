@@ -1,4 +1,4 @@
-//! The peers of a transport, and the link to each.
+//! A transport's peers, and the link to each.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -23,7 +23,7 @@ pub struct Peers {
 #[derive(Debug, Default)]
 struct Registry {
     nodes: HashMap<(GroupId, NodeId), Entry>,
-    /// One link for each remote process, by the addresses of the process.
+    /// One link per remote process, keyed by its addresses.
     links: HashMap<Vec<Address>, Arc<Link>>,
     is_closed: bool,
 }
@@ -100,15 +100,15 @@ impl Peers {
         sent
     }
 
-    /// Returns whether a peer is connected, and its process accepts a second connection. If so, this one stays open
-    /// although it may be idle.
+    /// Returns whether a peer is connected and its process accepts a second connection. If so, the main connection
+    /// stays open even if it is idle.
     pub(crate) fn allows_bypass(&self, group: GroupId, id: NodeId) -> bool {
         let registry = self.registry.read();
         let connected = registry.nodes.get(&(group, id)).filter(|entry| entry.member.counters.is_connected());
         connected.and_then(|entry| entry.link.as_ref()).is_some_and(|link| link.bypass())
     }
 
-    /// Queues a small frame if its receiver is connected, and otherwise starts to connect. Returns the frame unless it
+    /// Queues a small frame if its receiver is connected, and otherwise starts connecting. Returns the frame unless it
     /// was queued.
     pub(crate) fn send_if_connected(&self, frame: Frame) -> Option<Frame> {
         let (registry, (group, id)) = (self.registry.read(), (frame.group, frame.message.to));
@@ -136,7 +136,7 @@ impl Peers {
     /// connection's task may still hold some.
     pub fn deliver(&self, connection: u64, mut frames: Vec<(Frame, usize)>, host: &dyn Host) {
         if self.is_later(connection, &frames) {
-            // Waits until earlier connections have passed on the frames that they selected below.
+            // Wait until older connections have delivered the frames that they selected below.
             let _exclusive = self.delivering.write();
             let registry = self.registry.read();
             let senders = frames.iter().filter_map(|(frame, _)| registry.sender(frame));
@@ -156,7 +156,7 @@ impl Peers {
         }
     }
 
-    /// Returns whether a sender of the frames has used only earlier connections so far.
+    /// Returns whether any frame's sender has only used older connections so far.
     fn is_later(&self, connection: u64, frames: &[(Frame, usize)]) -> bool {
         let registry = self.registry.read();
         let mut senders = frames.iter().filter_map(|(frame, _)| registry.sender(frame));
@@ -179,12 +179,11 @@ impl Peers {
 }
 
 impl Registry {
-    /// Returns the counters of a frame's sender.
     fn sender(&self, frame: &Frame) -> Option<&Counters> {
         self.nodes.get(&(frame.group, frame.message.from)).map(|entry| &*entry.member.counters)
     }
 
-    /// Returns the link to the process at `addresses`, and again if it is new.
+    /// Returns the link to the process at `addresses`. The second value is the same link if it was just created.
     fn link(&mut self, addresses: Vec<Address>, limits: LinkLimits) -> (Option<Arc<Link>>, Option<Arc<Link>>) {
         if addresses.is_empty() {
             return (None, None);
@@ -215,7 +214,7 @@ mod tests {
     use super::*;
     use crate::{GroupHello, PROTOCOL_VERSION, Refusal};
 
-    /// Records the terms of received frames.
+    /// Records each received frame's term.
     #[derive(Default)]
     struct RecordingHost(Mutex<Vec<u64>>);
 

@@ -24,7 +24,7 @@ pub enum Spoken {
 impl Spoken {
     /// Detects the protocol from a connection's `first` bytes. Returns `None` if it is unknown or `first` is too short.
     pub fn of(first: &[u8]) -> Option<Spoken> {
-        /// Bytes of the HTTP/2 preface that no other protocol begins with.
+        /// Length of the HTTP/2 preface prefix that no other protocol starts with.
         const PREFACE_LEN: usize = 4;
         let is_settings = matches!(first, [0, 0, _, 4, ..]);
         if first.starts_with(&MESSAGEPACK_MAGIC) {

@@ -1,4 +1,4 @@
-//! The frames that wait for one remote process.
+//! The frames queued for one remote process.
 
 use std::{
     collections::VecDeque,
@@ -11,9 +11,9 @@ use crate::{
     links::{LinkLimits, Member},
 };
 
-/// Most bytes of one peer in the first lane.
+/// Maximum bytes per peer in the first lane.
 const SHARE_BYTES: usize = 16 << 10;
-/// Number of frames for which an empty lane keeps memory.
+/// Capacity that an empty lane retains, in frames.
 const KEPT_FRAMES: usize = 1024;
 
 /// A queued frame.
@@ -36,8 +36,8 @@ impl Queued {
 /// A queue with two lanes, each with its own limits, so that one group's backlog neither delays nor crowds out the
 /// small frames of other groups.
 ///
-/// A peer's frames use the first lane until they exceed its share, and then the second one until none of them is left
-/// there. Its frames in the first lane are therefore always its older ones.
+/// A peer's frames use the first lane until they exceed its share, and then the second lane until its backlog there has
+/// drained. Its frames in the first lane are therefore always the older frames.
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     small: Lane,

@@ -75,7 +75,7 @@ pub async fn bind_tcp(address: &Address, (host, port): (&str, u16)) -> io::Resul
     Ok((listener, bound))
 }
 
-/// Listening sockets for all of a host's IP addresses, on the same port.
+/// Listening sockets on the same port, one for each IP address that a host resolves to.
 #[derive(Debug)]
 pub struct TcpListeners(Vec<TcpListener>);
 
@@ -149,7 +149,7 @@ where
     if listeners.is_empty() { Err(error) } else { Ok((TcpListeners(listeners), address.with_port(port))) }
 }
 
-/// Resolves the name of this process's own host, as often as necessary.
+/// Resolves this process's own host name, retrying until it succeeds.
 async fn resolve_own_name<F>(host: &str, resolve: impl Fn() -> F) -> Vec<SocketAddr>
 where
     F: Future<Output = io::Result<Vec<SocketAddr>>>,
@@ -169,8 +169,8 @@ where
     }
 }
 
-/// Replaces the IPv4 addresses of a name by all of this machine if the name has Debian's address for a machine's own
-/// name.
+/// Replaces a name's IPv4 addresses with the wildcard address if it resolves to 127.0.1.1, Debian's address for the
+/// local host name.
 fn reachable_addresses(mut resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
     const DEBIAN: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
     if resolved.iter().any(|socket| socket.ip() == DEBIAN) {
@@ -186,8 +186,8 @@ fn reachable_addresses(mut resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
 /// Fails if a socket option cannot be set.
 pub fn prepare_tcp(stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    // Without this timeout, the pauses between retransmissions grow during a partition, and the connection stays
-    // blocked for minutes after it.
+    // Without this timeout, the retransmission backoff grows during a partition, and the connection stays blocked for
+    // minutes after it heals.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(write_timeout))?;
     #[cfg(not(any(target_os = "linux", target_os = "android")))]

@@ -8,22 +8,22 @@ use coracle_core::GroupId;
 use super::Greeting;
 use crate::{GroupHello, Hello, Host, Introduction};
 
-/// Most groups in one announcement.
+/// Maximum number of groups per announcement.
 pub(super) const GROUPS_MAX: usize = 512;
 
-/// The feature bit of a process that announces groups separately. The two bits above it hold the topic.
+/// Feature bit set by a process that announces groups separately. The two bits above it hold the topic.
 const SEPARATE: u64 = 1 << 32;
 const TOPIC_SHIFT: u32 = 33;
 
 /// The meaning of the groups in a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
-    /// All groups of an earlier version, or all that it may receive frames from. They replace the previous list.
+    /// All the groups that an older version hosts, or may receive frames from. They replace the previous list.
     All,
-    /// From the dialling side, a request to admit these groups as well. From the other side, the answer: its own
-    /// replicas of the groups that it has admitted.
+    /// From the dialling side, a request to admit these groups as well. From the accepting side, the answer: its own
+    /// replicas for the groups that it has admitted.
     Admission,
-    /// Groups of the current request that are refused. One refusal follows for each, and then the answer.
+    /// The refused groups in the current request. One refusal follows for each, and then the answer.
     Refusals,
     /// Admitted groups whose receiver has stopped or changed. The dialling side responds with a request.
     Changes,
@@ -51,19 +51,19 @@ impl Topic {
         Greeting::Hello(Introduction { hello, addresses: host.advertised() })
     }
 
-    /// Returns a greeting that names groups of the other process, as that process has announced them.
+    /// Returns a greeting that echoes the remote process's groups as it announced them.
     pub(super) fn echo(self, host: &dyn Host, groups: Vec<GroupHello>) -> Greeting {
         self.greeting(host, Hello { groups, ..host.hello_for(&[]) })
     }
 }
 
-/// Returns whether a hello takes at most half of the default size limit. Cluster names can have any length.
+/// Returns whether a hello takes at most half the default size limit. Cluster names can have any length.
 pub(super) fn is_small(hello: &Hello) -> bool {
     const GROUP_BYTES: usize = 100;
     hello.groups.iter().map(|group| GROUP_BYTES + group.cluster_name.len()).sum::<usize>() <= 128 << 10
 }
 
-/// Returns groups as [`Host::hello_for`] takes them.
+/// Sorts and deduplicates groups, as [`Host::hello_for`] requires.
 pub(super) fn sorted(groups: impl IntoIterator<Item = GroupId>) -> Vec<GroupId> {
     let mut groups: Vec<GroupId> = groups.into_iter().collect();
     groups.sort_unstable();

@@ -1,4 +1,4 @@
-//! The transport that an adapter becomes.
+//! Turns an adapter into a transport.
 
 use std::{io, sync::Arc};
 
@@ -20,10 +20,10 @@ pub struct Endpoint<A> {
     adapter: Arc<A>,
     shared: Arc<Shared>,
     runtime: Handle,
-    /// Ends the tasks when it becomes `true` or is dropped. The tasks have only receivers.
+    /// Stops the tasks when it becomes `true` or is dropped. The tasks hold only receivers.
     close: watch::Sender<bool>,
     state: Mutex<State>,
-    /// Closed when the last task has ended.
+    /// Closed when the last task has exited.
     ended: tokio::sync::Mutex<mpsc::Receiver<()>>,
 }
 
@@ -60,7 +60,7 @@ impl<A: Adapter> Endpoint<A> {
         self.state.lock()
     }
 
-    /// Marks the transport as listening, which it can do once.
+    /// Marks the transport as listening, which can happen only once.
     fn begin_to_listen(&self, bind: &Address) -> Result<Closing, TransportError> {
         let mut state = self.state();
         let closing = state.closing.clone().ok_or(TransportError::Closed)?;
@@ -141,7 +141,7 @@ impl<A: Adapter> Transport for Endpoint<A> {
     }
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
-        // Without a `Closing`: the question has a time limit of its own, and must not delay a shutdown.
+        // Takes no `Closing`: the question has its own timeout, and must not delay a shutdown.
         if self.state().closing.is_none() {
             return Err(TransportError::Closed);
         }

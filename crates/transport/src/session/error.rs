@@ -1,4 +1,4 @@
-//! Errors of sessions.
+//! Session errors.
 
 use std::io;
 
@@ -82,7 +82,7 @@ impl SessionError {
 
 impl From<io::Error> for SessionError {
     fn from(error: io::Error) -> SessionError {
-        // A refusal in the TLS handshake can arrive with the first read after it.
+        // A TLS rejection can arrive with the first read after the handshake.
         #[cfg(feature = "tls")]
         if let Some(error) = TlsError::within(&error) {
             return SessionError::Tls(error);

@@ -1,14 +1,15 @@
-//! Timer for a connection without frames.
+//! Idle timer for connections.
 
 use std::{pin::Pin, time::Duration};
 
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Measures the time since the last activity. An activity only reads the clock: a new timer for each frame costs more.
+/// Measures the time since the last activity. Activity only reads the clock, which is cheaper than resetting a timer
+/// for every frame.
 pub(super) struct IdleTimer {
     limit: Duration,
     since: Instant,
-    /// Ends at the limit or earlier.
+    /// Fires at the limit or earlier.
     sleep: Pin<Box<Sleep>>,
 }
 
@@ -17,7 +18,6 @@ impl IdleTimer {
         IdleTimer { limit, since: Instant::now(), sleep: Box::pin(sleep(limit)) }
     }
 
-    /// Counts the idle time from now on.
     pub(super) fn restart(&mut self) {
         self.since = Instant::now();
     }

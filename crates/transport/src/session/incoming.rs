@@ -1,4 +1,4 @@
-//! Sessions on connections that other processes made: they deliver frames, and carry only greetings back.
+//! Inbound sessions, which deliver frames and carry only greetings back.
 
 use std::{collections::HashSet, io, sync::Arc, time::Duration};
 
@@ -54,7 +54,7 @@ impl Server {
     where
         F: Future<Output = io::Result<(T, String)>>,
     {
-        /// Pause after a failure that affects the whole process, such as too many open files.
+        /// Backoff after a process-wide failure, such as too many open files.
         const PAUSE: Duration = Duration::from_millis(100);
         loop {
             let accepted = tokio::select! {
@@ -133,7 +133,7 @@ pub struct Incoming<C> {
     shared: Arc<Shared>,
     host: Arc<dyn Host>,
     connection: C,
-    /// Number of the connection, which increases with each new one.
+    /// Connection number, which increases with each new connection.
     number: u64,
     line: Line,
     remote: Remote,
@@ -142,11 +142,11 @@ pub struct Incoming<C> {
 /// The admitted process.
 enum Remote {
     Current(Senders),
-    /// An earlier version, which lists all its groups in each hello.
+    /// An older version, which lists all its groups in each hello.
     Legacy {
         inbound: Inbound,
-        /// Groups that this process does not host although frames came for them, since the last hello of the other
-        /// process. The first frame for each is answered with a hello.
+        /// Unhosted groups that have received frames since the remote process's last hello. The first frame for each is
+        /// answered with a hello.
         absent: HashSet<GroupId>,
     },
 }
@@ -171,7 +171,7 @@ impl Remote {
     }
 }
 
-/// Returns the hello for an earlier version. It omits the groups that only this process hosts, which may be too many.
+/// Returns the hello for an older version. It omits groups that only this process hosts, since there may be too many.
 fn shared_groups(host: &dyn Host, inbound: &Inbound) -> Greeting {
     Topic::All.greeting(host, host.hello_for(&sorted(inbound.groups())))
 }
@@ -204,8 +204,7 @@ impl<C: Connection> Incoming<C> {
         }
     }
 
-    /// Passes the valid frames to the host, all in one call. Frames after an invalid one that ends the session are
-    /// dropped.
+    /// Passes the valid frames to the host in one call. Frames after a fatally invalid frame are dropped.
     async fn deliver(&mut self, mut frames: Vec<(Frame, usize)>) -> Result<(), SessionError> {
         let mut fatal = None;
         let mut dropped = Vec::new();
@@ -240,7 +239,7 @@ impl<C: Connection> Incoming<C> {
         fatal.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Answers a further hello.
+    /// Answers a subsequent hello.
     async fn announced(&mut self, theirs: &Introduction) -> Result<(), SessionError> {
         let host = self.host.as_ref();
         let mut response = Vec::new();
@@ -269,7 +268,7 @@ impl<C: Connection> Incoming<C> {
 
     async fn respond(&mut self, greetings: Vec<Greeting>) -> Result<(), SessionError> {
         greetings.into_iter().try_for_each(|greeting| self.connection.add_greeting(greeting))?;
-        // Ends the session of a process that sends but does not read.
+        // The timeout disconnects a process that sends but does not read.
         let written = timeout(self.shared.options.write_timeout, self.connection.write()).await;
         written.map_err(|_| SessionError::Timeout)?
     }

@@ -8,8 +8,8 @@ use crate::Hello;
 
 /// The feature bit in the first hello on an urgent line.
 const URGENT: u64 = 1 << 35;
-/// The feature bit in the response of a process that accepts an urgent line. An earlier version would take it for the
-/// main line's successor, and drop the frames on that one.
+/// Feature bit in the response from a process that accepts an urgent line. An older version would mistake that line for
+/// a new main line, and drop the frames on the real main line.
 const ACCEPTS_URGENT: u64 = 1 << 36;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl Line {
     }
 }
 
-/// Marks the response to a first hello as that of a process that accepts an urgent line.
+/// Marks the response to a first hello as accepting an urgent line.
 pub(super) fn offer_urgent(response: Greeting) -> Greeting {
     with_feature(response, ACCEPTS_URGENT)
 }

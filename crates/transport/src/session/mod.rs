@@ -46,7 +46,7 @@ pub trait Adapter: Send + Sync + 'static {
     /// The transport's name in error messages.
     const NAME: &'static str;
     /// Whether [urgent frames](crate::Transport::send_urgent) get a second connection to each process, on which they do
-    /// not wait behind large ones. Enable it if [`connect`](Adapter::connect) opens independent connections.
+    /// not wait behind large frames. Enable it if [`connect`](Adapter::connect) opens independent connections.
     const HAS_URGENT_LINE: bool = false;
     /// A connection to another process.
     type Connection: Connection;
@@ -124,7 +124,7 @@ pub trait Connection: Send {
 /// The MessagePack transport encodes variants by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Greeting {
-    /// Introduces the sender. Each side sends one first, and further ones about groups that start or stop.
+    /// Introduces the sender. Each side sends a hello first, and further hellos as groups start or stop.
     Hello(Introduction),
     /// Refuses the receiver or one of its groups. In the first case, the sender closes the connection.
     Refused(Refusal),
@@ -141,7 +141,7 @@ pub enum Received {
     Greeting(Greeting),
 }
 
-/// Sends a refusal, and returns the error with which the session ends.
+/// Sends a refusal, and returns the error that closes the session.
 async fn refuse(connection: &mut impl Connection, refusal: Refusal) -> SessionError {
     /// The other process closes the connection as soon as it has read the refusal.
     const TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Limits and timeouts of sessions.
+//! Session limits and timeouts.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub struct SessionOptions {
     pub handshakes_max: usize,
     /// Handshake timeout for outbound connections. The adapter applies its own to inbound ones.
     pub handshake_timeout: Duration,
-    /// Write timeout. A write of several MiB gets this time for each of them.
+    /// Write timeout. Writes larger than 1 MiB get this time per MiB.
     pub write_timeout: Duration,
     /// Idle timeout. The dialling side closes an idle connection after half this time.
     pub idle_timeout: Duration,

@@ -1,4 +1,4 @@
-//! Sessions on connections that this process made: one for each remote process, while there are frames for it.
+//! Outbound sessions: one per remote process, for as long as there are frames to send.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
     links::{Backoff, Closing, Link, Member, Queued, expect_any},
 };
 
-/// The reason why a session ends although nothing is wrong.
+/// The reason a session closes without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     /// No frame was sent for a long time.
@@ -27,7 +27,7 @@ enum End {
     Closed,
 }
 
-/// The task of a link: connects when a frame waits, until the link or the transport is closed.
+/// A link's task: connects whenever a frame is queued, until the link or the transport is closed.
 pub(super) async fn run<A: Adapter>(
     adapter: Arc<A>,
     shared: Arc<Shared>,
@@ -58,7 +58,7 @@ pub(super) async fn run<A: Adapter>(
                 Ok(End::Closed) => return,
                 Err(error) => error,
             };
-            // Only after a session that lasted: a process may accept connections and close each at once.
+            // Reset only after a long-lived session, since a process may accept connections and close them immediately.
             if connected_at.elapsed() > backoff_max {
                 backoff.reset();
             }
@@ -85,8 +85,8 @@ pub(super) async fn run<A: Adapter>(
 
 /// Connects to the first address whose process hosts one of the expected nodes.
 ///
-/// A hello lists only some of the link's groups, beginning with the highest IDs. If none of them is admitted, another
-/// connection tries the next ones.
+/// A hello lists only some of the link's groups, starting with the highest IDs. If none is admitted, another connection
+/// tries the next groups.
 async fn connect<'a, A: Adapter>(
     adapter: &A,
     shared: &'a Shared,
@@ -124,7 +124,7 @@ async fn connect<'a, A: Adapter>(
     None
 }
 
-/// Counts, logs and reports the reason why there is no connection to an address of these members.
+/// Counts, logs and reports a failure to connect to these members at one address.
 fn failed(
     shared: &Shared,
     (link, line): (&Link, Line),
@@ -151,7 +151,7 @@ struct Session<'a, C> {
 }
 
 impl<C: Connection> Session<'_, C> {
-    /// Does the handshake, with a hello about the groups of the `listed` members.
+    /// Performs the handshake, with a hello that covers the `listed` members' groups.
     async fn introduce(
         &mut self,
         host: &dyn Host,
@@ -180,7 +180,7 @@ impl<C: Connection> Session<'_, C> {
     async fn run(mut self, closing: &mut Closing) -> Result<End, SessionError> {
         let SessionOptions { batch_bytes_max, idle_timeout, shutdown_timeout, .. } = self.shared.options;
         let mut batch = Vec::new();
-        // The other process closes after the whole time, and would lose frames that are in flight then.
+        // The remote side closes after the full timeout, which would lose any frames in flight.
         let mut idle = IdleTimer::new(idle_timeout / 2);
         loop {
             idle.restart();
@@ -260,7 +260,8 @@ impl<C: Connection> Session<'_, C> {
         written.map_err(|_| SessionError::Timeout)?
     }
 
-    /// Adds frames to the next write, except for those that have to wait. Returns their size if there are any.
+    /// Adds frames to the next write, except those that have to wait. Returns the added size, or `None` if nothing was
+    /// added.
     fn add(&mut self, batch: &mut Vec<Queued>) -> Option<usize> {
         let mut added = None;
         // Consecutive frames between the same two nodes share one check.

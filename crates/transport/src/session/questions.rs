@@ -1,4 +1,4 @@
-//! Lets the questions for one address share a connection.
+//! Connection reuse for questions to the same address.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -21,19 +21,19 @@ use crate::Address;
 
 /// Capacity of each address's queue. Further callers wait for room until they time out.
 const WAITING_MAX: usize = 4096;
-/// Most bytes of the questions that are written together, unless there is only one. The other process does not read
-/// while it writes answers, so they have to fit into the connection's buffers.
+/// Maximum bytes per batch of questions, unless it has only one. The remote process does not read while it writes
+/// answers, so a batch has to fit in the connection's buffers.
 const BATCH_BYTES_MAX: usize = 32 << 10;
 /// Upper bound on the bytes that a connection adds to each question.
 const HEADER_BYTES: usize = 16;
-/// Most connections to a process that closes each after one answer.
+/// Maximum number of connections to a process that closes each after one answer.
 const CONNECTIONS_MAX: usize = 8;
-/// Pause after a new connection has failed. The questions that arrive meanwhile share the next attempt.
+/// Backoff after a failed connection attempt. Questions that arrive in the meantime share the next attempt.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A connection for questions, which are answered in order.
 pub trait QuestionLine: Send + 'static {
-    /// Most questions that one call of [`send`](QuestionLine::send) takes.
+    /// Maximum number of questions per call to [`send`](QuestionLine::send).
     const BATCH_MAX: usize = usize::MAX;
 
     /// Sends questions. The first call has only one, and each further call follows all earlier answers.
@@ -42,13 +42,13 @@ pub trait QuestionLine: Send + 'static {
     /// Waits for the next answer.
     fn receive(&mut self) -> impl Future<Output = Result<Bytes, SessionError>> + Send;
 
-    /// Returns whether the other process takes further questions. Called whenever all questions have been answered.
+    /// Returns whether the other process accepts further questions. Called whenever all questions have been answered.
     fn is_reusable(&mut self) -> impl Future<Output = bool> + Send;
 }
 
 /// The connections on which an [`Adapter`](super::Adapter) asks questions: one for each address, while it is in use.
 pub struct Questions {
-    /// The queue of each address's task.
+    /// One queue per address, each drained by its own task.
     queues: Arc<Mutex<HashMap<Address, mpsc::Sender<Question>>>>,
     timeout: Duration,
     runtime: Handle,
@@ -85,7 +85,7 @@ impl Questions {
         let (answer, answered) = oneshot::channel();
         let asked = async {
             let mut question = Question { bytes: question, answer };
-            // Fails if the task has just ended for lack of questions.
+            // Fails if the task has just exited because it was idle.
             while let Err(returned) = self.queue(address, &dial).send(question).await {
                 question = returned.0;
             }
@@ -151,7 +151,8 @@ impl Worker {
                 line = self.ask_batch(open).await;
                 continue;
             }
-            // These share the outcome of the attempt. Later ones get their own: the process may have started since.
+            // These questions share the attempt's outcome. Later questions get a new attempt, since the process may
+            // have started by then.
             let room = WAITING_MAX.saturating_sub(self.waiting.len());
             self.waiting.extend(std::iter::from_fn(|| self.receiver.try_recv().ok()).take(room));
             let (mut attempts, limit) = (JoinSet::new(), self.timeout);
@@ -191,13 +192,13 @@ impl Worker {
         true
     }
 
-    /// Takes the next question whose caller still waits.
+    /// Takes the next question whose caller is still waiting.
     fn next(&mut self) -> Option<Question> {
         std::iter::from_fn(|| self.waiting.pop_front().or_else(|| self.receiver.try_recv().ok()))
             .find(|question| !question.answer.is_closed())
     }
 
-    /// Asks the next questions on a connection that has answered before. Returns it if it can be used again.
+    /// Sends the next questions on a connection that has answered before. Returns the connection if it can be reused.
     ///
     /// The other process may have closed it or restarted since, so unanswered questions wait for a new connection.
     async fn ask_batch<L: QuestionLine>(&mut self, mut line: L) -> Option<L> {
@@ -229,13 +230,13 @@ impl Worker {
 
 impl Question {
     fn respond(self, answer: Result<Bytes, SessionError>) {
-        // Fails if the caller no longer waits.
+        // Fails if the caller has stopped waiting.
         let _ = self.answer.send(answer);
     }
 }
 
-/// Asks a question on a new connection. Returns the connection if it can be used again, or the reason why other
-/// questions would fail as well.
+/// Sends a question on a new connection. Returns the connection if it can be reused, or an error that would apply to
+/// other questions too.
 async fn ask_first<L: QuestionLine>(
     dialed: impl Future<Output = Result<L, SessionError>>,
     question: Question,

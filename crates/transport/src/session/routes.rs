@@ -1,4 +1,4 @@
-//! The state of each group on an outbound connection. A group's frames wait here until both processes have admitted it.
+//! Per-group state on an outbound connection. A group's frames wait here until both processes have admitted it.
 //!
 //! One request is in flight at a time, so groups that start together share a request and an answer.
 
@@ -29,38 +29,37 @@ type Key = (GroupId, NodeId);
 /// A local node and its generation, or `None` if the group is not hosted.
 type Replica = Option<(NodeId, u64)>;
 
-/// See the module.
 pub(super) struct Routes<'a> {
     shared: &'a Shared,
     link: &'a Link,
     line: Line,
     host: &'a dyn Host,
-    /// Whether the other process is an earlier version, for which each hello has to list all groups.
+    /// Whether the remote process runs an older version, which needs every hello to list all groups.
     is_legacy: bool,
     routes: BTreeMap<Key, Route>,
-    /// Number of routes at which those of removed peers are dropped.
+    /// Route count that triggers the next sweep for removed peers.
     sweep_at: usize,
     /// Routes for the next requests.
     due: VecDeque<Key>,
-    /// Closed routes that are needed again. They become due together, once in each retry interval.
+    /// Closed routes that are needed again. They become due together, once per retry interval.
     retries: Vec<Key>,
     retried_at: Option<Instant>,
-    /// Whether the other process waits for a request, even an empty one.
+    /// Whether the remote process is waiting for a request, even an empty one.
     owes_request: bool,
-    /// The groups of the request in flight, and its time.
+    /// The groups in the outstanding request, and when it was sent.
     asked: Option<(Vec<GroupId>, Instant)>,
     /// Groups whose refusals follow.
     refusing: VecDeque<GroupId>,
     held_bytes: usize,
 }
 
-/// The way to one peer.
+/// Admission state for one peer.
 struct Route {
     member: Arc<Member>,
     state: State,
     /// The local replica that was announced.
     replica: Replica,
-    /// Frames that wait for the answer.
+    /// Frames held until the answer arrives.
     held: Vec<Queued>,
     /// Whether the peer was reported as unreachable since the route was last open.
     is_reported: bool,
@@ -106,9 +105,9 @@ impl<'a> Routes<'a> {
         })
     }
 
-    /// Keeps a frame that may not be written yet until its route is open, or drops it.
+    /// Holds a frame until its route opens, or drops it.
     pub(super) fn hold(&mut self, queued: Queued) {
-        /// Size of the first frames that a route may hold even if other routes have reached the limit.
+        /// Bytes that a route may hold even if other routes have used up the limit.
         const SMALL_BYTES: usize = 512;
         let is_full = self.held_bytes + queued.size() > self.shared.options.queue.queue_bytes_max;
         let is_legacy = self.is_legacy;
@@ -124,7 +123,7 @@ impl<'a> Routes<'a> {
         self.held_bytes += size;
     }
 
-    /// Schedules the announcement of these peers' groups, unless their routes are open.
+    /// Schedules announcements for these peers' groups, unless their routes are open.
     pub(super) fn introduce_all<'m>(&mut self, members: impl IntoIterator<Item = &'m Arc<Member>>) {
         for member in members {
             self.introduce(member);
@@ -156,7 +155,7 @@ impl<'a> Routes<'a> {
         Some(route)
     }
 
-    /// Returns the number of routes that wait for a later request.
+    /// Returns the number of routes waiting for a later request.
     pub(super) fn due_len(&self) -> usize {
         self.due.len()
     }
@@ -205,7 +204,7 @@ impl<'a> Routes<'a> {
                 if route.state == State::Open && route.replica == replica {
                     continue;
                 }
-                // Checked after the hello was read: the frames of a removed peer may stem from a former replica.
+                // Check after reading the hello, since a removed peer's frames may come from a former replica.
                 if replica.is_some() && self.link.contains(&route.member) {
                     (route.state, route.replica) = (State::Asked, replica);
                 } else {
@@ -218,7 +217,7 @@ impl<'a> Routes<'a> {
         Some(topic.greeting(self.host, hello))
     }
 
-    /// Takes the groups for a request. Returns them with their local replicas and their hello.
+    /// Takes the groups for the next request, and returns them with their local replicas and their hello.
     fn next_groups(&mut self) -> (Vec<GroupId>, Vec<Replica>, Hello) {
         let mut len = if self.is_legacy { self.due.len() } else { self.due.len().min(GROUPS_MAX) };
         loop {
@@ -238,7 +237,7 @@ impl<'a> Routes<'a> {
         }
     }
 
-    /// Drops the routes of removed peers whenever the number of routes has doubled.
+    /// Drops routes to removed peers whenever the route count has doubled.
     fn sweep(&mut self) {
         if self.routes.len() >= self.sweep_at {
             // The link and each queued or held frame refer to the member, too.
@@ -247,13 +246,13 @@ impl<'a> Routes<'a> {
         }
     }
 
-    /// Takes the hello that completes the other side's part of the handshake.
+    /// Handles the hello that completes the remote side's handshake.
     pub(super) fn connected(&mut self, theirs: &Introduction) {
         self.is_legacy = Topic::of(&theirs.hello) == Topic::All;
         self.answered(theirs, &mut Vec::new());
     }
 
-    /// Takes what the other process sends after the handshake. Moves the frames that may now be written to `released`.
+    /// Handles a greeting after the handshake. Moves the frames that may now be written to `released`.
     pub(super) fn receive(
         &mut self,
         greeting: Result<Greeting, SessionError>,
@@ -274,7 +273,7 @@ impl<'a> Routes<'a> {
         Ok(())
     }
 
-    /// Reports the refusal of a group. The answer that follows closes its routes.
+    /// Reports that a group was refused. The answer that follows closes its routes.
     fn refused(&self, group: GroupId, error: SessionError) {
         if self.line == Line::Urgent {
             return;
@@ -286,11 +285,12 @@ impl<'a> Routes<'a> {
         self.shared.group_unreachable(self.link, group, &error);
     }
 
-    /// Schedules the announcement of groups whose receiver has changed.
+    /// Schedules announcements for groups whose receiver has changed.
     fn changed(&mut self, groups: &[GroupHello]) {
         self.owes_request = true;
         for ours in groups {
-            // The other process handles a request that is in flight after this notice, so it need not be repeated.
+            // The remote process handles an in-flight request after sending this notice, so that request need not be
+            // resent.
             for (key, route) in self.routes.range_mut(keys(ours.group)).filter(|(_, it)| it.state == State::Open) {
                 route.state = State::Due;
                 self.due.push_back(*key);
@@ -298,7 +298,7 @@ impl<'a> Routes<'a> {
         }
     }
 
-    /// Opens or closes the routes that an answer concerns.
+    /// Opens or closes the routes that an answer covers.
     fn answered(&mut self, theirs: &Introduction, released: &mut Vec<Queued>) {
         let asked = self.asked.take().map(|(groups, _)| groups).unwrap_or_default();
         // An earlier version also sends a hello when it has closed a group.
@@ -338,7 +338,7 @@ impl Drop for Routes<'_> {
 }
 
 impl Route {
-    /// Returns whether the route is open for the current local replica, or for the last frames of a stopped one.
+    /// Returns whether the route is open for the current local replica, or for a stopped replica's last frames.
     fn is_open(&self, host: &dyn Host) -> bool {
         self.state == State::Open && host.replica(self.member.group).is_none_or(|now| Some(now) == self.replica)
     }
@@ -359,7 +359,7 @@ impl Route {
     }
 }
 
-/// Logs why this process does not send to a group of the other one.
+/// Logs why this process does not send to a remote group.
 fn report(shared: &Shared, link: &Link, group: GroupId, refusal: Refusal) {
     if !matches!(refusal, Refusal::NotHosted { .. }) {
         return shared.group_unreachable(link, group, &SessionError::Refused(refusal));
@@ -374,7 +374,7 @@ fn key(member: &Member) -> Key {
     (member.group, member.id)
 }
 
-/// Returns the keys of a group's routes. There are several if a node has replaced another one at the same address.
+/// Returns the key range for a group's routes. There are several if one node has replaced another at the same address.
 fn keys(group: GroupId) -> RangeInclusive<Key> {
     (group, NodeId(0))..=(group, NodeId(u64::MAX))
 }

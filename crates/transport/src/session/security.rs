@@ -1,4 +1,4 @@
-//! TLS for the connections of an adapter.
+//! TLS for an adapter's connections.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ impl Security {
     pub fn warn_of_expiry(&self) {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            /// Enough time to make new certificates.
+            /// Leaves enough time to issue new certificates.
             const SOON: std::time::Duration = std::time::Duration::from_secs(30 * 86_400);
             for expiry in tls.expiring(SOON) {
                 tracing::warn!("{expiry}; renew it before then, or peers will refuse this node");

@@ -1,4 +1,4 @@
-//! The groups that another process has announced on its connection, and the checks of their frames.
+//! Tracks the groups that a remote process has announced on its connection, and validates their frames.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
@@ -13,23 +13,23 @@ use crate::{
     admission::{Process, admit, check_term_and_message},
 };
 
-/// Most groups in one notice of changes. The other process does not read while it writes, so everything that this one
-/// sends between two requests has to fit into the connection's buffers.
+/// Maximum number of groups per change notice. The remote process does not read while it writes, so everything sent to
+/// it between two requests has to fit in the connection's buffers.
 const CHANGES_MAX: usize = GROUPS_MAX / 2;
 
-/// The admitted groups of a process that announces them separately.
+/// The admitted groups, for a process that announces them separately.
 pub(super) struct Senders {
     host: Arc<dyn Host>,
     /// The process, as of its latest request.
     process: Process,
     senders: BTreeMap<GroupId, Sender>,
-    /// Number of senders at which those of stopped groups are removed.
+    /// Sender count that triggers the next sweep for stopped groups.
     sweep_at: usize,
     /// Whether any sender was removed. From then on, a frame without a sender may just have been in flight.
     has_forgotten: bool,
     /// Groups that the other process has to announce again, and has not been told about.
     changed: Vec<GroupHello>,
-    /// Whether a request has arrived since the last notice of changes.
+    /// Whether a request has arrived since the last change notice.
     may_notify: bool,
 }
 
@@ -44,9 +44,8 @@ struct Sender {
     term: Term,
 }
 
-/// The outcome of a request.
 pub(super) struct Answer {
-    /// The local replicas of the admitted groups.
+    /// The local replicas for the admitted groups.
     pub(super) admitted: Hello,
     /// The refused groups, except for those that are not hosted or not ready.
     pub(super) refused: Vec<(GroupHello, Refusal)>,
@@ -74,7 +73,7 @@ impl Senders {
         Ok((senders, admitted))
     }
 
-    /// Checks the groups of a request. Each replaces what was known about its group, including the term.
+    /// Checks the groups in a request. Each replaces everything known about that group, including the term.
     pub(super) fn add(&mut self, request: &Introduction) -> Answer {
         self.process = Process::new(&request.hello, &request.addresses);
         self.may_notify = true;
@@ -111,7 +110,7 @@ impl Senders {
         Answer { admitted, refused }
     }
 
-    /// Removes the senders of stopped groups whenever the number of senders has doubled.
+    /// Removes stopped groups' senders whenever the sender count has doubled.
     fn sweep(&mut self) {
         if self.senders.len() < self.sweep_at {
             return;
@@ -151,7 +150,7 @@ impl Senders {
         Ok(check_term_and_message(&mut sender.term, message)?)
     }
 
-    /// Returns the next notice of changes, if one is due.
+    /// Returns the next change notice, if one is due.
     pub(super) fn notice(&mut self) -> Option<Greeting> {
         if self.changed.is_empty() || !mem::take(&mut self.may_notify) {
             return None;
@@ -162,7 +161,7 @@ impl Senders {
 }
 
 impl Sender {
-    /// Returns whether frames may reach a new generation of the local replica before the other process has checked it.
+    /// Returns whether frames may reach the local replica's new generation before the other process has checked it.
     /// They may if it is still the node that they were sent to, and admits the sender. Dropping them instead would cost
     /// every new cluster an election timeout, because receiving the cluster ID starts a generation.
     fn admit_again(&mut self, host: &dyn Host, replica: (NodeId, u64), process: &Process) -> bool {

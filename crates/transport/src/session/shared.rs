@@ -1,4 +1,4 @@
-//! State that the tasks of an endpoint share, and the log lines about faults.
+//! State shared by an endpoint's tasks, and fault logging.
 
 use std::{
     io, iter,
@@ -14,7 +14,7 @@ use crate::{
     links::{LOG_INTERVAL, Link, Peers},
 };
 
-/// Log lines about connections of other processes in each [`LOG_INTERVAL`].
+/// Maximum number of log lines about inbound connections per [`LOG_INTERVAL`].
 const LOG_LINES_MAX: u32 = 10;
 
 pub(super) struct Shared {
@@ -22,12 +22,12 @@ pub(super) struct Shared {
     /// Set when the transport listens. Nothing is sent or received before.
     pub(super) host: OnceLock<Arc<dyn Host>>,
     pub(super) peers: Peers,
-    /// The same peers with their urgent lines, if the adapter has these.
+    /// The same peers on their urgent lines, if the adapter supports them.
     pub(super) urgent: Option<Peers>,
     pub(super) faults: Arc<FaultCounters>,
-    /// One permit for each connection that another process may hold.
+    /// One permit per inbound connection.
     pub(super) connections: Arc<Semaphore>,
-    /// One permit for each of those connections that may be in the handshake.
+    /// One permit per inbound connection that is still in the handshake.
     pub(super) handshakes: Arc<Semaphore>,
     log: LogLimit,
 }
@@ -46,12 +46,12 @@ impl Shared {
         }
     }
 
-    /// Returns the peers of each line.
+    /// Returns each line with its peers.
     pub(super) fn lines(&self) -> impl Iterator<Item = (Line, &Peers)> {
         iter::once((Line::Main, &self.peers)).chain(self.urgent.iter().map(|peers| (Line::Urgent, peers)))
     }
 
-    /// Counts and logs the reason why a connection of another process has ended.
+    /// Counts and logs the error that closed an inbound connection.
     pub(super) fn incoming_ended(&self, from: &str, error: &SessionError) {
         let Some(fault) = error.fault() else {
             tracing::debug!(from, %error, "inbound peer connection closed");
@@ -76,7 +76,7 @@ impl Shared {
         }
     }
 
-    /// Counts and logs the refusal of a group that an admitted process has announced.
+    /// Counts and logs a refused group that an admitted process announced.
     pub(super) fn group_refused(&self, group: GroupId, refusal: &Refusal) {
         let Some(fault) = SessionError::Refused(refusal.clone()).fault() else { return };
         self.faults.count(fault);
@@ -107,7 +107,7 @@ impl Shared {
         }
     }
 
-    /// Counts and logs the refusal of one group, by either side, on a connection that stays open.
+    /// Counts and logs that either side refused one group, on a connection that stays open.
     pub(super) fn group_unreachable(&self, link: &Link, group: GroupId, error: &SessionError) {
         let Some(fault) = error.fault() else { return };
         self.faults.count(fault);
@@ -116,7 +116,7 @@ impl Shared {
         }
     }
 
-    /// Counts and logs the reason why there is no connection to an address of a peer.
+    /// Counts and logs an outbound connection failure for one peer address.
     pub(super) fn outgoing_ended(&self, link: &Link, address: &Address, error: &SessionError) {
         let Some(fault) = error.fault() else {
             if let Some(suppressed) = link.absence_log.permit() {

@@ -1,4 +1,4 @@
-//! Reads the names and the validity of certificates.
+//! Reads certificate names and validity periods.
 
 use std::{
     fmt,
@@ -12,7 +12,7 @@ use tokio_rustls::TlsStream;
 use webpki::EndEntityCert;
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer};
 
-/// Maximum number of names in an error text.
+/// Maximum number of names in an error message.
 const NAMES_SHOWN_MAX: usize = 8;
 
 /// A certificate presented on a connection and verified against the CA.
@@ -20,7 +20,7 @@ const NAMES_SHOWN_MAX: usize = 8;
 pub struct PeerCertificate(CertificateDer<'static>);
 
 impl PeerCertificate {
-    /// Takes the first certificate of a chain. An empty chain gives a certificate without names.
+    /// Takes a chain's leaf certificate. An empty chain yields a certificate without names.
     pub(crate) fn new(chain: &[CertificateDer<'_>]) -> PeerCertificate {
         PeerCertificate(chain.first().map_or_else(|| Vec::new().into(), |first| first.clone().into_owned()))
     }
@@ -53,7 +53,7 @@ pub fn names_fit(certificate: &PeerCertificate, hosts: &[impl AsRef<str>]) -> bo
     hosts.iter().any(|host| fits(host.as_ref()))
 }
 
-/// Returns the names and IP addresses in a certificate; none if it is damaged.
+/// Returns the names and IP addresses in a certificate, or none if it is malformed.
 pub(crate) fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return Vec::new() };
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
@@ -71,13 +71,14 @@ fn readable(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Returns whether a server may use the certificate, as every node does. The certificate of a user is only for clients.
+/// Returns whether the certificate allows server authentication, as every node certificate does. User certificates are
+/// for clients only.
 pub(crate) fn is_for_servers(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
     certificate.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
 }
 
-/// Returns the first and the last second in which a certificate is valid, since 1970; `None` if it is damaged.
+/// Returns a certificate's first and last valid second as Unix time, or `None` if it is malformed.
 pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Option<(u64, u64)> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let validity = certificate.validity();
@@ -107,15 +108,15 @@ impl fmt::Display for Expiry {
     }
 }
 
-/// Formats seconds since 1970 as a date and a time.
+/// Formats a Unix timestamp as a date and time.
 pub(crate) fn date(seconds: u64) -> String {
     let (days, second) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = civil(days);
     format!("{year}-{month:02}-{day:02} {:02}:{:02} UTC", second / 3600, second % 3600 / 60)
 }
 
-/// Converts days since 1970 to a year, a month and a day of the Gregorian calendar.
-/// The calculation begins years in March, so that a leap day is the last day of its year. 400 years have 146,097 days.
+/// Converts days since 1970 to a Gregorian year, month and day. Years are counted from March, so that a leap day comes
+/// last in its year. 400 years have 146,097 days.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days.saturating_add(719_468);
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);

@@ -1,4 +1,4 @@
-//! Checks that the certificate of a process is valid for the nodes that the process hosts.
+//! Checks that a process's certificate is valid for the nodes that it hosts.
 
 use std::sync::Arc;
 

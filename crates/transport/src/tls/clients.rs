@@ -1,4 +1,4 @@
-//! Connections of clients, which may have no certificate.
+//! Client connections, where a certificate is optional.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ impl Tls {
     }
 }
 
-/// Verifies the certificate of the side that has begun a connection.
+/// Verifies the dialling side's certificate.
 #[derive(Debug)]
 pub(super) struct DiallingSide {
     pub(super) verifier: Arc<dyn ClientCertVerifier>,
@@ -80,7 +80,7 @@ impl ClientCertVerifier for DiallingSide {
             return Ok(ClientCertVerified::assertion());
         }
         let verified = self.verifier.verify_client_cert(certificate, intermediates, now)?;
-        // Users have certificates of the same CA, and must not add nodes to the cluster with them.
+        // User certificates come from the same CA, but must not be able to add nodes to the cluster.
         if is_for_servers(certificate) { Ok(verified) } else { Err(CertificateError::InvalidPurpose.into()) }
     }
 

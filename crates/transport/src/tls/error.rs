@@ -1,4 +1,4 @@
-//! Errors of TLS handshakes.
+//! TLS handshake errors.
 
 use std::io;
 
@@ -76,7 +76,6 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    /// Converts the error of a handshake.
     pub(crate) fn from_handshake(error: io::Error) -> TlsError {
         match (TlsError::within(&error), error.kind()) {
             (Some(found), _) => found,
@@ -116,7 +115,7 @@ pub(super) fn from_rustls(error: &Error) -> TlsError {
 
 fn from_certificate_error(error: &CertificateError) -> TlsError {
     match error {
-        // A wrong signature with the right issuer name means another CA of the same name.
+        // A bad signature with the right issuer name means a different CA with the same name.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsError::Issuer,
         CertificateError::ExpiredContext { not_after, .. } => TlsError::Expired { on: date(not_after.as_secs()) },
         CertificateError::NotValidYetContext { not_before, .. } => {
@@ -138,7 +137,7 @@ fn from_certificate_error(error: &CertificateError) -> TlsError {
 
 const WRONG_PURPOSE: &str = "its extended key usage does not allow this use";
 
-/// Explains an alert of the other side about this node's certificate.
+/// Explains an alert that the peer sent about this node's certificate.
 fn explain(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::UnknownCA => "it is not signed by a CA that the peer trusts",

@@ -19,7 +19,7 @@ use super::certificate::{Expiry, date, validity};
 
 /// Explains a certificate whose signature cannot be checked.
 pub(super) const UNSUPPORTED_SIGNATURE: &str = "its CA uses an unsupported signature algorithm, such as P-521 or ECDSA with SHA-512; use ECDSA on P-256 or P-384 with SHA-256 or SHA-384, Ed25519, or RSA with at least 2048 bits";
-/// Maximum bytes of a file with certificates or a key.
+/// Maximum size of a certificate or key file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Paths to a node's certificate, private key and CA certificate, all PEM-encoded.
@@ -117,7 +117,7 @@ impl TlsFiles {
     }
 }
 
-/// The checked content of the files.
+/// The validated file contents.
 pub(super) struct Identity {
     pub(super) anchors: Vec<TrustAnchor<'static>>,
     pub(super) chain: Vec<CertificateDer<'static>>,
@@ -132,7 +132,7 @@ pub(super) fn read(files: &TlsFiles) -> Result<Identity, TlsFileError> {
     let key = read_key(&files.key)?;
     check_key(files, &chain, &key)?;
     check_chain(files, &chain, &anchors)?;
-    // Other CAs in the bundle do not keep this certificate valid, however long they last.
+    // Other CAs in the bundle do not keep this certificate valid, however late they expire.
     let is_issuer = |anchor| check_chain(files, &chain, slice::from_ref(anchor)).is_ok();
     let issuers = anchors.iter().zip(ca_expiries).filter_map(|(anchor, expiry)| is_issuer(anchor).then_some(expiry));
     let expiries = [expiry].into_iter().chain(issuers.max_by_key(|expiry| expiry.not_after)).collect();
@@ -191,7 +191,7 @@ fn read_file(file: &Path) -> Result<Vec<u8>, TlsFileError> {
     read().map_err(|source| TlsFileError::Unreadable { file: file.to_owned(), source })
 }
 
-/// Returns the error for a file without the expected content, which may have other content or not be PEM.
+/// Returns the error for a file that lacks the expected content, because it holds something else or is not PEM.
 fn nothing(file: &Path, bytes: &[u8], expected: &'static str) -> TlsFileError {
     const BEGIN: &[u8] = b"-----BEGIN ";
     if bytes.windows(BEGIN.len()).any(|window| window == BEGIN) {
@@ -208,7 +208,7 @@ fn damaged(file: &Path, error: &webpki::Error) -> TlsFileError {
     TlsFileError::Certificate { file: file.to_owned(), reason: error.to_string() }
 }
 
-/// Checks that the certificates are valid now. Returns the first expiry of them.
+/// Checks that the certificates are currently valid, and returns the earliest expiry.
 fn check_validity(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<Expiry, TlsFileError> {
     let now = UnixTime::now().as_secs();
     let mut first = u64::MAX;
@@ -247,7 +247,7 @@ fn check_key(
     }
 }
 
-/// Checks that the node's certificate is of the CA and can be used by both sides of a connection.
+/// Checks that the node's certificate is signed by the CA and valid for both client and server authentication.
 fn check_chain(
     files: &TlsFiles,
     chain: &[CertificateDer<'static>],

@@ -55,12 +55,12 @@ pub struct Tls {
     client: Arc<ClientConfig>,
     /// Settings for clients, which may have no certificate.
     clients: Arc<ServerConfig>,
-    /// Verifies the certificates of clients.
+    /// Verifies client certificates.
     verifier: Arc<dyn ClientCertVerifier>,
     certificate: PeerCertificate,
     chain: revalidation::Chain,
     expiries: Arc<[Expiry]>,
-    /// Finds later content of the files; `None` in such content itself.
+    /// Reloads the files when they change. `None` in a reloaded value.
     renewal: Option<Arc<Renewal>>,
 }
 
@@ -100,7 +100,7 @@ impl Tls {
         Tls { server: Arc::new(server), client: Arc::new(client), clients: Arc::new(clients), ..self.clone() }
     }
 
-    /// Returns the latest content of the files, for the protocol of this copy.
+    /// Returns the latest certificates, with this copy's ALPN protocols.
     fn latest(&self) -> Tls {
         let latest = self.renewal.as_ref().and_then(|renewal| renewal.latest());
         latest.map_or_else(|| self.clone(), |latest| latest.with_protocols(&self.server.alpn_protocols))
@@ -156,7 +156,7 @@ impl fmt::Debug for Tls {
 }
 
 impl PartialEq for Tls {
-    /// Returns whether both are clones of the same value. Files that were loaded twice give different values.
+    /// Returns whether both are clones of the same value. Loading the same files twice yields different values.
     fn eq(&self, other: &Tls) -> bool {
         Arc::ptr_eq(&self.server, &other.server) && Arc::ptr_eq(&self.client, &other.client)
     }
@@ -214,8 +214,8 @@ where
     }
 }
 
-/// Waits, within limits, until the other side closes the connection. Closing it at once, with unread bytes, could
-/// discard the alert before the other side reads it.
+/// Waits a limited time for the remote side to close the connection. Closing it immediately, with unread data, could
+/// discard the alert before the remote side reads it.
 async fn await_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     const TIMEOUT: Duration = Duration::from_secs(1);
     const DISCARDED_BYTES_MAX: usize = 64 << 10;

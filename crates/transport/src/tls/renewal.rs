@@ -1,4 +1,4 @@
-//! Reads certificates again when their files have changed.
+//! Reloads certificates when their files change.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::{Tls, TlsFiles};
 
-/// Minimum time between two checks of the files.
+/// Minimum interval between file checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Files whose changes are noticed when a connection is opened or revalidated.
@@ -21,30 +21,29 @@ pub(super) struct Renewal {
 
 struct State {
     checked_at: Instant,
-    /// State of the files when they were last read successfully.
+    /// File stamps at the last successful load.
     read: Stamps,
-    /// State of the files when they were last unusable. The fault is logged once.
+    /// File stamps at the last failed load, so that the error is logged only once.
     unusable: Option<Stamps>,
-    /// Content of the files, if they have changed since the beginning.
+    /// The reloaded certificates, if the files have changed since startup.
     latest: Option<Tls>,
 }
 
-/// Time of the last change and length of each file; `None` for a missing file.
+/// Each file's modification time and length, or `None` if it is missing.
 type Stamps = [Option<(SystemTime, u64)>; 3];
 
 impl Renewal {
-    /// Records the state of the files. Call this before they are read, so that no later change is missed.
+    /// Records the file stamps. Call this before reading the files, so that no later change is missed.
     pub(super) fn new(files: &TlsFiles) -> Renewal {
         let state = State { checked_at: Instant::now(), read: stamps(files), unusable: None, latest: None };
         Renewal { files: files.clone(), state: Mutex::new(state) }
     }
 
-    /// Returns the content of the files, if they have changed since the beginning. Content that cannot be used is
-    /// ignored.
+    /// Returns the reloaded certificates, if the files have changed since startup. Invalid files are ignored.
     ///
-    /// This waits for the file system, but reads little, and rarely.
+    /// This blocks on the file system, but reads little, and rarely.
     pub(super) fn latest(&self) -> Option<Tls> {
-        // A panic leaves the last valid content.
+        // A panic under this lock leaves the last valid certificates in place.
         let mut state = self.state.lock();
         if state.checked_at.elapsed() >= CHECK_INTERVAL {
             state.checked_at = Instant::now();
@@ -59,7 +58,7 @@ impl Renewal {
             return;
         }
         let file = self.files.certificate.display();
-        // Files that are replaced one after the other do not belong together in between, so the next check tries again.
+        // Files that are replaced one at a time do not match in between, so the next check retries.
         match Tls::read(&self.files) {
             Ok(tls) => {
                 tracing::info!(%file, "loaded new certificates");

@@ -46,12 +46,12 @@ struct Trust {
 }
 
 impl Tls {
-    /// Keeps checking the certificates of a stream from [`Tls::accept`] or [`Tls::connect`].
+    /// Keeps revalidating the certificates on a stream from [`Tls::accept`] or [`Tls::connect`].
     pub fn revalidate<S>(&self, stream: TlsStream<S>) -> Revalidated<S> {
         Revalidated::new(self, stream, true)
     }
 
-    /// Keeps checking the certificates of a connection from [`Tls::accept_client`]. A client certificate that was
+    /// Keeps revalidating the certificates on a connection from [`Tls::accept_client`]. A client certificate that was
     /// invalid from the start is ignored, because it grants no access.
     pub fn revalidate_client<S>(&self, client: SecuredClient<S>) -> Revalidated<S> {
         Revalidated::new(self, client.stream, client.certificate.is_ok())

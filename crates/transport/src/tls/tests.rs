@@ -1,4 +1,4 @@
-//! Loading of files, handshakes, and the errors on both sides.
+//! Tests for loading files, handshakes, and the errors on both sides.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use std::{fs, path::Path, sync::Arc, time::SystemTime};
@@ -87,7 +87,7 @@ impl Ca {
         configure(identity).unwrap()
     }
 
-    /// Returns a client of this CA without a certificate.
+    /// Returns a client that trusts this CA and has no certificate.
     fn anonymous(&self) -> Tls {
         let mut roots = RootCertStore::empty();
         let pem = fs::read(self.folder.path().join("ca.pem")).unwrap();
@@ -193,7 +193,7 @@ fn only_the_issuing_ca_in_a_bundle_is_reported_as_expiring() {
     assert_eq!(expiring, [1, 0]);
 }
 
-/// `rcgen` cannot make such certificates with ring, so OpenSSL has made them. They are valid until 2120.
+/// `rcgen` cannot generate such certificates with ring, so they come from OpenSSL. They are valid until 2120.
 #[test]
 fn ca_with_an_unsupported_kind_of_signature_is_named_in_the_error() {
     let file = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tls/tests/certificates").join(name);
@@ -230,7 +230,7 @@ fn a_certificate_is_valid_only_for_its_names_and_addresses() {
     assert!(names_fit(&certificate_for(&ca, "::1"), &["0:0::1"]));
 }
 
-/// Does a handshake. Returns the result of each side; for the dialling one, this includes the first read.
+/// Performs a handshake and returns each side's result. The dialling side's result includes its first read.
 async fn shake_hands(accepting: &Tls, dialling: &Tls, host: &str) -> (Result<(), TlsError>, Result<(), TlsError>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -291,7 +291,7 @@ async fn a_client_of_another_ca_gets_the_reason() {
     both(&met, ("certificate is not signed by this node's CA", "it is not signed by a CA that the peer trusts"));
 }
 
-/// Returns the settings of a client with a certificate of `theirs` that trusts `ours`.
+/// Returns a client configuration that trusts `ours` and presents a certificate signed by `theirs`.
 fn trusting(ours: &Ca, theirs: &Ca) -> Arc<ClientConfig> {
     let (files, trusted) = (theirs.issue("x", unchanged), ours.issue("y", unchanged));
     let pem = |file: &Path| fs::read(file).unwrap();
@@ -313,7 +313,7 @@ async fn a_client_without_a_certificate_gets_the_reason() {
     both(&met, ("presented no certificate", "the peer requires a certificate"));
 }
 
-/// Connects a client to a node. Returns the node's view of the client's certificate, and the names in the node's
+/// Connects a client to a node. Returns the client certificate as the node sees it, and the names in the node's
 /// certificate.
 async fn connect_client(node: &Tls, client: &Tls) -> (Result<Option<PeerCertificate>, TlsError>, Vec<String>) {
     let (near, far) = tokio::io::duplex(1 << 16);
@@ -494,7 +494,7 @@ fn c26_the_cluster_format_is_checked_over_tls_too() {
 
 type Pipe = tokio::io::DuplexStream;
 
-/// Connects a client that never checks the certificates again to the node `a.example`.
+/// Connects a client that never revalidates certificates to the node `a.example`.
 async fn revalidated(node: &Tls, client: &Tls) -> (Revalidated<Pipe>, TlsStream<Pipe>) {
     let (near, far) = tokio::io::duplex(1 << 16);
     let (accepted, connected) = tokio::join!(node.accept_client(near), client.connect("a.example", far));

@@ -1,4 +1,4 @@
-//! Verifies servers as rustls does, with readable names in the error about a certificate for other hosts.
+//! Verifies servers like rustls, but lists readable names in the error for a host name mismatch.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use rustls::{
 
 use super::certificate::names;
 
-/// Passes every decision on to the verifier of rustls.
+/// Delegates every decision to the rustls verifier.
 #[derive(Debug)]
 pub(super) struct NamingVerifier(pub(super) Arc<WebPkiServerVerifier>);
 
