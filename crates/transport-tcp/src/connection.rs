@@ -1,4 +1,4 @@
-//! Frames and greetings over a stream of bytes.
+//! Frames and greetings over a byte stream.
 
 use coracle_transport::{
     Frame, Refusal,
@@ -21,17 +21,17 @@ pub(crate) struct TcpConnection {
     frame_bytes_max: usize,
     hello_bytes_max: usize,
     batch_bytes_max: usize,
-    /// Whether the preamble of the other side has been read.
+    /// Whether the remote preamble has been read.
     has_preamble: bool,
     packets: PacketBuffer,
-    /// The greeting or the error after the frames that [`read`](Connection::read) returned last.
+    /// A greeting or error deferred until after the frames that [`read`](Connection::read) last returned.
     next: Option<Result<Received, SessionError>>,
-    /// Bytes of the next write. It begins with the preamble of this side.
+    /// Buffer for the next write. The first write starts with this side's preamble.
     out: Vec<u8>,
 }
 
 impl TcpConnection {
-    /// Creates a connection that this process made.
+    /// Creates an outbound connection.
     pub(crate) fn dialed(stream: Box<dyn Io>, options: &TcpOptions) -> TcpConnection {
         TcpConnection {
             stream,
@@ -45,7 +45,7 @@ impl TcpConnection {
         }
     }
 
-    /// Creates a connection that another process made, after its preamble has been read.
+    /// Creates an inbound connection, after its preamble has been read.
     pub(crate) fn accepted(stream: Box<dyn Io>, options: &TcpOptions) -> TcpConnection {
         TcpConnection { has_preamble: true, ..TcpConnection::dialed(stream, options) }
     }
@@ -102,7 +102,7 @@ impl Connection for TcpConnection {
     async fn write(&mut self) -> Result<(), SessionError> {
         write_whole(&mut self.stream, &self.out).await?;
         self.out.clear();
-        // Frees the memory of a single large frame.
+        // Release the memory that a single large frame needed.
         self.out.shrink_to(self.batch_bytes_max);
         Ok(())
     }

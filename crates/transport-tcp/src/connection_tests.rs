@@ -62,11 +62,11 @@ fn frame(from: u64, to: u64, term: u64) -> Frame {
     Frame { group: GroupId(1), message: Message { from: NodeId(from), to: NodeId(to), term: Term(term), body } }
 }
 
-/// An adapter whose listener accepts one connection in memory, and which serves it like a socket.
+/// An adapter whose listener accepts one in-memory connection, and serves it like a socket.
 struct InMemory {
     tcp: Arc<Tcp>,
     stream: Mutex<Option<DuplexStream>>,
-    /// Dropped when the connection has ended and its error is counted.
+    /// Dropped when the connection has closed and its error is counted.
     ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
@@ -109,7 +109,7 @@ struct Client {
     stream: DuplexStream,
     host: Arc<TestHost>,
     faults: Arc<FaultCounters>,
-    /// Returns an error when the connection has ended at node 1.
+    /// Resolves to an error once node 1 has closed the connection.
     ended: oneshot::Receiver<()>,
     _node: Endpoint<InMemory>,
 }
@@ -126,7 +126,7 @@ impl Client {
         Client { stream: near, host, faults: node.faults(), ended, _node: node }
     }
 
-    /// Sends `bytes` and closes. Returns the answer after the end of the connection.
+    /// Sends `bytes` and closes. Returns the answer once the connection has closed.
     async fn sends(self, bytes: &[u8]) -> (Vec<u8>, Arc<FaultCounters>, Vec<Frame>) {
         let mut answer = Vec::new();
         let (mut read, mut write) = tokio::io::split(self.stream);
@@ -142,7 +142,7 @@ impl Client {
     }
 }
 
-/// Returns the handshake of node 2.
+/// Returns node 2's handshake.
 fn introduction() -> Vec<u8> {
     let mut out = preamble(Purpose::Frames).to_vec();
     put_greeting(&mut out, &Greeting::Hello(hello(2).into()), MAX).unwrap();

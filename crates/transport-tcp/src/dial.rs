@@ -22,7 +22,6 @@ pub trait Resolve: Send + Sync {
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
 }
 
-/// Resolves names as the system does.
 pub(crate) struct SystemResolver;
 
 #[async_trait]

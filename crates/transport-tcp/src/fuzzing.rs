@@ -1,4 +1,4 @@
-//! Bodies of fuzz targets; not part of the interface.
+//! Fuzz target bodies. Not part of the public API.
 
 use std::{
     io,
@@ -15,25 +15,25 @@ use crate::wire::{
     read_preamble,
 };
 
-/// Bytes of the length and the kind.
+/// Size of the length and kind fields.
 const PACKET_HEADER: usize = 5;
 const BYTES_MAX: usize = 1 << 16;
-/// Limit for encoding a decoded frame again. Numbers may then take fewer bytes than before, and never more.
+/// Size limit for re-encoding a decoded frame. Re-encoded numbers may shrink, but never grow.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
-/// Checks that a decoded frame is the same after it is encoded and decoded again.
+/// Checks that a decoded frame survives an encode and decode round trip.
 pub fn frame(data: &[u8]) {
     let Ok(frame) = decode_frame(data) else { return };
     assert_eq!(decode_frame(&frame_bytes(&frame)).ok(), Some(frame));
 }
 
-/// Checks that a decoded greeting is the same after it is encoded and decoded again.
+/// Checks that a decoded greeting survives an encode and decode round trip.
 pub fn greeting(data: &[u8]) {
     let Ok(greeting) = decode_greeting(data) else { return };
     assert_eq!(decode_greeting(&greeting_bytes(&greeting)).ok(), Some(greeting));
 }
 
-/// Checks that a connection's bytes mean the same in pieces of any size. The first byte is that size.
+/// Checks that a connection's bytes decode the same for any chunk size. The first byte is that size.
 pub fn stream(data: &[u8]) {
     let Some((piece, rest)) = data.split_first() else { return };
     let whole = read_all(Pieces { rest, len: usize::MAX });
@@ -44,7 +44,7 @@ pub fn stream(data: &[u8]) {
 /// Reads a connection to its end. Returns its purpose, its packets and the final error.
 fn read_all(mut stream: Pieces<'_>) -> (Option<Purpose>, Vec<(Kind, Bytes)>, String) {
     let purpose = match now(read_preamble(&mut stream)) {
-        // The error text has the bytes of the first pieces, whose number depends on their size.
+        // The error message quotes the first chunks, so it depends on the chunk size.
         Ok(Preamble::OtherProtocol(_)) => return (None, Vec::new(), "another protocol".to_owned()),
         Ok(preamble) => preamble.purpose(),
         Err(error) => Err(error),
@@ -70,7 +70,7 @@ fn read_all(mut stream: Pieces<'_>) -> (Option<Purpose>, Vec<(Kind, Bytes)>, Str
     }
 }
 
-/// A stream that returns its bytes in pieces.
+/// A stream that returns its bytes in chunks.
 struct Pieces<'a> {
     rest: &'a [u8],
     len: usize,
@@ -85,7 +85,7 @@ impl AsyncRead for Pieces<'_> {
     }
 }
 
-/// Returns the result of a future that never waits.
+/// Polls a future that is always ready.
 fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
@@ -93,7 +93,7 @@ fn now<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Encodes a frame, without the header of its packet.
+/// Encodes a frame without its packet header.
 pub fn frame_bytes(frame: &Frame) -> Vec<u8> {
     let mut out = Vec::new();
     let Ok(()) = put_frame(&mut out, frame, FRAME_BYTES_MAX) else { panic!("{frame:?} does not encode") };
@@ -121,7 +121,7 @@ pub fn welcome_bytes() -> Vec<u8> {
     greeting_bytes(&Greeting::Welcome)
 }
 
-/// Encodes everything that a process sends on a connection that it made: the preamble, a hello, a welcome and frames.
+/// Encodes everything that a process sends on an outbound connection: the preamble, a hello, a welcome and frames.
 pub fn stream_bytes(hello: &Hello, frames: &[Frame]) -> Vec<u8> {
     let mut out = preamble(Purpose::Frames).to_vec();
     let greetings = [Greeting::Hello(hello.clone().into()), Greeting::Welcome];

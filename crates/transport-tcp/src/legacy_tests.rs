@@ -9,7 +9,7 @@ use coracle_transport::{
 
 use super::*;
 
-/// Clears the feature bits in the hellos of the dialling side, so that both sides fall back.
+/// Clears the feature bits in the dialling side's hellos, so that both sides fall back.
 struct Legacy<T>(T);
 
 impl Adapter for Legacy<Arc<TcpAdapter>> {

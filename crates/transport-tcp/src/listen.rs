@@ -1,4 +1,4 @@
-//! Accepts connections of other processes.
+//! Accepts inbound connections.
 
 use std::{io, sync::Arc};
 
@@ -20,7 +20,6 @@ use crate::{
 /// A bound socket.
 pub(crate) struct Listener {
     socket: Socket,
-    /// The bound address.
     pub(crate) address: Address,
 }
 
@@ -30,7 +29,7 @@ enum Socket {
     Unix(unix::Socket),
 }
 
-/// Binds a socket. Returns it with the bound address, which has the port that the system chose.
+/// Binds a socket. Returns it with the bound address, including the assigned port.
 pub(crate) async fn bind(address: &Address, resolver: &dyn Resolve) -> Result<(Listener, Address), SessionError> {
     let (socket, address) = match address.route() {
         Route::Tcp { host, port } => {
@@ -52,7 +51,7 @@ pub(crate) async fn bind(address: &Address, resolver: &dyn Resolve) -> Result<(L
 }
 
 impl Listener {
-    /// Waits for a connection. Returns it with the address of the other process.
+    /// Waits for a connection, and returns it with its remote address.
     pub(crate) async fn accept(&self, options: &TcpOptions) -> io::Result<(Box<dyn Io>, String)> {
         match &self.socket {
             Socket::Tcp(listeners) => {
@@ -90,7 +89,7 @@ enum Session {
     Questions(Answering),
 }
 
-/// Does the handshake, or answers the first question. Returns `None` if nothing can follow.
+/// Performs the handshake, or answers the first question. Returns `None` if nothing can follow.
 async fn greet(
     tcp: &Tcp,
     server: &Server,
@@ -142,7 +141,7 @@ mod unix {
         }
     }
 
-    /// Returns whether the path is a socket without a listener. A process that was killed leaves such a socket.
+    /// Returns whether the path is a stale socket, which a killed process leaves behind.
     async fn is_abandoned(path: &str) -> bool {
         let is_socket = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
         let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;

@@ -1,4 +1,4 @@
-//! Questions that belong to no group. They have connections of their own, and need no admission.
+//! Questions outside any group. They use separate connections, and need no admission.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     wire::{Kind, PacketBuffer, Purpose, decode_greeting, preamble, put_greeting, put_raw, read_preamble, write_whole},
 };
 
-/// A connection on which this process asks.
+/// An outbound question connection.
 pub(crate) struct Asking {
     stream: Box<dyn Io>,
     packets: PacketBuffer,
@@ -58,7 +58,7 @@ impl QuestionLine for Asking {
     }
 }
 
-/// A connection on which another process may ask further questions.
+/// An inbound question connection that stays open for further questions.
 pub(crate) struct Answering {
     stream: Box<dyn Io>,
     packets: PacketBuffer,
@@ -67,8 +67,8 @@ pub(crate) struct Answering {
 }
 
 impl Answering {
-    /// Answers the first question on a connection whose preamble has been read. Returns `None` if too many connections
-    /// stay open for questions already.
+    /// Answers the first question on a connection whose preamble has been read. Returns `None` if too many question
+    /// connections are already open.
     pub(crate) async fn first(
         tcp: &Tcp,
         mut stream: Box<dyn Io>,

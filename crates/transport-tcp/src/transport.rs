@@ -1,4 +1,4 @@
-//! The transport: the options and the adapter of an [`Endpoint`].
+//! The TCP transport: an [`Endpoint`] with its options and adapter.
 
 use std::sync::Arc;
 

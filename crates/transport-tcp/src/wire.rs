@@ -1,4 +1,4 @@
-//! The bytes of the protocol: preambles and packets.
+//! The wire format: preambles and packets.
 
 use std::io;
 
@@ -14,14 +14,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const PREAMBLE_LEN: usize = MAGIC.len() + 4 + 1;
 const LENGTH_LEN: usize = 4;
-/// Limits of the memory that is reserved at once for a packet. It grows as bytes arrive, and not when a header
-/// announces them.
+/// Bounds on the memory reserved at a time for a packet. The buffer grows as bytes arrive, not when a header announces
+/// them.
 const READ_BYTES_MIN: usize = 16 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
 /// Capacity above which an empty buffer is freed, after a large frame.
 const KEEP_BYTES_MAX: usize = 1 << 20;
 
-/// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Purpose {
@@ -29,7 +28,6 @@ pub(crate) enum Purpose {
     Question = 2,
 }
 
-/// The kind of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -38,7 +36,7 @@ pub(crate) enum Kind {
     Raw = 2,
 }
 
-/// Returns the first bytes of a connection, which are the same in both directions.
+/// Returns the preamble that opens a connection, which is the same in both directions.
 pub(crate) fn preamble(purpose: Purpose) -> [u8; PREAMBLE_LEN] {
     preamble_of(PROTOCOL_VERSION, purpose as u8)
 }
@@ -51,7 +49,7 @@ fn preamble_of(version: u32, purpose: u8) -> [u8; PREAMBLE_LEN] {
     out
 }
 
-/// The beginning of the other side's bytes.
+/// The first bytes received from the remote side.
 #[derive(Debug)]
 pub(crate) enum Preamble {
     /// The protocol and the version are right; the purpose may be unknown.
@@ -62,7 +60,6 @@ pub(crate) enum Preamble {
 }
 
 impl Preamble {
-    /// Returns the purpose of the connection.
     pub(crate) fn purpose(self) -> Result<Purpose, SessionError> {
         match self {
             Preamble::Purpose(1) => Ok(Purpose::Frames),
@@ -78,8 +75,8 @@ impl Preamble {
         }
     }
 
-    /// Returns whether the other side may learn its mistake from the preamble of this side: another version of this
-    /// transport, or a gRPC or TLS client.
+    /// Returns whether this side's preamble can tell the remote side what went wrong, as it can for another version of
+    /// this transport, or a gRPC or TLS client.
     pub(crate) fn may_understand_ours(&self) -> bool {
         match self {
             Preamble::Purpose(_) => false,
@@ -112,11 +109,11 @@ pub(crate) async fn read_preamble(stream: &mut (impl AsyncRead + Unpin)) -> Resu
     }
 }
 
-/// First bytes of an HTTP/2 client, and therefore of a gRPC client.
+/// First bytes sent by an HTTP/2 client, and therefore by a gRPC client.
 const HTTP2_PREFACE: &[u8] = b"PRI * HT";
 /// First bytes of an HTTP/1 server's response to bytes that it does not understand.
 const HTTP1_RESPONSE: &[u8] = b"HTTP/1.";
-/// First bytes of a TLS client, and of a TLS server that refuses the connection.
+/// First bytes sent by a TLS client, and by a TLS server that refuses the connection.
 const TLS_RECORDS: [&[u8]; 2] = [&[0x16, 3], &[0x15, 3]];
 
 /// Returns whether more bytes are needed to recognize another protocol that begins like this.
@@ -132,7 +129,8 @@ fn is_http2_server(start: &[u8; MAGIC.len()]) -> bool {
     len.is_multiple_of(6) && len < 1000 && start[3..] == [4, 0, 0, 0, 0]
 }
 
-/// Returns the name of the protocol that begins like this, for an error text; an empty text if it is unknown.
+/// Returns the name of the protocol that starts with these bytes, for error messages, or an empty string if it is
+/// unknown.
 fn explain(start: &[u8; MAGIC.len()]) -> &'static str {
     if start == HTTP2_PREFACE || is_http2_server(start) {
         ", which is gRPC (HTTP/2); use an address that ends with /http, or the peer port rather than the client port"
@@ -145,7 +143,7 @@ fn explain(start: &[u8; MAGIC.len()]) -> &'static str {
     }
 }
 
-/// Appends a frame. If the frame is too large, `out` stays as it was.
+/// Appends a frame. If the frame is too large, `out` is unchanged.
 pub(crate) fn put_frame(out: &mut Vec<u8>, frame: &Frame, bytes_max: usize) -> Result<(), SessionError> {
     put_packet(out, Kind::Frame, bytes_max, |out| encode_frame(frame, out))
 }
@@ -187,7 +185,8 @@ fn put_packet(
     result
 }
 
-/// Returns the limit of a packet's length: limits apply to its body, and the length also counts the kind.
+/// Returns the maximum value for a packet's length field. Limits apply to the body, but the length also counts the
+/// kind.
 fn packet_bytes_max(bytes_max: usize) -> usize {
     bytes_max.saturating_add(1)
 }
@@ -200,7 +199,7 @@ fn malformed(error: impl ToString) -> SessionError {
 #[derive(Debug, Default)]
 pub(crate) struct PacketBuffer {
     bytes: BytesMut,
-    /// Missing bytes of the first packet in the buffer.
+    /// Bytes still needed to complete the first packet in the buffer.
     missing: usize,
 }
 

@@ -26,7 +26,7 @@ fn meta() -> SnapshotMeta {
     }
 }
 
-/// Returns a message of each kind with the bytes of its body. A change of these bytes needs a new protocol version.
+/// Returns a message of each kind with its encoded body. Changing these bytes requires a new protocol version.
 fn golden() -> Vec<(Body, &'static str)> {
     let run = EntryBatch::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
     let (index, nonce, sequence) = (Index(5), 300, 4);
