@@ -1,4 +1,4 @@
-//! Conversions between the types of the core and those of the protocol. Received messages are checked.
+//! Conversions between core types and protobuf messages. Received messages are validated.
 
 mod decode;
 mod encode;
@@ -12,7 +12,7 @@ pub(crate) use greeting::{Content, decode_envelope, encode_greeting};
 use coracle_core::DecodeError;
 use coracle_transport::session::SessionError;
 
-/// The reason why a received message is invalid.
+/// The reason a received message is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Malformed {
     #[error("{message} is missing its {field}")]

@@ -29,7 +29,7 @@ use tonic::{
 
 use crate::{GrpcOptions, errors::connection_failed, pb::peer_client::PeerClient, transport::Grpc};
 
-/// A connection to another process. It stays open as long as this exists.
+/// An outbound connection, which closes when this is dropped.
 pub(crate) struct Dialed {
     pub(crate) client: PeerClient<Channel>,
     reason: Reason,
@@ -42,7 +42,7 @@ impl Dialed {
     }
 }
 
-/// The first error below HTTP/2. The errors of HTTP/2 itself do not contain it.
+/// The first error below HTTP/2, which HTTP/2's own errors do not include.
 #[derive(Clone, Default)]
 struct Reason(Arc<Mutex<Option<SessionError>>>);
 
@@ -52,7 +52,7 @@ impl Reason {
     }
 }
 
-/// Returns the host and the port of a gRPC address.
+/// Returns a gRPC address's host and port.
 pub(crate) fn host_and_port(address: &Address) -> io::Result<(&str, u16)> {
     match address.route() {
         Route::Grpc { host, port } => Ok((host, *port)),
@@ -79,7 +79,7 @@ impl Grpc {
 }
 
 fn endpoint(host: &str, port: u16, options: &GrpcOptions) -> Result<Endpoint, SessionError> {
-    /// Maximum bytes of the names and values of a response's headers.
+    /// Maximum total size of response header names and values.
     const HEADER_BYTES_MAX: u32 = 16 << 10;
     let uri = match host.parse::<Ipv6Addr>() {
         Ok(ip) => format!("http://[{ip}]:{port}"),
@@ -95,8 +95,8 @@ fn endpoint(host: &str, port: u16, options: &GrpcOptions) -> Result<Endpoint, Se
         .keep_alive_while_idle(true))
 }
 
-/// A connector that returns an existing connection once. It never makes another one, because the process at the other
-/// end is checked only once.
+/// A connector that yields an existing connection once. It never reconnects, because the remote process is verified
+/// only once.
 struct Once(Option<CheckedIo>);
 
 impl Service<Uri> for Once {
@@ -114,7 +114,7 @@ impl Service<Uri> for Once {
     }
 }
 
-/// Checks the first received bytes, to name another protocol in the error.
+/// Sniffs the first received bytes, so that the error can name a wrong protocol.
 struct CheckedIo {
     io: Box<dyn Io>,
     address: String,
@@ -149,7 +149,7 @@ impl AsyncRead for CheckedIo {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         if let Err(error) = ready!(Pin::new(&mut self.io).poll_read(cx, buf)) {
-            // A refusal in the TLS handshake arrives with the first read.
+            // A TLS rejection arrives with the first read.
             #[cfg(feature = "tls")]
             if let Some(error) = TlsError::within(&error) {
                 self.reason.set(SessionError::Tls(error));

@@ -1,15 +1,15 @@
-//! Errors of sessions as gRPC statuses, and limits of messages.
+//! Maps session errors to gRPC statuses, and checks message size limits.
 
 use std::{error::Error, io};
 
 use coracle_transport::{Fault, session::SessionError};
 use tonic::{Code, Status};
 
-/// Upper limit of the bytes around a frame, a greeting or a question in a message: field numbers, lengths and the
-/// header of gRPC.
+/// Upper bound on the overhead around a frame, greeting or question in a message: field numbers, lengths and the gRPC
+/// header.
 pub(crate) const ENVELOPE_BYTES_MAX: usize = 32;
 
-/// Returns the status with which a stream of another process ends after this error.
+/// Returns the status that closes an inbound stream after this error.
 pub(crate) fn to_status(error: &SessionError) -> Status {
     let code = match error.fault() {
         Some(Fault::Oversized) => Code::OutOfRange,
@@ -21,11 +21,11 @@ pub(crate) fn to_status(error: &SessionError) -> Status {
     Status::new(code, error.to_string())
 }
 
-/// Distinguishes a fault of the other side from a failure of the connection.
+/// Distinguishes a remote fault from a connection failure.
 pub(crate) fn from_status(status: Status) -> SessionError {
     match status.code() {
         Code::OutOfRange => SessionError::Oversized(status.message().to_owned()),
-        // The decoder's errors have no source, in contrast to those of a broken connection.
+        // Decode errors have no source, unlike connection errors.
         Code::Internal if status.source().is_none() => SessionError::Malformed(status.message().to_owned()),
         _ => connection_failed(&status),
     }
@@ -35,7 +35,7 @@ pub(crate) fn connection_failed(error: &dyn Error) -> SessionError {
     SessionError::Io(io::Error::other(format!("the connection failed: {}", with_causes(error))))
 }
 
-/// Returns the texts of an error and its causes, each once.
+/// Formats an error and its causes, without duplicates.
 fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
@@ -49,7 +49,7 @@ fn with_causes(error: &dyn Error) -> String {
     text
 }
 
-/// Checks the length of a greeting, a question or an answer.
+/// Checks a greeting, question or answer against its size limit.
 pub(crate) fn check_len(what: &str, len: usize, bytes_max: usize) -> Result<(), SessionError> {
     if len <= bytes_max {
         return Ok(());

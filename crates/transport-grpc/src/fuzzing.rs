@@ -1,4 +1,4 @@
-//! Bodies of fuzz targets; not part of the interface.
+//! Fuzz target bodies. Not part of the public API.
 
 use bytes::Bytes;
 use coracle_proto::codec;
@@ -10,10 +10,10 @@ use crate::{
     pb,
 };
 
-/// Checks that a valid envelope is the same after it is encoded and decoded again.
+/// Checks that a valid envelope survives an encode and decode round trip.
 ///
 /// # Panics
-/// If it is not.
+/// Panics if the round trip changes it.
 pub fn envelope(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let Ok(envelope) = codec::decode::<pb::Envelope>(bytes.clone()) else { return };
@@ -42,17 +42,17 @@ fn greeting_bytes(greeting: Greeting) -> Vec<u8> {
     encode_greeting(greeting).encode_to_vec()
 }
 
-/// Encodes the envelope of a hello.
+/// Encodes a hello in an envelope.
 pub fn hello_bytes(hello: &Hello) -> Vec<u8> {
     greeting_bytes(Greeting::Hello(hello.clone().into()))
 }
 
-/// Encodes the envelope of a refusal.
+/// Encodes a refusal in an envelope.
 pub fn refusal_bytes(refusal: &Refusal) -> Vec<u8> {
     greeting_bytes(Greeting::Refused(refusal.clone()))
 }
 
-/// Encodes the envelope of frames.
+/// Encodes frames in an envelope.
 pub fn frames_bytes(frames: Vec<Frame>) -> Vec<u8> {
     let frames = frames.into_iter().map(encode_frame).collect();
     pb::Envelope { content: Some(pb::envelope::Content::Frames(pb::Frames { frames })) }.encode_to_vec()

@@ -1,4 +1,4 @@
-//! Processes that break the protocol, and the limits that hold against them.
+//! Tests that the limits hold against processes that violate the protocol.
 
 use std::{
     sync::Arc,
@@ -131,7 +131,7 @@ impl Client {
         Client { sender, answers, dialed }
     }
 
-    /// Connects and does the handshake.
+    /// Connects and performs the handshake.
     async fn introduced(node: &Node) -> Client {
         let mut client = Client::connect(node).await;
         client.send(greeting(Greeting::Hello(hello(2).into()))).await;
@@ -148,7 +148,7 @@ impl Client {
         self.answers.message().await.unwrap().expect("the stream has not ended")
     }
 
-    /// Returns the status with which the other side ends the stream.
+    /// Returns the status with which the other side closes the stream.
     async fn ends(&mut self) -> Code {
         loop {
             match self.answers.message().await {
@@ -328,7 +328,7 @@ async fn silent_connections_are_closed() {
         node.counts(Fault::Timeout).await;
     }
     let node = Node::start(hasty.clone()).await;
-    // The connection's own timeout must not overtake that of its stream, so the clock moves only on request.
+    // The connection's timeout must not fire before its stream's timeout, so the clock advances only on request.
     // Without a blocking task, a paused clock would jump ahead whenever the test waits for a socket.
     tokio::time::pause();
     let (release, released) = tokio::sync::oneshot::channel::<()>();
@@ -354,14 +354,14 @@ async fn unfinished_handshakes_are_limited() {
     node.counts(Fault::Overload).await;
     second.write_all(b"?").await.unwrap();
     assert!(second.read_to_end(&mut Vec::new()).await.is_ok());
-    // One place is free again, and admitted processes do not take it.
+    // One handshake slot is free again, and admitted processes do not occupy it.
     let mut members = Vec::new();
     for _ in 0..5 {
         members.push(Client::introduced(&node).await);
     }
 }
 
-/// A peer that does the handshake and then reads nothing.
+/// A peer that completes the handshake and then reads nothing.
 struct DeafPeer;
 
 #[tonic::async_trait]

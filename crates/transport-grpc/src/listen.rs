@@ -22,12 +22,12 @@ use crate::{
     visitor::{LimitedIo, PeerConnection},
 };
 
-/// Most streams on a connection: two questions, or one stream of frames and another one that is rejected.
+/// Maximum number of streams per connection: two questions, or one frame stream plus a second that is rejected.
 pub(crate) const STREAMS_MAX: u32 = 2;
 
 /// Accepts and serves connections until the transport closes.
 pub(crate) async fn serve(grpc: Arc<Grpc>, (listeners, address): (TcpListeners, Address), mut server: Server) {
-    /// Connections between `open` and HTTP/2. The session has the limits on their number.
+    /// Queue length between `open` and HTTP/2. The session enforces the connection limits.
     const OPENED_MAX: usize = 16;
     let (opened, incoming) = mpsc::channel(OPENED_MAX);
     let incoming = ReceiverStream::new(incoming).map(Ok::<LimitedIo, io::Error>);
@@ -49,9 +49,9 @@ pub(crate) async fn serve(grpc: Arc<Grpc>, (listeners, address): (TcpListeners, 
 }
 
 fn http2_server(options: &GrpcOptions) -> tonic::transport::Server {
-    /// Maximum bytes of the names and values of a call's headers. Those of this transport take a few hundred.
+    /// Maximum total size of request header names and values. This transport's headers take a few hundred bytes.
     const HEADER_BYTES_MAX: u32 = 16 << 10;
-    /// Maximum bytes of an HTTP/2 frame. Fewer and larger frames cost less.
+    /// Maximum HTTP/2 frame size. Fewer, larger frames are cheaper.
     const FRAME_BYTES_MAX: u32 = 256 << 10;
     tonic::transport::Server::builder()
         .initial_stream_window_size(options.window_bytes)
@@ -63,7 +63,7 @@ fn http2_server(options: &GrpcOptions) -> tonic::transport::Server {
         .http2_keepalive_timeout(Some(options.write_timeout))
 }
 
-/// Checks the protocol of a new connection, and passes it on to HTTP/2.
+/// Checks a new connection's protocol, and hands it to HTTP/2.
 async fn open(
     grpc: Arc<Grpc>,
     server: Server,
@@ -92,7 +92,7 @@ async fn begin(
     match read_preface(&mut stream).await? {
         Some(Spoken::Http2) => Ok((stream, host)),
         Some(protocol) => {
-            // The other side can recognize gRPC by it.
+            // This lets the remote side recognize gRPC.
             part(&mut stream, &HTTP2_SETTINGS).await;
             let text = format!("the peer speaks {}, but this is a gRPC address", protocol.name());
             Err(SessionError::OtherProtocol(text))
@@ -101,8 +101,7 @@ async fn begin(
     }
 }
 
-/// Reads the HTTP/2 preface and no further byte. Stops as soon as it is another protocol, which it returns if it is
-/// known.
+/// Reads exactly the HTTP/2 preface. Stops at the first mismatch, and returns the other protocol if it is recognized.
 async fn read_preface(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option<Spoken>, SessionError> {
     let mut first = [0; HTTP2_PREFACE.len()];
     let mut len = 0;

@@ -1,4 +1,4 @@
-//! Questions that belong to no group. They have connections of their own, and need no admission.
+//! Questions outside any group. They use separate connections, and need no admission.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -18,7 +18,7 @@ use crate::{
     transport::Grpc,
 };
 
-/// A connection on which this process asks.
+/// An outbound question connection.
 pub(crate) struct Asking {
     grpc: Arc<Grpc>,
     dialed: Dialed,

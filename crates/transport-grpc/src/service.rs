@@ -1,4 +1,4 @@
-//! The calls that this process answers.
+//! The gRPC service that answers peers.
 
 use std::{
     pin::Pin,
@@ -24,7 +24,6 @@ use crate::{
     visitor::PeerConnection,
 };
 
-/// Answers the calls.
 #[derive(Clone)]
 pub(crate) struct PeerService {
     grpc: Arc<Grpc>,
@@ -39,7 +38,7 @@ impl pb::peer_server::Peer for PeerService {
         &self,
         request: Request<Streaming<pb::Envelope>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
-        /// Greetings that the other side has not read, and a final status. Usually there is one.
+        /// Capacity for unread greetings and a final status. Usually only one is queued.
         const ANSWERS_MAX: usize = 4;
         let connection = connection(request.extensions())?;
         let Some(permit) = connection.clone().open_stream() else {
@@ -118,20 +117,20 @@ impl Service<http::Request<Body>> for LimitedService {
         let is_question = request.uri().path().ends_with("/Ask");
         let limit = if is_question { options.question_bytes_max } else { options.hello_bytes_max } + ENVELOPE_BYTES_MAX;
         let connection = request.extensions().get().cloned();
-        // The session reports the errors of a stream. A question that does not arrive reaches no other code.
+        // The session reports stream errors, but no other code sees a question that never arrives.
         let reporter = is_question.then(|| self.server.clone());
         self.inner.call(request.map(|inner| Body::new(LimitedBody { inner, left: limit, limit, connection, reporter })))
     }
 }
 
-/// The body of a call.
+/// A request body with a size limit.
 struct LimitedBody {
     inner: Body,
     /// Bytes that may still arrive before the process is admitted.
     left: usize,
     limit: usize,
     connection: Option<Arc<PeerConnection>>,
-    /// Reports a body above the limit.
+    /// Reports a body that exceeds the limit.
     reporter: Option<Server>,
 }
 

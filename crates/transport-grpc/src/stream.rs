@@ -25,18 +25,17 @@ use crate::{
 /// A stream that carries frames in one direction and greetings in both.
 pub(crate) struct EnvelopeStream {
     side: Side,
-    /// Envelopes to the other side. The channel is short, so that [`write`](Connection::write) waits while HTTP/2
-    /// cannot send more.
+    /// Outgoing envelopes. The channel is short, so that [`write`](Connection::write) applies HTTP/2's backpressure.
     sender: mpsc::Sender<Result<pb::Envelope, Status>>,
     receiver: Pin<Box<dyn Stream<Item = Result<pb::Envelope, Status>> + Send>>,
     message_bytes_max: usize,
     hello_bytes_max: usize,
-    /// Envelopes of the next write.
+    /// Envelopes queued for the next write.
     added: VecDeque<pb::Envelope>,
-    /// Frames of the next write that are not in an envelope yet, and their bytes.
+    /// Frames for the next write that are not in an envelope yet, and their total size.
     frames: Vec<pb::Frame>,
     frames_len: usize,
-    /// The error after the frames that [`read`](Connection::read) returned last.
+    /// An error deferred until after the frames that [`read`](Connection::read) last returned.
     next_error: Option<SessionError>,
 }
 
@@ -48,7 +47,7 @@ enum Side {
 }
 
 impl EnvelopeStream {
-    /// Opens a stream on a connection. The call begins with the first read, when the hello is waiting.
+    /// Opens a stream on a connection. The call starts with the first read, once the hello is queued.
     pub(crate) fn outgoing(dialed: Dialed, options: &GrpcOptions) -> EnvelopeStream {
         let (sender, envelopes) = mpsc::channel(1);
         // The other side sends only greetings.
@@ -59,7 +58,7 @@ impl EnvelopeStream {
         EnvelopeStream::new(Side::Outgoing(dialed), sender, stream::once(call).try_flatten(), options)
     }
 
-    /// Accepts a stream that another process opened. `sender` leads to its response.
+    /// Accepts an inbound stream. `sender` feeds its response.
     pub(crate) fn incoming(
         permit: StreamPermit,
         sender: mpsc::Sender<Result<pb::Envelope, Status>>,
@@ -148,7 +147,7 @@ impl Connection for EnvelopeStream {
         self.wrap_frames();
         while let Some(envelope) = self.added.pop_front() {
             if self.sender.send(Ok(envelope)).await.is_err() {
-                // The other side has ended the stream. The reason follows any greetings.
+                // The remote side has closed the stream. Its status follows any greetings.
                 loop {
                     self.receive().await?;
                 }
@@ -191,7 +190,7 @@ impl Connection for EnvelopeStream {
     async fn refuse(&mut self, refusal: Refusal) {
         let is_written = self.add_greeting(Greeting::Refused(refusal)).is_ok() && self.write().await.is_ok();
         if is_written && matches!(self.side, Side::Outgoing(_)) {
-            // The other side ends the stream as soon as it has read the refusal.
+            // The other side closes the stream as soon as it has read the refusal.
             let _ = self.receiver.next().await;
         }
     }
@@ -199,7 +198,7 @@ impl Connection for EnvelopeStream {
     async fn close(self) {
         let EnvelopeStream { side: _connection, sender, mut receiver, .. } = self;
         drop(sender);
-        // The other side ends its half after it has read everything.
+        // The other side closes its half after it has read everything.
         while let Some(Ok(_)) = receiver.next().await {}
     }
 }

@@ -1,4 +1,4 @@
-//! The transport: the options and the adapter of an [`Endpoint`].
+//! The gRPC transport: an [`Endpoint`] with its options and adapter.
 
 use std::sync::Arc;
 
@@ -101,7 +101,7 @@ pub(crate) struct Grpc {
 
 impl Grpc {
     pub(crate) fn new(options: GrpcOptions) -> Grpc {
-        // RFC 9113 §3.2 defines the name of the protocol.
+        // RFC 9113 §3.2 defines the ALPN protocol name.
         #[cfg(feature = "tls")]
         let security = Security::new(options.tls.as_ref(), b"h2");
         #[cfg(not(feature = "tls"))]

@@ -1,4 +1,4 @@
-//! A connection that another process made, and the time limits for its use.
+//! Inbound connections and their timeouts.
 
 use std::{
     future::Future,
@@ -27,13 +27,13 @@ use tonic::transport::server::Connected;
 
 use crate::GrpcOptions;
 
-/// A connection that another process made. Every call on it has a reference to this.
+/// An inbound connection, shared by every call on it.
 pub(crate) struct PeerConnection {
-    /// Address of the process, for the log.
+    /// The remote address, for logging.
     pub(crate) from: String,
-    /// The host, which also checks the certificate of the process if there is one.
+    /// The host, which also checks the remote certificate if there is one.
     pub(crate) host: Arc<dyn Host>,
-    /// Whether the connection carries a stream of frames.
+    /// Whether the connection carries a frame stream.
     has_stream: AtomicBool,
     /// Whether it has carried one before.
     had_stream: AtomicBool,
@@ -57,7 +57,7 @@ impl PeerConnection {
         }
     }
 
-    /// Returns the permit for a stream of frames; `None` if the connection has one already.
+    /// Returns the permit for a frame stream, or `None` if the connection already has one.
     pub(crate) fn open_stream(self: Arc<PeerConnection>) -> Option<StreamPermit> {
         self.had_stream.store(true, Ordering::Relaxed);
         (!self.has_stream.swap(true, Ordering::AcqRel)).then_some(StreamPermit(self))
@@ -67,8 +67,8 @@ impl PeerConnection {
         *self.is_admitted.borrow()
     }
 
-    /// Waits until the process has not been admitted for `limit`, since the connection was made or the last stream
-    /// ended.
+    /// Waits until `limit` passes without an admission, counted from when the connection opened or its last stream
+    /// closed.
     async fn unused(&self, limit: Duration) {
         let mut admitted = self.is_admitted.subscribe();
         while tokio::time::timeout(limit, admitted.wait_for(|admitted| *admitted)).await.is_ok() {
@@ -78,11 +78,11 @@ impl PeerConnection {
     }
 }
 
-/// The permit for the only stream of frames on a connection. The stream holds it.
+/// The permit for a connection's only frame stream, held by that stream.
 pub(crate) struct StreamPermit(Arc<PeerConnection>);
 
 impl StreamPermit {
-    /// Marks the process as admitted, which lifts the limits for other processes.
+    /// Marks the process as admitted, which lifts the limits on unadmitted processes.
     pub(crate) fn admit(&self) {
         drop(self.0.handshake.lock().take());
         self.0.is_admitted.send_replace(true);
@@ -96,14 +96,14 @@ impl Drop for StreamPermit {
     }
 }
 
-/// The bytes of a connection after its HTTP/2 preface has been read.
-/// Reading fails if no process is admitted for too long, and some time after the transport closes.
+/// A connection's byte stream after its HTTP/2 preface has been read. Reads fail if no process is admitted for too
+/// long, and some time after the transport closes.
 pub(crate) struct LimitedIo {
     io: Box<dyn Io>,
-    /// The rest of the preface, which HTTP/2 has to read again.
+    /// The remaining preface bytes, which are replayed to HTTP/2.
     preface: &'static [u8],
     connection: Arc<PeerConnection>,
-    /// Returns the error that ends the connection; `None` after that.
+    /// Resolves to the error that closes the connection. `None` once it has.
     end: Option<Pin<Box<dyn Future<Output = io::Error> + Send>>>,
 }
 
@@ -114,7 +114,7 @@ impl LimitedIo {
         mut server: Server,
         options: &GrpcOptions,
     ) -> LimitedIo {
-        // Twice the time of a handshake, so that a stream whose handshake takes too long can end with that reason.
+        // Twice the handshake timeout, so that a stream with a slow handshake fails first, with that reason.
         let (limit, shutdown_timeout) = (options.handshake_timeout * 2, options.shutdown_timeout);
         let watched = connection.clone();
         let end = async move {
@@ -124,7 +124,7 @@ impl LimitedIo {
                     return io::ErrorKind::ConnectionAborted.into();
                 }
             }
-            // The timeout of a stream was reported when the stream ended.
+            // A stream's timeout was already reported when the stream closed.
             if !watched.had_stream.load(Ordering::Relaxed) {
                 server.report(&watched.from, &SessionError::Timeout);
             }

@@ -1,4 +1,4 @@
-//! Converts the messages of the protocol to the core's.
+//! Converts protobuf messages to core messages.
 
 use coracle_core::{
     AppendResult, Base, Body, Forwarded, GroupId, Index, InstallSnapshot, Message, NodeId, Term, decode_runs,

@@ -1,4 +1,4 @@
-//! Converts the core's messages to those of the protocol.
+//! Converts core messages to protobuf messages.
 
 use bytes::Bytes;
 use coracle_core::{AppendResult, Base, Body, EntryBatch, Forwarded, InstallSnapshot, encode_runs, encoded_len};

@@ -6,7 +6,6 @@ use coracle_transport::{Address, GroupHello, Hello, Introduction, Refusal, sessi
 use super::{Malformed, missing};
 use crate::pb::{self, envelope::Content as Wire, refusal};
 
-/// The content of an envelope.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Content {
     Greeting(Greeting),

@@ -1,4 +1,4 @@
-//! Converts memberships and the metadata of snapshots.
+//! Converts memberships and snapshot metadata.
 
 use coracle_core::{ClusterId, Incarnation, Index, MemberRole, Membership, NodeId, NodeRecord, SnapshotMeta, Term};
 

@@ -18,7 +18,7 @@ fn encoded(frame: Frame) -> Vec<u8> {
     encode_frame(frame).encode_to_vec()
 }
 
-/// Decodes a frame; `None` if the bytes are not a valid one.
+/// Decodes a frame, or returns `None` if the bytes are invalid.
 fn decoded(bytes: &[u8]) -> Option<Frame> {
     decode_frame(pb::Frame::decode(Bytes::copy_from_slice(bytes)).ok()?).ok()
 }
@@ -34,7 +34,7 @@ fn hello() -> Hello {
     Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 4, groups: vec![group] }
 }
 
-/// A change of these bytes needs a new protocol version.
+/// Changing these bytes requires a new protocol version.
 #[test]
 fn frames_have_their_golden_bytes() {
     let index = Index(5);
@@ -175,7 +175,7 @@ fn data() -> impl Strategy<Value = Bytes> {
 fn runs() -> impl Strategy<Value = Vec<EntryBatch>> {
     let kind = prop_oneof![Just(EntryKind::Noop), Just(EntryKind::Command), Just(EntryKind::Membership)];
     let entry = (kind, data()).prop_map(|(kind, data)| Entry { kind, data });
-    // The increase of the term, and the entries.
+    // The term increment, and the entries.
     let batch = (0..3_u64, vec(entry, 1..4));
     (1..1000_u64, 1..1000_u64, vec(batch, 0..4)).prop_map(|(mut first, mut term, runs)| {
         let seal = |(later, entries): (u64, Vec<Entry>)| {
