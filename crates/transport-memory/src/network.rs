@@ -1,4 +1,4 @@
-//! The listeners of the network, and its cut connections.
+//! The network's listeners and partitions.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -17,22 +17,21 @@ use crate::transport::{MemoryTransport, Shared};
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     state: Arc<Mutex<State>>,
-    /// Incremented after every change of the listeners and the cuts. A connection that was found at this number is
-    /// still valid.
+    /// Incremented whenever the listeners or the cuts change. A cached connection is valid until then.
     changes: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
 struct State {
     listeners: HashMap<u64, Listener>,
-    /// Number of listeners so far. It distinguishes the successive listeners of an address.
+    /// Number of listeners so far, which distinguishes successive listeners on the same address.
     generation: u64,
-    /// Pairs of addresses without a connection, the smaller address first.
+    /// Disconnected address pairs, smaller address first.
     cut: HashSet<(u64, u64)>,
     isolated: HashSet<u64>,
 }
 
-/// A transport that listens at an address.
+/// A transport that is listening on an address.
 #[derive(Clone)]
 pub(crate) struct Listener {
     pub(crate) generation: u64,

@@ -1,4 +1,4 @@
-//! The transport of one process.
+//! One process's transport.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::network::{Listener, MemoryNetwork};
 
-/// Maximum bytes of a question, and of an answer, according to the trait.
+/// Maximum question or answer size, as specified by the trait.
 const QUESTION_BYTES_MAX: usize = 1024 * 1024;
 
 /// A transport on a [`MemoryNetwork`]. Dropping it shuts it down.
@@ -42,20 +42,20 @@ struct State {
 struct Entry {
     peer: Peer,
     stats: PeerStats,
-    /// The connection to the peer, and the network's number of changes when it was last found intact. It stays intact
-    /// as long as that number stays the same.
+    /// The cached connection to the peer, and the network's change count when it was last validated. It stays valid
+    /// until that count changes.
     route: Option<(u64, Arc<Connection>)>,
     /// Whether the loss was reported to the host since the last frame reached the peer.
     is_reported: bool,
 }
 
-/// Two replicas of a group that have admitted each other. A handshake costs no I/O here, so each group has its own.
+/// Two replicas in a group that have admitted each other. A handshake needs no I/O here, so each group has its own.
 struct Connection {
     address: u64,
     listener: Listener,
     /// The sending host.
     host: Arc<dyn Host>,
-    /// The node and the generation of each replica at the handshake.
+    /// Each replica's node and generation at the time of the handshake.
     ours: (NodeId, u64),
     theirs: (NodeId, u64),
     /// Term of the last frame.
@@ -63,7 +63,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Does the handshake for a peer's group. Returns `None` if one side refuses the other.
+    /// Performs the handshake for a peer's group. Returns `None` if one side refuses the other.
     fn open(host: &Arc<dyn Host>, address: u64, listener: Listener, peer: &Peer) -> Option<Arc<Connection>> {
         let (near, far, group) = (host.as_ref(), listener.host.as_ref(), peer.group);
         // Read before the hellos, so that a restart in between is noticed with the next frame.
@@ -79,7 +79,8 @@ impl Connection {
         Some(Arc::new(Connection { address, listener, host, ours: ours?, theirs: theirs?, term }))
     }
 
-    /// Returns whether both replicas are still those of the handshake. A stopped one may send its last frames.
+    /// Returns whether both replicas are unchanged since the handshake. A stopped replica may still send its last
+    /// frames.
     fn is_current(&self, group: GroupId) -> bool {
         self.listener.host.replica(group) == Some(self.theirs)
             && self.host.replica(group).is_none_or(|ours| ours == self.ours)
@@ -202,7 +203,7 @@ impl Shared {
         }
     }
 
-    /// Returns a connection to the first address that has the expected incarnation of the receiver.
+    /// Returns a connection to the first address that hosts the receiver's expected incarnation.
     fn connect(&self, key: (GroupId, NodeId)) -> Option<Arc<Connection>> {
         let changes = self.network.changes();
         let route = self.state().peers.get(&key)?.route.clone();
@@ -244,7 +245,7 @@ impl Shared {
         }
     }
 
-    /// Marks a peer as unreachable, and reports it to the host once for each outage.
+    /// Marks a peer as unreachable, and reports it to the host once per outage.
     fn report_lost(&self, key: (GroupId, NodeId)) {
         let host = {
             let mut state = self.state();
@@ -262,7 +263,7 @@ impl Shared {
         self.closed.store(true, Ordering::Release);
         let own = {
             let mut state = self.state();
-            // Connections refer to the hosts of other processes.
+            // Connections hold references to other processes' hosts.
             state.peers.values_mut().for_each(|entry| entry.route = None);
             state.own.take()
         };
