@@ -44,11 +44,11 @@ use tokio::{sync::watch, time};
 pub use error::Error;
 use table::Table;
 
-/// DNS-SD type of all nodes.
+/// DNS-SD service type for all nodes.
 const SERVICE: &str = "_coracle._tcp.local.";
-/// Maximum time for the last messages, which withdraw the announcement.
+/// Timeout for withdrawing the announcement.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before the search is started again, if it has ended by itself.
+/// Delay before browsing restarts after it has stopped unexpectedly.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// Announces a node and browses for its peers until dropped.
@@ -97,7 +97,7 @@ impl Discovery {
     /// cache the address for about two minutes.
     pub async fn stop(self) {
         if let Ok(stopped) = self.service.shutdown() {
-            // Without an answer in time, the others notice by themselves that the node is gone.
+            // On a timeout, peers eventually notice on their own that the node is gone.
             let _ = time::timeout(STOP_TIMEOUT, stopped.recv_async()).await;
         }
     }
@@ -105,12 +105,12 @@ impl Discovery {
 
 impl Drop for Discovery {
     fn drop(&mut self) {
-        // An error means that the service has already ended.
+        // An error means that the service has already stopped.
         let _ = self.service.shutdown();
     }
 }
 
-/// Keeps the addresses in the channel up to date until the service ends.
+/// Keeps the addresses in the channel up to date until the service stops.
 async fn follow(
     service: ServiceDaemon,
     mut events: Receiver<ServiceEvent>,
@@ -122,7 +122,7 @@ async fn follow(
         match events.recv_async().await {
             Ok(ServiceEvent::ServiceResolved(node)) => table.insert(&node.fullname, &node.txt_properties),
             Ok(ServiceEvent::ServiceRemoved(_, name)) => table.remove(&name),
-            // The service repeats its questions. The first event shows whether it can use the intended interfaces.
+            // The service repeats its queries. The first event shows whether it can use the intended interfaces.
             Ok(ServiceEvent::SearchStarted(search)) if mem::take(&mut is_first) => {
                 tracing::info!(search, "browsing for peers with mDNS");
             }

@@ -1,4 +1,4 @@
-//! TXT record of a node: the name of its cluster, and its addresses.
+//! A node's TXT record: its cluster name and its addresses.
 
 use std::net::IpAddr;
 
@@ -8,12 +8,12 @@ use mdns_sd::TxtProperties;
 use crate::Error;
 
 const CLUSTER: &str = "cluster";
-/// Maximum length of a cluster's name and of an address. A property has at most 255 bytes, including its key.
+/// Maximum length for a cluster name or an address. A TXT property holds at most 255 bytes, including its key.
 pub(crate) const TEXT_BYTES_MAX: usize = 240;
-/// Maximum number of addresses of a node.
+/// Maximum number of addresses per node.
 pub(crate) const ADDRESSES_MAX: usize = 4;
 
-/// Returns the properties of a node.
+/// Encodes a node's TXT properties.
 pub(crate) fn encode(cluster: &str, addresses: &[Address]) -> Result<Vec<(String, String)>, Error> {
     if cluster.is_empty() || cluster.len() > TEXT_BYTES_MAX {
         return Err(Error::ClusterName { got: cluster.len(), max: TEXT_BYTES_MAX });
@@ -31,7 +31,7 @@ pub(crate) fn encode(cluster: &str, addresses: &[Address]) -> Result<Vec<(String
     Ok(properties)
 }
 
-/// Returns the usable addresses in the record of a node. A node of another cluster has none.
+/// Returns the usable addresses in a node's record, or none if it belongs to another cluster.
 pub(crate) fn decode(cluster: &str, properties: &TxtProperties) -> Vec<Address> {
     if properties.get_property_val_str(CLUSTER) != Some(cluster) {
         return Vec::new();
@@ -44,7 +44,6 @@ fn address_key(number: usize) -> String {
     format!("address{number}")
 }
 
-/// Returns the port of an address; `None` if it has none.
 pub(crate) fn port(address: &Address) -> Option<u16> {
     match address.route() {
         Route::Tcp { port, .. } | Route::Grpc { port, .. } => Some(*port),
@@ -89,7 +88,7 @@ mod tests {
         {
             properties.push((address_key(number), text.to_owned()));
         }
-        // The last one is above the maximum number.
+        // The last address exceeds the limit.
         assert_eq!(decoded("chat", &properties), ["/ip4/10.0.0.1/tcp/1"]);
     }
 

@@ -1,4 +1,4 @@
-//! The found nodes of a cluster.
+//! The nodes discovered for a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,12 +7,12 @@ use mdns_sd::TxtProperties;
 
 use crate::record;
 
-/// Maximum number of nodes. Every program on the network can announce some.
+/// Maximum number of nodes, since any host on the network can announce nodes.
 const NODES_MAX: usize = 64;
-/// Maximum number of log lines about found nodes in each [`LOG_INTERVAL`], for the same reason.
+/// Maximum number of log lines about discovered nodes per [`LOG_INTERVAL`], for the same reason.
 const LOG_LINES_MAX: u32 = 10;
 
-/// Found nodes, by the names of their announcements.
+/// Discovered nodes, keyed by announcement name.
 pub(crate) struct Table {
     cluster: String,
     /// Addresses of this node.
@@ -27,7 +27,7 @@ impl Table {
         Table { cluster: cluster.to_owned(), own: own.to_vec(), nodes: BTreeMap::new(), log }
     }
 
-    /// Adds a node, or replaces its addresses. Ignores nodes of other clusters.
+    /// Adds a node, or replaces its addresses. Ignores nodes from other clusters.
     pub(crate) fn insert(&mut self, name: &str, properties: &TxtProperties) {
         let mut addresses = record::decode(&self.cluster, properties);
         addresses.retain(|address| !self.own.contains(address) && self.own.iter().any(|own| fits(address, own)));
@@ -49,15 +49,15 @@ impl Table {
         self.nodes.remove(name);
     }
 
-    /// Returns the addresses of all nodes in order, each once.
+    /// Returns all nodes' addresses, sorted and deduplicated.
     pub(crate) fn addresses(&self) -> Vec<Address> {
         let addresses: BTreeSet<&Address> = self.nodes.values().flatten().collect();
         addresses.into_iter().cloned().collect()
     }
 }
 
-/// Returns whether a node with the address `own` may connect to `found`. An announcement must not lead a node with TLS
-/// to one without, nor a node on loopback to another machine.
+/// Returns whether a node with the address `own` may connect to `found`. An announcement must not point a TLS node to a
+/// plaintext address, nor a loopback node to another machine.
 fn fits(found: &Address, own: &Address) -> bool {
     found.is_loopback() == own.is_loopback() && (found.is_tls() || !own.is_tls())
 }
