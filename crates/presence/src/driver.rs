@@ -1,4 +1,4 @@
-//! Task of one process: sends heartbeats and requests to the store, one at a time.
+//! A process's background task, which sends heartbeats and requests to the store, one at a time.
 
 use std::{collections::VecDeque, mem, ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -14,10 +14,10 @@ use crate::{
     session::{News, Outcome, Reply, Request, Session, Update},
 };
 
-/// Time for which a new process waits for an unavailable store.
+/// Time that a new process waits for an unavailable store.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Request of the program.
+/// A request from the application.
 #[derive(Debug)]
 pub(crate) enum Command {
     NextDeath(oneshot::Sender<Death>),
@@ -26,18 +26,17 @@ pub(crate) enum Command {
     Leave(oneshot::Sender<Result<()>>),
 }
 
-/// Registration of this process.
 #[derive(Debug)]
 enum Registration {
     Joining {
         is_back: bool,
-        /// Owner of the node ID that an attempt has found.
+        /// The node ID's current owner, as found by an earlier attempt.
         owner: Option<Owner>,
     },
     Up,
 }
 
-/// Process that has the ID of a joining one.
+/// The process that holds the ID that this process wants to join with.
 #[derive(Debug)]
 struct Owner {
     incarnation: Incarnation,
@@ -47,16 +46,16 @@ struct Owner {
 }
 
 impl Owner {
-    /// Returns whether the owner sends heartbeats, given its current deadline. Smaller moves than `tolerance` do not
+    /// Returns whether the owner is sending heartbeats, given its current deadline. Changes below `tolerance` do not
     /// count.
     fn is_alive(&mut self, deadline: i64, tolerance: i64) -> bool {
-        // The deadline moves back if the clock of the store is set back.
+        // The deadline moves back if the store's clock is set back.
         self.deadline = self.deadline.min(deadline);
         if deadline - self.deadline <= tolerance {
             return false;
         }
         self.deadline = deadline;
-        // After a pause, the store moves all deadlines once. Only heartbeats move one again.
+        // After a pause, the store extends all deadlines once. Only heartbeats extend a deadline again.
         mem::replace(&mut self.has_moved, true)
     }
 }
@@ -66,20 +65,20 @@ pub(crate) struct Driver {
     options: Options,
     members: Arc<Members>,
     commands: mpsc::UnboundedReceiver<Command>,
-    /// Sender for the handles of deaths. They must not keep the presence alive.
+    /// Sender for `Death` handles, which must not keep the presence alive.
     sender: mpsc::WeakUnboundedSender<Command>,
-    /// Node of this process, or `None` for an observer.
+    /// This process's node, or `None` for an observer.
     node: Option<watch::Sender<Node>>,
     registration: Registration,
     /// Receives the result of the first registration or poll.
     ready: Option<oneshot::Sender<Result<()>>>,
     beat_at: Instant,
     poll_at: Instant,
-    /// Beginning of the current series of failed requests.
+    /// Start of the current run of failed requests.
     failing_since: Option<Instant>,
-    /// Time before which no request is sent, after a failed one.
+    /// End of the backoff after a failed request.
     retry_at: Instant,
-    /// Callers that wait for a death.
+    /// Callers waiting for a death.
     waiting: VecDeque<oneshot::Sender<Death>>,
     has_deaths: bool,
     /// Number of deaths that this process has claimed.
@@ -87,8 +86,8 @@ pub(crate) struct Driver {
     /// Whether the response to the last claim is missing.
     is_claim_open: bool,
     confirmations: VecDeque<(Incarnation, oneshot::Sender<()>)>,
-    /// Deaths to return to the store. They wait for the next interval, so that a handler that always fails does not run
-    /// in a tight loop.
+    /// Deaths to release back to the store. They wait for the next interval, so that a handler that always fails does
+    /// not run in a tight loop.
     releases: VecDeque<Incarnation>,
     release_at: Instant,
 }
@@ -133,7 +132,7 @@ impl Driver {
         }
     }
 
-    /// Runs until the process leaves, another process takes its ID, or the program drops its handles.
+    /// Runs until the process leaves, another process takes its ID, or the application drops its handles.
     pub(crate) async fn run(mut self) {
         loop {
             let (at, request) = self.next_request();
@@ -158,8 +157,7 @@ impl Driver {
         }
     }
 
-    /// Returns the next request, and the time to send it. Of the requests that are due, the last one in this function
-    /// comes first.
+    /// Returns the next request, and when to send it. If several are due, the last one in this function wins.
     fn next_request(&mut self) -> (Instant, Request) {
         let earliest = Instant::now().max(self.retry_at);
         let mut next = (self.poll_at.max(earliest), Request::Poll);
@@ -170,10 +168,10 @@ impl Driver {
             }
         };
         let node = self.own_node();
-        // Only registered nodes have deaths.
+        // Only registered nodes can hold deaths.
         if let Some(node) = node.clone().filter(|_| matches!(self.registration, Registration::Up)) {
             self.waiting.retain(|caller| !caller.is_closed());
-            // The store may have executed an open claim, and then reports the death to no process.
+            // The store may have executed an unanswered claim, in which case it offers the death to no other process.
             if self.is_claim_open || (self.has_deaths && !self.waiting.is_empty()) {
                 add(earliest, Request::Claim { node: node.clone(), sequence: self.claims });
             }
@@ -201,7 +199,7 @@ impl Driver {
         match command {
             Command::NextDeath(caller) => self.waiting.push_back(caller),
             Command::Confirm(death, caller) => self.confirmations.push_back((death, caller)),
-            // When this process was declared dead, its deaths were free at once. It may have claimed them again.
+            // Declaring this process dead already released its deaths, and it may have claimed them again since.
             Command::Release { claimer, .. } if self.own_node().is_none_or(|node| node.incarnation != claimer) => {}
             Command::Release { death, .. } => {
                 if self.releases.is_empty() {
@@ -248,7 +246,7 @@ impl Driver {
             tracing::info!("the store is available again");
             self.members.apply(Event::Available);
         }
-        // Each reply has the changes, so the next poll can wait. Stores recognize their own pauses by the lack of
+        // Every reply includes the changes, so the next poll can wait. Stores detect their own pauses by the absence of
         // requests, so a process is never silent for longer than a quarter of the timeout.
         self.poll_at = sent + self.options.poll_interval.min(timeout / 4);
         let flow = self.complete(sent, request, outcome);
@@ -270,8 +268,8 @@ impl Driver {
             self.members.apply(Event::Unavailable(reason));
         }
         let since = *self.failing_since.get_or_insert(sent);
-        // The heartbeat that has failed must reach the store soon after a short interruption. After a long one, all
-        // nodes have the full timeout.
+        // After a short outage, the failed heartbeat must reach the store quickly. After a long outage, every node gets
+        // the full timeout.
         let pause = (since.elapsed() / 4).clamp(self.options.timeout / 20, self.options.timeout / 4);
         self.retry_at = Instant::now() + pause;
         if let Registration::Joining { owner, .. } = &mut self.registration {
@@ -304,7 +302,7 @@ impl Driver {
                 self.claims += 1;
                 let death = Death::new(node, claimer.incarnation, self.sender.clone());
                 if let Some(caller) = self.waiting.pop_front() {
-                    // If the caller has stopped waiting, dropping the death returns it.
+                    // If the caller has stopped waiting, dropping the death releases it.
                     let _ = caller.send(death);
                 }
             }
@@ -321,8 +319,7 @@ impl Driver {
         ControlFlow::Continue(())
     }
 
-    /// Ends this process's attempts to join if the owner of its ID is alive. An owner that has died without notice is
-    /// declared dead after its timeout.
+    /// Fails the join if the ID's owner is alive. An owner that has crashed is declared dead after its timeout.
     fn check_owner(&mut self, node: Node, found: Incarnation, deadline: i64) -> ControlFlow<()> {
         let Registration::Joining { owner, .. } = &mut self.registration else { return ControlFlow::Continue(()) };
         let owner = owner.get_or_insert(Owner { incarnation: found, deadline, has_moved: false });
@@ -341,7 +338,7 @@ impl Driver {
         }
     }
 
-    /// Joins again with a new incarnation, because this process was declared dead.
+    /// Rejoins with a new incarnation, because this process was declared dead.
     fn rejoin(&mut self) {
         let Some(node) = &self.node else { return };
         let dead = node.borrow().clone();

@@ -1,4 +1,4 @@
-//! The error of all operations.
+//! The crate's error type.
 
 /// A presence error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

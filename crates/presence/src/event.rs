@@ -1,4 +1,4 @@
-//! Events, and the list of nodes that they lead to.
+//! Events, and the node list derived from them.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use tokio::sync::broadcast;
 
 use crate::{Incarnation, Node};
 
-/// Number of events that a subscriber may lag behind.
+/// Number of events by which a subscriber may lag.
 const EVENTS_KEPT: usize = 1024;
 
 /// A change in membership or store connectivity. Every process receives every membership change.
@@ -55,7 +55,7 @@ impl Events {
     }
 }
 
-/// Nodes that are up, as far as this process has received the changes.
+/// The live nodes, according to the changes that this process has received.
 #[derive(Debug)]
 pub(crate) struct Members {
     state: Mutex<State>,
@@ -89,8 +89,7 @@ impl Members {
         Events { receiver: self.lock().events.as_ref().map_or_else(closed, broadcast::Sender::subscribe) }
     }
 
-    /// Publishes an event, and changes the nodes accordingly. An event that changes nothing is a repetition, and is
-    /// dropped.
+    /// Publishes an event, and updates the node list. An event that changes nothing is a duplicate, and is dropped.
     pub(crate) fn apply(&self, event: Event) {
         let mut state = self.lock();
         let is_new = match &event {

@@ -1,5 +1,5 @@
-//! The store in a Coracle database: leases end with their processes, transactions declare deaths, and a watch reports
-//! them.
+//! The store backed by a Coracle database: leases expire with their processes, transactions declare deaths, and a watch
+//! reports them.
 
 mod view;
 
@@ -23,7 +23,7 @@ use crate::{
 
 /// Maximum number of deaths in a transaction.
 const BATCH_MAX: usize = 1000;
-/// Maximum number of unconfirmed deaths. Further ones replace others.
+/// Maximum number of unconfirmed deaths. Beyond that, new deaths evict existing deaths.
 const DEATHS_MAX: usize = 10_000;
 
 pub(crate) struct LevelStore {
@@ -47,18 +47,17 @@ struct LevelSession {
     keys: Keys,
     view: View,
     timeout: Duration,
-    /// Random number of this process.
+    /// Random per-process salt.
     salt: u64,
     opened: Instant,
-    /// Source of the changes of `view`. `None` before the first request, and after an error.
+    /// Keeps `view` up to date. `None` before the first request, and after an error.
     watch: Option<Watch>,
     /// Whether the driver has received the nodes since `view` was loaded.
     is_reported: bool,
-    /// Lease of this process.
     lease: Option<Lease>,
-    /// Value of the key of this node.
+    /// The value stored under this node's key.
     value: String,
-    /// Value of the last claim, and its death.
+    /// The last claim's value, and the death that it claimed.
     last_claim: Option<(String, Incarnation)>,
     last_success: Option<Instant>,
     /// Time before which this process declares no deaths.
@@ -70,7 +69,8 @@ impl Session for LevelSession {
     async fn call(&mut self, request: &Request) -> Result<Reply> {
         let last_success = self.last_success.take();
         self.check_pause(last_success);
-        // A heartbeat cannot wait: after an interruption, it is already late. A registration loads the keys at its end.
+        // A heartbeat cannot wait, since it is already late after an outage. A registration loads the keys when it
+        // completes.
         if self.watch.is_none() && !matches!(request, Request::Beat(_) | Request::Join { .. }) {
             self.load().await?;
         }
@@ -90,7 +90,7 @@ impl Session for LevelSession {
         let Some(watch) = &mut self.watch else { return std::future::pending().await };
         let changes = match watch.next().await {
             Some(Ok(changes)) => self.view.apply(&changes),
-            // The next request loads the keys again.
+            // The next request reloads the keys.
             Some(Err(_)) | None => {
                 self.watch = None;
                 Vec::new()
@@ -115,8 +115,8 @@ impl LevelSession {
             HandleOptions { deadline: timeout / 2, backoff_max: timeout / 10, ..HandleOptions::default() };
         let keys = Keys::new(&options.cluster_id);
         let salt = RandomState::new().hash_one(&options.node_id);
-        // A process whose heartbeat was late has a fifth of the timeout to return. Different delays then let one
-        // process declare a death before the others try.
+        // A process whose heartbeat was late gets a fifth of the timeout to return. The jitter then lets one process
+        // declare the death before the others try.
         let delay = 0.2 + (salt % 1000) as f64 / 10_000.0;
         LevelSession {
             db: Level::with_options(kv, handle_options),
@@ -135,7 +135,7 @@ impl LevelSession {
         }
     }
 
-    /// Delays all declarations of deaths if the last response came long ago.
+    /// Postpones declaring deaths if the last response was too long ago.
     ///
     /// The other processes may not have reached the database either, and need time to renew their leases.
     fn check_pause(&mut self, last_success: Option<Instant>) {
@@ -145,7 +145,7 @@ impl LevelSession {
         }
     }
 
-    /// Returns the timeout of the nodes, from which that of an observer may differ.
+    /// Returns the nodes' timeout, which may differ from an observer's.
     fn nodes_timeout(&self) -> Duration {
         self.view.nodes.values().map(|node| node.timeout).max().unwrap_or(self.timeout)
     }
@@ -168,7 +168,7 @@ impl LevelSession {
             let watch = db.watch_after(KeyRange::prefix(prefix), snapshot.revision()).await?;
             Ok::<_, coracle_level::Error>((entries, watch))
         };
-        // These are several requests, which may delay the next heartbeat for too long.
+        // Loading takes several requests, which could delay the next heartbeat for too long.
         let (lease, interval) = (&self.lease, self.timeout / 4);
         let keep_alive = async {
             loop {
@@ -214,7 +214,7 @@ impl LevelSession {
                 let conditions = vec![Condition::value_is(&key, &self.value)];
                 transact(&self.db, conditions, vec![Step::del(&key), Step::del(alive)], vec![]).await?;
                 if let Some(lease) = self.lease.take() {
-                    // After an error, the lease ends by itself.
+                    // If this fails, the lease expires on its own.
                     let _ = lease.revoke().await;
                 }
                 let _ = self.db.close().await;
@@ -262,7 +262,7 @@ impl LevelSession {
         Ok(Outcome::Occupied { owner, deadline: i64::try_from(deadline).unwrap_or(i64::MAX) })
     }
 
-    /// Renews the lease. It is removed if it has ended.
+    /// Renews the lease, or forgets it if it has expired.
     async fn renew(&mut self) -> Result<()> {
         let Some(lease) = &self.lease else { return Ok(()) };
         match lease.keep_alive().await {
@@ -277,10 +277,10 @@ impl LevelSession {
         self.check_keys(node).await
     }
 
-    /// Checks that a node is registered, and that its lease has the key `alive`.
+    /// Checks that a node is registered, and that its `alive` key is attached to its lease.
     ///
-    /// That key is missing after the end of an earlier lease. Both are missing if the node was declared dead, or if a
-    /// program has deleted them.
+    /// That key is missing if an earlier lease has expired. Both keys are missing if the node was declared dead, or if
+    /// an application has deleted them.
     async fn check_keys(&mut self, node: &Node) -> Result<Outcome> {
         let lease = self.lease().await?;
         if self.view.is_alive(&node.id, &self.value, lease) {
@@ -292,7 +292,8 @@ impl LevelSession {
         Ok(if is_registered { Outcome::Done } else { Outcome::Unknown })
     }
 
-    /// Declares the deaths of the nodes that are silent for too long. Otherwise only checks that the database responds.
+    /// Declares nodes dead that have been silent for too long. If there are none, only checks that the database
+    /// responds.
     async fn poll(&mut self) -> Result<()> {
         let now = Instant::now();
         let is_due = |at: &Instant| *at <= now && self.quiet_until <= now;
@@ -321,19 +322,19 @@ impl LevelSession {
         Ok(())
     }
 
-    /// Claims a death, unless another process is faster. A repeated claim returns the same death.
+    /// Claims a death, unless another process is faster. A retried claim returns the same death.
     async fn claim(&mut self, node: &Node, sequence: u64) -> Result<Outcome> {
         let claim = claim_value(node, sequence);
         let repeated = self.last_claim.take().filter(|(last, _)| *last == claim).map(|(_, death)| death);
-        // Each process has another order, so that few of them claim the same death.
+        // Each process uses a different order, so that few compete for the same death.
         let next = || self.view.unclaimed().min_by_key(|death| death.0 ^ self.salt);
         let Some(death) = repeated.or_else(next) else { return Ok(Outcome::Done) };
         self.last_claim = Some((claim.clone(), death));
         let (own, record, key) = (self.keys.node(&node.id), self.keys.death(death), self.keys.claim(death));
         let is_free = match self.view.claims.get(&death) {
-            // The node that has made this claim is not registered any more.
+            // The node that made this claim is no longer registered.
             Some(ended) if !self.view.has_claimer(ended) => Condition::value_is(&key, ended),
-            // After a claim without a response, another node may have claimed this death.
+            // After an unanswered claim, another node may have claimed this death.
             _ => Condition::absent(&key),
         };
         let conditions = vec![Condition::value_is(&own, &self.value), Condition::exists(&record), is_free];
@@ -370,7 +371,7 @@ async fn transact(
     Ok((outcome.succeeded(), outcome.results.into_iter().map(text).collect()))
 }
 
-/// Returns the time until a lease ends, or `None` if it has ended.
+/// Returns a lease's remaining TTL, or `None` if it has expired.
 async fn remaining(db: &Level, lease: LeaseId) -> Result<Option<Duration>> {
     let Some(lease) = db.lease(lease).await? else { return Ok(None) };
     Ok(lease.status().await?.map(|status| status.remaining))
@@ -380,7 +381,7 @@ impl From<coracle_level::Error> for Error {
     fn from(error: coracle_level::Error) -> Error {
         use coracle_level::Error as Cause;
         match error {
-            // A new cluster supports leases a moment after its start.
+            // A new cluster only supports leases a moment after it starts.
             Cause::Unsupported(_)
             | Cause::Closed
             | Cause::LeaseExpired(_)

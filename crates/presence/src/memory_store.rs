@@ -1,4 +1,4 @@
-//! The store in memory.
+//! The in-memory store.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -12,7 +12,7 @@ use crate::{
     table::Table,
 };
 
-/// Clusters by their IDs. The time is tokio's, which tests can pause.
+/// Clusters by ID. Uses tokio's clock, which tests can pause.
 pub(crate) struct MemoryStore {
     clusters: Arc<Mutex<HashMap<String, Table>>>,
     started: Instant,
@@ -39,7 +39,7 @@ struct MemorySession {
     clusters: Arc<Mutex<HashMap<String, Table>>>,
     started: Instant,
     options: Options,
-    /// Last version of the table that this process has seen.
+    /// Last table version that this process has seen.
     seen: Option<u64>,
 }
 

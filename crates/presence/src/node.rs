@@ -1,4 +1,4 @@
-//! Identity of a process.
+//! Process identity.
 
 use std::{
     fmt,
@@ -24,7 +24,7 @@ pub struct Incarnation(pub(crate) u64);
 
 impl Incarnation {
     pub(crate) fn random() -> Incarnation {
-        // The standard library takes the keys of the hash function from the system's random numbers.
+        // The standard library seeds the hasher from the system's random number generator.
         Incarnation(RandomState::new().hash_one(std::process::id()))
     }
 }

@@ -1,4 +1,4 @@
-//! Options, and the checks of them.
+//! Options and their validation.
 
 use std::{env, time::Duration};
 
@@ -6,9 +6,8 @@ use crate::{Error, Result};
 
 /// Maximum length of IDs in bytes.
 const ID_BYTES_MAX: usize = 255;
-/// Shortest and longest timeout. Databases measure times to live in steps of 100 ms.
+/// Minimum and maximum timeout. Databases measure TTLs in steps of 100 ms.
 const TIMEOUT_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(86_400)];
-/// Shortest interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// A process's identity and timing. All processes in a cluster should use the same intervals.

@@ -1,4 +1,4 @@
-//! Handles for programs.
+//! The public handles.
 
 use std::sync::Arc;
 
@@ -129,7 +129,7 @@ async fn start(store: &Store, options: Options, node: Option<watch::Sender<Node>
 #[derive(Debug)]
 pub struct Death {
     node: Node,
-    /// Incarnation of this process that has claimed the death.
+    /// The incarnation under which this process claimed the death.
     claimer: Incarnation,
     commands: mpsc::WeakUnboundedSender<Command>,
     is_settled: bool,

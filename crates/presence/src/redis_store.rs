@@ -1,4 +1,4 @@
-//! The store on a Redis server: one script executes all requests.
+//! The Redis store, in which a single script executes all requests.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::{
 };
 
 const SCRIPT: &str = include_str!("redis_store.lua");
-/// Keys of the script, in its order.
+/// The script's keys, in the order that it expects.
 const KEYS: [&str; 7] = ["nodes", "deadlines", "deaths", "unclaimed", "claims", "changes", "state"];
-/// Codes of errors that only an operator can fix.
+/// Error codes that only an operator can fix.
 const REFUSALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "DENIED"];
 
-/// Reply of the script: outcome, version, number of unclaimed deaths, timeout in ms, kind of the news, news.
+/// The script's reply: outcome, version, number of unclaimed deaths, timeout in ms, news kind, news.
 type RawReply = (Vec<String>, i64, u64, u64, String, Vec<String>);
 
 pub(crate) struct RedisStore {
@@ -46,7 +46,7 @@ impl Backend for RedisStore {
 struct RedisSession {
     server: Server,
     connection: Option<Connection>,
-    /// Last version of the data that this process has seen.
+    /// Last data version that this process has seen.
     version: Option<i64>,
 }
 
@@ -56,7 +56,7 @@ impl Session for RedisSession {
         let (server, connection) = (self.server.clone(), self.connection.take());
         let seen = self.version.map(|version| version.to_string()).unwrap_or_default();
         let arguments: Vec<String> = [seen].into_iter().chain(arguments(request)).collect();
-        // The connection blocks its thread, for at most a few times the limit of a request.
+        // The connection blocks its thread, for at most a few request timeouts.
         let called = spawn_blocking(move || server.call(connection, &arguments)).await;
         let (connection, reply) = called.map_err(|error| Error::Unavailable(error.to_string()))?;
         let address = self.server.client.get_connection_info().addr();
@@ -66,7 +66,7 @@ impl Session for RedisSession {
     }
 }
 
-/// Connection, and the hash of the script that the server has loaded.
+/// A connection, and the script hash that its server has loaded.
 struct Connection {
     inner: redis::Connection,
     script: String,
@@ -80,8 +80,8 @@ struct Server {
 }
 
 impl Server {
-    /// Sends a request. If an existing connection fails at once, repeats it on a new one, since the server may have
-    /// restarted.
+    /// Sends a request. If an existing connection fails immediately, retries on a new connection, since the server may
+    /// have restarted.
     fn call(&self, kept: Option<Connection>, arguments: &[String]) -> (Option<Connection>, RedisResult<RawReply>) {
         if let Some(mut connection) = kept {
             match self.send(&mut connection, arguments) {
@@ -114,7 +114,7 @@ impl Server {
     }
 }
 
-/// Returns the name of a request, the ID and the incarnation of its node, and a detail.
+/// Returns the script arguments: request name, node ID, incarnation and a request-specific detail.
 fn arguments(request: &Request) -> [String; 4] {
     let (name, node, detail) = match request {
         Request::Join { node, is_back } => {

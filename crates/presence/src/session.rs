@@ -7,26 +7,26 @@ use tokio::time::Instant;
 
 use crate::{Event, Incarnation, Node, Options, Result};
 
-/// Store of any kind.
+/// A store implementation.
 pub(crate) trait Backend: Send + Sync {
     /// Returns a session for one process. It connects with its first request.
     fn open(&self, options: &Options) -> Box<dyn Session>;
 }
 
-/// Connection of one process to the store. It sends one request at a time.
+/// One process's connection to the store. It sends one request at a time.
 ///
-/// After an error, the store may have executed the request. Each request can be repeated.
+/// After an error, the store may have executed the request. Every request is safe to retry.
 #[async_trait]
 pub(crate) trait Session: Send {
-    /// Executes a request. Any process that is silent for too long is declared dead meanwhile.
+    /// Executes a request. As a side effect, any process that has been silent for too long is declared dead.
     async fn call(&mut self, request: &Request) -> Result<Reply>;
 
-    /// Waits for changes that arrive without a request. It can be cancelled.
+    /// Waits for changes that arrive without a request. Cancel safe.
     async fn changed(&mut self) -> Update {
         pending().await
     }
 
-    /// Returns a time at which the session needs a [`Request::Poll`], in addition to the regular ones.
+    /// Returns a time at which the session needs a [`Request::Poll`], in addition to the regular polls.
     fn poll_at(&self) -> Option<Instant> {
         None
     }
@@ -44,14 +44,14 @@ pub(crate) enum Request {
     Beat(Node),
     /// Only returns the changes.
     Poll,
-    /// Assigns an unconfirmed death to a node, unless another process is faster. A repeated request with the same
+    /// Assigns an unconfirmed death to a node, unless another process is faster. A retried request with the same
     /// sequence returns the same death.
     Claim { node: Node, sequence: u64 },
-    /// Returns the claimed death of an incarnation, so that any process can claim it.
+    /// Releases a claimed death, so that any process can claim it.
     Release { node: Node, death: Incarnation },
     /// Deletes a death.
     Confirm(Incarnation),
-    /// Removes a node that stops.
+    /// Removes a node that is shutting down.
     Leave(Node),
 }
 
@@ -59,20 +59,20 @@ pub(crate) enum Request {
 pub(crate) struct Reply {
     pub(crate) outcome: Outcome,
     pub(crate) update: Update,
-    /// Timeout of the nodes. That of an observer may differ, and has no effect on them.
+    /// The nodes' timeout. An observer's timeout may differ, and has no effect on them.
     pub(crate) timeout: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Done,
-    /// Another process has the ID of a joining node. Its deadline in ms moves with each of its heartbeats, and after a
-    /// pause of the store.
+    /// Another process holds the joining node's ID. Its deadline in ms advances with each heartbeat, and after the
+    /// store has paused.
     Occupied {
         owner: Incarnation,
         deadline: i64,
     },
-    /// The node of the request is not registered any more.
+    /// The requesting node is no longer registered.
     Unknown,
     /// Death that the node has claimed.
     Claimed(Node),

@@ -1,4 +1,4 @@
-//! Handle of the store that the processes of a cluster share.
+//! A handle to the store that a cluster's processes share.
 
 use std::{fmt, sync::Arc};
 
@@ -30,7 +30,7 @@ impl Store {
     /// [`Error::InvalidOptions`](crate::Error::InvalidOptions) if the URL is invalid.
     #[cfg(feature = "redis")]
     pub fn redis(url: &str) -> crate::Result<Store> {
-        // The error of the library does not contain the URL, which may have a password.
+        // The library's error omits the URL, which may contain a password.
         let invalid = |error: redis::RedisError| crate::Error::InvalidOptions(format!("the URL of Redis: {error}"));
         redis::Client::open(url).map(Store::from_redis_client).map_err(invalid)
     }

@@ -15,17 +15,17 @@ const CHANGES_MAX: usize = 1000;
 /// Maximum number of unconfirmed deaths. The oldest one is dropped.
 const DEATHS_MAX: usize = 10_000;
 
-/// State of a cluster. All times are in ms.
+/// A cluster's state. All times are in ms.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     nodes: BTreeMap<String, Registration>,
     deaths: BTreeMap<Incarnation, Unconfirmed>,
-    /// Last changes, of which the newest one has the number `version`.
+    /// Recent changes. The newest is numbered `version`.
     changes: VecDeque<Event>,
     version: u64,
     /// Time of the last request.
     time: i64,
-    /// Timeout of the nodes.
+    /// The nodes' timeout.
     timeout: Option<i64>,
 }
 
@@ -41,14 +41,14 @@ struct Unconfirmed {
     node_id: String,
     /// Deaths are claimed in this order.
     order: u64,
-    /// Claiming node, and the sequence of its request.
+    /// The claiming node, and its request's sequence number.
     claim: Option<(Incarnation, u64)>,
 }
 
 impl Table {
-    /// Executes a request at the time `now`. `seen` is the version that the process has seen, which is updated.
+    /// Executes a request at time `now`, and updates `seen`, the last version that the process has seen.
     pub(crate) fn call(&mut self, now: i64, timeout: i64, seen: &mut Option<u64>, request: &Request) -> Reply {
-        // Observers send only this request, and may have another timeout than the nodes.
+        // Observers send only this request, and their timeout may differ from the nodes'.
         let timeout = match request {
             Request::Poll => *self.timeout.get_or_insert(timeout),
             _ => *self.timeout.insert(timeout),
@@ -56,9 +56,9 @@ impl Table {
         let pause = now - self.time;
         self.time = now;
         if !(0..=timeout * 2 / 5).contains(&pause) {
-            // The store was unavailable, or its clock was set, since each process sends a request within a quarter of
-            // the timeout. All nodes therefore get the full timeout. After a shorter pause, each node still has the
-            // time for its next heartbeat.
+            // Every process sends a request within a quarter of the timeout, so the store was unavailable or its clock
+            // jumped. All nodes therefore get the full timeout. After a shorter pause, each node still has time for its
+            // next heartbeat.
             self.nodes.values_mut().for_each(|node| node.deadline = now + timeout);
         }
         if let Request::Beat(node) | Request::Join { node, .. } = request
@@ -134,7 +134,7 @@ impl Table {
         self.nodes.get(&node.id).is_some_and(|found| found.incarnation == node.incarnation)
     }
 
-    /// Removes a node, whose claims become free.
+    /// Removes a node, and releases its claims.
     fn remove(&mut self, node: &Node) {
         self.nodes.remove(&node.id);
         for death in self.deaths.values_mut() {
@@ -144,7 +144,7 @@ impl Table {
 
     fn claim(&mut self, claim: (Incarnation, u64)) -> Option<Node> {
         let deaths = self.deaths.iter_mut().filter(|(_, death)| death.claim.is_none_or(|found| found == claim));
-        // A repeated claim returns the same death.
+        // A retried claim returns the same death.
         let (incarnation, death) = deaths.min_by_key(|(_, death)| (death.claim.is_none(), death.order))?;
         death.claim = Some(claim);
         Some(Node { id: death.node_id.clone(), incarnation: *incarnation })

@@ -42,7 +42,7 @@ async fn event(events: &mut Events, select: impl Fn(&Event) -> bool) -> Event {
     timeout(QUIET, find).await.expect("the event is missing")
 }
 
-/// Returns all events until nothing happens any more, except for those of processes that have joined.
+/// Collects events until the cluster is quiet, except join events.
 async fn all_events(events: &mut Events) -> Vec<Event> {
     let mut all = Vec::new();
     while let Ok(Some(event)) = timeout(QUIET, events.next()).await {

@@ -1,4 +1,4 @@
-//! Tests of single requests at chosen times.
+//! Tests that send single requests at chosen times.
 
 use coracle_level::{
     MemoryKv, Prefix,
@@ -52,7 +52,7 @@ async fn claim_lasts_as_long_as_the_registration_of_its_node() {
     let (mut first, mut second) = (join(&kv, &a).await, join(&kv, &b).await);
     let claim = |node: &Node| Request::Claim { node: node.clone(), sequence: 0 };
     assert_eq!(send(&mut first, claim(&a)).await, Outcome::Claimed(dead.clone()));
-    // The heartbeats are late, so the leases end. No process has declared a death yet.
+    // The heartbeats are late, so the leases expire. No process has declared a death yet.
     sleep(Duration::from_millis(1200)).await;
     read_changes(&mut second).await;
     assert_eq!(second.view.silent.len(), 2);
@@ -72,7 +72,7 @@ async fn repeated_claim_does_not_take_a_death_from_another_node() {
     read_changes(&mut second).await;
     let claim = |node: &Node| Request::Claim { node: node.clone(), sequence: 0 };
     assert_eq!(send(&mut second, claim(&b)).await, Outcome::Claimed(dead.clone()));
-    // The first attempt of this node was lost.
+    // This node's first attempt was lost.
     first.last_claim = Some((claim_value(&a, 0), dead.incarnation));
     read_changes(&mut first).await;
     assert_eq!(send(&mut first, claim(&a)).await, Outcome::Done);
@@ -109,7 +109,7 @@ async fn lease_lasts_while_the_keys_are_loaded() {
     let kv: Arc<dyn Kv> = Arc::new(SlowKv(Arc::new(MemoryKv::new())));
     let node = node("a", 1);
     let mut session = join(&kv, &node).await;
-    // As after a restart of the database.
+    // Simulate a database restart.
     session.watch = None;
     let started = Instant::now();
     assert_eq!(send(&mut session, Request::Beat(node)).await, Outcome::Done);

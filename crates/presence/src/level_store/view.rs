@@ -1,4 +1,4 @@
-//! Keys of a cluster in a database, and a copy of their values that a watch keeps up to date.
+//! A cluster's key layout in the database, and a local copy of its values that a watch keeps up to date.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,24 +8,24 @@ use tokio::time::Instant;
 
 use crate::{Event, Incarnation, Node};
 
-/// Follows the incarnation in the value of a node that was declared dead and has returned.
+/// Suffix after the incarnation in a node's value, if the node was declared dead and has returned.
 const IS_BACK: &str = " back";
 
-/// Keys of a cluster. Only `alive` belongs to a lease.
+/// A cluster's keys. Only `alive` is attached to a lease.
 ///
 /// | Key | Value |
 /// |---|---|
 /// | `node/ID` | Incarnation, and timeout in ms. The node has joined, and neither left nor been declared dead. |
-/// | `alive/ID` | Lease of the node, with which the key ends |
-/// | `death/INCARNATION` | ID of the dead node |
-/// | `claim/INCARNATION` | Claim of a death. It ends when the claiming node is not registered any more. |
+/// | `alive/ID` | The node's lease. The key expires with it. |
+/// | `death/INCARNATION` | The dead node's ID |
+/// | `claim/INCARNATION` | A claim on a death. It lapses when the claiming node is no longer registered. |
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
     prefix: Vec<u8>,
 }
 
 impl Keys {
-    /// Returns the keys in the sublevel `presence`, in a sublevel with the name of the cluster.
+    /// Returns the keys in the cluster's own sublevel, nested under `presence`.
     pub(super) fn new(cluster_id: &str) -> Keys {
         Keys { prefix: format!("!presence!!{cluster_id}!").into_bytes() }
     }
@@ -54,49 +54,48 @@ impl Keys {
         self.key("claim", &incarnation.to_string())
     }
 
-    /// Returns the kind and the name in a key.
+    /// Splits a key into its kind and name.
     fn parse<'a>(&self, key: &'a [u8]) -> Option<(&'a str, &'a str)> {
         str::from_utf8(key.strip_prefix(&self.prefix[..])?).ok()?.split_once('/')
     }
 }
 
-/// Returns the value of a node's key.
+/// Encodes the value for a node key.
 pub(super) fn node_value(incarnation: Incarnation, timeout: Duration, is_back: bool) -> String {
     format!("{incarnation} {}{}", timeout.as_millis(), if is_back { IS_BACK } else { "" })
 }
 
-/// Returns the incarnation and the timeout in the value of a node's key.
+/// Parses the incarnation and the timeout from a node key's value.
 pub(super) fn parse_node_value(value: &str) -> Option<(Incarnation, Duration)> {
     let (incarnation, timeout) = value.strip_suffix(IS_BACK).unwrap_or(value).split_once(' ')?;
     let timeout: u32 = timeout.parse().ok()?;
     Some((incarnation.parse().ok()?, Duration::from_millis(timeout.into())))
 }
 
-/// Returns the value of a claim's key.
+/// Encodes the value for a claim key.
 pub(super) fn claim_value(node: &Node, sequence: u64) -> String {
     format!("{} {sequence} {}", node.incarnation, node.id)
 }
 
-/// Registered node.
 #[derive(Debug)]
 pub(super) struct Registered {
     pub(super) incarnation: Incarnation,
     pub(super) timeout: Duration,
-    /// Value of the node's key.
+    /// The value stored under the node's key.
     pub(super) value: String,
 }
 
-/// Copy of a cluster's keys.
+/// Local copy of a cluster's keys.
 #[derive(Debug)]
 pub(super) struct View {
     keys: Keys,
     pub(super) nodes: BTreeMap<String, Registered>,
     alive: BTreeMap<String, String>,
-    /// Nodes whose lease has ended, and the time at which this process declares their deaths.
+    /// Nodes whose lease has expired, and when this process will declare them dead.
     pub(super) silent: BTreeMap<String, Instant>,
     pub(super) deaths: BTreeMap<Incarnation, String>,
     pub(super) claims: BTreeMap<Incarnation, String>,
-    /// Time between the end of a lease and the declaration by this process, as a part of the node's timeout.
+    /// Delay from a lease's expiry until this process declares the death, as a fraction of the node's timeout.
     delay: f64,
 }
 
@@ -106,7 +105,7 @@ impl View {
         View { keys, nodes, alive, silent, deaths: BTreeMap::new(), claims: BTreeMap::new(), delay }
     }
 
-    /// Replaces the copy by the current keys and values.
+    /// Replaces the copy with the current keys and values.
     pub(super) fn load(&mut self, entries: &[(Bytes, Bytes)]) {
         *self = View::new(self.keys.clone(), self.delay);
         for (key, value) in entries {
@@ -114,10 +113,10 @@ impl View {
         }
     }
 
-    /// Applies the changes of one transaction. Returns the changes of the cluster.
+    /// Applies one transaction's changes, and returns the resulting membership events.
     pub(super) fn apply(&mut self, changes: &Changes) -> Vec<Event> {
         let is_death = |change: &&Change| self.keys.parse(change.key()).is_some_and(|(kind, _)| kind == "death");
-        // A node that disappears together with the record of its death has not left by itself.
+        // A node that disappears in the same transaction that records its death has not left voluntarily.
         let (deaths, others): (Vec<&Change>, Vec<&Change>) = changes.changes.iter().partition(is_death);
         let value = |change: &Change| match change {
             Change::Put { value, .. } => Some(value.value.clone()),
@@ -163,7 +162,7 @@ impl View {
         Some(if is_back { Event::Recovered(node(incarnation)) } else { Event::Up(node(incarnation)) })
     }
 
-    /// Returns whether the keys of a node have this value and this lease.
+    /// Returns whether a node's keys hold this value and this lease.
     pub(super) fn is_alive(&self, id: &str, value: &str, lease: LeaseId) -> bool {
         self.nodes.get(id).is_some_and(|node| node.value == value)
             && self.alive.get(id).is_some_and(|found| *found == lease.to_string())
@@ -175,7 +174,7 @@ impl View {
         deaths.filter(move |death| self.claims.get(death).is_none_or(|claim| !self.has_claimer(claim))).copied()
     }
 
-    /// Returns whether the node that has made a claim is registered.
+    /// Returns whether the node that made a claim is still registered.
     pub(super) fn has_claimer(&self, claim: &str) -> bool {
         let mut words = claim.splitn(3, ' ');
         let (Some(incarnation), _, Some(id)) = (words.next(), words.next(), words.next()) else { return false };
@@ -224,7 +223,7 @@ mod tests {
         apply(&join);
         assert_eq!(apply(&vec![Change::Expired { key: keys.alive("a/b").into() }]), (vec![], 1, 0));
         assert_eq!(apply(&die), (vec![Event::Down(node.clone())], 0, 1));
-        // The claim ends with the registration of its node.
+        // The claim lapses with its node's registration.
         let other = Node { id: "b c".to_owned(), incarnation: Incarnation(8) };
         let value_of_other = node_value(other.incarnation, Duration::from_secs(1), false);
         let join = vec![put(keys.alive(&other.id), "3"), put(keys.node(&other.id), &value_of_other)];

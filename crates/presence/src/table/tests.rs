@@ -1,4 +1,4 @@
-//! Tests of the table: single rules, and random crashes, outages and clocks.
+//! Table tests: individual rules, and random crashes, outages and clock jumps.
 
 use proptest::{collection::vec, option, prelude::*};
 
@@ -7,7 +7,7 @@ use super::*;
 const TIMEOUT: i64 = 1000;
 const HEARTBEAT: i64 = 500;
 const POLL: i64 = 250;
-/// Pause after a failed request.
+/// Backoff after a failed request.
 const RETRY: i64 = 50;
 
 fn node(number: usize) -> Node {
@@ -56,7 +56,7 @@ fn oldest_death_is_dropped_at_the_limit() {
 /// Event that must not lead to deaths.
 #[derive(Clone, Debug)]
 enum Disturbance {
-    /// The store's clock is set by this many ms.
+    /// The store's clock jumps by this many ms.
     ClockSet(i64),
     /// No process reaches the store for this many ms.
     Outage(i64),
@@ -73,7 +73,7 @@ fn disturbance() -> impl Strategy<Value = Disturbance> {
 /// Processes that send heartbeats as the driver does. The first one never crashes, and confirms all deaths.
 struct Simulation {
     table: Table,
-    /// Time of the next heartbeat of each node.
+    /// Each node's next heartbeat time.
     beat_at: Vec<i64>,
     crash_at: Vec<Option<i64>>,
     poll_at: i64,

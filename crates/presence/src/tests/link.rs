@@ -1,4 +1,4 @@
-//! Connection of processes to a store, with faults.
+//! A fault-injecting connection between processes and a store.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ pub(super) struct Link {
 #[derive(Clone, Copy, Default)]
 struct Faults {
     is_cut: bool,
-    /// Selects the request whose response is lost, because the connection is cut then.
+    /// Selects the request after which the connection is cut, so that its response is lost.
     last: Option<fn(&Request) -> bool>,
     /// Time until the store executes a request.
     delay: Duration,
@@ -39,7 +39,7 @@ impl Link {
         self.faults().is_cut = is_cut;
     }
 
-    /// Cuts the connection when the store has executed a request, and before the response arrives.
+    /// Cuts the connection after the store has executed a request, but before the response arrives.
     pub(super) fn cut_after(&self, last: fn(&Request) -> bool) {
         self.faults().last = Some(last);
     }
