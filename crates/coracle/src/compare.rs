@@ -1,4 +1,4 @@
-//! Replica comparison on a running node: the background task, and the calls for operators.
+//! Replica comparison on a running node: the background task, and the operator calls.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -17,26 +17,26 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Metric, Node};
 
-/// Time between two polls during a comparison, and at other times.
+/// Poll intervals during a replica comparison, and otherwise.
 const BUSY_TICK: Duration = Duration::from_millis(100);
 const IDLE_TICK: Duration = Duration::from_secs(1);
-/// Time after a comparison for which a hibernating node keeps polling, since a rebuild has a follow-up.
+/// Time that a hibernating node keeps polling after a replica comparison, since a rebuild has a follow-up.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Periodic hashing pauses this many times as long as it has worked, which limits it to a tenth of a core.
 const PAUSE_FACTOR: u32 = 9;
-/// Maximum time to wait for a proposal. The task keeps the node alive meanwhile.
+/// Proposal timeout. The task keeps the node alive in the meantime.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for a leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for the format switch, which a new cluster makes right after its first election.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Drives a node's part in comparisons until the node stops.
+/// Drives a node's part in replica comparisons until the node stops.
 pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
     let (started, mut changes) = (Instant::now(), feed.subscribe());
     let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
     let (mut changed_at, mut has_warned) = (started, false);
-    // An alarm from before the start is logged again.
+    // An alarm raised before startup is logged again.
     let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
     loop {
         changes.mark_unchanged();
@@ -65,8 +65,8 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
     }
 }
 
-/// Returns the time until a hibernating node's next poll. It is random, so that the many groups of a process do not all
-/// wake for their periodic comparisons together.
+/// Returns the time until a hibernating node's next poll. It is random, so that a process's groups do not all wake for
+/// their periodic replica comparisons together.
 fn resting_tick(interval: Option<Duration>) -> Duration {
     let span = interval.or(ComparerOptions::default().interval).unwrap_or_default() / 4;
     span / u32::from(u16::MAX) * u32::from(RandomState::new().hash_one(()) as u16)
@@ -130,8 +130,8 @@ impl Node {
         }
     }
 
-    /// Starts a comparison without waiting for it. It is complete once [`Node::last_comparison`] reaches the returned
-    /// revision.
+    /// Starts a replica comparison without waiting for it. It is complete once [`Node::last_comparison`] reaches the
+    /// returned revision.
     ///
     /// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would
     /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
@@ -159,7 +159,7 @@ impl Node {
         }
     }
 
-    /// Returns the latest comparison that this replica has applied, whether periodic or requested.
+    /// Returns the latest replica comparison that this node has applied, whether periodic or requested.
     pub fn last_comparison(&self) -> Option<Comparison> {
         self.parts.comparisons.as_ref()?.latest()
     }

@@ -78,7 +78,7 @@ fn join(problems: &[BuildError]) -> String {
     problems.iter().map(BuildError::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// Problems of several options, which a builder reports together.
+/// Collects option errors, so that a builder can report them together.
 #[derive(Default)]
 pub(crate) struct Problems(Vec<BuildError>);
 
@@ -87,12 +87,12 @@ impl Problems {
         self.0.push(problem.into());
     }
 
-    /// Returns the value, or adds the problem.
+    /// Returns the value, or records the error.
     pub(crate) fn check<T>(&mut self, result: Result<T, impl Into<BuildError>>) -> Option<T> {
         result.map_err(|problem| self.add(problem)).ok()
     }
 
-    /// Returns an error if there are problems: the only one itself, or all of them together.
+    /// Fails with the only error, or with all errors combined.
     pub(crate) fn finish(mut self) -> Result<(), BuildError> {
         match self.0.len() {
             0 => Ok(()),

@@ -54,14 +54,14 @@ const OPENING_MAX: usize = 16;
 #[derive(Clone)]
 pub struct Groups {
     pub(crate) groups: coracle_node::Groups,
-    /// Bound addresses, and the options of their transport. `None` with a transport of the caller.
+    /// The bound addresses and their transport options. `None` if the caller supplied the transport.
     binds: Option<Arc<(Vec<Address>, TransportOptions)>>,
     nodes: Arc<Mutex<BTreeMap<u64, Started>>>,
     opening: Arc<Semaphore>,
     volume: Arc<Volume>,
 }
 
-/// The latest node of a group.
+/// A group's most recently started node.
 struct Started {
     node: Weak<NodeParts>,
     /// Keeps the node running without any handle in the application.
@@ -97,10 +97,10 @@ impl Groups {
         self.nodes.lock().get(&number)?.running()
     }
 
-    /// Returns the number and state of every group that this process runs or has data of, in order. After a restart,
-    /// start those that are [stopped](GroupState::Stopped). The list is empty after shutdown.
+    /// Returns the number and state of every group that this process runs or stores data for, in order. After a
+    /// restart, start those that are [stopped](GroupState::Stopped). The list is empty after shutdown.
     pub fn list(&self) -> Vec<(u64, GroupState)> {
-        // This releases the nodes of groups that other processes have deleted.
+        // Release the nodes whose groups another process has deleted.
         self.nodes.lock().retain(|_, started| started.running().is_some());
         self.groups.list().into_iter().map(|(group, state)| (group.0, state)).collect()
     }
@@ -123,8 +123,8 @@ impl Groups {
 
     /// Deletes a whole group, on every member. The group must be running here, with this process as a voter.
     ///
-    /// The other members delete their replicas in the background. One that is down does so soon after it has started
-    /// the group again, provided that it can reach this process. Do not reuse the group's number.
+    /// The other members delete their replicas in the background. A member that is down does so soon after it has
+    /// started the group again, provided that it can reach this process. Do not reuse the group's number.
     ///
     /// # Errors
     /// Fails if the group has no quorum. If the call fails or is cancelled after it has removed the other members, the
@@ -144,8 +144,8 @@ impl Groups {
         self.groups.abandon_replica(GroupId(number)).await.inspect(|()| self.forget_if_stopped(number))
     }
 
-    /// Turns [leader balancing](GroupsBuilder::balance_leaders) on or off. A process without it gives no leaders away
-    /// but still receives them, so turn it off in all processes before you drain one.
+    /// Enables or disables [leader balancing](GroupsBuilder::balance_leaders). A process without it gives away no
+    /// leaderships but still receives them, so disable it in all processes before you drain one.
     pub fn set_leader_balancing(&self, is_on: bool) {
         self.groups.set_leader_balancing(is_on);
     }
@@ -193,8 +193,9 @@ impl GroupsBuilder {
 
     /// Spreads the groups' leaders evenly over the processes. Enable it in all of them. Default: off.
     ///
-    /// The process hands groups that it leads to members whose processes lead clearly fewer. It respects [leader
-    /// priorities](GroupBuilder::leader_priority), but may undo a manual [transfer](coracle_node::Node::transfer).
+    /// The process transfers leaderships to members whose processes lead clearly fewer groups. It respects
+    /// [leader priorities](GroupBuilder::leader_priority), but may undo a manual
+    /// [transfer](coracle_node::Node::transfer).
     pub fn balance_leaders(mut self, is_on: bool) -> GroupsBuilder {
         self.balances_leaders = is_on;
         self
@@ -219,7 +220,7 @@ impl GroupsBuilder {
             problems.check(process.transport_options.check_certificate(&options.addresses));
         }
         problems.finish()?;
-        // Leave half of the cores to storage and to the application.
+        // Leave half the cores to storage and to the application.
         let threads = (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, 4);
         let runtime = process.runtime.map_or_else(|| runtime::start(threads), Ok)?;
         let (transport, binds) = match process.transport {

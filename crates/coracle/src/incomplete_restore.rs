@@ -1,4 +1,5 @@
-//! Remains of a restore that has not completed. A node would begin with an empty cluster in place of the backup's data.
+//! Detects leftovers from an incomplete restore. A node would otherwise start an empty cluster instead of using the
+//! backup's data.
 
 use std::{
     fs,
@@ -11,7 +12,7 @@ use coracle_storage::{Store, files::identity};
 
 use crate::{BuildError, StorageUrl, StoreOptions, open_store_with};
 
-/// First snapshot that a store writes. A restore has not completed it if the directory has no identity.
+/// The first snapshot that a store writes. If the directory has no identity, a restore has not finished writing it.
 const SNAPSHOT: &str = "snapshots/1/0000000000000000.new";
 
 /// Returns the path to the leftover data if a [`restore`](crate::restore) into `directory` was interrupted or is still
@@ -28,7 +29,7 @@ pub fn incomplete_restore(directory: &Path) -> Option<PathBuf> {
     [part_of(directory), part_of(&target), directory.join(SNAPSHOT)].into_iter().find(|remains| remains.exists())
 }
 
-/// Opens the store for the start of a node, unless its directory has an incomplete restore.
+/// Opens the store to start a node, unless its directory holds an incomplete restore.
 pub(crate) fn open_for_start(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
         && let Some(remains) = incomplete_restore(path)
@@ -39,7 +40,7 @@ pub(crate) fn open_for_start(url: &StorageUrl, options: &StoreOptions) -> Result
     open_store_with(url, options)
 }
 
-/// Returns the temporary path `NAME.part` of a directory that is being restored.
+/// Returns the temporary `NAME.part` path used while restoring a directory.
 pub(crate) fn part_of(directory: &Path) -> PathBuf {
     let mut name = directory.file_name().unwrap_or_default().to_owned();
     name.push(".part");

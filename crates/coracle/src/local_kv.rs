@@ -33,20 +33,20 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::pinned_revisions::{self, PinnedRevisions};
 
-/// Suggested pause after `Busy`: about the time to commit the waiting requests.
+/// Suggested backoff after `Busy`: about the time to commit the queued requests.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// Maximum time for which a node of a new cluster waits for a newer cluster format. The cluster switches moments after
-/// all members have started.
+/// Maximum time that a node in a new cluster waits for a newer cluster format. The cluster switches moments after all
+/// members have started.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of log entries of a new cluster. Older clusters can keep their format for long, and calls must not
-/// wait for them.
+/// Maximum log length at which a cluster counts as new. Older clusters can keep their format for a long time, and calls
+/// must not wait for them.
 const NEW_LOG_MAX: u64 = 100;
 
 /// First cluster format with [`Call::After`].
 const ORDER_FORMAT: u32 = 4;
 
-/// Number of answers of the maximum size that may wait in a pipeline.
+/// Number of maximum-size answers that a pipeline may buffer.
 const ANSWERS_MAX: usize = 8;
 
 /// The key-value store served by an embedded node. Writes and linearizable reads work on followers as well as on the
@@ -181,18 +181,18 @@ impl LocalKv {
         }
     }
 
-    /// Checks that the cluster has a format with updates, so that no older version gets an update in its log.
+    /// Checks that the cluster format supports updates, so that no older version receives an update in its log.
     async fn check_updates(&self) -> Result<()> {
         if !self.has_updates.load(Ordering::Relaxed) {
-            // A linearizable lookup waits until this node has applied a switch that was committed before.
+            // A linearizable lookup waits until this node has applied a format switch that is already committed.
             let lookup = ReadRequest::TimesToLive(Vec::new());
             Box::pin(self.look_up(Call::Lookup { at: ReadAt::Linearizable, lookup })).await?;
         }
         Ok(())
     }
 
-    /// Waits before another attempt if the cluster is new, and may soon have the format that an operation needs.
-    /// Otherwise, returns the error.
+    /// Waits before a retry if the cluster is new and may soon switch to the format that an operation needs. Otherwise,
+    /// returns the error.
     pub(crate) async fn wait_for_switch(&self, error: Error) -> Result<()> {
         // A restored cluster starts at a high index, but with a single member, which switches right away.
         let is_new = || self.node.log_end().1.0 <= NEW_LOG_MAX || self.node.status().members.len() == 1;
@@ -281,7 +281,7 @@ impl LocalKv {
         })
     }
 
-    /// Returns the encoded answer to a query. A query changes nothing, so the client may repeat one with an unknown
+    /// Returns the encoded answer to a query. A query changes nothing, so the client may retry it after an unknown
     /// outcome.
     fn answered(&self, response: Response) -> Result<Bytes> {
         response.map(|reply| reply.data).map_err(|error| match error {
@@ -395,10 +395,10 @@ impl fmt::Debug for LocalKv {
     }
 }
 
-/// Many calls in flight, from one task. Nearly all of them are one request of the node each.
+/// Keeps many calls in flight from one task. Nearly every call maps to a single node request.
 struct LocalPipeline {
     kv: LocalKv,
-    /// The context of a request is the call's number, whether it is a command, and its decoder.
+    /// Each request's context is the call number, whether it is a command, and its decoder.
     requests: coracle_node::Pipeline<(u64, bool, Decode)>,
     /// Calls that take several requests each.
     several: KvPipeline,
@@ -431,7 +431,7 @@ impl Pipeline for LocalPipeline {
     fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
         let before = answers.len();
         answers.extend(self.failed.drain(..).map(|(number, error)| (number, Err(error))));
-        // All parts are polled, because each of them may have to wake the task later.
+        // Poll every part, because any of them may have to wake the task later.
         let _ = self.several.poll_answers(cx, answers);
         let kv = &self.kv;
         let polled = self.requests.poll_ended(cx, |(number, is_command, decode), response| {

@@ -17,8 +17,8 @@ use crate::LocalKv;
 const FORMAT: u32 = 3;
 
 impl LocalKv {
-    /// Returns the user to name in a command. Before this node has applied the switch to a format with users, commands
-    /// name none. Replicas reject such a command if there are users by then.
+    /// Returns the user to record as a command's author. Commands have no author until this node has applied the switch
+    /// to a format with users. Replicas reject such a command if users exist by then.
     pub(crate) fn author(&self) -> Option<UserId> {
         let is_supported = match &self.users {
             Some(users) => users.is_supported(),
@@ -45,7 +45,7 @@ impl Users for LocalKv {
     }
 
     async fn administer(&self, command: UserCommand) -> Result<()> {
-        // A linearizable read waits until this node has applied a switch of the format that was committed before.
+        // A linearizable read waits until this node has applied a format switch that is already committed.
         self.get_many(ReadAt::Linearizable, Vec::new()).await?;
         while !self.users.as_ref().is_some_and(UserFeed::is_supported) {
             let why = format!("users require cluster format {FORMAT}; upgrade all members");

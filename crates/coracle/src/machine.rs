@@ -1,4 +1,4 @@
-//! The state machine of a node, and its changes.
+//! A node's state machine and its feeds.
 
 use std::{
     any::Any,
@@ -21,7 +21,7 @@ use crate::{BuildError, stored_machine};
 
 /// The parts that a running state machine shares with its node.
 pub(crate) enum MachineChanges {
-    /// Changes that a key-value store applies, and its users, backups, procedures and comparisons.
+    /// A key-value store's feeds: changes, users, backups, procedures and replica comparisons.
     KeyValue(ChangeFeed, UserFeed, BackupFeed, Arc<ProcedureFeed>, ComparisonFeed),
     Typed(Arc<Link>),
     Custom,
@@ -68,8 +68,8 @@ impl Machine {
         self
     }
 
-    /// Returns the application's state machine, or else opens the key-value store in the group's part of the store.
-    /// Refuses data of a different state machine, and notes the owner in `start`. May wait for a disk.
+    /// Returns the application's state machine, or else opens the key-value store on the group's storage. Refuses data
+    /// that belongs to a different state machine, and records the owner in `start`. May block on disk I/O.
     pub(crate) fn open(
         mut custom: Option<Machine>,
         store: &dyn Store,
@@ -100,7 +100,7 @@ impl Machine {
     }
 }
 
-/// Refuses to skip an entry that may not exist yet. It would otherwise be whichever command comes to have that index.
+/// Refuses to skip an entry that may not exist yet, since that would skip whichever command later receives that index.
 fn check_skips(link: &Link, store: &dyn Store, group: GroupId, mode: &BootstrapMode) -> Result<(), BuildError> {
     let Some(index) = link.options().skips.pop_last() else { return Ok(()) };
     let last = store.log().recover(group, 0)?.last_index;

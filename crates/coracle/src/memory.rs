@@ -1,4 +1,4 @@
-//! Memory that is available to the process, from which the default memory budget follows.
+//! Detects the memory available to the process, which determines the default memory budget.
 
 use std::{fs, path::Path};
 
@@ -16,7 +16,7 @@ pub fn machine_memory() -> Option<u64> {
     [Some(total), container, own].into_iter().flatten().min()
 }
 
-/// Returns the lowest limit of the process's cgroup and its ancestors, such as systemd's `MemoryMax`. sysinfo reads
+/// Returns the lowest limit among the process's cgroup and its ancestors, such as systemd's `MemoryMax`. sysinfo reads
 /// only the root.
 fn cgroup_limit(root: &Path, cgroups: &str) -> Option<u64> {
     let own = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
@@ -24,7 +24,7 @@ fn cgroup_limit(root: &Path, cgroups: &str) -> Option<u64> {
     Path::new(own).ancestors().filter_map(limit).min()
 }
 
-/// Returns the default memory budget of an embedded node, which leaves most memory to its application.
+/// Returns an embedded node's default memory budget, which leaves most memory to the application.
 pub(crate) fn embedded_budget() -> u64 {
     (machine_memory().unwrap_or_default() / 32).clamp(32 << 20, 256 << 20)
 }

@@ -253,7 +253,7 @@ fn write_histogram(f: &mut Formatter<'_>, name: &str, labels: &Labels, histogram
     writeln!(f, "{name}_count{} {sum}", braced(labels, None))
 }
 
-/// Returns the labels in braces, with the bound of a bucket if there is one.
+/// Formats the labels in braces, including the bucket bound if there is one.
 fn braced(labels: &Labels, bound: Option<String>) -> String {
     let bound = bound.map(|bound| ("le", bound));
     let pair = |(name, value): &(&str, String)| {

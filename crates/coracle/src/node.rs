@@ -40,7 +40,7 @@ pub(crate) struct NodeParts {
     /// The same store as `kv`, unless the node has a custom state machine.
     pub(crate) local: Option<Arc<LocalKv>>,
     pub(crate) space: Arc<Space>,
-    /// Sessions of all handles, because the cluster keeps a limited number.
+    /// Sessions shared by all handles, because the cluster keeps only a limited number.
     sessions: Sessions,
     handle: HandleOptions,
     pub(crate) comparisons: Option<ComparisonFeed>,
@@ -49,12 +49,12 @@ pub(crate) struct NodeParts {
     transport: TransportOptions,
 }
 
-/// Options of the key-value store on a node.
+/// Options for a node's key-value store.
 #[derive(Clone, Default)]
 pub(crate) struct KvOptions {
     pub(crate) limits: Limits,
     pub(crate) session_limits: SessionLimits,
-    /// Options of the handles that [`Node::db`] returns.
+    /// Options for the handles that [`Node::db`] returns.
     pub(crate) handle: HandleOptions,
     /// Disk reserve in bytes, or `None` for the default.
     pub(crate) disk_reserve: Option<u64>,
@@ -62,7 +62,7 @@ pub(crate) struct KvOptions {
 }
 
 impl KvOptions {
-    /// Returns a problem that the options have by themselves.
+    /// Validates the options in isolation.
     pub(crate) fn check(&self) -> Result<(), Configuration> {
         let HandleOptions { deadline, backoff_min, backoff_max, page_len, .. } = &self.handle;
         let what = if deadline.is_zero() {
@@ -79,7 +79,7 @@ impl KvOptions {
         Err(Configuration::Invalid { what: what.to_owned() })
     }
 
-    /// Returns the options that apply. A command timeout also limits each operation of a handle.
+    /// Returns the effective options. A command timeout also limits each operation on a handle.
     pub(crate) fn resolve(self, command_timeout: Option<Duration>) -> KvOptions {
         let deadline = command_timeout.unwrap_or(self.handle.deadline);
         KvOptions { limits: self.limits.clamped(), handle: HandleOptions { deadline, ..self.handle }, ..self }
@@ -130,7 +130,7 @@ impl Node {
         Node { parts: Arc::new(parts) }
     }
 
-    /// Returns when the node's TLS certificate or its CA expires, whichever is first. Follows renewals of the files.
+    /// Returns when the node's TLS certificate or its CA expires, whichever is first. Reflects certificate renewals.
     /// Returns `None` if the builder was given no certificates.
     pub fn certificate_expiry(&self) -> Option<SystemTime> {
         self.parts.transport.certificate_expiry()

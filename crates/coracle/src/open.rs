@@ -62,7 +62,7 @@ pub fn open_store_with(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<d
     }
 }
 
-/// Opens the store of a stopped node. Returns `None` if the directory has none. Does not convert data of an earlier
+/// Opens a stopped node's store, or returns `None` if the directory has none. Does not migrate data from an older
 /// version.
 pub(crate) fn open_stopped(url: &StorageUrl, options: &StoreOptions) -> Result<Option<Arc<dyn Store>>, BuildError> {
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
@@ -88,16 +88,16 @@ fn redis_options(options: &StoreOptions) -> RedisOptions {
     RedisOptions { allow_weaker_durability, ..RedisOptions::default() }
 }
 
-/// Store of a program, instead of one that a URL names.
+/// A store supplied by the application instead of a URL.
 pub(crate) enum GivenStore {
     Open(Arc<dyn Store>),
-    /// A namespace on the server of a client.
+    /// A namespace on the server that a client points to.
     #[cfg(feature = "redis")]
     Redis(Box<RedisClient>, String),
 }
 
 impl GivenStore {
-    /// Opens the store if it is not open. May wait for a server.
+    /// Opens the store unless it is already open. May block on a server.
     pub(crate) fn open(self, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
         #[cfg(not(feature = "redis"))]
         let StoreOptions { .. } = options;
@@ -137,7 +137,7 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
     use coracle_storage_file::{FileOptions, FileStore};
     let budget = options.memory_budget.unwrap_or_else(crate::memory::embedded_budget);
     let mut options = FileOptions::default();
-    // The log holds about three segments even when it is short, which would be half of a small volume.
+    // The log holds about three segments even when it is short, which would be half a small volume.
     let absolute = std::path::absolute(path).unwrap_or_default();
     let volume = absolute.ancestors().find_map(|path| coracle_storage::files::disk_space(path).ok());
     if let Some(volume) = volume.filter(|volume| volume.size_bytes > 0) {
@@ -155,7 +155,7 @@ fn file_store(path: &Path, _: StateEngine, _: &StoreOptions) -> Result<Arc<dyn S
     Err(BuildError::NotCompiled { what: format!("storage file:{}", path.display()), feature: "file" })
 }
 
-/// Networks of addresses. A node reaches all addresses in the networks in which it listens.
+/// The network that an address belongs to. A node can reach every address in the networks that it listens on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Network {
     Memory,
@@ -198,7 +198,7 @@ impl TransportOptions {
         None
     }
 
-    /// Checks that there are certificates if the address is over TLS.
+    /// Checks that certificates are configured if the address uses TLS.
     #[cfg(feature = "tls")]
     fn check_security(&self, address: &Address) -> Result<(), BuildError> {
         if address.is_tls() && self.tls.is_none() {
@@ -252,7 +252,7 @@ pub fn open_transport(binds: &[Address], options: &TransportOptions) -> Result<A
     }
 }
 
-/// Checks that a node that listens on `binds` can reach the nodes that it needs for its start.
+/// Checks that a node listening on `binds` can reach the nodes that it needs to start.
 pub(crate) fn check_reach(
     binds: &[Address],
     founding: &BootstrapMode,

@@ -1,4 +1,4 @@
-//! Changes in memory over key-value data that stay as they are.
+//! An in-memory overlay on read-only key-value data.
 
 use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -7,13 +7,13 @@ use coracle_core::Index;
 use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange};
 use parking_lot::RwLock;
 
-/// Key-value data of a stopped node, with later changes in memory. Nothing is written to the node's store.
+/// A stopped node's key-value data, with later changes kept in memory. Nothing is written to the node's store.
 pub(crate) struct Overlay(RwLock<State>);
 
 struct State {
-    /// `None` if there is no such data, or all rows are replaced.
+    /// `None` if there is no stored data, or all rows have been replaced.
     base: Option<Arc<dyn KvStore>>,
-    /// Changed rows; `None` for a deleted one.
+    /// Changed rows, with `None` for a deleted row.
     changes: BTreeMap<Bytes, Option<Bytes>>,
     /// `None` while the rows are being replaced.
     applied: Option<Index>,
@@ -23,14 +23,14 @@ impl Overlay {
     pub(crate) fn new(base: Arc<dyn KvStore>) -> Result<Overlay> {
         let applied = base.applied()?;
         if applied.is_some() {
-            // The recovery may delete log entries that the data has. After a crash, the data may be in the page cache
-            // only.
+            // Recovery may delete log entries that the data reflects, and after a crash the data may exist only in the
+            // page cache.
             base.flush()?;
         }
         Ok(Overlay(RwLock::new(State { base: Some(base), changes: BTreeMap::new(), applied })))
     }
 
-    /// Returns data without any rows, which a replica recovers from its snapshot and its log.
+    /// Returns an empty overlay, which a replica rebuilds from its snapshot and its log.
     pub(crate) fn empty() -> Overlay {
         Overlay(RwLock::new(State { base: None, changes: BTreeMap::new(), applied: Some(Index::ZERO) }))
     }
@@ -70,7 +70,7 @@ impl KvStore for Overlay {
             if !merged.is_empty() || last.is_none() {
                 return Ok(merged);
             }
-            // All rows of this page are deleted.
+            // Every row on this page is deleted.
             let after = last.map_or(Bound::Unbounded, Bound::Excluded);
             *if rest.reverse { &mut rest.to } else { &mut rest.from } = after;
         }
@@ -97,13 +97,13 @@ impl KvStore for Overlay {
     }
 }
 
-/// Returns the part of a range up to the last key that the base has returned, in the order of the scan.
+/// Truncates a range at the last key that the base returned, in scan order.
 fn until(range: &ScanRange, last: Option<&Bytes>) -> ScanRange {
     let Some(last) = last.cloned().map(Bound::Included) else { return range.clone() };
     if range.reverse { ScanRange { from: last, ..range.clone() } } else { ScanRange { to: last, ..range.clone() } }
 }
 
-/// Returns the first rows of the base in a range with their changes, within the limits of a scan.
+/// Merges the base's first rows in a range with their changes, within the scan limits.
 fn merge(
     page: Page,
     changes: &BTreeMap<Bytes, Option<Bytes>>,
@@ -124,7 +124,7 @@ fn merge(
             (None, Some(_)) => Ordering::Greater,
             (None, None) => break,
         };
-        // A change replaces the row of the base with the same key.
+        // A change replaces the base row with the same key.
         let unchanged = if order.is_le() { page.next() } else { None };
         let change = if order.is_ge() { changed.next() } else { None };
         let row = match change {
@@ -156,7 +156,7 @@ mod tests {
         KvOp::Put(bytes(number), value.into())
     }
 
-    /// Returns the rows of a store, read in pages of at most `count_max`.
+    /// Returns a store's rows, read in pages of at most `count_max`.
     fn rows(kv: &dyn KvStore, mut range: ScanRange, count_max: usize) -> Page {
         let mut rows = Page::new();
         loop {

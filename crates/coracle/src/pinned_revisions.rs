@@ -1,4 +1,4 @@
-//! Revisions that clients of this node have pinned, and the task that releases expired ones.
+//! Revisions that this node's clients have pinned, and the task that releases expired pins.
 
 use std::{
     sync::Arc,
@@ -17,10 +17,9 @@ use coracle_replica::{Consistency, RequestError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, task::JoinHandle};
 
-/// Pause before a busy node gets a request again.
+/// Backoff before retrying on a busy node.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-/// See the module.
 pub(crate) struct PinnedRevisions {
     shared: Arc<Shared>,
     expiry: JoinHandle<()>,
@@ -53,12 +52,12 @@ impl PinnedRevisions {
         self.shared.added.notify_one();
     }
 
-    /// Restarts the time until a user's pins of the revision expire. Returns whether anyone has pinned the revision.
+    /// Resets the idle timeout for a user's pins on the revision. Returns whether anyone has pinned the revision.
     pub(crate) fn extend(&self, user: UserId, revision: Revision) -> bool {
         self.shared.lock().touch_of(user, revision, now())
     }
 
-    /// Removes a pin on behalf of a user. If there was one, returns its holder, for whom the caller has to release it
+    /// Removes a pin on behalf of a user. If the pin existed, returns its holder, for whom the caller must release it
     /// in the state machine.
     pub(crate) fn remove(
         &self,
@@ -103,8 +102,8 @@ async fn release_expired(shared: Arc<Shared>, node: Node) {
     }
 }
 
-/// Releases a revision in the state machine. A busy node gets the request again, because the revision would otherwise
-/// stay pinned.
+/// Releases a revision in the state machine. Retries while the node is busy, because the revision would otherwise stay
+/// pinned.
 pub(crate) async fn release(node: &Node, holder: UserId, revision: Revision) -> Result<Reply, RequestError> {
     loop {
         let released = node.query(encode_query_of(holder, &Query::Release(revision)), Consistency::Stale).await;

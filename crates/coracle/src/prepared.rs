@@ -1,4 +1,4 @@
-//! A node that does not listen yet.
+//! A node that is not listening yet.
 
 use std::{fmt, sync::Arc};
 
@@ -24,7 +24,7 @@ pub struct PreparedNode {
     pub(crate) machine: Machine,
     pub(crate) transport_options: TransportOptions,
     pub(crate) kv: KvOptions,
-    /// URL of the data, if the node has none there.
+    /// The storage URL, if the node has no data there yet.
     pub(crate) new_store: Option<StorageUrl>,
 }
 

@@ -14,17 +14,17 @@ use crate::{
     metrics::{Labels, Metric, Metrics, Samples},
 };
 
-/// Shortest time between two records.
+/// Minimum export interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Gauges for which a missing sample means 0. For the others, such as the quota, 0 would be a wrong measurement.
 const ZERO_WHEN_ABSENT: [&str; 5] =
     ["coracle_info", "coracle_members", "coracle_is_leader", "coracle_has_leader", "coracle_peer_lag_entries"];
 
-/// The series of the last record.
+/// The series from the last export.
 #[derive(Default)]
 struct Recorded {
-    /// A recorder accepts only new durations.
+    /// The last exported histograms, since a recorder accepts only new samples.
     histograms: BTreeMap<(&'static str, Labels), LatencyHistogram>,
     gauges: BTreeSet<(&'static str, Labels)>,
 }
@@ -98,7 +98,7 @@ fn record(metrics: &Metrics, recorded: &mut Recorded) {
     }
 }
 
-/// Records the middle of its bucket for each duration.
+/// Records each sample as its bucket's midpoint.
 fn record_durations(histogram: &::metrics::Histogram, added: &LatencyHistogram) {
     let bounds = LATENCY_BOUNDS.map(|bound| bound.as_secs_f64());
     for (at, count) in added.counts().iter().enumerate().filter(|(_, count)| **count > 0) {
@@ -120,11 +120,11 @@ mod tests {
 
     use super::*;
 
-    /// Recorder that writes down each call.
+    /// Recorder that logs each call.
     #[derive(Clone, Default)]
     struct Calls(Arc<Mutex<Vec<String>>>);
 
-    /// Metric that writes down each call.
+    /// Metric that logs each call.
     struct Recording(Calls, String);
 
     impl Recording {

@@ -62,7 +62,7 @@ impl Default for GroupSettings {
     }
 }
 
-/// Defines the setters of a builder with the fields `process: ProcessSettings` and `options`.
+/// Defines the setters for a builder with the fields `process: ProcessSettings` and `options`.
 macro_rules! process_setters {
     () => {
         /// Adds an address that peers use to reach this node, such as `/ip4/10.0.0.1/tcp/9490` or `/memory/7`. Call it
@@ -161,7 +161,7 @@ macro_rules! process_setters {
     };
 }
 
-/// Defines the setters of a builder with the fields `group: GroupSettings` and `options`.
+/// Defines the setters for a builder with the fields `group: GroupSettings` and `options`.
 macro_rules! group_setters {
     () => {
         /// Sets the peers to bootstrap a new cluster with. The list may include this node, and applies only while the

@@ -18,7 +18,7 @@ use crate::state::{MIGRATED, SLED_DATA};
 const PAGE_ROWS: usize = 4096;
 /// Bytes copied at once.
 const PAGE_BYTES: usize = 4 << 20;
-/// Time between two log lines about progress.
+/// Interval between progress log lines.
 const PROGRESS: Duration = Duration::from_secs(5);
 
 /// Migrates the sled database at `old` to a redb database at `new`. Returns the sled database if it has to stay in use.
@@ -44,7 +44,7 @@ pub(crate) fn open(path: &Path) -> Result<Arc<dyn KvEngine>> {
     Ok(Arc::new(SledData(open_store(path)?)))
 }
 
-/// Copies the data of all groups out of sled. Deletes the remains of an earlier attempt first.
+/// Copies every group's data out of sled, after deleting any leftovers from an earlier attempt.
 fn copy_groups(old: &Path, new: &Path) -> Result<()> {
     files::remove(new)?;
     files::remove(&RedbEngine::damaged_path(new))?;
@@ -56,8 +56,8 @@ fn copy_groups(old: &Path, new: &Path) -> Result<()> {
     let mut progress = Progress { rows: 0, reported: Instant::now() };
     for group in from.groups()? {
         let source = from.kv(group)?;
-        // Data without an applied index are the remains of an interrupted snapshot installation. The state machine
-        // starts empty then.
+        // Data without an applied index is left over from an interrupted snapshot installation, so the state machine
+        // starts empty.
         if let Some(applied) = source.applied()? {
             copy(&*source, &*to.kv(group)?, applied, &mut progress)?;
         }

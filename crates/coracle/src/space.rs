@@ -21,9 +21,10 @@ use parking_lot::Mutex;
 
 use crate::{Metric, Node, machine::Machine};
 
-/// Usual minimum of the default reserve: new log segments, one last large write, and the pages that deletes rewrite.
+/// Usual lower bound for the default reserve. It covers new log segments, one last large write, and the pages that
+/// deletes rewrite.
 const RESERVE_BYTES_MIN: u64 = 32 << 20;
-/// Maximum of the default reserve. A large volume may be shared, and nearly full for other reasons.
+/// Upper bound for the default reserve. A large volume may be shared, and nearly full for other reasons.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Time for a store to delete obsolete files in the background, before a directory is measured.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
@@ -84,7 +85,7 @@ pub(crate) struct Space {
     group: GroupId,
     /// `None` for a custom state machine.
     size: Option<SizeFeed>,
-    /// Whether the state is only in memory, so that compacting the log takes the space of a snapshot.
+    /// Whether the state is only in memory, so that compacting the log needs space for a snapshot.
     needs_snapshot: bool,
     /// The configured reserve, or `None` for the default.
     reserve_bytes: Option<u64>,
@@ -93,8 +94,8 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    /// Creates the access, and adds the disk reserve to `start`. Only the key-value store has one, because only its
-    /// commands can be told apart.
+    /// Creates a `Space`, and adds the disk reserve to `start`. Only the key-value store has a reserve, because only
+    /// its commands can be classified.
     pub(crate) fn new(
         store: &Arc<dyn Store>,
         volume: Arc<Volume>,
@@ -168,7 +169,7 @@ impl Space {
 /// reuse.
 ///
 /// A nearly full disk has no space for the copy that would shrink the data file, so deletes only help if reusable space
-/// counts. It is an estimate, and of no use to the log, so it never replaces more than half of the reserve.
+/// counts. It is an estimate, and of no use to the log, so it never replaces more than half the reserve.
 fn room(free: u64, reserve: u64, owed: u64, reusable: u64) -> u64 {
     let credit = reusable.min(owed.saturating_add(reserve / 2));
     free.saturating_add(credit).saturating_sub(reserve.saturating_add(owed))

@@ -18,21 +18,21 @@ use crate::BuildError;
 #[cfg(feature = "sled")]
 use crate::sled_state;
 
-/// Folder of the data in version 1 of the directory.
+/// The data folder in directory version 1.
 const OLD: &str = "state";
-/// File in that folder with the data themselves.
+/// The sled data file in that folder.
 pub(crate) const SLED_DATA: &str = "db";
-/// File of the data in version 2.
+/// The data file in directory version 2.
 const NEW: &str = "state.redb";
-/// File in the folder of version 1 that marks its data as copied.
+/// Marker file in the version 1 folder, written once its data has been copied.
 pub(crate) const MIGRATED: &str = "migrated";
-/// Name that migrated data gets before it is deleted.
+/// Name that the migrated folder is renamed to before it is deleted.
 const DELETED: &str = "state.migrated";
 
 /// The key-value data in a directory.
 pub(crate) struct DirectoryState {
     path: PathBuf,
-    /// Whether data of an earlier version, and damaged data, stay as they are.
+    /// Whether to leave old-format and corrupt data untouched.
     is_kept: bool,
     options: RedbOptions,
     /// `None` until a group asks for its data.
@@ -86,7 +86,7 @@ impl KvEngine for DirectoryState {
         let mut opened = self.open()?;
         let mut kv = opened.kv(group);
         if matches!(kv, Err(StorageError::Damaged { .. })) && !self.is_kept {
-            // The engine has renamed its database. The next opening sets it aside, and creates an empty one.
+            // The engine has renamed its database. The next open sets it aside, and creates an empty database.
             drop(opened);
             opened = self.open()?;
             kv = opened.kv(group);
@@ -157,8 +157,7 @@ fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
     }
 }
 
-/// Deletes the data of the old format after the switch to the new one. Without the mark, someone has put them there
-/// later.
+/// Deletes the old-format data after a migration. Data without the marker file was put there later, and is kept.
 fn delete_migrated(old: &Path, deleted: &Path) -> Result<()> {
     remove(deleted)?;
     if old.join(MIGRATED).is_file() {
@@ -167,7 +166,7 @@ fn delete_migrated(old: &Path, deleted: &Path) -> Result<()> {
     remove(deleted)
 }
 
-/// Opens the data without a change of their version.
+/// Opens the data without migrating it.
 fn open_kept(path: &Path) -> Result<Arc<dyn KvEngine>> {
     // After an interrupted migration, only the old data is complete.
     #[cfg(feature = "sled")]
@@ -182,8 +181,8 @@ fn has_sled_data(path: &Path) -> Result<bool> {
     Ok(Layout::of(path)? == Some(Layout::Store) && is_sled(&path.join(OLD))?)
 }
 
-/// Returns whether a folder has a sled database, which may lack a file. A folder of the same name may belong to another
-/// program.
+/// Returns whether a folder holds a sled database, possibly with a file missing. A folder with the same name may belong
+/// to another application.
 fn is_sled(path: &Path) -> Result<bool> {
     if !files::exists(path)? || path.is_file() {
         return Ok(false);

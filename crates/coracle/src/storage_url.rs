@@ -1,4 +1,4 @@
-//! URLs of storage.
+//! Storage URLs.
 
 use std::{
     env, fmt,
@@ -8,7 +8,7 @@ use std::{
 
 use coracle_storage::{StorageError, files::identity};
 
-/// Directory of nodes without a storage URL.
+/// Data directory for nodes without a storage URL.
 const DEFAULT_DIRECTORY: &str = "./coracle-data";
 
 /// A node's storage location: `file:./directory`, `sled:./directory`, `memory:` or
@@ -184,13 +184,13 @@ fn directory(engine: &str, text: &str) -> Result<PathBuf, String> {
     Ok(PathBuf::from(path))
 }
 
-/// Returns a path that begins with `~`, which shells do not replace after a colon.
+/// Expands a leading `~`, which shells do not expand after a colon.
 fn home_directory(engine: &str, text: &str, home: Option<PathBuf>) -> Result<PathBuf, String> {
     let rest = text.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).ok_or_else(|| {
         format!("cannot expand {text}; use {engine}:~/directory, or {engine}:./{text} for a directory with that name")
     })?;
     let path = home.ok_or("cannot expand ~ because HOME is not set")?.join(rest.trim_start_matches('/'));
-    // Early versions did not replace ~, and a node must not start without its data.
+    // Early versions did not expand ~, and a node must not start without its data.
     if Path::new(text).exists() {
         let path = path.display();
         return Err(format!(

@@ -6,15 +6,15 @@ use coracle_node::recorded_machine;
 use coracle_storage::{LogStore, MachineId, MachineKind, RecoveredLog, Result, SnapshotStore, StateMachine, Store};
 use coracle_typed::wire;
 
-/// Number of commands that are enough to tell who wrote a log.
+/// Number of commands sampled to tell which state machine wrote a log.
 const COMMANDS_MAX: usize = 1000;
-/// Number of bytes that are read at once.
+/// Number of bytes per read.
 const PIECE_BYTES: usize = 1 << 20;
-/// Number of bytes at the start of a wrapper's snapshot in which the key-value store's header must begin.
+/// Number of leading bytes in a wrapper's snapshot within which the key-value store's header must begin.
 const WRAPPER_HEAD_BYTES: usize = 4096;
 
-/// Returns the recorded owner of a group's data, or else infers it from the data. Returns `None` if nothing shows the
-/// owner.
+/// Returns the recorded owner of a group's data, or else infers the owner from the data. Returns `None` if nothing
+/// identifies it.
 ///
 /// `custom` is the custom state machine that is about to start, if any. Unrecorded key-value data may be its own,
 /// because it may wrap the key-value store without forwarding `kind`.
@@ -32,7 +32,7 @@ pub(crate) fn find(
         Ok((Some(recorded), _)) => return Ok(Some(recorded.clone())),
         _ => {}
     }
-    // The start refuses such stores for better reasons.
+    // Startup refuses such stores with a more specific error.
     if store.identity()?.is_none_or(|identity| identity.format() > FORMAT_MAX) {
         return Ok(None);
     }
@@ -104,7 +104,7 @@ fn is_intact(snapshots: &dyn SnapshotStore, meta: &SnapshotMeta) -> Result<bool>
     Ok(hasher.finalize() == meta.checksum)
 }
 
-/// Returns the kind of the oldest command, unless most commands are of another kind. A log may contain both: any node
+/// Returns the oldest command's kind, unless most commands are of another kind. A log may contain both: any node
 /// accepts any bytes as a command, and older versions let the wrong state machine start.
 fn from_commands(log: &dyn LogStore, group: GroupId, recovered: &RecoveredLog) -> Result<Option<MachineKind>> {
     let (mut kinds, mut next) = (Vec::new(), recovered.base.index.next());

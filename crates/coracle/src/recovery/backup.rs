@@ -79,14 +79,14 @@ impl Node {
 
 /// A group's state at one log index, ready to be written out. Created by [`Node::backup`].
 ///
-/// The data is streamed in pieces of about 1 MiB. A key-value backup retains overwritten values and keeps the store
+/// The data is streamed in chunks of about 1 MiB. A key-value backup retains overwritten values and keeps the store
 /// open, so write it promptly or drop it.
 #[must_use = "a backup has to be saved or written"]
 pub struct Backup {
     index: Index,
     /// Bytes that precede the rest of `source`.
     head: Bytes,
-    /// `None` after the last piece.
+    /// `None` after the last chunk.
     source: Option<Source>,
 }
 
@@ -221,7 +221,7 @@ impl Backup {
     }
 }
 
-/// Yields the same bytes as [`Backup::write_to`], in pieces of any size.
+/// Yields the same bytes as [`Backup::write_to`], in chunks of any size.
 impl SnapshotSource for Backup {
     fn read(&mut self, _: usize) -> Result<Option<Bytes>, StorageError> {
         self.next_piece().map_err(|error| match error {
@@ -238,7 +238,7 @@ impl fmt::Debug for Backup {
 }
 
 impl FramedSnapshot {
-    /// Returns the next piece. It is empty at the end, and only if the snapshot is intact.
+    /// Returns the next chunk. An empty chunk marks the end, and is returned only if the snapshot is intact.
     fn read(&mut self) -> Result<Bytes, BackupError> {
         let mut piece = Bytes::new();
         if self.offset < self.meta.size {

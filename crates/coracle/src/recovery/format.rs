@@ -21,7 +21,7 @@ use super::{PIECE_BYTES, RecoveryError, START_REVISION_MAX};
 const MAGIC: [u8; 8] = *b"CRCLBKUP";
 const VERSION: u8 = 1;
 
-/// Returns whether `head` is the start of a backup that only the library can read.
+/// Returns whether `head` starts a backup that only the library can read.
 #[doc(hidden)]
 pub fn is_library_backup(head: &[u8]) -> bool {
     head.starts_with(&MAGIC)
@@ -71,7 +71,7 @@ pub(super) struct Origin {
 pub(super) struct Encoder(crc32fast::Hasher);
 
 impl Encoder {
-    /// Returns the start of a backup.
+    /// Encodes the backup's header.
     pub(super) fn header(&mut self, header: &Header) -> Bytes {
         [&MAGIC[..], &[VERSION], &self.frame(&header.encode())].concat().into()
     }
@@ -124,7 +124,7 @@ impl<R: Read> Decoder<R> {
         self.rest.get_ref().0.get_ref()
     }
 
-    /// Returns the next piece of the snapshot, or `None` once the whole backup has been verified.
+    /// Returns the next snapshot chunk, or `None` once the whole backup has been verified.
     pub(super) fn next_piece(&mut self) -> Result<Option<Vec<u8>>, RecoveryError> {
         let piece = self.frame()?;
         if !piece.is_empty() {

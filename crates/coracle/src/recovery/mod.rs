@@ -26,9 +26,9 @@ pub use self::{
 };
 use crate::BuildError;
 
-/// Group of a node in a process of its own.
+/// The group that a single-group node uses.
 const GROUP: GroupId = GroupId(1);
-/// Number of bytes of a backup or of rows that are read or written at once.
+/// Chunk size in bytes for reading or writing a backup or rows.
 const PIECE_BYTES: usize = 1 << 20;
 /// Minimum number of revisions that a restore skips, to cover those that the old cluster issued after the backup.
 const REVISION_GAP: u64 = 1_000_000_000;
@@ -88,7 +88,7 @@ pub enum RecoveryError {
         /// Location of the data.
         place: String,
     },
-    /// A restore cannot reuse the number of a group whose replica was deleted from the store.
+    /// A restore cannot reuse a group number whose replica was deleted from the store.
     #[error("{place} was deleted, and a restore cannot reuse its number; restore into another group")]
     Deleted {
         /// The group and its store.
@@ -157,7 +157,7 @@ fn check_format(found: u32) -> Result<(), RecoveryError> {
     if found <= FORMAT_MAX { Ok(()) } else { Err(RecoveryError::Format { found, supported: FORMAT_MAX }) }
 }
 
-/// Returns a random ID. The lowest and the highest number are reserved.
+/// Returns a random ID. The minimum and maximum values are reserved.
 fn new_id() -> Result<u64, StorageError> {
     let random = getrandom::u64()
         .map_err(|error| StorageError::io("get random numbers", io::Error::other(error.to_string())))?;

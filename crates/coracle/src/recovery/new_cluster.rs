@@ -1,4 +1,4 @@
-//! The steps that restores and recoveries share: both make a snapshot the start of a new single-node cluster.
+//! The steps that restores and recoveries share: both start a new single-node cluster from a snapshot.
 
 use std::{io::Read, sync::Arc, time::SystemTime};
 
@@ -23,7 +23,7 @@ pub(super) struct Target {
     pub(super) is_new: bool,
     /// The running process that owns the store, if any.
     pub(super) process: Option<coracle_node::Groups>,
-    /// Name of the store, for errors.
+    /// The store's name, for errors.
     pub(super) place: String,
 }
 
@@ -33,8 +33,8 @@ impl Target {
         format!("group {group} of {}", self.place)
     }
 
-    /// Returns the membership of a new cluster whose only member is this node. The node adds its addresses when it
-    /// leads.
+    /// Returns the membership for a new cluster whose only member is this node. The node adds its addresses once it is
+    /// the leader.
     pub(super) fn new_membership(&self, format: u32) -> Result<Membership, StorageError> {
         let record = NodeRecord {
             id: self.identity.node,

@@ -2,8 +2,8 @@
 //!
 //! 1. The identity gets the new cluster ID, which keeps the group from starting.
 //! 2. A membership entry for the new cluster is appended, and the state machine applies the whole log.
-//! 3. A snapshot of the result replaces the older ones.
-//! 4. The log restarts after the snapshot, without a trace of the old cluster.
+//! 3. A snapshot of the result replaces the older snapshots.
+//! 4. The log restarts after the snapshot, with no trace of the old cluster.
 //!
 //! The log keeps all its entries until the last step, so an interrupted recovery can simply run again.
 
@@ -109,7 +109,7 @@ fn check_owner(
     }
 }
 
-/// Brings the state machine to a point from which the log continues, as a start would, and returns the log.
+/// Loads the state machine up to a point from which the log continues, as startup would, and returns the log.
 fn load_state(target: &Target, group: GroupId, machine: &mut dyn StateMachine) -> Result<RecoveredLog, RecoveryError> {
     let log = target.store.log();
     let found = log.recover(group, 0)?;

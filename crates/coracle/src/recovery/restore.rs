@@ -107,17 +107,17 @@ pub(super) fn with_new_store<T>(
     };
     let directory = match url {
         StorageUrl::File { path, .. } | StorageUrl::Sled { path } if !path.exists() => path,
-        // An existing directory may be a mount point, whose name cannot change.
+        // An existing directory may be a mount point, which cannot be renamed.
         _ => return create(url),
     };
     let part = part_of(directory);
     if part.exists() {
         let is_empty = fs::read_dir(&part).is_ok_and(|mut files| files.next().is_none());
         if !is_empty && !part.join("lock").is_file() {
-            // No restore has created this directory.
+            // This directory was not created by a restore.
             return Err(RecoveryError::NotEmpty { place: part.display().to_string() });
         }
-        // Another process may still write this data, and has locked it then.
+        // Another process may still be writing this data, in which case it holds the lock.
         let _lock = files::lock(&part)?;
         fs::remove_dir_all(&part).map_err(files::io("delete", &part))?;
     }
@@ -159,7 +159,7 @@ pub(super) enum Accepted {
     KeyValue(Option<Revision>),
 }
 
-/// Restores a backup as a new group. Also returns the summary of a key-value backup.
+/// Restores a backup as a new group. For a key-value backup, also returns its summary.
 pub(super) fn restore_group(
     target: &mut Target,
     group: GroupId,

@@ -15,9 +15,9 @@ use coracle_storage::{Identity, KvStore, LogStore, ScanRange, SnapshotSource, St
 use super::{GROUP, PIECE_BYTES, RecoveryError, check_format};
 use crate::{StorageUrl, StoreOptions, open::open_stopped, overlay::Overlay};
 
-/// Maximum size of the entries that are read from the log at once.
+/// Maximum bytes per log read.
 const ENTRY_BYTES: usize = 4 << 20;
-/// Number of rows that are read at once.
+/// Number of rows per read.
 const PAGE_ROWS: usize = 4096;
 
 /// A stopped node's key-value data. The store stays locked until this is dropped.
@@ -163,8 +163,8 @@ pub(super) fn apply_log(
     Ok(())
 }
 
-/// Opens the key-value data of a stopped group. If it is damaged, and a start would rebuild it, returns empty data and
-/// a description of the damage.
+/// Opens a stopped group's key-value data. If it is corrupt and startup would rebuild it, returns empty data and a
+/// description of the damage.
 pub(super) fn open_data(store: &dyn Store, group: GroupId) -> Result<(Overlay, Option<String>), StorageError> {
     let mut kv = store.kv(group);
     let is_rebuilt = store.engine() == "file";
@@ -177,7 +177,7 @@ pub(super) fn open_data(store: &dyn Store, group: GroupId) -> Result<(Overlay, O
     }
 }
 
-/// Reads all rows, because most damage is only found then.
+/// Reads all rows, because most corruption is only detected on read.
 fn read_rows(kv: &dyn KvStore) -> Result<(), StorageError> {
     let mut range = ScanRange::all();
     while let Some((last, _)) = kv.scan(&range, PAGE_ROWS, PIECE_BYTES)?.pop() {

@@ -1,4 +1,4 @@
-//! Starting, stopping and waiting for the nodes of a test cluster.
+//! Starts, stops and waits for the nodes in a test cluster.
 
 use std::{fmt, future::ready, sync::Arc, thread, time::Duration};
 
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 type Configure = Arc<dyn Fn(usize, Builder) -> BoxFuture<'static, Builder> + Send + Sync>;
 
-/// The result of a function that configures a node: its [`Builder`], or a future that yields it.
+/// The value that a node's configuration function returns: its [`Builder`], or a future that yields it.
 pub trait Configured: Send + 'static {
     #[doc(hidden)]
     fn into_builder(self) -> BoxFuture<'static, Builder>;
@@ -59,7 +59,7 @@ fn erase<B: Configured>(configure: impl Fn(usize, Builder) -> B + Send + Sync + 
 /// required state, or if a wait [times out](TestCluster::set_timeout). A timeout's message describes every node.
 pub struct TestCluster {
     network: Network,
-    /// Number of nodes that bootstrapped the cluster. Later ones join it.
+    /// Number of nodes that bootstrapped the cluster. Later nodes join it.
     founders: usize,
     state: Mutex<State>,
 }
@@ -70,7 +70,7 @@ struct State {
     slots: Vec<Slot>,
     checks_states: bool,
     has_warned: bool,
-    /// The typed state machines that pass through snapshots, including those of earlier processes.
+    /// The typed state machines that round-trip through snapshots, including those from earlier processes.
     rehearsing: Vec<(usize, Arc<Link>)>,
 }
 
@@ -133,7 +133,7 @@ impl TestCluster {
         self.state.lock().configure = erase(configure);
     }
 
-    /// Turns the checks on [typed state machines](crate::typed) on or off. Default: on.
+    /// Enables or disables the checks on [typed state machines](crate::typed). Default: enabled.
     ///
     /// - [`converge`](TestCluster::converge) compares the replicas, and panics with the first difference. It only
     ///   prints a warning for a difference that [correct replicas may have](crate::typed::Typed::compare_exactly).

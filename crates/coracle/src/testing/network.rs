@@ -22,7 +22,7 @@ const DELAYED_FRAMES_MAX: usize = 65_536;
 /// Timeout for a request outside Raft, such as a join request.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The delay of each node that has one, by ID.
+/// Per-node delays, by ID.
 type Delays = BTreeMap<NodeId, Duration>;
 
 /// Returns the ID of the node at `index`, which is also the number in its address.

@@ -1,4 +1,4 @@
-//! Checks on the states of typed replicas: against each other, and against the next release.
+//! Checks typed replicas' states against each other, and against the next release.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -17,7 +17,7 @@ use crate::Node;
 const ATTEMPTS_MAX: usize = 5;
 
 impl TestCluster {
-    /// Compares the running typed replicas. Returns a warning if they only differ in ways that correct ones may.
+    /// Compares the running typed replicas. Returns a warning if they only differ in ways that correct replicas may.
     pub(super) async fn compare_states(&self) -> Option<String> {
         let mut dumps = self.dumps().await;
         for _ in 1..ATTEMPTS_MAX {
@@ -89,7 +89,7 @@ impl TestCluster {
     }
 }
 
-/// Checks that this release can take over the data of the release that [saved](TestCluster::save_fixture) a fixture.
+/// Checks that this release can take over the data from the release that [saved](TestCluster::save_fixture) a fixture.
 /// Returns the state, for further assertions.
 ///
 /// The log is replayed in one state machine from `open`, and the snapshot is loaded into another.

@@ -15,7 +15,7 @@ use coracle_typed::{
 };
 use tokio::time::sleep;
 
-/// First and longest pause between two attempts at a proposal.
+/// Initial and maximum backoff between proposal attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 

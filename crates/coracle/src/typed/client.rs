@@ -1,4 +1,4 @@
-//! The untyped half of a handle: sessions, retries, and the choice of an encoding.
+//! The untyped half of a handle: sessions, retries, and encoding selection.
 
 use std::{
     sync::{
@@ -23,7 +23,7 @@ use coracle_typed::{
 
 use super::{TypedError, chores};
 
-/// Pause before a command is repeated whose session was full: about the time to commit the earlier ones.
+/// Backoff before retrying a command whose session was full: about the time to commit the earlier commands.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 pub(super) const UNCONFIRMED: &str = "a skipped entry is not recorded in the log yet, which needs a quorum and cluster format 10; upgrade or remove members that run 0.1.2 or are lost";
 
@@ -32,7 +32,7 @@ pub(crate) struct TypedClient {
     pub(crate) link: Arc<Link>,
     backend: Arc<SessionBackend>,
     sessions: Sessions,
-    /// Whether a command has been committed since the start, after any switch of the format that was due.
+    /// Whether a command has committed since startup, after any format switch that was due.
     has_awaited_switch: AtomicBool,
 }
 

@@ -1,4 +1,4 @@
-//! The error of typed commands and queries.
+//! Errors from typed commands and queries.
 
 use coracle_core::{Index, NodeId};
 use coracle_level::Error;
@@ -82,7 +82,7 @@ impl TypedError {
         matches!(self, TypedError::Unknown(_))
     }
 
-    /// Converts the last error of the shared retry loop.
+    /// Converts the shared retry loop's last error.
     pub(super) fn from_attempt(error: Error) -> TypedError {
         match error {
             Error::Unknown(why) => TypedError::Unknown(why),

@@ -28,7 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::OpenError;
 
-/// Key of the record with the state's cluster, term and index (u64 each, big-endian). The other records are the
+/// Key for the record that holds the state's cluster, term and index (u64 each, big-endian). The other records are the
 /// ledger's rows.
 const POSITION: Bytes = Bytes::from_static(b"P");
 
@@ -44,7 +44,7 @@ pub type RecordChange = (Bytes, Option<Bytes>);
 /// Besides its own data, the state stores a small table of [records](Record) for Coracle. Commands take effect exactly
 /// once because [`commit`](TypedExternalState::commit) writes both atomically. Each batch of log entries is one
 /// transaction: [`begin`](TypedExternalState::begin), any number of calls to `migrate`, `apply` and `wake`, and then
-/// `commit`. If any of them fails, the node backs off, calls [`recover`](TypedExternalState::recover), and repeats the
+/// `commit`. If any of them fails, the node backs off, calls [`recover`](TypedExternalState::recover), and retries the
 /// batch unless the records show that it was committed after all.
 ///
 /// The methods run one at a time on a dedicated thread, so they may block. Errors are for failures of this node's
@@ -80,7 +80,7 @@ pub trait TypedExternalState: Send + 'static {
     ) -> impl Future<Output = Result<Self::Reply, ExternalError>>;
 
     /// Applies `records`, and commits them atomically with the transaction. Everything must be durable before this
-    /// returns, because the commands may then be compacted out of the log.
+    /// returns, because the commands may then be compacted away.
     fn commit(&mut self, records: &[RecordChange]) -> impl Future<Output = Result<(), ExternalError>>;
 
     /// Answers a query, between two transactions. An error is not retried, and reaches the caller as
@@ -186,7 +186,7 @@ impl<S: TypedExternalState> TypedExternal<S> {
                 false => self.stored.transact(entries, end, &mut own, &at).await,
                 true => self.stored.repeat(entries, end, &mut own, &at).await,
             };
-            // The driver only knows the end of the batch, which is the wrong entry to skip.
+            // The driver only knows the batch's last index, which is the wrong entry to skip.
             attempt
                 .map_err(|error| at.get().map(|index| format!("entry {index} failed: {error}").into()).unwrap_or(error))
         };
@@ -201,7 +201,7 @@ impl<S: TypedExternalState> TypedExternal<S> {
         Ok(())
     }
 
-    /// Returns a copy for a comparison, or `None` if the state cannot provide one now.
+    /// Returns a copy for a replica comparison, or `None` if the state cannot provide one now.
     fn copy(&mut self) -> Option<StateCopy> {
         if Arc::strong_count(&self.snapshots) > 1 {
             return None;
@@ -281,7 +281,7 @@ impl<S: TypedExternalState> Stored<S> {
         Ok(Ok(()))
     }
 
-    /// Repeats a failed transaction, unless its commit took effect. In that case, `replies` is already complete.
+    /// Retries a failed transaction, unless its commit took effect. In that case, `replies` is already complete.
     async fn repeat(
         &mut self,
         entries: &[EntryBatch],
@@ -338,7 +338,7 @@ impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
             let Stored { ledger, position, .. } = &self.stored;
             let copy = match ledger.needs_copy(position.index) {
                 true if ledger.is_exact() || ledger.is_comparison_requested() => self.copy(),
-                // Reading a whole database every hour is too much for what could only be a warning.
+                // Reading a whole database every hour is too expensive for what could only be a warning.
                 true => Some(StateCopy::Opaque(Box::new(io::empty()))),
                 false => None,
             };
@@ -363,7 +363,7 @@ impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
                 let answer = self.driver.once("query the external state", state.query(query))?;
                 Ok(ledger.answer(position.index, &answer))
             }
-            // A database's bytes rarely match, so a test reads them only if they have to.
+            // A database's bytes rarely match, so a test reads them only for an exact replica comparison.
             Asked::Dump if ledger.is_exact() => {
                 let index = position.index;
                 let dump = self.copy().and_then(|copy| Dump::new(index, copy, true).ok());

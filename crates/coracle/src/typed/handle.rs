@@ -34,7 +34,7 @@ pub struct TypedHandle<M> {
     machine: PhantomData<fn() -> M>,
 }
 
-/// A command that was encoded and decoded again, in each encoding that the cluster may need.
+/// A command that has passed an encode and decode round trip, in each encoding that the cluster may need.
 struct Payloads {
     lossless: Result<Vec<u8>, String>,
     /// `None` once the cluster has checked commands.
@@ -109,7 +109,7 @@ impl<M: Protocol> TypedHandle<M> {
         }
     }
 
-    /// Encodes a command at once, because it need not be `Send`.
+    /// Encodes a command eagerly, because it need not be `Send`.
     fn encode(&self, command: &M::Command) -> Payloads {
         let legacy =
             (self.client.link.encoding() == Encoding::Legacy).then(|| Encoding::Legacy.encode_checked(command));
@@ -128,12 +128,12 @@ impl<M: Protocol> TypedHandle<M> {
         Ok((Encoding::Lossless, lossless.map_err(unserializable)?))
     }
 
-    /// Returns the options for the time that is left.
+    /// Returns the options with the remaining timeout.
     fn options_since(&self, start: Instant) -> HandleOptions {
         HandleOptions { deadline: self.options.deadline.saturating_sub(start.elapsed()), ..self.options.clone() }
     }
 
-    /// Waits briefly for the cluster to accept `version`. If it does, returns the options for the time that is left.
+    /// Waits briefly for the cluster to accept `version`. If it does, returns the options with the remaining timeout.
     async fn wait_for_version(&self, version: u32, start: Instant) -> Option<HandleOptions> {
         let mut status = self.client.link.status();
         let accepted = status.wait_for(|status| status.versions.accepted().0 >= version);

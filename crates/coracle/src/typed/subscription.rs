@@ -17,7 +17,7 @@ use futures_util::{Stream, StreamExt, stream};
 
 use super::{TypedError, TypedHandle};
 
-/// Maximum number of commands that share one lookup of those that had no effect.
+/// Maximum number of commands per lookup for commands that had no effect.
 const BATCH_MAX: usize = 256;
 
 /// A command that took effect.
@@ -80,7 +80,7 @@ impl<M: Protocol> TypedHandle<M> {
     }
 }
 
-/// Returns the version, the encoding and the bytes of an application's command.
+/// Returns an application command's version, encoding and bytes.
 fn payload(command: &CommittedCommand) -> Option<(u32, Encoding, &[u8])> {
     let Command::Apply { version, encoding, payload, .. } = Command::decode(&command.data)? else { return None };
     Some((version, encoding, payload))
