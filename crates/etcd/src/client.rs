@@ -10,7 +10,7 @@ use tonic_prost::ProstCodec;
 
 use crate::{error::Result, method::Method, pb};
 
-/// A client on one channel. Clones share it.
+/// An etcd client. Clones share its channel.
 #[derive(Clone, Debug)]
 pub struct Client {
     channel: Channel,
@@ -23,10 +23,10 @@ impl Client {
         Client { channel, token: None }
     }
 
-    /// Logs in for all later calls.
+    /// Authenticates, and sends the token with all later calls.
     ///
     /// # Errors
-    /// The server's error, as for all methods.
+    /// Returns the server's error.
     pub async fn authenticate(&mut self, name: String, password: String) -> Result<()> {
         let request = pb::AuthenticateRequest { name, password };
         let response: pb::AuthenticateResponse = self.call("auth/authenticate", request).await?;
@@ -43,10 +43,10 @@ impl Client {
         Ok((grpc, request, path))
     }
 
-    /// Calls the method with this path in the JSON gateway, such as `kv/range`, over gRPC.
+    /// Makes a unary gRPC call. `name` is the method's JSON gateway path, such as `kv/range`.
     ///
     /// # Errors
-    /// The server's error.
+    /// Returns the server's error.
     pub async fn call<R: Message + Default + 'static>(&self, name: &str, request: impl Message + 'static) -> Result<R> {
         let (mut grpc, request, path) = self.prepare(name, request).await?;
         Ok(grpc.unary(request, path, ProstCodec::default()).await?.into_inner())
@@ -55,7 +55,7 @@ impl Client {
     /// Like [`Client::call`], for a streaming method.
     ///
     /// # Errors
-    /// The server's error.
+    /// Returns the server's error.
     pub async fn stream<Q: Message + 'static, R: Message + Default + 'static>(
         &self,
         name: &str,

@@ -21,18 +21,18 @@ pub struct Identity {
     pub is_leader: bool,
 }
 
-/// A member of the cluster.
+/// A cluster member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// The node's ID.
     pub id: u64,
-    /// The node's name. Without one, clients see its ID.
+    /// The node's name. If `None`, clients see the ID instead.
     pub name: Option<String>,
-    /// The addresses at which other nodes reach it.
+    /// The node's peer addresses.
     pub peer_addresses: Vec<String>,
-    /// The URL at which clients reach it, if it has one.
+    /// The node's client URL, if any.
     pub client_url: Option<String>,
-    /// Whether it does not vote.
+    /// Whether the node is a non-voting learner.
     pub is_learner: bool,
 }
 
@@ -45,7 +45,7 @@ pub struct NodeState {
     pub commit_index: u64,
     /// The index of the last applied entry.
     pub applied_index: u64,
-    /// The size of the data.
+    /// The database size in bytes.
     pub bytes: u64,
     /// The members.
     pub members: Vec<Member>,
@@ -54,11 +54,11 @@ pub struct NodeState {
 /// Whether a node has a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderStatus {
-    /// The node leads, or follows a leader.
+    /// The node is the leader, or follows one.
     Known,
     /// The node has only just lost its leader, and an election may soon end.
     Electing,
-    /// The node has had no leader for seconds.
+    /// The node has been without a leader for several seconds.
     Lost,
 }
 
@@ -68,16 +68,16 @@ pub trait Cluster: Send + Sync {
     /// Returns the node's identity. Every request calls this.
     fn identity(&self) -> Identity;
 
-    /// Returns the node's view of its cluster, also without a leader.
+    /// Returns the node's view of its cluster, even without a leader.
     async fn state(&self) -> NodeState;
 
-    /// Follows whether the node has a leader, for the clients that require one. By default, it always has.
+    /// Subscribes to the node's leader status, for clients that require a leader. The default always reports a leader.
     fn leader_status(&self) -> watch::Receiver<LeaderStatus> {
         watch::channel(LeaderStatus::Known).1
     }
 }
 
-/// A cluster of one member without addresses, for a store such as [`MemoryKv`](coracle_level::MemoryKv).
+/// A single-member cluster without addresses, for a store such as [`MemoryKv`](coracle_level::MemoryKv).
 #[derive(Clone, Copy, Debug)]
 pub struct SingleNode;
 

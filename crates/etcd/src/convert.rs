@@ -21,7 +21,7 @@ pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Returns a revision, unless the number stands for the current one.
+/// Converts an etcd revision. Returns `None` if the number means the current revision.
 pub(crate) fn revision(number: i64) -> Option<Revision> {
     u64::try_from(number).ok().filter(|number| *number > 0).map(Revision)
 }
@@ -96,7 +96,7 @@ pub(crate) fn condition(compare: &pb::Compare) -> Result<Condition> {
         (CompareTarget::Value, Some(TargetUnion::Value(value))) => (0, value.clone()),
         _ => (0, Bytes::new()),
     };
-    // As an unsigned number, a negative one is above all others.
+    // Cast to unsigned, a negative operand would compare greater than any other.
     relation = match relation {
         Relation::Less if number < 0 => Relation::Greater,
         Relation::Greater if number < 0 => Relation::Less,

@@ -1,4 +1,4 @@
-//! The errors of etcd's API. Clients recognize them by their exact text.
+//! etcd API errors. Clients match on their exact text.
 
 use coracle_level::{
     Error,
@@ -36,7 +36,6 @@ pub(crate) fn unexpected() -> Status {
     Status::internal("unexpected response type from the store")
 }
 
-/// Converts an error from the store.
 pub(crate) fn status(error: Error) -> Status {
     match error {
         Error::Compacted { .. } => etcd(Code::OutOfRange, "mvcc: required revision has been compacted"),
@@ -64,7 +63,7 @@ pub(crate) fn status(error: Error) -> Status {
     }
 }
 
-/// Converts an error in reading a request.
+/// Converts an error that occurred while reading a request.
 pub(crate) fn of_request(status: Status) -> Status {
     match status.code() {
         Code::OutOfRange => too_large(),

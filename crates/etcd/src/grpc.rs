@@ -1,4 +1,4 @@
-//! gRPC's framing of requests and responses.
+//! gRPC message framing.
 
 use std::convert::Infallible;
 
@@ -19,13 +19,13 @@ use tonic::{
 
 use crate::error::{self, Result};
 
-/// Length of the flag and the length that precede each message.
+/// Size of the compression flag and length prefix that precede each message.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// Encoded requests, or responses as [`frame`] returns them.
 pub(crate) type Messages = BoxStream<'static, Result<Bytes>>;
 
-/// Leaves each message encoded.
+/// A codec that passes messages through without decoding them.
 struct Undecoded;
 
 impl Decoder for Undecoded {
@@ -68,7 +68,7 @@ pub(crate) fn respond(responses: Result<Messages>) -> Response<Body> {
             None => Status::ok(""),
         };
         let mut trailers = HeaderMap::new();
-        // An error is impossible here: these are the encodings of a code and a text.
+        // Cannot fail: this only encodes a status code and a message.
         let _ = status.add_header(&mut trailers);
         Some((Ok(Frame::trailers(trailers)), None))
     });

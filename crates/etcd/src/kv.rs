@@ -20,9 +20,9 @@ use crate::{
 
 /// Maximum size of the keys and values in a response.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
-/// Limits the reads that collect more than one page, which count against no other limit until they are complete.
+/// Limits concurrent multi-page reads, which no other limit covers until they complete.
 static LARGE_READS: Semaphore = Semaphore::const_new(4);
-/// Number of times that a read of the newest state starts again because a compaction has overtaken it.
+/// Maximum number of restarts when a compaction overtakes a read of the latest state.
 const RESTARTS_MAX: usize = 3;
 
 pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<pb::RangeResponse> {
@@ -44,7 +44,7 @@ pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<pb
     }
 }
 
-/// Runs a query, and continues it at the same revision where the store has cut it short.
+/// Runs a query, and fetches further pages at the same revision if the store truncates the result.
 async fn read_all(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_level::Result<RangePage> {
     let (mut all, limit) = (store.range(at, query.clone()).await?, query.limit);
     let size = |records: &[Record]| records.iter().map(|it| it.key.len() + it.value.value.len()).sum::<usize>();
@@ -64,12 +64,12 @@ async fn read_all(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_l
         all.more = page.more;
         all.records.extend(page.records);
     }
-    // The store reports more keys if it has stopped looking.
+    // The store also sets `more` if it merely stopped scanning.
     all.more &= all.count > all.records.len() as u64;
     Ok(all)
 }
 
-/// Runs a sorted query whose result is too large for one response from the store.
+/// Runs a sorted query whose result is too large for a single store response.
 async fn read_and_sort(store: &Store, at: ReadAt, query: &RangeQuery) -> coracle_level::Result<RangePage> {
     let values = query.values || query.sort_by == SortBy::Value;
     let by_key = RangeQuery { limit: u64::MAX, sort_by: SortBy::Key, descending: false, values, ..query.clone() };

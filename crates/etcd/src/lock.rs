@@ -19,7 +19,7 @@ use crate::{
     store::Store,
 };
 
-/// TTL of the lease for a request without one, in seconds.
+/// Lease TTL in seconds for requests that specify no lease.
 const DEFAULT_TTL: i64 = 60;
 
 fn contenders(name: &[u8]) -> KeyRange {
@@ -41,7 +41,7 @@ async fn if_current(store: &Store, contender: &pb::LeaderKey, step: Step) -> Res
     Ok(store.write::<Outcome>(WriteRequest::Transaction(transaction)).await?.held)
 }
 
-/// Withdraws a contender whose client gives up before it wins, unless the client has joined again since the revision.
+/// Withdraws a contender whose client gives up before it wins, unless the client has rejoined since the given revision.
 struct Withdrawal(Option<(Store, Bytes, Revision)>);
 
 impl Drop for Withdrawal {
@@ -68,12 +68,13 @@ async fn acquire(
     let put = Step::Put { key: key.clone(), value, expiry: Expiry::Lease(lease_id(lease)) };
     let join = Transaction { then: vec![put, Step::Get(key.clone())], ..Transaction::default() };
     let contender = (store.clone(), key.clone());
-    // The write takes effect even if the client gives up meanwhile. A task outlives the call, and then withdraws.
+    // The write takes effect even if the client gives up meanwhile. A spawned task outlives the call, so it can still
+    // withdraw.
     let joining = tokio::spawn(async move {
         let (store, key) = contender;
         let mut outcome: Outcome = store.write(WriteRequest::Transaction(join)).await?;
         let Some(StepResult::Value(Some(own))) = outcome.results.pop() else { return Err(unexpected()) };
-        // A client that had the key before may hold the lock.
+        // A client whose key already existed may hold the lock.
         Ok((Withdrawal((own.created == own.modified).then_some((store, key, own.modified))), own))
     });
     let (mut withdrawal, own) = joining.await.map_err(|_| status(Error::Closed))??;
@@ -165,7 +166,7 @@ pub(crate) async fn leader(store: &Store, request: pb::LeaderRequest) -> Result<
     if response.kv.is_some() { Ok(response) } else { Err(Status::unknown("election: no leader")) }
 }
 
-/// Streams each leader and each of its values.
+/// Streams every change of leader or leader value.
 pub(crate) fn observe(store: Store, request: pb::LeaderRequest) -> impl Stream<Item = Result<pb::LeaderResponse>> {
     let start = (store, request.name, None::<ChangeStream>, None);
     stream::try_unfold(start, |(store, name, mut changes, known)| async move {

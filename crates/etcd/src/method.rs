@@ -1,4 +1,4 @@
-//! The table of methods, with their gRPC and JSON paths.
+//! The method table, with gRPC and JSON paths.
 
 use tonic::Status;
 
@@ -59,7 +59,7 @@ const METHODS: [(Method, &str, &str); 23] = [
 const GRPC_PREFIXES: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
-/// The command that replaces each unsupported call whose path, in lower case, contains a word.
+/// Commands to suggest for unsupported calls, keyed by a substring of the lowercase path.
 const COMMANDS: [(&str, &str); 9] = [
     ("remove", "leave"),
     ("member", "join"),
@@ -79,7 +79,7 @@ pub fn is_etcd_path(path: &str) -> bool {
         || matches!(path, "/health" | "/version")
 }
 
-/// Returns whether a request path names a method whose response is a stream.
+/// Returns whether a request path names a server-streaming method.
 pub fn is_stream(path: &str) -> bool {
     Method::find(path).is_ok_and(Method::is_stream)
 }

@@ -1,4 +1,4 @@
-//! Authenticates each request, and passes it to its method.
+//! Authenticates each request, and dispatches it to its handler.
 
 use std::{collections::HashMap, fmt, future::ready, sync::Arc, time::Duration};
 
@@ -44,13 +44,13 @@ use crate::{
 
 /// Maximum size of a request. The store's limits apply too.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of each request on a stream, which has room for two of the largest keys.
+/// Maximum size of each streamed request. Two maximum-length keys fit.
 const STREAM_REQUEST_BYTES_MAX: usize = 132 << 10;
-/// Maximum number of watchers. One with long keys counts as several.
+/// Maximum number of watchers. A watcher with long keys counts as several.
 const WATCHERS_MAX: usize = 100_000;
-/// Maximum number of one stream's lease renewals in flight.
+/// Maximum number of in-flight lease renewals per stream.
 const RENEWALS_MAX: usize = 256;
-/// Time within which a healthy node completes a linearizable read.
+/// Timeout for the health check's linearizable read.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between checks that history is enabled.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -58,20 +58,20 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The headers with which gRPC and JSON clients ask for an error if the node has no leader.
 const LEADER_HEADERS: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
 
-/// Authenticates the client of one connection.
+/// Authenticates a connection's client.
 #[async_trait]
 pub trait Login: Send + Sync {
-    /// Returns a request's user, and the store with that user's rights. Without a token, the connection itself may
-    /// identify the user.
+    /// Returns a request's user, and a store that enforces the user's permissions. Without a token, the connection
+    /// itself may identify the user.
     async fn log_in(&self, token: Option<&str>) -> coracle_level::Result<(UserId, Arc<dyn Kv>)>;
 
     /// Checks a password. Returns a token that all nodes accept, or `None` if the store has no users.
     async fn authenticate(&self, name: &str, password: &str) -> coracle_level::Result<Option<String>>;
 }
 
-/// Answers the requests of etcd clients. It enables the store's [history](coracle_level::history) if necessary.
+/// Serves etcd requests. Enables the store's [history](coracle_level::history) if necessary.
 pub struct Server {
-    /// The store with all rights.
+    /// The store, without permission checks.
     root: Store,
     sessions: Mutex<HashMap<UserId, Sessions>>,
     has_history: OnceCell<()>,
@@ -86,7 +86,7 @@ impl fmt::Debug for Server {
     }
 }
 
-/// Returns the response for a request that cannot be served, in the form that its path calls for.
+/// Returns the response for a request that cannot be served, as gRPC or JSON depending on its path.
 pub fn refuse(path: &str, status: Status) -> Response<Body> {
     if method::is_grpc(path) { status.into_http() } else { json::failure(&status) }
 }
@@ -104,7 +104,7 @@ impl Server {
         }
     }
 
-    /// Enables history, which needs a leader and cluster format 8, and enables it again whenever it is disabled. Never
+    /// Enables history, which needs a leader and cluster format 8, and re-enables it whenever it is disabled. Never
     /// returns. Without this, the first request enables history.
     pub async fn maintain(&self) {
         let mut has_warned = false;
@@ -117,7 +117,7 @@ impl Server {
         }
     }
 
-    /// Ends all streams, so that their clients move to another node.
+    /// Closes all streams, so that their clients fail over to another node.
     pub fn stop(&self) {
         self.is_stopped.send_replace(true);
     }
@@ -137,7 +137,7 @@ impl Server {
     }
 
     /// Responds to a request whose path satisfies [`is_etcd_path`](crate::is_etcd_path). Without `login`, the client
-    /// has all rights.
+    /// has full access.
     pub async fn respond(&self, request: Request<Body>, login: Option<&dyn Login>) -> Response<Body> {
         let (http::request::Parts { method: verb, uri, headers, .. }, body) = request.into_parts();
         let respond = async {
@@ -180,7 +180,7 @@ impl Server {
         json::response(status, json!({ "health": reason.is_empty().to_string(), "reason": reason }).to_string())
     }
 
-    /// Returns the store with the rights of a request's user.
+    /// Returns a store that enforces the requesting user's permissions.
     async fn store(&self, headers: &HeaderMap, login: Option<&dyn Login>) -> Result<Store> {
         let Some(login) = login else { return Ok(self.root.clone()) };
         let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).and_then(|token| token.to_str().ok());
@@ -227,7 +227,7 @@ impl Server {
             _ => {}
         }
         let request = requests.next().await.ok_or_else(|| Status::internal("missing request message"))??;
-        // A boxed future per method keeps this one small.
+        // Boxing each method's future keeps the enclosing future small.
         macro_rules! unary {
             ($handler:expr) => {
                 grpc::frame(&Box::pin($handler(&store, grpc::decode(request)?)).await?)
@@ -263,7 +263,7 @@ impl Server {
         Ok(stream::once(ready(response)).boxed())
     }
 
-    /// Ends a call that may wait indefinitely when the server stops.
+    /// Aborts a potentially unbounded call when the server stops.
     async fn until_stopped<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         let mut is_stopped = self.is_stopped.subscribe();
         tokio::select! {
@@ -272,8 +272,8 @@ impl Server {
         }
     }
 
-    /// Returns whether a client requires a leader. If so, waits for the end of a short election, which would otherwise
-    /// fail calls at every transfer, and fails if there is no leader then.
+    /// Returns whether the client requires a leader. If so, waits out a short election, so that leadership transfers do
+    /// not fail calls, and fails if there is still no leader.
     async fn check_leader(&self, headers: &HeaderMap) -> Result<bool> {
         if !LEADER_HEADERS.iter().any(|name| headers.get(*name).is_some_and(|value| value == "true")) {
             return Ok(false);
@@ -283,7 +283,8 @@ impl Server {
         if matches!(status, Ok(LeaderStatus::Known)) { Ok(true) } else { Err(error::no_leader()) }
     }
 
-    /// Encodes a stream's responses. Ends it when the server stops, or when the node loses a leader that is required.
+    /// Encodes a stream's responses. Closes the stream when the server stops, or when the node loses its leader and the
+    /// client requires one.
     fn stream<T: Message + 'static>(
         &self,
         responses: impl Stream<Item = Result<T>> + Send + 'static,

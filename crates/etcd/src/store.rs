@@ -19,14 +19,14 @@ use crate::{
 
 #[derive(Clone)]
 pub(crate) struct Store {
-    /// The store with the client's rights.
+    /// The store, with the client's permissions.
     pub(crate) kv: Arc<dyn Kv>,
-    /// The sessions of the client's user.
+    /// The user's session pool.
     pub(crate) sessions: Sessions,
     pub(crate) cluster: Arc<dyn Cluster>,
 }
 
-/// Returns a query that reads nothing but the revision of the last change.
+/// Returns a query that reads only the latest change's revision.
 pub(crate) fn latest_query() -> RangeQuery {
     RangeQuery::new(KeyRange::new(""..""))
 }
@@ -42,7 +42,7 @@ impl Store {
         })
     }
 
-    /// Returns the revision of the last change that this node has applied.
+    /// Returns the latest revision at which this node applied a change.
     pub(crate) async fn latest(&self) -> Result<Revision> {
         Ok(self.range(ReadAt::Stale, latest_query()).await.map_err(status)?.latest)
     }
@@ -72,15 +72,15 @@ impl Store {
         let (options, attempt) = (HandleOptions::default(), |once| self.kv.update(request.clone(), Some(once)));
         let before = self.cluster.identity();
         let response = self.sessions.send(&*self.kv, &options, attempt).await.map_err(status)?;
-        // A follower gets the response from the leader. With etcd, a client's serializable reads and new watches
-        // follow its own writes. The write stands even if this read fails.
+        // A follower gets the response from the leader. With etcd, a client's serializable reads and new watches see
+        // its own writes. The write stands even if this read fails.
         if !before.is_leader || self.cluster.identity() != before {
             let _ = self.kv.lookup(ReadAt::Linearizable, ReadRequest::History).await;
         }
         response.try_into().map_err(status)
     }
 
-    /// Applies a request that is harmless to retry. It needs no session, which a read-only user could not open.
+    /// Applies an idempotent request. It needs no session, which a read-only user could not open.
     pub(crate) async fn retry<T: TryFrom<WriteResponse, Error = Error>>(&self, request: WriteRequest) -> Result<T> {
         let (options, attempt) = (HandleOptions::default(), || self.kv.update(request.clone(), None));
         Sessions::retry(&options, attempt).await.and_then(T::try_from).map_err(status)

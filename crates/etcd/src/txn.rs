@@ -22,7 +22,7 @@ use crate::{
     store::{Store, latest_query},
 };
 
-/// Maximum number of comparisons and operations in a transaction, including the nested ones.
+/// Maximum number of compares and operations in a transaction, including nested transactions.
 const OPERATIONS_MAX: usize = 4096;
 
 /// Checks the number of operations in an encoded request, before it is decoded.
@@ -69,8 +69,8 @@ fn exceeds_limit(error: &Status) -> bool {
     error.message().contains("checked_keys_max") || error.message() == too_many_operations().message()
 }
 
-/// Returns conditions that fail while a range that the transaction reads contains an expired key that is not deleted
-/// yet. The transaction would omit that key, although its revision includes it. Each failure deletes some such keys.
+/// Returns conditions that fail while a range read by the transaction contains an expired but undeleted key. The
+/// transaction would omit that key, although it still exists at that revision. Each failure deletes some of these keys.
 fn no_due_keys(transaction: &Transaction) -> Vec<Condition> {
     let (mut conditions, mut ranges) = (Vec::from_iter(&transaction.conditions), Vec::new());
     for step in transaction.then.iter().chain(&transaction.otherwise) {
@@ -90,7 +90,7 @@ fn no_due_keys(transaction: &Transaction) -> Vec<Condition> {
     ranges.into_iter().map(|range| Condition::Unchanged(range.clone(), Revision(u64::MAX))).collect()
 }
 
-/// The keys that some operations may write.
+/// The keys that a list of operations may write.
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
@@ -171,7 +171,7 @@ fn put_step(put: &pb::PutRequest) -> Result<Step> {
     })
 }
 
-/// The results of the steps that [`translate`] has produced.
+/// The results for the steps from [`translate`].
 struct Results {
     rest: vec::IntoIter<StepResult>,
     header: Option<pb::ResponseHeader>,

@@ -1,7 +1,7 @@
 //! The `Watch` service.
 //!
-//! A watcher is a position in the store's history, from which it reads all its events. The store's own watch only tells
-//! it when to read, and how far it can skip. A slow client therefore costs no queue.
+//! A watcher is a position in the store's history, from which it reads all its events. The underlying store watch only
+//! signals when to read and how far to skip ahead, so a slow client needs no queue.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -36,26 +36,26 @@ use crate::{
     store::Store,
 };
 
-/// The ID in responses that concern no single watcher.
+/// The watch ID for responses that are not specific to a watcher.
 const NO_WATCHER: i64 = -1;
 /// Minimum time between a watcher's progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Size above which a response is split, if the client allows that.
+/// Responses above this size are fragmented, if the client allows it.
 const FRAGMENT_BYTES: usize = 3 << 19;
-/// Length of a watcher's keys for which it counts as one more.
+/// A watcher takes one extra permit for each this many key bytes.
 const PERMIT_KEY_BYTES: usize = 256;
 
 struct Watcher {
     /// Starts at the first event that has not been sent.
     query: EventQuery,
     request: pb::WatchCreateRequest,
-    /// The revision up to which the store's watch has reported, once it has started.
+    /// The last revision reported by the store watch, once that has started.
     reported: Option<Revision>,
-    /// Whether the watcher is in the queue of those that have to read.
+    /// Whether the watcher is queued for a read.
     is_queued: bool,
-    /// The time and the revision of the last response.
+    /// The last response's time and revision.
     responded: (Instant, Revision),
-    /// Ends the store's watch.
+    /// Cancels the store watch.
     signals: AbortHandle,
     _permit: OwnedSemaphorePermit,
 }
@@ -66,7 +66,7 @@ impl Drop for Watcher {
     }
 }
 
-/// One gRPC stream.
+/// The watchers on one gRPC stream.
 struct Watchers {
     store: Store,
     requests: BoxStream<'static, Result<pb::WatchRequest>>,
@@ -78,7 +78,7 @@ struct Watchers {
     next_id: i64,
     signals: SelectAll<BoxStream<'static, (i64, coracle_level::Result<Changes>)>>,
     queue: VecDeque<i64>,
-    /// A progress request in progress: the revision to report, and the watchers that have not reached it.
+    /// A pending progress request: the revision to report, and the watchers that have not reached it.
     progress: Option<(Revision, Vec<i64>)>,
     responses: VecDeque<pb::WatchResponse>,
 }
@@ -195,7 +195,7 @@ impl Watchers {
         handle
     }
 
-    /// Ends a watcher, at its client's request or because of an error. Errors of the node end the whole stream.
+    /// Cancels a watcher, at the client's request or after an error. Node-level errors close the whole stream.
     async fn cancel(&mut self, id: i64, error: Option<Error>) -> Result<()> {
         if self.watchers.remove(&id).is_none() {
             return Ok(());
@@ -268,7 +268,7 @@ impl Watchers {
             if watcher.query.from <= Position::before(revision) {
                 let query = watcher.query.clone();
                 match self.store.revisions(&query).await {
-                    // The store's watch will tell how far the watcher can skip. The client asks again meanwhile.
+                    // The store watch will report how far the watcher can skip. Meanwhile, the client retries.
                     Err(Error::Compacted { .. }) if watcher.is_following() => return Ok(()),
                     page => ids.extend(self.send(id, page, Some(revision)).await?.then_some(id)),
                 }
@@ -326,8 +326,8 @@ impl Watcher {
         self.reported.is_some_and(|reported| self.query.from.revision > reported)
     }
 
-    /// Returns whether another watch of the store can replace the one that has failed. A node without a leader starts
-    /// each watch and ends it seconds later, whereas one that rebuilds its data refuses it.
+    /// Returns whether a failed store watch can be reopened. A leaderless node accepts each watch and closes it seconds
+    /// later, whereas a node that is rebuilding its data rejects it.
     fn can_resume_after(&self, error: &Error, requires_leader: bool) -> bool {
         match error {
             Error::Unavailable(_) => !requires_leader && self.reported.is_some(),
@@ -345,7 +345,7 @@ impl Watcher {
     }
 }
 
-/// Returns the text for a watcher that is canceled because of an error. Go's client compares it with its own errors.
+/// Returns the cancel reason for an error. The Go client matches it against its own error strings.
 fn reason(error: Error) -> String {
     let status = status(error);
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
