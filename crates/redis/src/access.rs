@@ -68,7 +68,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// A connection's permissions. Without [`Rights`], it may do everything.
+/// A connection's permissions. Without [`Rights`], access is unrestricted.
 #[derive(Clone, Default)]
 pub(crate) struct Access(pub(crate) Option<Arc<dyn Rights>>);
 
@@ -78,7 +78,7 @@ impl Access {
         self.0.as_ref().map_or_else(|| Ok(Arc::new(User::anyone())), |rights| rights.user())
     }
 
-    /// Returns the client's user, unless it may read and write all keys.
+    /// Returns the client's user, or `None` if it may read and write all keys.
     pub(crate) fn limited_user(&self) -> Result<Option<Arc<User>>> {
         Ok(self.0.as_ref().map(|rights| rights.user()).transpose()?.filter(|user| !user.writes_everything()))
     }
@@ -93,7 +93,7 @@ impl Access {
         self.0.as_ref().map_or(Ok(()), |rights| rights.user()?.check_range(range))
     }
 
-    /// Returns whether the client may change any key, which it needs for a session.
+    /// Returns whether the client may write at least one key, which opening a session requires.
     pub(crate) fn is_writer(&self) -> bool {
         self.0.as_ref().is_none_or(|rights| rights.user().is_ok_and(|user| user.check_writer().is_ok()))
     }

@@ -1,8 +1,8 @@
 //! Keeps client requests from monopolizing the runtime, whose only thread may also send the node's heartbeats.
 //!
-//! Code whose cost a client controls announces that cost with [`spend`] before it does the work. A task that exceeds
-//! its budget in one poll is offloaded: it is polled on a blocking thread until it calls [`settle`]. All other tasks
-//! share a time slice, after which they wait until the runtime has served its timers and sockets.
+//! Code whose cost a client controls declares that cost with [`spend`] before it does the work. A task that exceeds its
+//! budget in one poll is offloaded: it is polled on a blocking thread until it calls [`settle`]. All other tasks share
+//! a time slice, after which they wait until the runtime has served its timers and sockets.
 //!
 //! Costs are rough estimates, in the time to copy or compare one byte.
 
@@ -25,15 +25,15 @@ use tokio::{
     task::{spawn_blocking, yield_now},
 };
 
-/// Maximum cost of one poll on the runtime's thread.
+/// Maximum cost per poll on the runtime's thread.
 pub(crate) const BUDGET: usize = 2_000_000;
-/// Cost of handling one argument, key or collection element, besides its bytes.
+/// Cost of handling one argument, key or collection element, excluding its bytes.
 pub(crate) const ITEM: usize = 200;
-/// Time for which all tasks together may use the runtime without a pause, in nanoseconds.
+/// Time slice that all tasks share before they yield to the runtime, in nanoseconds.
 const SLICE_NANOS: u64 = 10_000_000;
 
 thread_local! {
-    /// State of the poll in progress on this thread, if a [`Scheduler`] started it.
+    /// The current poll's state, if a [`Scheduler`] started it on this thread.
     static TURN: Cell<Option<Turn>> = const { Cell::new(None) };
 }
 
@@ -44,12 +44,12 @@ struct Turn {
     is_heavy: bool,
 }
 
-/// Records the cost of work that cannot wait. The next [`spend`] takes it into account.
+/// Charges for work that cannot wait. The next [`spend`] takes it into account.
 pub(crate) fn charge(cost: usize) {
     TURN.set(TURN.get().map(|turn| Turn { spent: turn.spent.saturating_add(cost), ..turn }));
 }
 
-/// Announces work. If it exceeds the budget, the task yields and continues on a blocking thread.
+/// Declares upcoming work. If it exceeds the budget, the task yields and continues on a blocking thread.
 pub(crate) async fn spend(cost: usize) {
     charge(cost);
     poll_fn(|cx| match TURN.get() {
@@ -63,14 +63,14 @@ pub(crate) async fn spend(cost: usize) {
     .await;
 }
 
-/// Lets an offloaded task return to the runtime's thread. No announced work may be left.
+/// Lets an offloaded task return to the runtime's thread. All declared work must be done.
 pub(crate) fn settle() {
     TURN.set(TURN.get().map(|turn| Turn { is_heavy: false, ..turn }));
 }
 
 /// Runs the tasks that serve clients.
 pub(crate) struct Scheduler {
-    /// Used part of the current time slice, in nanoseconds.
+    /// Time used in the current slice, in nanoseconds.
     used: AtomicU64,
     next_slice: Notify,
     /// Permits for blocking threads. A task holds one for a single poll, so offloaded tasks take turns.
@@ -95,7 +95,7 @@ impl Default for Scheduler {
 }
 
 impl Scheduler {
-    /// Runs a task to its end.
+    /// Runs a task to completion.
     pub(crate) async fn run(self: Arc<Scheduler>, mut task: Task) {
         loop {
             match poll_fn(|cx| self.poll_inline(&mut task, cx)).await {
@@ -142,7 +142,7 @@ impl Scheduler {
         }
     }
 
-    /// Polls a task on blocking threads. Returns it once it has settled, or `None` if it has ended.
+    /// Polls a task on blocking threads. Returns it once it has settled, or `None` if it has finished.
     async fn offload(&self, mut task: Task) -> Option<Task> {
         let woken = Arc::new(Woken::default());
         loop {
@@ -181,7 +181,7 @@ fn take_turn(task: &mut Task, cx: &mut Context<'_>, is_heavy: bool) -> (Poll<()>
     (poll, TURN.get().is_some_and(|turn| turn.is_heavy))
 }
 
-/// Waker of an offloaded task. It remembers a wake-up that arrives during a poll.
+/// Waker for an offloaded task. It remembers a wake-up that arrives during a poll.
 #[derive(Default)]
 struct Woken(Notify);
 

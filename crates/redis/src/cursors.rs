@@ -1,8 +1,8 @@
-//! Cursors of `SCAN` and its relatives.
+//! Cursors for `SCAN` and its variants.
 //!
-//! A cursor consists of a random tag, which stays the same throughout a scan, and a hash of the next name. Every node
-//! can therefore find the name again by a search. To avoid that, a node remembers the cursors that it has returned. It
-//! also remembers each tag's latest name, which is a good place to start a search if a client alternates between nodes.
+//! A cursor combines a random tag, which is constant throughout a scan, with the next name's hash. Any node can
+//! therefore find the name again by searching. To avoid the search, a node caches the cursors that it has returned. It
+//! also caches each tag's latest name, which is a good starting point if a client alternates between nodes.
 
 use std::{collections::HashMap, mem};
 
@@ -10,12 +10,12 @@ use bytes::Bytes;
 use coracle_level::procedure::fingerprint;
 use parking_lot::Mutex;
 
-/// Sizes of the two parts of a cursor. JavaScript clients have no integers above 53 bits.
+/// Bit widths for the tag and the hash. JavaScript clients cannot represent integers above 53 bits.
 const TAG_BITS: u32 = 9;
 const HASH_BITS: u32 = 44;
-/// Maximum size of each generation of remembered names.
+/// Maximum size of each cache generation.
 const GENERATION_BYTES: usize = 8 << 20;
-/// Approximate size of a remembered name, besides its bytes.
+/// Approximate memory overhead per cached name.
 const ENTRY_BYTES: usize = 100;
 
 /// A cursor other than 0.
@@ -47,7 +47,7 @@ impl Cursor {
     }
 }
 
-/// The names of the cursors that this node has recently returned. A scope is a hash that tells scanned ranges apart.
+/// Caches the names behind this node's recent cursors. A scope is a hash that distinguishes scanned ranges.
 #[derive(Debug, Default)]
 pub(crate) struct Cursors(Mutex<Generations>);
 
@@ -55,7 +55,7 @@ pub(crate) struct Cursors(Mutex<Generations>);
 struct Generations {
     /// Names by scope and either cursor or tag, the newer generation first.
     names: [HashMap<(u64, u64), Bytes>; 2],
-    /// The size of the newer generation.
+    /// The newer generation's size.
     bytes: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Chooses the node that Sentinel and Cluster clients should use, and sends clients away from a node without a
+//! Chooses the node that Sentinel and Cluster clients should use, and disconnects clients from a node without a
 //! majority.
 //!
 //! Any node can execute any command, so the choice affects only latency. A change is harmful, though: clients such as
@@ -9,7 +9,7 @@
 //! three ways:
 //!
 //! - The first master is the leader, because procedures run there.
-//! - A master that stops appoints its successor, after it has sent its last replies.
+//! - A master that shuts down appoints its successor, after it has sent its last replies.
 //! - If the master fails several surveys in a row, the successor appoints itself.
 //!
 //! Version 0.1.2 always names the leader. While a member does that, so do all others.
@@ -37,27 +37,27 @@ use crate::{
     pubsub::Hub,
 };
 
-/// Pause between the surveys while something is awaited.
+/// Interval between surveys while waiting for a change.
 const SURVEY_PAUSE: Duration = Duration::from_millis(100);
-/// Time for which a client waits for an election. Sentinel clients commonly time out after a second.
+/// Maximum time that a client waits for an election. Sentinel clients commonly time out after a second.
 const ELECTION_WAIT: Duration = Duration::from_millis(800);
-/// Time for which a client waits for the successor of a master that is down. Celery's worker can crash if it is sent to
-/// a dead node, whereas a client that times out asks again.
+/// Maximum time that a client waits for a dead master's successor. Celery's worker can crash if it is sent to a dead
+/// node, whereas a client that times out retries.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(4);
 /// Number of consecutive surveys that the master must fail before it is replaced. A busy node may miss a few.
 const FAILED_SURVEYS_MIN: u32 = 4;
 /// Time after which a master that does not respond is replaced.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Time that a master gets for its last replies during a shutdown. They may wait behind scripts.
+/// Timeout for a master to send its last replies during a shutdown. They may wait behind scripts.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(21);
-/// Interval between the surveys while the master is not the leader. A leader's failure causes an election instead.
+/// Interval between surveys while the master is not the leader. A leader's failure causes an election instead.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a leader after which a node checks whether it has lost its majority.
 const ISOLATION_DELAY: Duration = Duration::from_secs(3);
 /// Time without a leader after which even connections with writes in flight are closed. Their outcome is then unknown,
 /// whereas they would complete normally if the partition healed.
 const WRITER_DELAY: Duration = Duration::from_secs(7);
-/// Interval between the checks while there is no leader.
+/// Interval between checks while there is no leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Describes the cluster to which a [`Server`](crate::Server) belongs.
@@ -69,8 +69,8 @@ pub trait Topology: Send + Sync {
     /// Waits until [`leader`](Self::leader) differs from `known`. Must be cancel safe.
     async fn leader_changed(&self, known: Option<u64>);
 
-    /// Contacts all members and returns them in order of their IDs, including this node. Should take well under a
-    /// second, even if some do not respond.
+    /// Contacts all members and returns them sorted by ID, including this node. Should take well under a second, even
+    /// if some do not respond.
     async fn members(&self) -> Vec<Member>;
 
     /// Returns the highest appointment that this node knows. [`members`](Self::members) must exchange it with each
@@ -82,7 +82,7 @@ pub trait Topology: Send + Sync {
     }
 }
 
-/// The choice of the node that Sentinel and Cluster clients use. A higher appointment replaces a lower one.
+/// Names the node that Sentinel and Cluster clients use. A higher appointment replaces a lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Appointment {
     /// The number of earlier appointments.
@@ -102,7 +102,7 @@ impl Appointment {
     }
 }
 
-/// A member of a [`Topology`].
+/// A node in a [`Topology`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
@@ -158,7 +158,7 @@ impl View {
     }
 }
 
-/// The members, and what follows from them.
+/// The cluster state derived from a survey.
 struct Assessment {
     members: Vec<Member>,
     /// The leader, if it has responded.
@@ -178,12 +178,12 @@ impl Assessment {
         self.view.endpoints.iter().any(|endpoint| endpoint.id == id && endpoint.is_up)
     }
 
-    /// Returns the time for which a master may be down before it is replaced.
+    /// Returns how long a master may be down before it is replaced.
     fn patience(&self, master: u64) -> Duration {
         match self.member(master).filter(|master| master.is_reachable) {
             None => SILENCE_MAX,
             Some(master) if master.address.is_none() => HANDOVER_TIMEOUT,
-            // It may only be between two leaders.
+            // The node may just be waiting for an election.
             Some(_) => ISOLATION_DELAY,
         }
     }
@@ -202,10 +202,10 @@ struct Survey {
     members: Vec<Member>,
 }
 
-/// See the module.
+/// Tracks the master, and surveys the members.
 pub(crate) struct Discovery {
     pub(crate) master_name: String,
-    /// `None` for a server that stands alone.
+    /// `None` for a standalone server.
     topology: Option<Arc<dyn Topology>>,
     hub: Arc<Hub>,
     clients: Arc<Clients>,
@@ -243,7 +243,8 @@ impl Discovery {
         }
     }
 
-    /// Waits until `wanted` members besides one have every acknowledged write, or all do. Returns their number.
+    /// Waits until `wanted` replicas, or all of them, have every acknowledged write. One member counts as the master,
+    /// not as a replica. Returns the replica count.
     pub(crate) async fn wait_for_replicas(&self, wanted: usize, deadline: Instant) -> usize {
         let members = self.members().await;
         let (certain, wanted) = (quorum(&members) - 1, wanted.min(members.len().saturating_sub(1)));
@@ -304,7 +305,7 @@ impl Discovery {
         topology.members().await;
     }
 
-    /// Waits until the leader or the appointment is another one.
+    /// Waits until the leader or the appointment changes.
     async fn changed(&self, leader: Option<u64>, appointment: Option<Appointment>) {
         let Some(topology) = &self.topology else { return pending().await };
         let Some(known) = topology.appointment() else { return topology.leader_changed(leader).await };
@@ -386,7 +387,7 @@ impl Discovery {
         }
     }
 
-    /// Follows the leader and the master until it is dropped. It needs no timer while the leader is the master.
+    /// Tracks the leader and the master until dropped. It needs no timer while the leader is the master.
     pub(crate) async fn run(self: Arc<Discovery>) {
         if let Some(topology) = &self.topology {
             tokio::join!(self.follow_leader(&**topology), self.follow_master());
@@ -408,9 +409,9 @@ impl Discovery {
         }
     }
 
-    /// Announces changes of the master, and takes the place of a master that has failed.
+    /// Announces master changes, and takes over from a failed master.
     async fn follow_master(&self) {
-        // An appointment, and since when and how often its master has failed.
+        // An appointment, with the time of its master's first failure and the failure count.
         let mut failing: Option<(Appointment, Instant, u32)> = None;
         let mut was_master = false;
         loop {
@@ -464,7 +465,7 @@ impl Discovery {
         }
     }
 
-    /// Closes connections for as long as it runs, unless the lack of a leader is due to a slow election.
+    /// Keeps closing connections until dropped, unless the node is only waiting for a slow election.
     async fn close_while_isolated(&self) {
         let (lost, mut is_first) = (Instant::now(), true);
         sleep(ISOLATION_DELAY).await;

@@ -1,12 +1,12 @@
-//! Errors in the words that Redis clients know.
+//! Error replies in the form that Redis clients expect.
 //!
-//! The first word is a code. Clients recognize some codes, and programs can recognize `UNKNOWN`.
+//! The first word is a code. Clients recognize some codes, and applications can recognize `UNKNOWN`.
 
 use coracle_level::Error;
 
 use crate::resp::Reply;
 
-/// Maximum length of the names and arguments in an error.
+/// Maximum length of names and arguments quoted in an error.
 pub(crate) const SHOWN_BYTES: usize = 128;
 
 pub(crate) const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -29,7 +29,7 @@ pub(crate) fn syntax() -> Reply {
     Reply::error(SYNTAX)
 }
 
-/// Returns the reply for an expiry in the past or beyond the range of integers.
+/// Returns the reply for an expiry in the past or outside the integer range.
 pub(crate) fn invalid_expiry(command: &str) -> Reply {
     Reply::error(format!("ERR invalid expire time in '{command}' command"))
 }
@@ -38,12 +38,12 @@ pub(crate) fn wrong_number(command: &str) -> Reply {
     Reply::error(format!("ERR wrong number of arguments for '{command}' command"))
 }
 
-/// Returns the start of a client's word, escaped for an error.
+/// Truncates and escapes a client's word for an error message.
 pub(crate) fn shown(word: &[u8]) -> String {
     word[..word.len().min(SHOWN_BYTES)].escape_ascii().to_string()
 }
 
-/// Returns the error for an unknown second word of a command. `command` is in upper case.
+/// Returns the error for an unknown subcommand. `command` is in upper case.
 pub(crate) fn unknown_subcommand(name: &[u8], command: &str) -> Reply {
     let name = shown(name);
     Reply::error(format!("ERR unknown subcommand '{name}'. Try {command} HELP."))
@@ -57,7 +57,8 @@ pub(crate) fn check_size(what: &str, bytes: usize, max: usize) -> Result<(), Rep
     Err(Reply::refusal(format!("ERR {what} too large: {bytes} bytes, maximum {max}")))
 }
 
-/// Returns the error of a read that went through the log. It had no effect, whatever has become of its entry.
+/// Converts the error from a read that went through the log. The read had no effect, whether or not its entry
+/// committed.
 pub(crate) fn without_effect(error: Error) -> Error {
     match error {
         Error::Unknown(_) | Error::SessionExpired(_) => {
@@ -67,7 +68,7 @@ pub(crate) fn without_effect(error: Error) -> Error {
     }
 }
 
-/// Returns the reply for an error of the store.
+/// Converts a store error to a reply.
 pub(crate) fn from_store(error: &Error) -> Reply {
     let code = match error {
         Error::Unknown(_) | Error::SessionExpired(_) => {

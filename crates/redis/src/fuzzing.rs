@@ -20,10 +20,10 @@ const LIMITS: RequestLimits = RequestLimits { words_max: 1000, bytes_max: 1 << 1
 const SCRIPT_LIMITS: Limits =
     Limits { timeout: Duration::from_millis(50), elapsed: Duration::ZERO, memory_bytes_max: 4 << 20 };
 
-/// Decodes requests that arrive in pieces, whose size is the first byte, and executes them.
+/// Decodes and executes requests that arrive in chunks. The first byte is the chunk size.
 ///
 /// # Panics
-/// If the pieces give other requests than the whole input.
+/// If chunked decoding yields different requests than decoding the whole input.
 pub fn requests(data: &[u8]) {
     let Some((size, data)) = data.split_first() else { return };
     let whole = decode([data]);
@@ -31,7 +31,7 @@ pub fn requests(data: &[u8]) {
     execute(&whole, SCRIPT_LIMITS);
 }
 
-/// Returns the first inputs for [`requests`].
+/// Returns the seed corpus for [`requests`].
 pub fn requests_seeds() -> Vec<Vec<u8>> {
     let seeds: [&[u8]; 8] = [
         b"\x05*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\n",
@@ -66,7 +66,7 @@ pub fn script(data: &[u8]) {
     assert_eq!(evaluate(probe, b""), expected, "a script has changed the sandbox");
 }
 
-/// Returns the first inputs for [`script`].
+/// Returns the seed corpus for [`script`].
 pub fn script_seeds() -> Vec<Vec<u8>> {
     let seeds = [
         "local n = redis.call('incrby', KEYS[1], ARGV[1]) if n > 3 then return {err = 'ERR ' .. n / 7} end return {n}",
@@ -85,7 +85,7 @@ pub fn script_seeds() -> Vec<Vec<u8>> {
 /// Passes the input to `cjson`, `cmsgpack`, `struct` or `bit`, as its first byte selects.
 ///
 /// # Panics
-/// If a decoded value does not survive being encoded and decoded again.
+/// If a decoded value does not survive a round trip.
 pub fn script_libraries(data: &[u8]) {
     const CHECK: &[u8] = b"
         local function same(a, b)
@@ -119,7 +119,7 @@ pub fn script_libraries(data: &[u8]) {
     assert!(matches!(reply, Reply::Integer(1) | Reply::Refusal(_)), "{reply:?}");
 }
 
-/// Returns the first inputs for [`script_libraries`].
+/// Returns the seed corpus for [`script_libraries`].
 pub fn script_libraries_seeds() -> Vec<Vec<u8>> {
     let seeds: [&[u8]; 6] = [
         b"\0{\"a\": [1, -2.5e3, true, null, {}], \"b\\n\": \"\\u00e9\\ud83d\\ude00\\/\"}",
@@ -142,7 +142,7 @@ fn evaluate(script: &[u8], argument: &[u8]) -> Reply {
     execute(&[request([b"EVAL_RO", script, b"0", argument])], limits).pop().unwrap_or(Reply::Null)
 }
 
-/// Executes requests on an empty store, until one exhausts the budget. Returns their replies.
+/// Executes requests on an empty store, until one exhausts its budget. Returns their replies.
 fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
     let hub = Arc::new(Hub::new(Level::new(Arc::new(MemoryKv::new())), Arc::default()));
     let scripts = Scripts { limits, ..Scripts::new(true) };
@@ -176,7 +176,7 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
     replies
 }
 
-/// A store without rows. Commands see the writes of earlier ones through their [`Db`].
+/// A store without rows. Commands see earlier commands' writes through their [`Db`].
 struct Empty;
 
 impl Source for Empty {

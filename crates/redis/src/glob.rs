@@ -1,12 +1,11 @@
-//! Patterns for keys and channels, such as `user:*`.
+//! Glob patterns for keys and channels, such as `user:*`.
 
 use bytes::Bytes;
 
 use crate::{error, resp::Reply};
 
-/// Maximum length of a pattern.
 pub(crate) const PATTERN_BYTES_MAX: usize = 4 << 10;
-/// [Cost](crate::cpu) of comparing a byte with one byte of a pattern.
+/// [Cost](crate::cpu) of comparing one text byte with one pattern byte.
 const STEP_COST: usize = 4;
 
 /// Pattern with `*`, `?`, sets such as `[a-c]` and `[^x]`, and `\` before a literal character.
@@ -47,7 +46,7 @@ impl Pattern {
         Cost { fixed: STEP_COST * (self.text.len() + 10), per_byte: STEP_COST * self.tail }
     }
 
-    /// Returns the bytes with which every match begins.
+    /// Returns the prefix that all matches share.
     pub(crate) fn prefix(&self) -> Vec<u8> {
         let (mut prefix, mut rest) = (Vec::new(), &self.text[..]);
         loop {
@@ -61,7 +60,6 @@ impl Pattern {
         }
     }
 
-    /// Returns whether a text matches.
     pub(crate) fn matches(&self, mut text: &[u8]) -> bool {
         let mut pattern = &self.text[..];
         // Pattern after the last `*`, and the text that follows the star's match.
@@ -83,7 +81,7 @@ impl Pattern {
     }
 }
 
-/// Returns the rest of a pattern if its first part, which is not a `*`, matches a byte.
+/// Returns the remaining pattern if its first token, which is not `*`, matches a byte.
 fn accept(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     let (is_match, rest) = match pattern {
         [] => return None,
@@ -159,7 +157,7 @@ mod tests {
         }
     }
 
-    /// Compares the text with the pattern in every possible way.
+    /// Reference implementation that tries every possible match.
     fn matches_slowly(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([b'*', rest @ ..], _) => {

@@ -1,4 +1,4 @@
-//! The store as one client uses it, and everything that all connections share.
+//! Per-client access to the store, and the state that all connections share.
 
 use std::{
     collections::HashMap,
@@ -37,18 +37,18 @@ use crate::{
     script::Scripts,
 };
 
-/// Idle time after which a connection can be evicted. Its client reconnects when it needs to.
+/// Idle time after which a connection can be evicted. Its client reconnects on demand.
 const IDLE_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// Maximum number of users whose session pools are remembered: twice as many as a store can have, because removed users
-/// stay.
+/// Maximum number of users whose session pools are cached: twice as many as a store can have, because deleted users
+/// stay in the cache.
 const POOLS_MAX: usize = 20_000;
 
-/// The store with the rights of a client, and the state of the server.
+/// The store with one client's permissions, and the shared server state.
 pub(crate) struct Node {
     pub(crate) caller: Arc<Caller>,
-    /// Number of retryable or unknown errors in the current pipeline: of a write, and of the commands rejected behind
-    /// it.
+    /// Number of retryable or unknown errors in the current pipeline, from a failed write and the commands rejected
+    /// behind it.
     failures: AtomicUsize,
     shared: Arc<Shared>,
 }
@@ -72,11 +72,12 @@ pub(crate) struct Shared {
     pub(crate) port: u16,
     /// Identifies this run of the server.
     pub(crate) run_id: String,
-    /// Size of the buffers of all connections.
+    /// Total buffer size across all connections.
     pub(crate) buffer_bytes: AtomicUsize,
-    /// The store with all rights.
+    /// The store, without permission checks.
     kv: Arc<dyn Kv>,
-    /// Session pool of each user, which all its connections share. Clients without a login have no user.
+    /// Each user's session pool, shared by all its connections. The key is `None` for clients that have not
+    /// authenticated.
     pools: Mutex<HashMap<Option<UserId>, Sessions>>,
 }
 
@@ -95,7 +96,7 @@ impl Deref for Node {
 }
 
 impl Node {
-    /// Returns the node for clients that may do everything.
+    /// Returns the node for unrestricted clients.
     pub(crate) fn new(kv: Arc<dyn Kv>, setup: impl Into<Setup>) -> Node {
         let Setup { options, has_scripting, master_name, topology, resources, port } = setup.into();
         let scheduler = Arc::new(Scheduler::default());
@@ -136,9 +137,9 @@ impl Node {
         Node::of_client(self.shared.clone(), None, None)
     }
 
-    /// Returns the node for the same connection after a login.
+    /// Returns the node for the same connection after authentication.
     pub(crate) async fn with_rights(&self, rights: Arc<dyn Rights>) -> Result<Node, Error> {
-        // The writes of the new user must not overtake one of the previous user.
+        // The new user's writes must not overtake the previous user's.
         self.admit(ReadAt::Linearizable).await?;
         let user = rights.user()?.id;
         Ok(Node::of_client(self.shared.clone(), Some(rights), Some(user)))
@@ -156,8 +157,8 @@ impl Node {
         Node { caller, failures: AtomicUsize::new(0), shared }
     }
 
-    /// Checks that the next command may use the store: it must not run behind a failed write of the same pipeline.
-    /// Also fences earlier writes with an unknown outcome, unless reads with consistency `at` may miss them anyway.
+    /// Checks that the next command may use the store: it must not run behind a failed write in the same pipeline. Also
+    /// fences earlier writes with an unknown outcome, unless reads with consistency `at` may miss them anyway.
     pub(crate) async fn admit(&self, at: ReadAt) -> Result<(), Error> {
         self.check_pipeline()?;
         if matches!(at, ReadAt::Stale | ReadAt::Bounded(_)) { Ok(()) } else { self.caller.writer.fence().await }

@@ -1,10 +1,10 @@
-//! Numbers as text, as Redis reads and writes them.
+//! Parses and formats numbers as Redis does.
 
-/// Number of decimals that Redis writes at most.
+/// Maximum number of decimal places that Redis prints.
 const DECIMALS: usize = 17;
-/// Number of units in 1, for numbers with [`DECIMALS`] decimals.
+/// Fixed-point scale for numbers with [`DECIMALS`] decimal places.
 const UNITS: i128 = 10_i128.pow(DECIMALS as u32);
-/// Maximum number of digits in a number of units.
+/// Maximum number of digits in a fixed-point number.
 const DIGITS_MAX: usize = 38;
 
 /// Parses a 64-bit integer without spaces, a plus sign or leading zeros.
@@ -24,10 +24,10 @@ pub(crate) fn integer(text: &[u8]) -> Option<i64> {
 /// Adds two decimal numbers, and returns the sum as text.
 ///
 /// # Errors
-/// The position of the first invalid number, or `None` if the sum is infinite.
+/// The first invalid operand's position, or `None` if the sum is infinite.
 pub(crate) fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Option<usize>> {
     let floats = (float(one).ok_or(Some(0))?, float(other).ok_or(Some(1))?);
-    // Decimal addition is exact: 0.1 and 0.2 are 0.3.
+    // Decimal addition is exact: 0.1 + 0.2 is 0.3.
     let exact = units(one).zip(units(other)).and_then(|(one, other)| one.checked_add(other));
     if let Some(sum) = exact {
         return Ok(format_units(sum));
@@ -48,14 +48,14 @@ pub(crate) fn float(text: &[u8]) -> Option<f64> {
     (!is_out_of_range).then_some(number)
 }
 
-/// Parses a floating-point number. One out of range is infinite or 0.
+/// Parses a floating-point number. Out-of-range values become infinity or 0.
 pub(crate) fn rounded_float(text: &[u8]) -> Option<f64> {
     let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
     (!number.is_nan()).then_some(number)
 }
 
-/// Returns a number such as `-12.5` or `3e2` in units, with further decimals rounded. Returns `None` if it has more
-/// than 21 digits before the point.
+/// Parses a number such as `-12.5` or `3e2` as fixed-point, rounding extra decimal places. Returns `None` if it has
+/// more than 21 digits before the point.
 fn units(text: &[u8]) -> Option<i128> {
     let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
     let (number, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -80,7 +80,7 @@ fn format_units(units: i128) -> String {
     trimmed(format!("{sign}{whole}.{decimals:0DECIMALS$}"))
 }
 
-/// Returns a number with at most this many digits, like the format `%g` of C.
+/// Formats a number with at most this many significant digits, like C's `%g`.
 pub(crate) fn general(number: f64, digits: i32) -> String {
     if !number.is_finite() {
         return number.to_string().to_ascii_lowercase();
@@ -97,7 +97,7 @@ pub(crate) fn general(number: f64, digits: i32) -> String {
     format!("{}e{sign}{:02}", trimmed(mantissa.to_owned()), exponent.unsigned_abs())
 }
 
-/// Removes the zeros at the end of the decimals.
+/// Trims trailing zeros after the decimal point.
 fn trimmed(text: String) -> String {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
 }

@@ -1,4 +1,4 @@
-//! Settings of the Redis port.
+//! Redis port settings.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ pub struct Options {
     pub gate: Option<Arc<dyn Gate>>,
 }
 
-/// Status of the serving node.
+/// The serving node's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     /// Whether the node is the leader. Only the leader converts collections and removes orphaned elements.

@@ -1,4 +1,4 @@
-//! Scores of sorted sets as text.
+//! Parses and formats sorted set scores.
 
 use std::ops::{Bound, Range};
 
@@ -6,10 +6,10 @@ use coracle_level::collections::Score;
 
 use crate::{error, number, resp::Reply};
 
-/// Sizes of numbers that have no exponent in a reply.
+/// Magnitudes that are printed without an exponent.
 const PLAIN: Range<f64> = 1e-4..1e17;
 
-/// Returns the shortest text of a score that has the same value.
+/// Formats a score as the shortest text that round-trips.
 pub(crate) fn text(score: Score) -> String {
     let number = score.get();
     if number == 0.0 || number.is_infinite() || PLAIN.contains(&number.abs()) {
@@ -29,8 +29,8 @@ pub(crate) fn parse(word: &[u8]) -> Result<f64, Reply> {
     number::float(word).ok_or_else(|| Reply::error(error::NOT_A_FLOAT))
 }
 
-/// Parses the bounds of a range of scores. An opening parenthesis excludes its score. Unlike a score, a bound can be
-/// out of range, start with spaces, or be empty for 0.
+/// Parses score range bounds. A leading `(` makes a bound exclusive. Unlike a score, a bound can be out of range, start
+/// with spaces, or be empty for 0.
 pub(crate) fn bounds(min: &[u8], max: &[u8]) -> Result<(Bound<Score>, Bound<Score>), Reply> {
     let score = |word: &[u8]| match word {
         [] => Some(Score::new(0.0)),

@@ -67,7 +67,7 @@ impl Server {
     /// Describes the cluster to Sentinel and Cluster clients. By default, the server names only itself.
     ///
     /// With a topology, the server also closes its connections a few seconds after it has lost the majority, so that
-    /// clients move to another node. Connections that have asked for stale or bounded reads stay open.
+    /// clients fail over to another node. Connections that have asked for stale or bounded reads stay open.
     pub fn topology(mut self, topology: Arc<dyn Topology>) -> Server {
         self.setup.topology = Some(topology);
         self
@@ -120,10 +120,10 @@ impl Server {
         node.discovery.hand_over().await;
     }
 
-    /// Runs the commands of other nodes' Redis clients whenever this node leads, without a port of its own.
+    /// Executes commands for other nodes' Redis clients whenever this node is the leader, without opening a port.
     ///
     /// If the leader does neither this nor [`Server::serve`], each node runs its own clients' commands. That is safe,
-    /// but they conflict on busy keys. This runs until it is dropped, and must run within a tokio runtime.
+    /// but they conflict on hot keys. This runs until it is dropped, and must run within a tokio runtime.
     pub async fn serve_peers(self) {
         let node = Arc::new(Node::new(self.kv, self.setup));
         let mut background = JoinSet::new();

@@ -1,5 +1,5 @@
-//! The leader's background work on collections: it purges expired hash fields, converts collections of the first
-//! layout, and deletes that layout's dead rows. The state machine collects the rows of the versioned layout itself.
+//! The leader's background work on collections: it purges expired hash fields, converts first-layout collections, and
+//! deletes that layout's dead rows. The state machine garbage-collects versioned-layout rows itself.
 //!
 //! The sweeper keeps no state, so a new leader simply starts over.
 
@@ -28,13 +28,13 @@ use crate::{
 const TICK: Duration = Duration::from_secs(1);
 /// Minimum time between two passes over the first layout.
 const PASS_INTERVAL: Duration = Duration::from_secs(60);
-/// From cluster format 7 on, the time between two passes is at least this multiple of their duration.
+/// From cluster format 7 on, the time between passes is at least this multiple of a pass's duration.
 const PASS_SPACING: u32 = 20;
 /// Interval at which all timers are checked, to remove those of deleted hashes.
 const TIMER_INTERVAL: Duration = Duration::from_secs(600);
-/// Pause between two steps of a pass.
+/// Pause between steps within a pass.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Number of rows in a page, and maximum number that a transaction deletes.
+/// Rows per page, and the maximum that one transaction deletes.
 const PAGE_LEN: u32 = 1000;
 
 pub(crate) async fn run(node: Weak<Node>) {
@@ -80,7 +80,7 @@ impl Sweeper {
             loop {
                 let rows = self.page(&rest, PAGE_LEN).await?;
                 let Some(last) = rows.last() else { break };
-                // One row of each collection is enough.
+                // One row per collection is enough.
                 let owner = keys::first_layout_owner(last);
                 rest.from = match owner.map(|(_, key)| KeyRange::prefix(keys::first_layout_prefix(kind, &key)).to) {
                     Some(Bound::Excluded(end)) => Bound::Included(end),
@@ -167,7 +167,7 @@ impl Sweeper {
         }
     }
 
-    /// Handles the alarms that have expired, and then those that expire for a while.
+    /// Handles the alarms that have already expired, and then watches for further expiries for a while.
     async fn follow_alarms(&self) -> Result<()> {
         if self.page(&KeyRange::prefix(TIMERS), 1).await?.is_empty() {
             return Ok(());
@@ -216,7 +216,7 @@ impl Sweeper {
         Ok(page.entries.into_iter().map(|(key, _)| key).collect())
     }
 
-    /// Repeats an internal command from `command::maintenance` until it has finished all keys.
+    /// Reruns an internal command from `command::maintenance` until it has finished all keys.
     async fn finish(&self, command: &[&'static str], mut keys: &[Bytes], pause: Duration) -> Result<()> {
         while !keys.is_empty() {
             let request = command.iter().copied().map(Bytes::from).chain(keys.iter().take(PAGE_LEN as usize).cloned());

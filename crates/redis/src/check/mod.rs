@@ -27,11 +27,11 @@ use crate::{
     number,
 };
 
-/// Number of collections that are read at once.
+/// Number of collections to read concurrently.
 const CONCURRENT_READS: usize = 8;
 /// Maximum memory for a collection's elements, and for its index.
 const ROWS_BYTES_MAX: usize = 1 << 30;
-/// Approximate size of a row in memory, besides its key and value.
+/// Approximate memory overhead per row, excluding its key and value.
 const ROW_BYTES: usize = 96;
 
 /// The result of [`check`].
@@ -40,7 +40,7 @@ const ROW_BYTES: usize = 96;
 pub struct Report {
     /// The revision that was checked.
     pub revision: Revision,
-    /// The number of collections, including the damaged and the skipped ones.
+    /// The number of collections, including damaged and skipped ones.
     pub collections: u64,
     /// The damaged collections.
     pub damaged: Vec<(Name, Vec<Problem>)>,
@@ -52,7 +52,7 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Name {
-    /// The number of its Redis database.
+    /// The Redis database number.
     pub database: u32,
     /// Its key in that database.
     pub key: Bytes,
@@ -66,14 +66,14 @@ pub struct Name {
 pub struct Problem {
     /// Describes the damage.
     pub found: String,
-    /// Describes the change that repairs it, or is `None` if the rows lack the information for that.
+    /// Describes the repair, or is `None` if the rows contain too little information for one.
     pub remedy: Option<String>,
 }
 
 /// Checks all collections at one revision, without blocking writes. This reads every key and value.
 ///
 /// # Errors
-/// Any error of the store. The user must be allowed to read all keys.
+/// Any store error. The user must be allowed to read all keys.
 pub async fn check(db: &Level) -> Result<Report> {
     let snapshot = &db.snapshot().await?;
     let mut report = Report { revision: snapshot.revision(), collections: 0, damaged: Vec::new(), skipped: Vec::new() };
@@ -94,7 +94,7 @@ pub async fn check(db: &Level) -> Result<Report> {
     Ok(report)
 }
 
-/// A collection's rows, by the part of their key that follows the prefix.
+/// A collection's rows, by key suffix.
 type RowMap = BTreeMap<Bytes, Bytes>;
 
 /// A collection's key and value.
@@ -133,7 +133,7 @@ impl Located {
         matches!(self.kind, Kind::List | Kind::SortedSet)
     }
 
-    /// Reads the collection, and compares its parts. Only a plan `for_repair` has the values of the rows that it moves.
+    /// Reads the collection and cross-checks its parts. The values of moved rows are kept only if `for_repair` is set.
     async fn plan(&self, snapshot: &Snapshot, for_repair: bool) -> Result<Plan> {
         if self.head.is_none() && self.value != self.kind.marker() {
             return Ok(Plan::refusal("the head cannot be decoded".to_owned()));
@@ -160,7 +160,7 @@ impl Located {
     }
 }
 
-/// What a head or a summary records about the elements.
+/// The element metadata recorded in a head or summary row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Size {
     len: u64,

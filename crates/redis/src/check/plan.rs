@@ -1,4 +1,4 @@
-//! Compares a collection's parts, and derives the changes that make them agree.
+//! Cross-checks a collection's parts, and derives the changes that make them consistent.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::data::{
     list, long_name_row,
 };
 
-/// A change to the row with a suffix. `None` deletes the row.
+/// A change to one row, identified by its suffix. `None` deletes the row.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Element(Bytes, Option<Bytes>),
@@ -28,7 +28,7 @@ pub(super) enum Change {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) problems: Vec<Problem>,
-    /// In an order in which no element is lost if the repair stops after any of them.
+    /// Ordered so that interrupting the repair at any point loses no element.
     pub(super) changes: Vec<Change>,
     pub(super) size: Size,
     /// The size to record until the last change, if that is not `size`.
@@ -77,7 +77,7 @@ impl Plan {
         self.problems.push(Problem { found: found.into(), remedy: Some(remedy.into()) });
     }
 
-    /// Makes the rows under `prefix` equal to `wanted`. `what` names them.
+    /// Makes the rows under `prefix` equal to `wanted`. `what` describes them in the report.
     pub(super) fn rebuild(
         &mut self,
         what: &str,
@@ -98,7 +98,7 @@ impl Plan {
         }
     }
 
-    /// Checks the index rows that complete the long ones among these encoded names.
+    /// Checks the index rows that hold the full form of any truncated names.
     pub(super) fn long_names<'a>(
         &mut self,
         stored: &Stored,
@@ -168,7 +168,7 @@ impl Plan {
 }
 
 impl Size {
-    /// The highest length with which a head decodes.
+    /// The maximum length that a valid head can record.
     const LEN_MAX: u64 = (1 << 62) - 1;
 }
 
@@ -178,7 +178,7 @@ mod tests {
 
     use super::*;
 
-    /// Rows that start like those of any type, and often have the length of a position, a score row or an ID.
+    /// Generates rows with any type's prefix, often with the length of a position, a score row or an ID.
     fn rows() -> impl Strategy<Value = RowMap> {
         let bytes = |lens: &'static [usize]| select(lens).prop_flat_map(|len| vec(0..2_u8, len));
         let starts = ["", "#", "c1:g", "f", "g", "gg", "m", "n", "p1:g", "q1:g", "s", "t"];

@@ -24,11 +24,11 @@ use crate::{
     },
 };
 
-/// Maximum number of changes in a transaction, and the size after which it takes no more.
+/// Maximum number of changes per transaction, and the size at which a transaction is full.
 const PART_MAX: (usize, usize) = (2000, 1 << 20);
 /// Time after which a repair stops retrying, if writers keep interrupting it.
 const RETRY_TIME: Duration = Duration::from_secs(10);
-/// First and longest pause between attempts.
+/// Initial and maximum backoff between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(20));
 /// The shortest TTL that the store accepts.
 const TTL_MIN: Duration = Duration::from_millis(1);
@@ -37,21 +37,21 @@ const TTL_MIN: Duration = Duration::from_millis(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Repair {
-    /// The problems whose remedies were applied. There are none if a client has replaced the collection meanwhile.
+    /// The problems whose remedies were applied. Empty if a client has replaced the collection meanwhile.
     pub repaired: Vec<Problem>,
     /// The problems that remain, because they have no remedy or because clients kept modifying the collection.
     pub remaining: Vec<Problem>,
-    /// The number of rows that were written, moved or deleted, besides the head.
+    /// The number of rows that were written, moved or deleted, excluding the head.
     pub changed_rows: u64,
 }
 
 /// Checks a collection again, and rebuilds its head and index from its rows. This deletes no element.
 ///
 /// Clients may keep writing. A write to the collection makes the repair start over, for up to ten seconds. A large
-/// repair takes several transactions, and can be repeated if it is interrupted.
+/// repair takes several transactions, and can be rerun if it is interrupted.
 ///
 /// # Errors
-/// Any error of the store. The user must be allowed to write all keys.
+/// Any store error. The user must be allowed to write all keys.
 pub async fn repair(db: &Level, name: &Name) -> Result<Repair> {
     let (key, mut repair) = (keys::stored(name.database, &name.key), Repair::default());
     let (deadline, mut backoff) = (Instant::now() + RETRY_TIME, Backoff::new(PAUSES.0, PAUSES.1));
@@ -80,7 +80,7 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
     let (mut read, mut ttls) =
         try_join!(db.kv().get_many(ReadAt::Revision(revision), vec![key.clone()]), snapshot.times_to_live([key]))?;
     let Some(mut modified) = read.value.pop().flatten().map(|found| found.modified) else { return Ok(false) };
-    // The gRPC API cannot keep a deadline. The remaining TTL ends a little later, and never earlier.
+    // The gRPC API cannot preserve a deadline. With the remaining TTL, the key expires slightly later, never earlier.
     let expiry = ttls.pop().flatten().flatten().map_or(Expiry::Never, |ttl| Expiry::After(ttl.max(TTL_MIN)));
     let mut head = located.head.clone();
     // From cluster format 7 on, any change replaces a marker with a head.

@@ -36,7 +36,7 @@ pub(super) fn plan(plan: &mut Plan, stored: &Stored) -> Result<(), String> {
     let rows: Vec<&Bytes> = scores.keys().collect();
     let is_index_valid = is_valid(&stored.index, &rows);
     if !is_index_valid {
-        // The root goes first and comes back last. Without it, commands scan the score rows.
+        // The root is deleted first and rewritten last. Without it, commands scan the score rows.
         plan.changes.extend(under(&stored.index, ROOT).map(|(row, _)| Change::Index(row.clone(), None)));
     }
     if !restored.is_empty() {
@@ -53,7 +53,7 @@ pub(super) fn plan(plan: &mut Plan, stored: &Stored) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns whether the nodes count these score rows, and are all in use. A set of any size may have none.
+/// Returns whether the index nodes match these score rows and are all reachable. A set of any size may have no index.
 fn is_valid(index: &RowMap, scores: &[&Bytes]) -> bool {
     let count = |rows: &Range<Bytes>| {
         let [start, end] = [&rows.start, &rows.end].map(|bound| scores.partition_point(|row| *row < bound));

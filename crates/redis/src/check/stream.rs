@@ -48,7 +48,7 @@ pub(super) fn plan(plan: &mut Plan, stored: &Stored) -> Result<(), String> {
     Ok(())
 }
 
-/// The index rows that follow from the groups that exist, and from their pending entries.
+/// The index rows expected from the existing groups and their pending entries.
 #[derive(Default)]
 struct Groups {
     states: RowMap,

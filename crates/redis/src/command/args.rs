@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::Spec;
 use crate::{data::keys::DATABASES, error, number, resp::Reply};
 
-/// The words after a command's name that have not been consumed yet.
+/// The unconsumed words after the command name.
 #[derive(Clone, Copy)]
 pub(crate) struct Arguments<'a> {
     /// The command's name in lower case.
@@ -48,12 +48,12 @@ impl<'a> Arguments<'a> {
         self.words.split_off(..count).ok_or_else(error::syntax)
     }
 
-    /// Returns the next word in upper case, for the name of an option.
+    /// Returns the next word in upper case, for matching option names.
     pub(crate) fn option(&mut self) -> Option<String> {
         self.next().map(|word| String::from_utf8_lossy(word).to_ascii_uppercase())
     }
 
-    /// Consumes the next word if it is this option, in any case.
+    /// Consumes the next word if it matches this option, ignoring case.
     pub(crate) fn accept(&mut self, option: &str) -> bool {
         self.words.first().is_some_and(|word| word.eq_ignore_ascii_case(option.as_bytes())) && self.next().is_some()
     }
@@ -62,23 +62,23 @@ impl<'a> Arguments<'a> {
         self.integer_or(error::NOT_AN_INTEGER)
     }
 
-    /// Like [`Arguments::integer`], with another error for a word that is not an integer.
+    /// Like [`Arguments::integer`], with a custom error for a non-integer.
     pub(crate) fn integer_or(&mut self, error: &'static str) -> Result<i64, Reply> {
         number::integer(self.word()?).ok_or_else(|| Reply::error(error))
     }
 
-    /// Returns the next word as an integer of at least `min`. Any other word gives `error`.
+    /// Returns the next word as an integer of at least `min`. Any other word fails with `error`.
     pub(crate) fn at_least(&mut self, min: u64, error: &'static str) -> Result<u64, Reply> {
         u64::try_from(self.integer_or(error)?).ok().filter(|number| *number >= min).ok_or_else(|| Reply::error(error))
     }
 
-    /// Parses the number of a database.
+    /// Parses a database index.
     pub(crate) fn database(&mut self) -> Result<u32, Reply> {
         let database = u32::try_from(self.integer()?).ok().filter(|database| *database < DATABASES);
         database.ok_or_else(|| Reply::error(error::INVALID_DATABASE))
     }
 
-    /// Parses the number of keys and the keys of a command such as `LMPOP`.
+    /// Parses `numkeys` and the keys that follow it, as in `LMPOP`.
     pub(crate) fn counted_keys(&mut self) -> Result<&'a [Bytes], Reply> {
         let count = self.at_least(1, "ERR numkeys should be greater than 0")?;
         self.take(usize::try_from(count).unwrap_or(usize::MAX))
@@ -89,7 +89,7 @@ impl<'a> Arguments<'a> {
         mem::take(&mut self.words)
     }
 
-    /// Returns all remaining words in pairs, or the error for a wrong number of arguments.
+    /// Returns all remaining words in pairs, or an arity error.
     pub(crate) fn pairs(&mut self) -> Result<&'a [[Bytes; 2]], Reply> {
         match self.rest().as_chunks() {
             (pairs, []) => Ok(pairs),
@@ -102,7 +102,7 @@ impl<'a> Arguments<'a> {
         if self.is_empty() { Ok(()) } else { Err(error::syntax()) }
     }
 
-    /// Parses a blocking command's timeout in seconds. Zero stands for none.
+    /// Parses a blocking command's timeout in seconds. Zero means no timeout.
     pub(crate) fn timeout(&mut self) -> Result<Option<Duration>, Reply> {
         let seconds = number::float(self.word()?);
         let millis = seconds.ok_or_else(|| Reply::error("ERR timeout is not a float or out of range"))? * 1000.0;
@@ -116,7 +116,6 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// Unit of a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
     Seconds,

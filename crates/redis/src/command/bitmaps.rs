@@ -25,7 +25,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// Number of bits in Redis's largest string. The store permits fewer.
 const BITS_MAX: usize = u32::MAX as usize;
 
-/// Parses a bit offset. With a `width`, `#n` stands for the nth field.
+/// Parses a bit offset. With a `width`, `#n` means the nth field.
 fn offset(word: &[u8], width: Option<u32>) -> Result<usize> {
     let offset = match word.strip_prefix(b"#").zip(width) {
         Some((fields, width)) => number::integer(fields).and_then(|fields| fields.checked_mul(width.into())),
@@ -66,7 +66,7 @@ fn setbit(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     Ok(bit(&old, at).into())
 }
 
-/// Parses the optional unit of a range. Returns its number of bits.
+/// Parses a range's optional `BYTE` or `BIT` unit, and returns its width in bits.
 fn unit(args: &mut Arguments<'_>) -> Result<usize> {
     match args.option().as_deref() {
         None | Some("BYTE") => Ok(8),
@@ -174,7 +174,7 @@ enum Action {
     Add(i64),
 }
 
-/// An integer within a bitmap, and what to do with it.
+/// An integer field in a bitmap, and the action to apply to it.
 struct Field {
     is_signed: bool,
     bits: Range<usize>,

@@ -49,8 +49,8 @@ fn message(mut args: Arguments<'_>) -> Result<Message, Reply> {
 
 /// Returns the direct form of `PUBLISH` or `SPUBLISH`, if counting the receivers is cheap.
 ///
-/// Local subscribers are counted before the write, because they may leave as soon as they have the message. Those of
-/// other nodes are counted after it, when this node has applied all earlier subscriptions.
+/// Local subscribers are counted before the write, because they may leave as soon as they receive the message. Remote
+/// subscribers are counted after the write, once this node has applied all earlier subscriptions.
 pub(super) fn publish_directly(args: Arguments<'_>, context: &Context<'_>) -> Option<Write> {
     let (message, hub) = (message(args).ok()?, context.services.hub.clone());
     let channel = Topic::channel(message.channel.clone(), message.is_sharded);
@@ -107,7 +107,7 @@ fn channels(db: &mut Db<'_>, hub: &Hub, is_sharded: bool, pattern: &Pattern) -> 
     }
 }
 
-/// Returns whether the user may learn that a channel has subscribers. The name of a keyspace channel reveals a key.
+/// Returns whether the user may learn that a channel has subscribers. A keyspace channel's name reveals a key.
 fn is_visible(db: &Db<'_>, channel: &Bytes) -> bool {
     let key = || {
         let rest = channel.strip_prefix(b"__keyspace@")?;

@@ -1,4 +1,4 @@
-//! Commands that concern the connection or the server. The connection executes most of them.
+//! Connection and server commands, most of which the connection executes itself.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -47,7 +47,7 @@ pub(super) const SERVER_COMMANDS: &[Spec] = &[
 ];
 
 impl Spec {
-    /// Returns the form in which a client runs the command, as opposed to a script. It has no [index](Spec::index).
+    /// Returns the variant of this command for clients, as opposed to scripts. It has no [index](Spec::index).
     pub(crate) fn for_client(&'static self) -> &'static Spec {
         const INFO: &Spec = &Spec::connection("info", -1, Group::Server);
         if self.name == "info" { INFO } else { self }

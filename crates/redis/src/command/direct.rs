@@ -1,6 +1,6 @@
 //! The most common string commands as single store requests, which bypass the executor.
 //!
-//! Only the ordinary forms are recognized. Any other request, valid or not, runs as a procedure.
+//! Only the common forms are recognized. Any other request, valid or not, runs as a procedure.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{
     resp::Reply,
 };
 
-/// Maximum number of keys in a direct request. A procedure can have more than a transaction.
+/// Maximum number of keys in a direct request. A procedure can handle more keys than a store transaction.
 const KEYS_MAX: usize = 1000;
 
 pub(crate) enum Direct {
@@ -29,11 +29,11 @@ pub(crate) enum Direct {
 /// Reads keys at one revision.
 pub(crate) struct Read {
     pub(crate) keys: Vec<Bytes>,
-    /// Returns the reply, given the values in the order of the keys.
+    /// Builds the reply from the values, which are in the same order as `keys`.
     pub(crate) reply: fn(Vec<Option<Bytes>>) -> Reply,
 }
 
-/// Writes with one log entry, and no read before it.
+/// A write that takes one log entry and no prior read.
 pub(crate) struct Write {
     pub(crate) call: Call,
     pub(crate) reply: Box<dyn FnOnce(Written) -> Reply + Send>,
@@ -43,13 +43,13 @@ pub(crate) struct Write {
 pub(crate) struct Written {
     /// Whether the conditions held.
     pub(crate) held: bool,
-    /// The results of the steps. Those of a plain write are only the integers.
+    /// The step results. A plain write returns only the integer results.
     pub(crate) results: Vec<StepResult>,
     pub(crate) revision: Revision,
 }
 
 impl Write {
-    /// Executes steps whose results are not needed, apart from those of increments.
+    /// Executes steps, discarding all results except those of increments.
     pub(super) fn plain(steps: Vec<Step>, reply: impl FnOnce(Written) -> Reply + Send + 'static) -> Write {
         Write { call: Call::write(steps, None), reply: Box::new(reply) }
     }
@@ -93,7 +93,7 @@ impl TryFrom<Answer> for Written {
 pub(crate) struct Context<'a> {
     pub(crate) services: &'a Services,
     pub(crate) database: u32,
-    /// Whether the cluster has format 7.
+    /// Whether the cluster format is at least 7.
     pub(crate) has_procedures: bool,
     /// Returns whether direct writes to a store key keep procedures from committing.
     pub(crate) is_contended: &'a dyn Fn(&Bytes) -> bool,
@@ -115,7 +115,7 @@ impl Context<'_> {
     }
 }
 
-/// Returns the direct form of a request, if it has one.
+/// Returns a request's direct form, if it has one.
 pub(crate) fn find(spec: &Spec, request: &[Bytes], context: &Context<'_>) -> Option<Direct> {
     let mut args = Some(Arguments::of(spec, request)).filter(|args| args.len() <= KEYS_MAX)?;
     let ok = |_| Reply::OK;
@@ -181,7 +181,7 @@ fn time_to_live(args: &mut Arguments<'_>, unit: Unit) -> Option<Expiry> {
     Some(data::after(Duration::from_millis(millis.unsigned_abs())))
 }
 
-/// Returns the store key and the amount of `INCR` or one of its relatives.
+/// Returns the store key and the amount for `INCR` and its variants.
 pub(super) fn increment(mut args: Arguments<'_>, context: &Context<'_>) -> Option<(Bytes, i64)> {
     let key = context.written_key(args.next()?)?;
     let amount = if args.is_empty() { 1 } else { args.integer().ok()? };

@@ -1,6 +1,6 @@
-//! Writes that need no read, for clusters without procedures.
+//! Blind writes, for clusters without procedures.
 //!
-//! Older nodes change busy keys with such writes, and an optimistic procedure could never commit between them. If the
+//! Older nodes update hot keys with such writes, and an optimistic procedure could never commit between them. If the
 //! store rejects one of these writes, the command runs as a procedure.
 
 use std::iter;
@@ -82,7 +82,7 @@ impl Target {
                 self.add(args.rest().iter().map(add), was_absent)
             }
             "zadd" => {
-                // An option is not a score, and so leaves the command to a procedure.
+                // An option fails to parse as a score, so the command falls back to a procedure.
                 let add = |[score, name]: &[Bytes; 2]| Some(rank(name, Some(Score::new(score::parse(score).ok()?))));
                 self.add(args.pairs().ok()?.iter().map(add).collect::<Option<Vec<Step>>>()?, was_absent)
             }
@@ -128,7 +128,7 @@ impl Target {
         let steps = iter::once(Step::Get(self.key.clone())).chain(steps).chain([delete]);
         Write::transaction(Vec::new(), steps.collect(), move |mut written| {
             let Some(exists) = take_existence(kind, &mut written) else { return error::wrong_type() };
-            // Without a marker, the steps have only found the rows of an earlier collection.
+            // Without a marker, the steps have only found an earlier collection's leftover rows.
             written.results.truncate(if exists { written.results.len().saturating_sub(1) } else { 0 });
             reply(written)
         })

@@ -28,7 +28,7 @@ const HASH_SEED: u64 = 0xadc8_3b19;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 const DENSE_BYTES: usize = REGISTERS * 6 / 8;
-/// Maximum size of the sparse encoding's runs, and its largest value.
+/// Maximum size of the sparse encoding, and the largest register value that it can hold.
 const SPARSE_MAX: (usize, u8) = (2984, 32);
 /// The header after the encoding. Its last bit marks the cached count as outdated, so counting never writes.
 const HEADER_END: [u8; 11] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80];
@@ -113,7 +113,7 @@ impl Sketch {
         is_higher
     }
 
-    /// Returns the union of the sketches under some keys.
+    /// Returns the union of the sketches at these keys.
     fn union(db: &mut Db<'_>, keys: &[Bytes]) -> Result<Sketch> {
         let mut union = Sketch::new();
         for key in keys {

@@ -44,7 +44,7 @@ pub(super) const NOT_POSITIVE: &str = "ERR value is out of range, must be positi
 const ZERO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use \
                          negative to start from the end of the list";
 
-/// Returns the end that a command such as `LPUSH` or `BRPOP` has in its name.
+/// Returns the list end implied by a command name such as `LPUSH` or `BRPOP`.
 fn named_end(command: &str) -> End {
     if command.trim_start_matches('b').starts_with('l') { End::Left } else { End::Right }
 }
@@ -72,7 +72,7 @@ fn save(db: &mut Db<'_>, list: List, event: &'static str) -> Result<()> {
     list.save(db)
 }
 
-/// `LPUSH` and `RPUSH`, and with a final `X` only for a list that exists.
+/// `LPUSH` and `RPUSH`, and their `X` variants, which require an existing list.
 fn push(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let (key, end) = (args.word()?, named_end(args.command));
     let mut list = match List::open(db, key)? {
@@ -102,7 +102,7 @@ fn pop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     }
 }
 
-/// Pops one element, or with a count an array of them.
+/// Pops one element, or an array of elements if a count is given.
 fn take(db: &mut Db<'_>, mut list: List, end: End, count: Option<u64>) -> Outcome {
     let reply = match count {
         None => Reply::value(list.pop(db, end)?),
@@ -112,7 +112,7 @@ fn take(db: &mut Db<'_>, mut list: List, end: End, count: Option<u64>) -> Outcom
     Ok(reply)
 }
 
-/// Like [`take`], with the list's key in front.
+/// Like [`take`], but prepends the list's key to the reply.
 fn take_named(db: &mut Db<'_>, list: List, end: End, count: Option<u64>) -> Outcome {
     Ok(Reply::Array(vec![Reply::Bulk(list.name().clone()), take(db, list, end, count)?]))
 }
@@ -137,7 +137,7 @@ fn blpop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     take_named(db, list, named_end(args.command), None)
 }
 
-/// Parses the keys, the end and the count of `LMPOP`.
+/// Parses the keys, direction and count for `LMPOP`.
 fn parse_lmpop<'a>(mut args: Arguments<'a>) -> Result<(&'a [Bytes], End, u64)> {
     let (keys, end) = (args.counted_keys()?, parse_end(&mut args)?);
     let count = if args.accept("count") { args.at_least(1, "ERR count should be greater than 0")? } else { 1 };
@@ -163,7 +163,7 @@ fn blmpop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     take_named(db, list, end, Some(count))
 }
 
-/// Parses the ends of `LMOVE`, or returns those of `RPOPLPUSH`.
+/// Parses the directions for `LMOVE`, or returns the fixed directions for `RPOPLPUSH`.
 fn parse_ends(args: &mut Arguments<'_>) -> Result<(End, End)> {
     if args.command.ends_with("rpoplpush") {
         Ok((End::Right, End::Left))
@@ -245,7 +245,7 @@ struct Search {
 impl Search {
     const FIRST: Search = Search { from: End::Left, skipped: 0, matches_max: 1, compared_max: u64::MAX };
 
-    /// Returns the indexes of the matches, in the order of the search.
+    /// Returns the matching indexes, in search order.
     fn run(mut self, db: &mut Db<'_>, list: &List, wanted: &Bytes) -> Result<Vec<u64>> {
         let (len, compared) = (list.len(), self.compared_max.min(list.len()));
         let mut scan = list.scan(if self.from == End::Left { 0..compared } else { len - compared..len }, self.from);
@@ -269,7 +269,7 @@ impl Search {
     }
 }
 
-/// Returns a limit for which zero stands for none.
+/// Converts a limit where zero means unlimited.
 fn or_unlimited(limit: u64) -> u64 {
     if limit == 0 { u64::MAX } else { limit }
 }

@@ -1,7 +1,7 @@
-//! Internal commands of the [sweeper](crate::sweeper).
+//! Internal commands that the [sweeper](crate::sweeper) runs.
 //!
-//! Each receives store keys, does a limited amount of work, and returns the number of keys that it has finished. They
-//! check the current state themselves, so running one needlessly or twice does no harm.
+//! Each takes store keys, does a bounded amount of work, and returns the number of keys that it finished. They are
+//! idempotent and check the current state themselves, so a spurious run is harmless.
 
 use bytes::Bytes;
 use coracle_level::{Expiry, procedure::Effect};
@@ -22,7 +22,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// [Cost](cpu) after which a command returns, so that clients do not wait long and its writes fit in one entry.
 const COST_MAX: usize = cpu::BUDGET / 2;
 
-/// Calls `finish` for each key until it returns `false` or the command has done enough.
+/// Calls `finish` for each key until it returns `false` or the command reaches its cost limit.
 fn for_each_key(
     db: &mut Db<'_>,
     keys: &[Bytes],
@@ -54,7 +54,7 @@ fn complete(db: &mut Db<'_>, kind: Kind, key: &Bytes) -> Result<()> {
     }
 }
 
-/// `!wake key...`: purges the due fields of hashes, and renews or removes the keys' timers.
+/// `!wake key...`: purges expired hash fields, and renews or removes the keys' timers.
 fn wake(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     for_each_key(db, args.rest(), |db, key| {
         match db.read_row(key)?.as_ref().and_then(Head::decode) {

@@ -1,4 +1,4 @@
-//! Redis's commands. Each is a synchronous function on a [`Db`], registered next to its code.
+//! Redis commands. Each is a synchronous function on a [`Db`], registered next to its code.
 
 mod args;
 mod bitmaps;
@@ -46,10 +46,10 @@ use crate::{
 /// A command's reply, or the reason why it has none.
 pub(crate) type Outcome = Result<Reply, Failure>;
 
-/// Maximum [`size`] of a request. The store accepts nothing close to it.
+/// Maximum request [`size`]. The store's own limits are much lower.
 const SIZE_MAX: usize = 32 << 20;
 
-/// The state that a node keeps for commands.
+/// Node-wide state for commands.
 pub(crate) struct Services {
     pub(crate) clock: Clock,
     pub(crate) cursors: Cursors,
@@ -67,7 +67,7 @@ pub(crate) fn cost(request: &[Bytes]) -> usize {
     size(request).saturating_add(cpu::ITEM * request.len())
 }
 
-/// Returns the command of a request.
+/// Looks up a request's command.
 ///
 /// # Errors
 /// The reply for an unknown command, a wrong number of arguments, or a request that is too large.
@@ -85,7 +85,7 @@ pub(crate) fn find(request: &[Bytes]) -> Result<&'static Spec, Reply> {
     Ok(spec)
 }
 
-/// Like [`find`], for a request that the node has already accepted or made itself.
+/// Like [`find`], for a request that the node has already accepted or generated itself.
 pub(crate) fn find_accepted(request: &[Bytes]) -> Result<&'static Spec, Reply> {
     request.first().and_then(|name| table::find(name)).map_or_else(|| find(request), Ok)
 }
@@ -111,10 +111,9 @@ pub(crate) fn call(db: &mut Db<'_>, services: &Services, spec: &'static Spec, re
     }
 }
 
-/// Returns whether a request is a line of an HTTP request, as in Redis.
+/// Returns whether a request looks like an HTTP request line or header, using the same check as Redis.
 ///
-/// A web page can send any text to a port of its reader's machine, in the body of such a request. The line with the
-/// host comes before the body.
+/// A web page can send arbitrary text to a localhost port in an HTTP request body. The `Host` header precedes the body.
 pub(crate) fn is_http(request: &[Bytes]) -> bool {
     request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
 }

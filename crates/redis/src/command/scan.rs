@@ -22,7 +22,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::serviced("zscan", -3, Keys::ONE, scan_collection),
 ];
 
-/// Maximum number of rows that one call visits, and their size.
+/// Maximum number and total size of rows visited per call.
 const PAGE_MAX: (usize, usize) = (100_000, 16 << 20);
 /// Size up to which Redis returns a whole collection, whatever the count.
 const SMALL_LEN: usize = 128;
@@ -37,7 +37,7 @@ struct Options<'a> {
     has_values: bool,
 }
 
-/// Parses a cursor. A number that no node has returned starts the scan again.
+/// Parses a cursor. A number that no node has returned restarts the scan.
 fn cursor(args: &mut Arguments<'_>) -> Result<Option<Cursor>> {
     let number = str::from_utf8(args.word()?).ok().and_then(|cursor| cursor.parse::<i128>().ok());
     let number = number.filter(|number| number.unsigned_abs() <= u64::MAX.into());
@@ -62,7 +62,7 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    /// Returns the bytes with which all matching names start.
+    /// Returns the prefix that all matching names share.
     fn prefix(&self) -> Vec<u8> {
         self.pattern.as_ref().map(Pattern::prefix).unwrap_or_default()
     }
@@ -118,8 +118,8 @@ impl Target {
         Ok(None)
     }
 
-    /// Returns the next cursor, and the rows with a prefix that come before it. If the position is lost, the scan
-    /// starts again, and so returns some rows twice.
+    /// Returns the next cursor, and the rows under a prefix that precede it. If the position is lost, the scan restarts
+    /// and returns some rows twice.
     fn page(
         &self,
         db: &mut Db<'_>,
@@ -169,7 +169,7 @@ fn scan(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcom
 }
 
 fn scan_collection(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    // A sorted set's rows in the order of names start with `m`.
+    // A sorted set's by-name rows start with `m`.
     let (kind, start) = match args.command {
         "hscan" => (Kind::Hash, &b""[..]),
         "sscan" => (Kind::Set, &b""[..]),

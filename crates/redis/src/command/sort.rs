@@ -44,7 +44,7 @@ struct Options<'a> {
     /// The offset and the count.
     limit: Option<(i64, i64)>,
     by: Option<&'a Bytes>,
-    /// Whether a `BY` pattern without `*` has turned sorting off.
+    /// Whether a `BY` pattern without `*` has disabled sorting.
     is_unsorted: bool,
     gets: Vec<&'a Bytes>,
     store: Option<&'a Bytes>,

@@ -1,4 +1,4 @@
-//! The description of a command.
+//! Command metadata.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ pub(crate) struct Spec {
     pub(super) subcommands: &'static [Subcommand],
 }
 
-/// A property of a command.
+/// Command flags.
 #[derive(Clone, Copy)]
 pub(crate) struct Flags(u8);
 
@@ -37,7 +37,7 @@ impl Flags {
     pub(crate) const INTERNAL: Flags = Flags(32);
 }
 
-/// The function that executes a command.
+/// A command's handler.
 #[derive(Clone, Copy)]
 pub(crate) enum Run {
     /// The reply depends on no state.
@@ -60,7 +60,7 @@ pub(crate) enum Group {
     Transaction,
 }
 
-/// The positions of a command's keys among its words, where the name has position 0.
+/// The key positions in a request. The command name is at position 0.
 #[derive(Clone, Copy)]
 pub(crate) enum Keys {
     None,
@@ -80,7 +80,7 @@ impl Keys {
     pub(crate) const ALL: Keys = Keys::Range(1, -1, 1);
     pub(crate) const BUT_LAST: Keys = Keys::Range(1, -2, 1);
 
-    /// Returns the positions of the keys in a request, or `None` if its number of keys is invalid.
+    /// Returns the key positions in a request, or `None` if its `numkeys` is invalid.
     pub(crate) fn positions(self, request: &[Bytes]) -> Option<Vec<usize>> {
         let counted = |at: usize| {
             let end = usize::try_from(number::integer(request.get(at)?)?).ok()?.checked_add(at + 1)?;

@@ -13,7 +13,7 @@ pub(crate) type Subcommand = (&'static str, i8, &'static str, &'static str);
 
 const HELP: Subcommand = ("HELP", 2, "", "Print this help.");
 
-/// Returns the name of the subcommand that `words` start with, after checking its number of arguments.
+/// Checks the arity of the subcommand that `words` start with, and returns its name.
 pub(super) fn find(command: &str, words: &[Bytes], subcommands: &[Subcommand]) -> Result<&'static str, Reply> {
     let word = words.first().ok_or_else(|| error::wrong_number(command))?;
     let found = subcommands.iter().chain([&HELP]).find(|(name, ..)| word.eq_ignore_ascii_case(name.as_bytes()));
@@ -25,7 +25,7 @@ pub(super) fn find(command: &str, words: &[Bytes], subcommands: &[Subcommand]) -
     Ok(name)
 }
 
-/// Consumes a subcommand, checks its number of arguments, and returns its name.
+/// Consumes a subcommand, checks its arity, and returns its name.
 ///
 /// # Errors
 /// The reply that ends the command: an error, or the text for `HELP`.
@@ -43,7 +43,7 @@ pub(crate) fn parse(args: &mut Arguments<'_>, subcommands: &[Subcommand]) -> Res
     Err(Reply::Array([title].into_iter().chain(lines).map(|line| Reply::Status(line.into())).collect()))
 }
 
-/// Returns the error for invalid options. `args` are the arguments before [`parse`], because Redis repeats the
+/// Returns the error for invalid options. `args` are the arguments before [`parse`], because Redis echoes the
 /// subcommand as the client spelled it.
 pub(super) fn syntax_error(args: Arguments<'_>) -> Reply {
     let word = args.peek().first().map_or(&[][..], |word| &word[..word.len().min(SHOWN_BYTES)]);
@@ -51,7 +51,7 @@ pub(super) fn syntax_error(args: Arguments<'_>) -> Reply {
     Reply::error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP."))
 }
 
-/// Returns the error for a subcommand that Redis has and Coracle lacks, if it comes next.
+/// Fails if the next word is a Redis subcommand that Coracle does not support.
 pub(crate) fn refuse(args: Arguments<'_>, unsupported: &[&str]) -> Result<(), Reply> {
     let is_next = |name: &&&str| args.peek().first().is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()));
     unsupported.iter().find(is_next).map_or(Ok(()), |name| {

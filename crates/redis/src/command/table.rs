@@ -7,10 +7,10 @@ use super::{
     scripts, sets, sort, sorted_sets, streams, strings,
 };
 
-/// Maximum length of a command's name.
+/// Maximum command name length.
 const NAME_BYTES_MAX: usize = 24;
 
-/// Redis commands that Coracle does not have.
+/// Redis commands that Coracle does not support.
 const UNSUPPORTED: [&str; 19] = [
     "bgrewriteaof",
     "bgsave",
@@ -62,7 +62,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Spec> {
 }
 
 impl Spec {
-    /// Returns the command that clients can send under a name.
+    /// Looks up a command by name, excluding internal commands.
     pub(crate) fn named(name: &[u8]) -> Option<&'static Spec> {
         find(name).filter(|spec| !spec.has(Flags::INTERNAL))
     }
@@ -84,7 +84,7 @@ impl Spec {
     }
 }
 
-/// Returns the command with a name in any case.
+/// Looks up a command by name, ignoring case.
 pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     static BY_NAME: LazyLock<HashMap<&[u8], &Spec>> =
         LazyLock::new(|| all().map(|spec| (spec.name.as_bytes(), spec)).collect());

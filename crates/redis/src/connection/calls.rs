@@ -32,22 +32,22 @@ struct Call {
     /// `None` for a rejected request.
     spec: Option<&'static Spec>,
     arrived: Instant,
-    /// The first words and the number of all, if the command is timed.
+    /// The leading words and the total word count, if the command is timed.
     request: Option<(Request, usize)>,
-    /// The number of the connection's replies up to this command's last. Unknown until the command has started.
+    /// The connection's total reply count after this command's last reply. Unknown until the command has started.
     end: u64,
     is_muted: bool,
     is_write: bool,
 }
 
-/// See the module.
+/// A connection's requests that are waiting for their replies, oldest first.
 pub(super) struct Calls {
     client: Arc<Client>,
     calls: VecDeque<Call>,
     /// Number of replies that have been taken from the flow.
     taken: u64,
     last_reply: Instant,
-    /// Number of calls that may write and have started.
+    /// Number of started calls that may write.
     writes: usize,
     muted: Muted,
 }

@@ -1,4 +1,4 @@
-//! `COMMAND`, from which cluster clients learn where a request has its keys.
+//! `COMMAND`, from which cluster clients learn key positions.
 
 use bytes::Bytes;
 

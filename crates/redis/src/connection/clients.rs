@@ -43,7 +43,7 @@ const SUBCOMMANDS: &[Subcommand] = &[
     ("UNBLOCK", -3, "<id> [TIMEOUT|ERROR]", "End a connection's blocking command."),
 ];
 
-/// The conditions of `CLIENT KILL` and `CLIENT LIST`.
+/// The filters for `CLIENT KILL` and `CLIENT LIST`.
 #[derive(Default)]
 struct Filter<'a> {
     id: Option<u64>,
@@ -111,7 +111,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.client.details.lock().clone()
     }
 
-    /// Shows the connection's current settings to other connections.
+    /// Publishes the connection's current settings to other connections.
     pub(super) fn publish_details(&self) {
         let mut details = self.client.details.lock();
         (details.protocol, details.database) = (self.session.protocol, self.session.database);
@@ -229,7 +229,7 @@ fn text(address: Option<SocketAddr>) -> String {
     address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()).unwrap_or_default()
 }
 
-/// Returns a client's line in `CLIENT LIST`. Libraries parse it strictly, so it also has the fields for Redis's
+/// Returns a client's line in `CLIENT LIST`. Libraries parse it strictly, so it includes the fields for Redis's
 /// internal buffers, which are 0.
 fn describe(client: &Client, details: &Details, users: &UserTable) -> String {
     let Details { name, library, database, subscriptions: [channels, patterns, shards], queued, .. } = details;

@@ -85,7 +85,7 @@ pub(super) async fn cluster(
     })
 }
 
-/// Returns a key's hash slot. If the key has a non-empty part in braces, only that part counts.
+/// Returns a key's hash slot. If the key contains a non-empty `{...}` hash tag, only the tag is hashed.
 fn slot(key: &[u8]) -> u16 {
     const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
     let after = key.iter().position(|byte| *byte == b'{').map(|open| &key[open + 1..]);

@@ -16,10 +16,10 @@ use crate::{
     resp::{Protocol, Reply, Request},
 };
 
-/// Maximum time for which a command waits for an election. The store retries a request for as long.
+/// Maximum time that a command waits for an election. Matches the store's retry timeout.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A request that has been accepted.
+/// An accepted request.
 pub(super) enum Next {
     Work(Work),
     /// A command that the connection executes once all others are complete.
@@ -27,7 +27,7 @@ pub(super) enum Next {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    /// Returns the next command from a request. After `MULTI`, most requests are only queued.
+    /// Turns a request into the next command. After `MULTI`, most requests are only queued.
     pub(super) fn prepare(&mut self, request: Request, arrived: Instant) -> Next {
         let reply = |reply| Next::Work(Work::Reply(reply));
         let found = command::find(&request).and_then(|spec| self.check(spec));
@@ -81,7 +81,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Returns whether the connection can send only subscription commands, as in RESP2.
+    /// Returns whether the connection is in RESP2 subscriber mode, which allows only subscription commands.
     fn is_only_subscriber(&self) -> bool {
         self.session.protocol == Protocol::Two && self.is_subscribed()
     }
@@ -126,13 +126,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(Invocation { requests, is_read, database, protocol, roles, ..Invocation::default() })
     }
 
-    /// Starts a command. Returns it if it has to wait.
+    /// Starts a command, or hands it back if it has to wait.
     pub(super) async fn start(&mut self, next: Next) -> Option<Next> {
         if !matches!(next, Next::Work(Work::Reply(_)) | Next::Connection(Group::Server | Group::Session, ..)) {
             self.client.uses_store.store(true, Ordering::Relaxed);
         }
-        // A command that is held back while there is no leader has certainly had no effect if none is elected. Blocking
-        // commands must notice that their client has gone, and commands in flight must keep running.
+        // Holding a command back while there is no leader guarantees that it had no effect if none is elected. There
+        // are two exceptions: blocking commands must notice a disconnect, and commands in flight must keep running.
         let is_held = !self.node.discovery.has_leader()
             && matches!(next, Next::Work(Work::Direct(_) | Work::Procedure(_)))
             && self.flow.is_empty()
@@ -187,7 +187,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Executes a connection command other than `EXEC`. Returns its replies, which are several for several channels.
+    /// Executes a connection command other than `EXEC`. Subscription commands return one reply per channel.
     pub(super) async fn execute(&mut self, group: Group, args: Arguments<'_>) -> Vec<Reply> {
         let reply = match group {
             Group::Server => self.server_command(args).await,

@@ -1,14 +1,26 @@
-//! Commands of a connection that are in flight, and their replies in order.
+//! Pipelines a connection's commands, and returns their replies in order.
 //!
-//! The commands take effect in their order, as in Redis, although many are in flight at a time:
+//! As in Redis, commands take effect in request order, even though many are in flight at once:
 //!
-//! - Direct writes follow each other at once, and so do procedures. They share a write to the log and its sync, and
-//!   each has an entry of its own. The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across
-//!   elections, exactly once and in order.
-//! - A procedure waits for the direct requests before it, and all commands that follow it run as procedures too.
-//! - Consecutive direct reads are one request, and consecutive queries share a read barrier.
-//! - A read waits for the writes before it. If another write follows, a few reads go through the log, where they have
-//!   their place between the two. After more reads, the write waits.
+//! - Direct writes are pipelined behind each other, and so are procedures. Each has its own log entry, but they share a
+//!   log write and sync. The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections,
+//!   exactly once and in order.
+//! - A procedure waits for earlier direct requests. While it is in flight, later commands also run as procedures.
+//! - Consecutive direct reads are merged into one request, and consecutive queries share a read barrier.
+//! - A read waits for earlier writes. If another write follows, a few reads go through the log, which orders them
+//!   between the two writes. With more reads, the write waits instead.
+//!
+//! Only one kind of request is in flight at a time. Any other command waits for the flow to drain:
+//!
+//! ```text
+//! ┌─────────┐ ─ direct write ─────▶ WRITING    more direct writes join, and reads of up to 8 keys between them
+//! │ nothing │ ─ write procedure ──▶ INVOKING   more procedures join, and up to 8 short queries between them
+//! │   in    │ ─ reads or queries ─▶ READING    one merged read, or one batch of queries; later ones queue up
+//! │ flight  │ ─ blocking command ─▶ BLOCKED    nothing else starts
+//! └─────────┘                          │
+//!      ▲                               │
+//!      └──── last answer arrives ──────┘  from any of the four states
+//! ```
 
 use std::{
     collections::VecDeque,
@@ -33,75 +45,75 @@ use crate::{
     resp::Reply,
 };
 
-/// Maximum number of commands whose replies were not taken.
+/// Maximum number of commands whose replies have not been popped.
 const COMMANDS_MAX: usize = 256;
-/// Maximum number of keys in a request for several reads. The store permits more.
+/// Maximum number of keys in a merged read request. The store permits more.
 const KEYS_MAX: usize = 5000;
-/// Maximum number of keys or queries that reads get in the log, where an answer of several large values could be too
-/// long.
+/// Maximum number of keys or queries to read through the log, where a response with several large values could exceed
+/// the size limit.
 const LOGGED_KEYS_MAX: usize = 8;
-/// No further command starts while the replies that are ready have at least this size.
+/// No further command starts while the ready replies total at least this size.
 const READY_BYTES_MAX: usize = 1 << 20;
 
-/// The work of a command.
+/// A command, classified by how it is routed.
 pub(super) enum Work {
     /// The reply does not depend on the store.
     Reply(Reply),
     Direct(Direct),
-    /// A procedure that can be pipelined. One that only reads is a query.
+    /// A procedure that can be pipelined. A read-only procedure is called a query.
     Procedure(Invocation),
     Blocking(Invocation),
 }
 
-/// Queries with the numbers of their slots.
+/// Queries with their slot numbers.
 type Queries = VecDeque<(u64, Invocation)>;
-/// The outcomes of queries, and the queries that have not run yet.
+/// Query outcomes, and the queries that have not run yet.
 type Queried = (Vec<(u64, Result<Outcome, Error>)>, Queries);
 
-/// See the module.
+/// A connection's in-flight commands, each with a slot for its reply.
 pub(crate) struct Flow {
     node: Arc<Node>,
-    /// Consistency of reads.
+    /// Read consistency level.
     pub(crate) at: ReadAt,
-    /// Pipeline of the reads.
+    /// Pipeline for direct reads that bypass the log.
     pipeline: Box<dyn Pipeline>,
-    /// Pipeline of everything that goes through the log.
+    /// Pipeline for everything that goes through the log.
     writes: Box<dyn Pipeline>,
-    /// Buffer for answers of the pipeline, which is empty between polls.
+    /// Scratch buffer for pipeline answers. Empty between polls.
     answers: Vec<(u64, Result<Answer, Error>)>,
-    /// Replies in the order of the commands.
+    /// Reply slots, in request order.
     slots: VecDeque<Slot>,
-    /// Number of the first slot.
+    /// Slot number at the front of `slots`.
     first: u64,
-    /// Size of the replies that are ready.
+    /// Total size of all ready replies.
     ready_bytes: usize,
-    /// Reads that were not sent yet, with the numbers of their slots.
+    /// Unsent reads, with their slot numbers.
     reads: VecDeque<(u64, Read)>,
     /// Queries that have not started. They come after `reads`.
     queries: Queries,
-    /// Maximum number of reads in the next request. It falls when an answer would be too large.
+    /// Maximum number of reads in the next request. It shrinks when an answer would be too large.
     reads_max: usize,
     reads_in_flight: usize,
     writes_in_flight: usize,
-    /// Number of the writes in flight that are procedures.
+    /// The subset of `writes_in_flight` that are procedures.
     procedures_in_flight: usize,
     /// Queries that are running. They count as one read in flight.
     running: Option<BoxFuture<'static, Queried>>,
-    /// Blocking command, with the number of its slot. No other command is in flight.
+    /// The blocking command, with its slot number. No other command is in flight.
     wait: Option<(u64, Wait)>,
 }
 
-/// Place of a reply.
+/// A placeholder for one command's reply.
 enum Slot {
-    /// Something else will set the reply.
+    /// The reply will be set later, through `finish`.
     Waiting,
     /// Reply with its size.
     Ready(Reply, usize),
     Write(Box<dyn FnOnce(Written) -> Reply + Send>),
     Procedure,
-    /// Read that was sent alone, with the number of its keys.
+    /// A read that was sent alone, with its key count.
     Read(usize, fn(Vec<Option<Bytes>>) -> Reply),
-    /// Reads that were sent together. The first of them has this slot.
+    /// Reads that were merged into one request. Stored in the first read's slot.
     Reads {
         reads: Vec<(u64, Read)>,
         is_logged: bool,
@@ -130,19 +142,18 @@ impl Flow {
         }
     }
 
-    /// Uses a node with other rights from now on. No command is in flight.
+    /// Switches to a node with different permissions. No command may be in flight.
     pub(crate) fn set_node(&mut self, node: Arc<Node>) {
         self.pipeline = pipeline(&node);
         self.writes = node.caller.writer.pipeline();
         self.node = node;
     }
 
-    /// Returns whether another command can start.
     pub(crate) fn has_room(&self) -> bool {
         self.slots.len() < COMMANDS_MAX && self.ready_bytes < READY_BYTES_MAX
     }
 
-    /// Returns the size of the replies that are ready, and of a blocking command.
+    /// Returns the memory held by ready replies and by any blocking command.
     pub(crate) fn held_bytes(&self) -> usize {
         self.ready_bytes + self.wait.as_ref().map_or(0, |(_, wait)| wait.bytes())
     }
@@ -152,22 +163,21 @@ impl Flow {
         self.reads.is_empty() && self.queries.is_empty() && !self.is_in_flight() && self.wait.is_none()
     }
 
-    /// Returns whether the store has to answer a request.
     fn is_in_flight(&self) -> bool {
         self.reads_in_flight + self.writes_in_flight > 0
     }
 
-    /// Returns the number of commands whose replies were not taken.
+    /// Returns the number of commands whose replies have not been popped.
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Returns whether all replies were taken.
+    /// Returns whether all replies have been popped.
     pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    /// Adds the reply to a command that is complete.
+    /// Queues the reply for a command that is already complete.
     pub(crate) fn reply(&mut self, reply: Reply) {
         let number = self.add(Slot::Waiting);
         self.finish(number, reply);
@@ -180,18 +190,18 @@ impl Flow {
         *self.slot(number) = Slot::Ready(reply, bytes);
     }
 
-    /// Returns whether the next command may be a direct request. It would have to wait for the procedures before it.
+    /// Returns whether the next command may run as a direct request, which cannot be pipelined behind a procedure.
     pub(super) fn accepts_direct(&self) -> bool {
         self.procedures_in_flight == 0 && self.queries.is_empty() && self.running.is_none()
     }
 
-    /// Starts a command. Returns its work if it has to wait: for those before it, or, if it is a procedure that cannot
-    /// be pipelined, for the caller to run it alone.
+    /// Starts a command. Hands the work back if it must wait for earlier commands, or if it is a procedure that cannot
+    /// be pipelined and that the caller must run alone.
     pub(super) fn start(&mut self, work: Work) -> Option<Work> {
         match work {
             work if self.wait.is_some() => return Some(work),
             Work::Reply(reply) => self.reply(reply),
-            // The store would reject all reads that share a request.
+            // Check permissions here, because one denied key would fail every read in a merged request.
             Work::Direct(Direct::Read(read)) => match self.node.caller.access.check_keys(&read.keys) {
                 Ok(()) => {
                     let number = self.add(Slot::Waiting);
@@ -223,7 +233,7 @@ impl Flow {
         None
     }
 
-    /// Returns whether a direct write can follow the commands so far at once.
+    /// Returns whether a direct write can be pipelined behind the earlier commands.
     fn can_write(&self) -> bool {
         let keys: usize = self.reads.iter().map(|(_, read)| read.keys.len()).sum();
         let can_log_reads = keys == 0
@@ -231,7 +241,7 @@ impl Flow {
         self.reads_in_flight == 0 && can_log_reads
     }
 
-    /// Returns whether a procedure can follow the commands so far at once.
+    /// Returns whether a procedure can be pipelined behind the earlier commands.
     fn can_invoke(&self) -> bool {
         let has_direct = self.writes_in_flight > self.procedures_in_flight || !self.reads.is_empty();
         let is_next = !has_direct && self.reads_in_flight == 0 && self.queries.len() <= LOGGED_KEYS_MAX;
@@ -240,15 +250,14 @@ impl Flow {
         is_next && !has_long_read() && self.node.caller.has_executor() && self.node.caller.access.is_writer()
     }
 
-    /// Ends the wait of a blocking command, if there is one. Returns whether this was the case.
-    /// `disconnected` is the time at which the client closed the connection, if it has.
+    /// Interrupts the blocking command, and returns whether there was one. `disconnected` is the time at which the
+    /// client closed the connection, if it has.
     pub(crate) fn stop_waiting(&mut self, disconnected: Option<Instant>) -> bool {
         let Some((_, wait)) = &mut self.wait else { return false };
         wait.stop(disconnected);
         true
     }
 
-    /// Returns whether a blocking command is in progress.
     pub(crate) fn is_waiting(&self) -> bool {
         self.wait.is_some()
     }
@@ -277,7 +286,7 @@ impl Flow {
         self.running = Some(Box::pin(async move { (caller.query(at, &mut queries, READY_BYTES_MAX).await, queries) }));
     }
 
-    /// Sends the waiting reads, as one request. With `is_logged`, they are an entry in the log.
+    /// Sends the queued reads as one request, which is a log entry if `is_logged`.
     fn send_reads(&mut self, is_logged: bool) {
         let mut keys = 0;
         let fits = |(_, read): &&(u64, Read)| {
@@ -303,7 +312,8 @@ impl Flow {
         (if is_logged { &mut self.writes } else { &mut self.pipeline }).push(number, call);
     }
 
-    /// Sends the first waiting read alone, which needs no copies of its keys. Most clients wait for each reply.
+    /// Sends the first queued read alone, which avoids copying its keys. This is the common case: most clients do not
+    /// pipeline.
     fn send_read(&mut self) {
         let Some((number, Read { keys, reply })) = self.reads.pop_front() else { return };
         *self.slot(number) = Slot::Read(keys.len(), reply);
@@ -314,7 +324,7 @@ impl Flow {
     /// Submits everything that may start now.
     pub(crate) fn submit(&mut self) {
         if self.writes_in_flight == 0 && self.reads_in_flight == 0 {
-            // Both kinds at the same time could show the writes of other clients in another order.
+            // Running reads and queries concurrently could expose other clients' writes out of order.
             if let Err(error) = self.node.check_pipeline() {
                 // The failed write may still take effect, after a read that has missed it.
                 let reads = mem::take(&mut self.reads).into_iter().map(|(number, _)| number);
@@ -332,7 +342,7 @@ impl Flow {
         self.pipeline.submit();
     }
 
-    /// Takes the results that have arrived. Returns `Pending` if there are none.
+    /// Collects the results that have arrived. Returns `Pending` if there are none.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut progress = Poll::Pending;
         let has_written = self.writes_in_flight > 0 && self.writes.poll_answers(cx, &mut self.answers).is_ready();
@@ -420,7 +430,7 @@ impl Flow {
         }
     }
 
-    /// Allows more reads in a request again, in steps: values are mostly of similar size.
+    /// Raises the merge limit again, gradually, because values tend to have similar sizes.
     fn raise_reads_max(&mut self) {
         self.reads_max = (2 * self.reads_max).min(COMMANDS_MAX);
     }
@@ -446,11 +456,11 @@ fn pipeline(node: &Node) -> Box<dyn Pipeline> {
     kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())))
 }
 
-/// Returns the values of this many keys that reads have found, as a request of their own or through the log.
+/// Extracts the values for `keys` keys from the answer to a direct or logged read.
 fn values(answer: Answer, keys: usize) -> Result<Vec<Option<Bytes>>, Error> {
     let values: Vec<Option<Bytes>> = match answer {
         Answer::Values(read) => {
-            // `collect` would shrink the store's list in place, which takes longer than a new one.
+            // `collect` would shrink the store's list in place, which is slower than allocating a new one.
             let mut values = Vec::with_capacity(keys);
             values.extend(read.value.into_iter().map(|value| value.map(|value| value.value)));
             values

@@ -1,4 +1,4 @@
-//! `INFO`. Fields for which Coracle has no true value are omitted.
+//! `INFO`. Fields for which Coracle has no meaningful value are omitted.
 
 use std::{
     fmt::{Display, Write},
@@ -50,7 +50,7 @@ impl Text {
         let _ = write!(self.text, "{name}:{value}\r\n");
     }
 
-    /// Adds a size in bytes, and its form for people.
+    /// Adds a size in bytes, and its human-readable form.
     fn size(&mut self, name: &str, bytes: u64) {
         self.field(name, bytes);
         let unit = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')].into_iter().find(|(bits, _)| bytes >> bits > 0);

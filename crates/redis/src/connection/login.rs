@@ -1,4 +1,4 @@
-//! Logins of a client.
+//! Client authentication.
 
 use std::{future::poll_fn, io, sync::Arc, time::Duration};
 
@@ -12,15 +12,15 @@ use tokio::{
 use super::{Connection, FIRST_REQUEST, REQUEST};
 use crate::{access::Credentials, command::Arguments, error, resp::Reply};
 
-/// Name of the user if a client sends only a password.
+/// The user name that applies if a client sends only a password.
 pub(super) const DEFAULT_USER: &str = "default";
-/// Maximum time until a client has logged in, so that idle clients cannot occupy all connections.
+/// Authentication timeout, so that idle clients cannot occupy all connections.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum time between two checks of the credentials that a client sent before there were users.
+/// Minimum interval between checks of credentials that a client sent before any users existed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    /// Ends the login. The next request logs the client in again if it needs no credentials.
+    /// Logs the client out. The next request reauthenticates it if it needs no credentials.
     pub(super) fn log_out(&mut self) {
         if self.login.is_some() {
             self.denied = Some(Error::Unauthenticated("no credentials provided".to_owned()));
@@ -31,10 +31,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Waits for the next event of a client that has not logged in.
+    /// Waits for the next event on an unauthenticated connection.
     ///
     /// # Errors
-    /// If the connection is lost, or the client needs credentials and its time is over.
+    /// If the connection is lost, or the client needs credentials and the authentication timeout expires.
     pub(super) async fn wait_for_login(&mut self) -> io::Result<()> {
         let end = self.login_end;
         if let Ok(event) = timeout_at(end, poll_fn(|cx| self.poll_event(cx))).await {
@@ -45,20 +45,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.denied.is_none() { Ok(()) } else { Err(io::ErrorKind::TimedOut.into()) }
     }
 
-    /// Tries to log the client in by the properties of its connection.
+    /// Tries to authenticate the client by its connection, such as a client certificate.
     pub(super) async fn log_in_without_credentials(&mut self) {
         if let Err(error) = self.log_in(None).await {
             self.denied = Some(error);
         }
     }
 
-    /// Returns whether users have appeared since the client sent its credentials, and it is time to check those.
+    /// Returns whether users have been created since the client sent its credentials, and a check is due.
     pub(super) fn has_credentials_to_check(&self) -> bool {
         self.unchecked.is_some() && self.node.caller.access.user().is_err() && self.next_check <= Instant::now()
     }
 
-    /// Logs the client in with its earlier credentials, because clients authenticate only when they connect. While they
-    /// are wrong, its commands fail with `NOAUTH`. They are kept, since their user may not be the first one.
+    /// Authenticates the client with its earlier credentials, because clients send them only when they connect.
+    /// Commands fail with `NOAUTH` while the credentials are invalid. They are kept for later checks, since their user
+    /// may not be the first to be created.
     pub(super) async fn check_credentials(&mut self) {
         let credentials = self.unchecked.clone();
         if self.log_in(credentials.as_ref()).await.is_err() {
@@ -66,7 +67,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Logs the client in. Later commands have its rights. No command is in flight.
+    /// Authenticates the client, and applies its permissions to later commands. No command may be in flight.
     async fn log_in(&mut self, credentials: Option<&Credentials>) -> Result<(), Error> {
         let Some(login) = &self.login else { return Ok(()) };
         let rights = login.log_in(credentials).await?;
@@ -80,7 +81,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    /// Tells the gate if the next reply denies access. Scripts can return any text, so it is not passed on.
+    /// Notifies the gate if the next reply denies access. The text is not passed on, because scripts can forge it.
     pub(super) fn report_denial(&self, reply: &Reply) {
         let (Some(error), Some(login)) = (reply.error_text(), &self.login) else { return };
         if error.starts_with(b"NOPERM ") {
@@ -92,7 +93,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Executes AUTH.
     pub(super) async fn auth(&mut self, mut args: Arguments<'_>) -> Result<(), Reply> {
         match (args.next().cloned(), args.next().cloned(), args.len()) {
             (Some(password), None, _) => self.authenticate(None, password).await,
@@ -101,7 +101,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Logs the client in with the credentials of AUTH or HELLO. After an error, it keeps its earlier login.
+    /// Authenticates the client with credentials from `AUTH` or `HELLO`. On failure, it keeps its previous identity.
     pub(super) async fn authenticate(&mut self, user: Option<Bytes>, password: Bytes) -> Result<(), Reply> {
         let wrong = || Reply::error("WRONGPASS invalid username-password pair or user is disabled.");
         if self.login.is_none() {

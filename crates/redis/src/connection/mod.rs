@@ -1,4 +1,4 @@
-//! Connection of a client: reads requests, executes them in order, and writes the replies.
+//! A client connection: reads requests, executes them in order, and writes the replies.
 
 mod calls;
 mod catalog;
@@ -44,24 +44,24 @@ use crate::{
     resp::{DecodeError, Decoder, Reply, RequestLimits},
 };
 
-/// Limits of a request. A transaction of the largest size fits.
+/// Request size limits. The largest transaction fits.
 const REQUEST: RequestLimits = RequestLimits { words_max: 1 << 20, bytes_max: 9 << 20 };
-/// Limits of a request before the login, so that unauthenticated clients cannot fill the memory.
+/// Request size limits before authentication, so that unauthenticated clients cannot exhaust memory.
 const FIRST_REQUEST: RequestLimits = RequestLimits { words_max: 64, bytes_max: 16 << 10 };
-/// Free space in the input buffer before a read. It grows while the client fills it.
+/// Initial and maximum free space in the input buffer before a read. It grows once the client fills it.
 const READ_BYTES: (usize, usize) = (4 << 10, 64 << 10);
 /// While a command waits, the connection reads ahead up to this size.
 const AHEAD_BYTES: usize = 64 << 10;
 /// Buffers above this size are freed once they are empty.
 const KEPT_BYTES: usize = 64 << 10;
-/// Replies are written at this size, also if more are ready.
+/// The output is flushed at this size, even if more replies are ready.
 const WRITE_BYTES: usize = 256 << 10;
-/// Maximum size of the buffers of all connections.
+/// Maximum total buffer size across all connections.
 const BUFFERS_MAX: usize = 512 << 20;
-/// Maximum time for a client to accept a part of its replies.
+/// Timeout for a socket write to make progress.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Maximum time for sending the last replies on a node that has lost its majority.
+/// Timeout for sending the last replies on a node that has lost its majority.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without input after which a pipeline counts as complete during a shutdown.
 const PIPELINE_GAP: Duration = Duration::from_millis(50);
@@ -69,24 +69,24 @@ const PIPELINE_GAP: Duration = Duration::from_millis(50);
 const INPUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for starting the rest of a pipeline during a shutdown.
 const PIPELINE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for which a client that does not read its replies delays a shutdown.
+/// Write timeout during a shutdown, so that a client that does not read its replies cannot delay it.
 const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a client gets to read its last replies during a shutdown.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// See the module.
+/// One client's socket, buffers, settings and in-flight commands.
 pub(crate) struct Connection<S> {
     stream: S,
     node: Arc<Node>,
-    /// `None` if every client may do everything.
+    /// `None` if authentication is disabled.
     login: Option<Box<dyn Login>>,
-    /// Reason why the client is not logged in. `None` if it is.
+    /// The authentication error, or `None` if the client is authenticated.
     denied: Option<Error>,
     /// Credentials that were accepted unchecked, because there were no users.
     unchecked: Option<crate::Credentials>,
-    /// The earliest time for checking them again.
+    /// The earliest time at which `unchecked` is checked again.
     next_check: Instant,
-    /// End of the time for the login.
+    /// The authentication deadline.
     login_end: Instant,
     session: Session,
     transaction: Transaction,
@@ -96,19 +96,19 @@ pub(crate) struct Connection<S> {
     /// Free space in the input buffer before the next read.
     read_bytes: usize,
     output: Vec<u8>,
-    /// Command that has to wait for those before it.
+    /// A command that is waiting for earlier commands.
     waiting: Option<Next>,
-    /// Messages for this connection, once it has subscribed to some.
+    /// Pub/sub messages for this connection, once it has subscribed.
     mailbox: Option<Mailbox>,
     /// Time at which the client closed its side of the connection.
     input_closed: Option<Instant>,
-    /// Whether no further command is executed.
+    /// Whether the connection has stopped executing new commands.
     is_closing: bool,
     /// The time at which the server began to shut down.
     drain_start: Option<Instant>,
     pub(crate) client: Arc<Client>,
     calls: Calls,
-    /// Size of the buffers, as the node has counted it.
+    /// This connection's contribution to the node's buffer total.
     counted_bytes: usize,
 }
 
@@ -166,12 +166,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         timeout(CLOSE_TIMEOUT, self.send_last_replies()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Closes the connection of a node that has lost its majority, after an error for the oldest command in flight.
+    /// Closes the connection after the node has lost its majority, and sends an error for the oldest command in flight.
     async fn send_last_replies(&mut self) -> io::Result<()> {
-        // Otherwise, a part of the output may have been written already.
+        // A non-empty buffer may have been partially written.
         if self.output.is_empty() {
             self.encode_replies(WRITE_BYTES);
-            // Blocked clients reconnect and wait again by themselves.
+            // Blocked clients reconnect and block again on their own.
             let is_owed = self.calls.oldest().is_some_and(|spec| !spec.has(Flags::BLOCKING));
             if is_owed && self.output.len() < WRITE_BYTES {
                 let reason = "this node cannot reach a majority of the cluster".to_owned();
@@ -187,7 +187,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         loop {
             self.settle_wait();
             if let Err(error) = self.dispatch().await {
-                // A client that has not logged in may have sent a larger request than it can.
+                // An unauthenticated client may simply have exceeded the lower request size limit.
                 let invalid = || Reply::error(format!("ERR {error}"));
                 self.flow.reply(self.denied.as_ref().map_or_else(invalid, error::from_store));
                 self.is_closing = true;
@@ -195,7 +195,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if self.drain_start.is_none() && self.client.usage.is_draining() {
                 self.drain_start = Some(Instant::now());
             }
-            // A client that has gone can take no element, and a shutdown has no time to wait for one.
+            // A disconnected client cannot take an element, and a shutdown cannot wait for one.
             let is_ending = self.is_closing || self.input_closed.is_some() || self.drain_start.is_some();
             if is_ending && self.flow.stop_waiting(self.input_closed) {
                 self.is_closing = true;
@@ -240,7 +240,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Records the end of a blocking command, and gives it its reply if `CLIENT UNBLOCK` has stopped it.
+    /// Marks a blocking command as finished, and queues its reply if `CLIENT UNBLOCK` stopped it.
     fn settle_wait(&mut self) {
         if self.flow.is_waiting() {
             return;
@@ -254,7 +254,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.client.set_blocked(false);
     }
 
-    /// Reads the rest of a pipeline in which a write has failed, so that its commands are rejected too. Returns whether
+    /// Drains a pipeline in which a write has failed, so that its remaining commands are rejected too. Returns whether
     /// there is more input.
     ///
     /// This happens before the error is sent, because a command that arrives later may be the client's reaction to it.
@@ -271,7 +271,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(false)
     }
 
-    /// While the server stops, closes the connection at the end of a pipeline. Returns whether there is more input.
+    /// During a shutdown, closes the connection once the current pipeline ends. Returns whether there is more input.
     ///
     /// Clients resend a whole pipeline if one of its replies is missing. The last replies are held back meanwhile, so
     /// that the client does not start its next pipeline.
@@ -294,29 +294,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         read.map_or(Ok(false), |read| read.map(|()| true))
     }
 
-    /// While the server stops, waits for the client to read its last replies. It discards them once it learns of a new
-    /// master, and so may the kernel if a socket is closed with unread input.
+    /// During a shutdown, waits for the client to read its last replies. The client discards them once it learns about
+    /// a new master, and so may the kernel if a socket is closed with unread input.
     async fn linger(&mut self) {
         if self.drain_start.is_some() && self.client.uses_store.load(Ordering::Relaxed) {
             let _ = timeout(LINGER_TIMEOUT, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
         }
     }
 
-    /// Returns whether another command can start.
     fn has_room(&self) -> bool {
-        // A login needs an idle flow.
+        // Authentication needs an idle flow.
         let awaits_login = self.has_credentials_to_check() && !self.flow.is_idle();
         self.flow.has_room() && self.output.len() < WRITE_BYTES && !awaits_login
     }
 
-    /// Starts commands until one has to wait, or the input has no further one.
+    /// Starts commands until one has to wait, or the input is exhausted.
     async fn dispatch(&mut self) -> Result<(), DecodeError> {
         if let Some(next) = self.waiting.take() {
             self.waiting = self.start(next).await;
         }
         let mut arrived = None;
         while !self.is_closing && self.waiting.is_none() && self.has_room() {
-            // A long pipeline must not delay the other connections of the thread.
+            // A long pipeline must not starve other connections on this thread.
             consume_budget().await;
             cpu::spend(0).await;
             if self.has_credentials_to_check() && self.flow.is_idle() {
@@ -346,9 +345,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Writes the replies that are ready. Returns whether commands in flight have continued meanwhile.
+    /// Writes the replies that are ready. Returns whether commands in flight made progress meanwhile.
     async fn write_replies(&mut self) -> io::Result<bool> {
-        // A confirmation may leave only once the other nodes count the subscription.
+        // A confirmation may be sent only once the other nodes count the subscription.
         if let Some(mailbox) = &mut self.mailbox {
             mailbox.wait_until_counted().await;
         }
@@ -374,7 +373,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     }
                 }
             }
-            // TLS may have kept a part.
+            // The TLS layer may have buffered some of the output.
             let is_idle = self.flow.is_idle();
             while within_limit(&self.client.usage, is_idle, beside(&mut self.flow, self.stream.flush()))
                 .await?
@@ -391,11 +390,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Counts the memory that the connection holds.
+    /// Updates the node's memory accounting for this connection.
     ///
     /// # Errors
-    /// If this connection has large buffers, all connections together have too large ones, and no other one with large
-    /// buffers is idle.
+    /// If this connection has large buffers, the total exceeds the limit, and there is no idle connection with large
+    /// buffers to evict.
     fn count_buffers(&mut self) -> io::Result<()> {
         if self.input.is_empty() && self.input.capacity() > KEPT_BYTES {
             self.input = BytesMut::new();
@@ -411,14 +410,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let others = self.node.buffer_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.node.buffer_bytes.fetch_sub(before, Ordering::Relaxed);
         let is_over_limit = bytes > 2 * KEPT_BYTES && others - before + bytes > BUFFERS_MAX;
-        // A client that does not read its replies must not take the room of all others.
+        // A client that does not read its replies must not use up everyone else's buffer space.
         if is_over_limit && !self.node.slots.evict_largest(2 * KEPT_BYTES) {
             return Err(io::Error::other("total client buffer limit reached"));
         }
         Ok(())
     }
 
-    /// Waits for replies, messages, further input, or the end of the server.
+    /// Waits for replies, messages, further input, or a shutdown.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // A blocking command must not pop for a client that has disconnected.
         if self.flow.is_waiting() && self.poll_input(cx)?.is_ready() {
@@ -429,7 +428,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let mut is_ready = self.flow.poll(cx).is_ready();
         if is_ready && self.flow.is_idle() {
-            // The replies come first. The client mostly waits for them before it sends more.
+            // Send the replies first: most clients wait for them before they send more.
             return Poll::Ready(Ok(()));
         }
         if let Some(mailbox) = &mut self.mailbox {
@@ -467,9 +466,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        // More space than there is data also tells the runtime that the socket is empty, which saves a system call. The
-        // commands in flight share the buffer, so that further space needs another one. Small requests use most of a
-        // buffer first.
+        // A short read tells the runtime that the socket is drained, which saves a system call. In-flight commands
+        // share the buffer, so reserving more space allocates a new one. Let small requests use up most of a buffer
+        // first.
         if self.input.capacity() - self.input.len() < self.read_bytes / 4 {
             self.input.reserve(self.read_bytes.max(self.input.len()));
         }
@@ -485,8 +484,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 }
 
-/// Waits for a write. Meanwhile, the commands in flight continue, because they may hold what other connections need.
-/// Returns `None` after their progress.
+/// Waits for a write while polling the in-flight commands, which may hold resources that other connections need.
+/// Returns `None` if they made progress first.
 async fn beside<T>(flow: &mut Flow, write: impl Future<Output = io::Result<T>>) -> io::Result<Option<T>> {
     let mut write = pin!(write);
     poll_fn(|cx| match write.as_mut().poll(cx) {
@@ -496,7 +495,7 @@ async fn beside<T>(flow: &mut Flow, write: impl Future<Output = io::Result<T>>) 
     .await
 }
 
-/// Waits until the client has accepted data, within a limit. Meanwhile, an idle connection can be closed for others.
+/// Waits for a socket write, with a timeout. Meanwhile, an idle connection can be evicted.
 async fn within_limit<T>(usage: &Usage, is_idle: bool, write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let mut write = pin!(write);
     // Most writes need no timer, because the socket has room.

@@ -29,7 +29,7 @@ pub(super) async fn sentinel(
 ) -> Result<Reply, Reply> {
     subcommand::refuse(args, &["CONFIG", "FAILOVER", "FLUSHCONFIG", "MONITOR", "REMOVE", "RESET", "SET"])?;
     let (subcommand, name) = (subcommand::parse(&mut args, SUBCOMMANDS)?, &discovery.master_name);
-    // Strict, so that a client with the addresses of the wrong cluster fails.
+    // Strict, so that a client that points at the wrong cluster fails.
     if args.next().is_some_and(|given| given != name) {
         let error = Reply::error("ERR No such master with that name");
         return if subcommand == "GET-MASTER-ADDR-BY-NAME" { Ok(Reply::NullArray) } else { Err(error) };
@@ -56,7 +56,7 @@ pub(super) async fn sentinel(
     })
 }
 
-/// Returns a node ID in Redis's form of 40 hexadecimal digits.
+/// Formats a node ID as Redis does, in 40 hexadecimal digits.
 pub(super) fn node_id(id: u64) -> String {
     format!("{id:040x}")
 }

@@ -20,7 +20,7 @@ use crate::{
     resp::Reply,
 };
 
-/// Longest time for which `WAIT` and `WAITAOF` wait, because they do not notice that their client has gone.
+/// Maximum timeout for `WAIT` and `WAITAOF`, which do not notice a client disconnect.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 const ACL: &[Subcommand] = &[("WHOAMI", 2, "", "Return this connection's user. Manage users with `coracle user`.")];

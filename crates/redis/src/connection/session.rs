@@ -13,10 +13,9 @@ use crate::{
     resp::{self, Protocol, Reply},
 };
 
-/// Maximum length of a client's name, and of its library's name and version.
+/// Maximum length for client names, library names and library versions.
 const NAME_BYTES_MAX: usize = 1 << 10;
 
-/// A connection's settings.
 pub(super) struct Session {
     pub(super) id: u64,
     pub(super) protocol: Protocol,
@@ -118,7 +117,7 @@ pub(super) fn checked_name(name: &[u8]) -> Result<Bytes, Reply> {
     Err(Reply::error("ERR Client names cannot contain spaces, newlines or special characters."))
 }
 
-/// Parses a consistency such as `BOUNDED 500`, with an age in milliseconds.
+/// Parses a consistency level such as `BOUNDED 500`, with an age in milliseconds.
 pub(super) fn consistency(args: &mut Arguments<'_>) -> Result<ReadAt, Reply> {
     match args.option().as_deref() {
         Some("LINEARIZABLE") => Ok(ReadAt::Linearizable),

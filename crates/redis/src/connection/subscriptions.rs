@@ -27,7 +27,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.mailbox.as_ref().is_some_and(|mailbox| !mailbox.topics().is_empty())
     }
 
-    /// Returns the number of subscriptions to channels, to patterns and to shard channels.
+    /// Returns the channel, pattern and shard channel subscription counts.
     pub(super) fn subscription_counts(&self) -> [usize; 3] {
         self.mailbox.as_ref().map_or([0; 3], Mailbox::counts)
     }
@@ -47,7 +47,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         replies
     }
 
-    /// Writes the messages that were published before the current command, among others by this client.
+    /// Writes the messages that were published before the current command, including this client's own.
     async fn take_messages(&mut self) {
         let Some(mailbox) = &mut self.mailbox else { return };
         if !mailbox.topics().is_empty() {
@@ -59,7 +59,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Ends the subscriptions to the given names, or else all of this kind.
+    /// Unsubscribes from the given names, or from all topics of this kind if none are given.
     async fn unsubscribe(&mut self, mut args: Arguments<'_>, topic: fn(Bytes) -> Topic) -> Vec<Reply> {
         self.take_messages().await;
         let mut names = args.rest().to_vec();
@@ -83,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         replies
     }
 
-    /// Returns the confirmation of a subscription or of its end. Shard channels are counted separately.
+    /// Returns a subscribe or unsubscribe confirmation. Shard channels are counted separately.
     fn confirmation(&self, command: &'static str, name: Option<Bytes>) -> Reply {
         let [channels, patterns, shards] = self.subscription_counts();
         let count = if matches!(command, "ssubscribe" | "sunsubscribe") { shards } else { channels + patterns };

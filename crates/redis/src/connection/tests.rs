@@ -1,4 +1,4 @@
-//! Effects of a connection on the others.
+//! Tests that one connection cannot starve the others.
 
 use std::{sync::atomic::AtomicBool, thread};
 

@@ -16,11 +16,11 @@ use crate::{
     resp::{Reply, Request},
 };
 
-/// Maximum size of the requests between `MULTI` and `EXEC`.
+/// Maximum total size of requests queued between `MULTI` and `EXEC`.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Approximate size of a request in memory, besides its words.
+/// Approximate memory overhead per request, excluding its words.
 const REQUEST_BYTES: usize = 200;
-/// Approximate size of the reply to a connection command, such as `INFO`.
+/// Approximate reply size for a connection command, such as `INFO`.
 const CONNECTION_REPLY_BYTES: usize = 16 << 10;
 /// Maximum number of watched keys.
 const WATCHED_MAX: usize = 10_000;
@@ -34,7 +34,7 @@ pub(super) struct Transaction {
     /// The requests since `MULTI`.
     queue: Option<Queue>,
     watched: Vec<Watched>,
-    /// Size of the watched keys.
+    /// Total size of all watched keys.
     watched_bytes: usize,
     failed_watch: Option<FailedWatch>,
 }
@@ -49,7 +49,7 @@ enum FailedWatch {
 
 #[derive(Default)]
 struct Queue {
-    /// The requests of the procedure.
+    /// The requests that form the procedure.
     requests: Vec<Request>,
     may_write: bool,
     /// Connection commands, each with the number of requests before it. They run after the procedure.
@@ -59,7 +59,7 @@ struct Queue {
 }
 
 impl Transaction {
-    /// Returns the approximate size of the queued requests and the watched keys in memory.
+    /// Returns the approximate memory used by queued requests and watched keys.
     pub(super) fn bytes(&self) -> usize {
         let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
         let failed = if let Some(FailedWatch::Retryable(keys)) = &self.failed_watch { command::size(keys) } else { 0 };
@@ -91,7 +91,7 @@ impl Transaction {
         Reply::status("QUEUED")
     }
 
-    /// Returns the reply to a request that was not accepted. A transaction in progress cannot be executed after it.
+    /// Returns the reply to a rejected request, and makes any open transaction fail on `EXEC`.
     pub(super) fn reject(&mut self, request: &[Bytes], error: Reply) -> Reply {
         let is_named = |wanted: &[u8]| request.first().is_some_and(|name| name.eq_ignore_ascii_case(wanted));
         if let Reply::Error(reason) = &error
@@ -215,8 +215,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
 /// Returns whether a watched key has certainly changed, given those that were absent.
 ///
-/// The store remembers only the last deletions. After more of them, the condition for an absent key does not hold
-/// either, although nobody has written the key. A client would conclude that its own earlier attempt was successful.
+/// The store remembers only recent deletions. Once it has forgotten some, the condition for an absent key fails even
+/// though nobody wrote the key. A client would then wrongly conclude that its own earlier attempt succeeded.
 async fn is_change_certain(db: &Level, absent: Vec<Watched>) -> Result<bool, Error> {
     let Some((first, key)) = absent.iter().map(|it| (it.revision, it.key.clone())).min() else { return Ok(true) };
     let keys = absent.into_iter().map(|watched| watched.key).collect();

@@ -1,4 +1,4 @@
-//! The transactions that write a copy of a collection. They use only steps that the gRPC API supports.
+//! Transactions that copy a collection. They use only steps that the gRPC API supports.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use crate::data::{
     keys,
 };
 
-/// Time after which the store removes the rows of an interrupted copy.
+/// Time after which the store removes an interrupted copy's rows.
 const GUARD_TTL: Duration = Duration::from_secs(600);
 /// Size above which a sorted set without a rank index asks the leader to build one.
 const UNINDEXED_LEN_MAX: u64 = 128;
 /// First byte of the index rows that hold long names.
 const LONG_NAMES: &[u8] = b"#";
 
-/// What a [`Copier`] needs to know about the cluster that it writes to.
+/// The destination cluster's properties that a [`Copier`] depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Destination {
@@ -36,12 +36,12 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// Examines the cluster with transactions that change nothing. The user must be allowed to write `key`.
+    /// Probes the cluster with no-op transactions. The user must be allowed to write `key`.
     ///
     /// # Errors
-    /// Any error of the store.
+    /// Any store error.
     pub async fn probe(db: &Level, key: &[u8]) -> Result<Destination> {
-        // The store checks the branch that it does not execute, too.
+        // The store also validates the branch that it does not execute.
         let check = |row: Vec<u8>| {
             db.transact(Transaction { otherwise: vec![Step::Delete(row.into())], ..Transaction::default() })
         };
@@ -61,7 +61,7 @@ impl Destination {
     }
 }
 
-/// Builds the steps that write a copy of a collection, in one transaction or in several parts.
+/// Builds the steps that copy a collection, in one transaction or in several parts.
 ///
 /// In the versioned layout, the rows go under a new version, and the last part replaces the key. Until then a guard
 /// owns them, which for a [restricted](Destination::is_restricted) user has to be the key itself. In the first layout,
@@ -74,7 +74,7 @@ pub struct Copier {
     destination: Destination,
     /// Number of elements written so far.
     len: u64,
-    /// The shortest TTL of a hash field so far.
+    /// The shortest hash field TTL so far.
     shortest_ttl: Option<Duration>,
     has_index: bool,
     has_begun: bool,
@@ -97,7 +97,7 @@ impl Copier {
         &self.target.key
     }
 
-    /// Returns the feature, as a plural, for which the destination's format is too old.
+    /// Returns the feature that the destination's format is too old for, if any, as a plural noun.
     pub fn unsupported(&self) -> Option<&'static str> {
         let needs = [
             (self.source.kind == Kind::Stream, "streams"),
@@ -217,13 +217,13 @@ impl Copier {
         self.destination.is_versioned && !self.destination.is_restricted
     }
 
-    /// Returns the conditions under which a further part is safe, given the revision of the previous one.
+    /// Returns the conditions that guard the next part, given the previous part's revision.
     pub fn conditions(&self, previous: Revision) -> Vec<Condition> {
         let keys = [self.holder()].into_iter().chain(self.target.summary_key());
         keys.map(|key| Condition::RevisionIs(key, previous)).collect()
     }
 
-    /// Returns the transaction that removes an incomplete copy, given the revision of its latest part.
+    /// Returns the transaction that removes an incomplete copy, given its latest part's revision.
     pub fn abort(&self, previous: Revision) -> Transaction {
         let then = vec![Step::Delete(self.holder())];
         Transaction { conditions: self.conditions(previous), then, otherwise: Vec::new() }

@@ -1,8 +1,8 @@
 //! Building blocks for tools that copy or delete Redis collections through the key-value API.
 //!
 //! A collection is a head under its own key, plus rows under the reserved prefix `!redis!`. A key range therefore does
-//! not contain its collections' rows, and may contain rows of unrelated ones. Before cluster format 7, the key holds a
-//! marker instead of a head, and the rows have another layout.
+//! not contain its collections' rows, and may contain rows from unrelated collections. Before cluster format 7, the key
+//! holds a marker instead of a head, and the rows have another layout.
 
 mod copier;
 
@@ -27,11 +27,11 @@ use crate::{
     pubsub::EVENTS,
 };
 
-/// Prefix of the replicated scripts and functions.
+/// Row prefix for replicated scripts and functions.
 const SCRIPTS: &[u8] = b"!redis!f";
 /// Key of `notify-keyspace-events`.
 const EVENT_SETTING: &[u8] = b"!redis!ue";
-/// Prefix of the nodes' subscriber counts.
+/// Row prefix for the nodes' subscriber counts.
 const SUBSCRIBERS: &[u8] = b"!redis!un";
 
 /// A collection, as its key and value describe it.
@@ -49,17 +49,17 @@ pub struct Collection {
 pub struct Owner {
     /// The collection's key.
     pub key: Bytes,
-    /// A range with this row, whose rows all have the same owner.
+    /// A range around this row in which all rows have the same owner.
     pub rows: KeyRange,
 }
 
-/// Meaning of a stored key-value pair to the Redis port.
+/// The role that a stored key-value pair plays for the Redis port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Row {
     /// An ordinary key, or a string in any database.
     Plain,
-    /// The key of a collection. It carries the collection's TTL.
+    /// A collection's key. It carries the collection's TTL.
     Head(Collection),
     /// An element or an index row. It is garbage unless a collection [owns](Collection::owns) it.
     Element(Owner),
@@ -136,7 +136,7 @@ impl Collection {
         self.rows().iter().any(|range| range.contains(row))
     }
 
-    /// Returns the key of the row in which a list with a marker stores its positions, and a sorted set its size.
+    /// For a collection with a marker, returns the row key that stores a list's positions or a sorted set's size.
     pub fn summary_key(&self) -> Option<Bytes> {
         (self.head.is_none() && matches!(self.kind, Kind::List | Kind::SortedSet)).then(|| self.element_prefix())
     }
@@ -168,7 +168,7 @@ impl Collection {
         }
     }
 
-    /// Returns the range of the index rows, if there may be any.
+    /// Returns the index rows' range, if there may be any.
     pub fn index(&self) -> Option<KeyRange> {
         self.index_prefix().map(KeyRange::prefix)
     }
@@ -195,7 +195,7 @@ impl Collection {
     }
 }
 
-/// Returns a store key with `prefix` in front of the client's key, in the same database.
+/// Returns a store key with `prefix` prepended to the client's key, in the same database.
 pub fn with_prefix(key: &Bytes, prefix: &[u8]) -> Bytes {
     let (database, name) = keys::named(key).unwrap_or_else(|| (0, key.clone()));
     keys::stored(database, &[prefix, &name].concat().into())

@@ -1,4 +1,4 @@
-//! Conversions between Unix time and the log's time, which alone decides that a deadline has passed (C27).
+//! Conversions between Unix time and log time, which alone decides that a deadline has passed (C27).
 
 use std::{
     sync::atomic::{AtomicI64, Ordering},
@@ -12,12 +12,12 @@ use coracle_level::{
 
 /// The longest TTL that the store permits.
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Drift between the two clocks, in milliseconds, above which their distance is measured again.
+/// Drift between the two clocks, in milliseconds, above which their offset is measured again.
 const DRIFT_MILLIS_MAX: u64 = 500;
-/// Length of the steps in which the log's time advances, and so the most by which it lags the leader's clock.
+/// The granularity of log time, and therefore its maximum lag behind the leader's clock.
 const STEP_MILLIS: i64 = 100;
 
-/// The log's time, and this node's Unix time before and after it was read.
+/// The log time, and this node's Unix time before and after it was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockReading {
     pub(super) log_time: Duration,
@@ -38,10 +38,10 @@ impl ClockReading {
     }
 }
 
-/// The distance between this node's Unix time and the log's time.
+/// The offset between this node's Unix time and log time.
 #[derive(Debug, Default)]
 pub(crate) struct Clock {
-    /// Unix time at which the log's time was zero, in milliseconds.
+    /// Unix time at which log time was zero, in milliseconds.
     log_start: AtomicI64,
     /// The last such time that a reading has shown not to be too late.
     confirmed: AtomicI64,
@@ -50,8 +50,7 @@ pub(crate) struct Clock {
 impl Clock {
     /// Returns the Unix time for the log's current time, in milliseconds.
     ///
-    /// A deadline keeps its Unix time as long as the clocks keep their distance, although the log's time advances in
-    /// steps.
+    /// A deadline keeps its Unix time as long as the clock offset is stable, even though log time advances in steps.
     pub(crate) fn unix_millis(&self, log_time: Duration) -> i64 {
         self.log_start(log_time).saturating_add(millis(log_time))
     }
@@ -66,12 +65,12 @@ impl Clock {
         start
     }
 
-    /// Returns a Unix time for the log's start with which no deadline comes early, however far the replica lags.
+    /// Returns a Unix time for the log's start such that no deadline expires early, however far the replica lags.
     pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<ClockReading>) -> i64 {
         let start = self.log_start(log_time);
         let Some(ClockReading { log_time, unix_millis: (before, after) }) = reading else { return start };
         let [earliest, latest] = [before, after].map(|unix| unix.saturating_sub(millis(log_time)));
-        // A slow reading proves less than a quick one, and must not move the Unix times of existing deadlines.
+        // A slow reading is less precise than a fast one, and must not shift existing deadlines' Unix times.
         if start == self.confirmed.load(Ordering::Relaxed) && start <= latest.saturating_add(STEP_MILLIS) {
             return start;
         }

@@ -1,4 +1,4 @@
-//! What all types of collections have in common. Only this module knows the differences between the two layouts.
+//! Code shared by all collection types. Only this module knows the differences between the two layouts.
 
 use bytes::Bytes;
 use coracle_level::{
@@ -11,9 +11,9 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use super::{Db, Failure, Head, Kind, Layout, Result, Rows, keys, rows::Proof};
 use crate::{error, number};
 
-/// Maximum length of a name that its row's key contains in full. The store permits keys of 64 KiB.
+/// Maximum name length that is stored in full in a row key. The store permits 64 KiB keys.
 const NAME_BYTES_MAX: usize = 48 << 10;
-/// Prefix of the index rows that hold longer names, by hash.
+/// Prefix for index rows that hold longer names, by hash.
 pub(crate) const LONG_NAMES: &[u8] = b"#";
 
 /// An open collection. Changes to its length and metadata take effect with [`Collection::save`], so a command that
@@ -73,7 +73,7 @@ impl Collection {
         let (has_marker, mut len) = (head.is_none(), head.as_ref().map(|head| head.len));
         let mut head = head.unwrap_or_else(|| new_head(kind, true));
         let prefix = prefix(&key, &head);
-        // A head's rows are read from the store at worst, which finds nothing. A marker's may be stale there.
+        // With a head, the worst case is a store read that finds nothing. With a marker, the store may hold stale rows.
         let recent = if has_marker { usize::MAX } else { 4 };
         let is_new = db.changes.created.iter().rev().take(recent).any(|created| *created == prefix);
         let elements = Rows { prefix, is_new, proof: if has_marker { Proof::Marker } else { Proof::Head } };
@@ -112,8 +112,8 @@ impl Collection {
         self.may_be_empty |= elements < 0;
     }
 
-    /// Returns the metadata that depends on the type, which is empty at first. For a list, it is the position of the
-    /// first element (i64). The first layout stores it for no other type.
+    /// Returns the type-specific metadata, which is initially empty. For a list, it is the first element's position
+    /// (i64). The first layout stores it only for lists.
     pub(crate) fn extra(&self) -> &Bytes {
         &self.head.extra
     }
@@ -143,8 +143,8 @@ impl Collection {
         Some(self.index())
     }
 
-    /// Returns the form of a field or member name to use in a row's suffix. A very long name is cut and hashed, so such
-    /// names sort only by their beginning.
+    /// Encodes a field or member name for use in a row suffix. Very long names are truncated and hashed, so they sort
+    /// only by their prefix.
     pub(crate) fn encode_name(name: &Bytes) -> Bytes {
         match name.get(..NAME_BYTES_MAX) {
             Some(start) if name.len() > NAME_BYTES_MAX => [start, digest(&SHA256, name).as_ref()].concat().into(),
@@ -152,7 +152,7 @@ impl Collection {
         }
     }
 
-    /// Returns the name for a form from [`Collection::encode_name`].
+    /// Reverses [`Collection::encode_name`].
     pub(crate) fn decode_name(&self, db: &mut Db<'_>, encoded: Bytes) -> Result<Bytes> {
         let Some(row) = long_name_row(&encoded) else { return Ok(encoded) };
         let name = self.index().get(db, &row)?.ok_or_else(Failure::inconsistent)?;
@@ -160,7 +160,7 @@ impl Collection {
         Ok(name)
     }
 
-    /// Counts a new named element, and stores its name if the encoded form is not enough.
+    /// Counts a new named element, and stores its name if the encoded form is truncated.
     pub(crate) fn add_name(&mut self, db: &mut Db<'_>, name: &Bytes, encoded: &[u8]) -> Result<()> {
         self.grow(1);
         let Some(row) = long_name_row(encoded) else { return Ok(()) };
@@ -176,7 +176,7 @@ impl Collection {
         long_name_row(encoded).map_or(Ok(()), |row| self.index().delete(db, &row))
     }
 
-    /// Copies all rows to `target`, a newly created collection of the same type, and saves it.
+    /// Copies all rows to `target`, a newly created collection with the same type, and saves it.
     pub(crate) fn copy_to(&mut self, db: &mut Db<'_>, mut target: Collection) -> Result<()> {
         (target.len, target.head.extra) = (Some(self.len(db)?), self.head.extra.clone());
         let has_summary = matches!(self.head.kind, Kind::List | Kind::SortedSet);
@@ -193,7 +193,7 @@ impl Collection {
     }
 
     /// Stores the length and the metadata, which counts as a change for `WATCH`. An empty collection other than a
-    /// stream is deleted, with the event `del` if its key existed. From cluster format 7 on, this converts a marker.
+    /// stream is deleted, and emits `del` if its key existed. From cluster format 7 on, this converts a marker.
     pub(crate) fn save(mut self, db: &mut Db<'_>) -> Result<()> {
         db.check_access(&self.key, true)?;
         let keeps_marker = self.has_marker && db.settings.layout == Layout::First;
@@ -238,7 +238,7 @@ impl Collection {
         if db.read_row(&self.key)?.is_some() {
             db.notify(b'g', "del", &self.name);
         }
-        // A queue is emptied all the time, and has nothing left to collect.
+        // Queues are drained all the time, and leave no rows to garbage-collect.
         let stored = db.seen.get(&self.key).and_then(|seen| Head::decode(seen.value.as_ref()?));
         if !self.head.is_in_place && !self.head.has_index && stored.is_some_and(|it| it.version == self.head.version) {
             return db.write_row(self.key, Effect::Release);
@@ -252,12 +252,12 @@ impl Collection {
 }
 
 pub(crate) fn new_head(kind: Kind, is_in_place: bool) -> Head {
-    // Keyspace events need the type of an element row whose head is gone.
+    // Keyspace events need an element row's type even after its head is gone.
     let version = fastrand::u64(..) << 8 | u64::from(kind.letter());
     Head { kind, version, stamp: 0, len: 0, is_in_place, has_index: false, extra: Bytes::new() }
 }
 
-/// Returns the prefix of a collection's element rows.
+/// Returns a collection's element row prefix.
 fn prefix(key: &[u8], head: &Head) -> Bytes {
     if head.is_in_place {
         return keys::first_layout_prefix(head.kind, key).into();
@@ -267,7 +267,7 @@ fn prefix(key: &[u8], head: &Head) -> Bytes {
     prefix.into()
 }
 
-/// Returns the suffix of the index row with the full name, if the encoded form is cut.
+/// Returns the index row suffix that holds the full name, if the encoded form is truncated.
 pub(crate) fn long_name_row(encoded: &[u8]) -> Option<Vec<u8>> {
     let hash = encoded.get(NAME_BYTES_MAX..).filter(|hash| hash.len() == SHA256_OUTPUT_LEN)?;
     Some([LONG_NAMES, hash].concat())

@@ -1,4 +1,4 @@
-//! A procedure's view of the store: what it has read, what it has written, and what that has cost.
+//! A procedure's view of the store, which tracks its reads, writes and cost.
 
 use std::{
     cell::Cell,
@@ -21,12 +21,12 @@ use crate::{cpu, resp::Reply};
 const KEPT_BYTES_MAX: usize = 256 << 20;
 /// Maximum memory for a procedure's reads and writes. A sorted set with two million members fits.
 const WRITTEN_BYTES_MAX: usize = 1 << 30;
-/// Approximate size of a row in memory, besides its key and value.
+/// Approximate memory overhead per row, excluding its key and value.
 pub(super) const ROW_BYTES: usize = 64;
-/// [Cost](cpu) of a lookup or the start of a scan.
+/// [Cost](cpu) of one lookup or seek.
 const READ_COST: usize = 10 * cpu::ITEM;
 
-/// The layout of the collections that a procedure creates.
+/// The layout for collections that a procedure creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Layout {
     /// Markers, as before cluster format 7.
@@ -35,13 +35,13 @@ pub(crate) enum Layout {
     Versioned,
 }
 
-/// The circumstances in which a procedure runs.
+/// A procedure's execution environment.
 #[derive(Clone, Copy)]
 pub(crate) struct Settings<'a> {
     pub(crate) source: &'a dyn Source,
     pub(crate) clock: &'a Clock,
     pub(crate) layout: Layout,
-    /// The client's user, or `None` if it may do everything.
+    /// The client's user, or `None` if access is unrestricted.
     pub(crate) user: Option<&'a User>,
     /// Maximum [cost](cpu), above which the procedure fails with a conflict and runs again on another thread.
     pub(crate) budget: usize,
@@ -49,11 +49,11 @@ pub(crate) struct Settings<'a> {
     pub(crate) is_read_only: bool,
     /// Whether to record keyspace events.
     pub(crate) has_events: bool,
-    /// Returns how many of a key's elements are promised to clients that have been blocked for longer.
+    /// Returns how many elements under a key are promised to clients that have been blocked for longer.
     pub(crate) promised: &'a dyn Fn(&[u8]) -> u64,
     /// Whether keys can be scanned and counted. If not, the attempt ends with a conflict and [`Changes::has_scan`].
     pub(crate) may_scan: bool,
-    /// Returns a reading of the log's clock from after the procedure was requested, if it can commit a deadline.
+    /// Returns a log clock reading taken after the procedure was requested, if the procedure can commit a deadline.
     pub(crate) read_clock: &'a dyn Fn() -> coracle_level::Result<Option<ClockReading>>,
 }
 
@@ -75,21 +75,21 @@ pub(crate) struct Event {
     pub(crate) key: Bytes,
 }
 
-/// Everything that a procedure has read and done.
+/// A procedure's read set and effects.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) expected: Vec<Expected>,
-    /// The ranges read in collections of the first layout, whose markers do not change with their elements.
+    /// The ranges read in first-layout collections, whose markers do not change with their elements.
     pub(crate) ranges: Vec<KeyRange>,
     /// Whether the procedure has tried to scan or count keys.
     pub(crate) has_scan: bool,
-    /// The ranges of keys that it has scanned or counted.
+    /// The key ranges that it has scanned or counted.
     pub(crate) scanned: Vec<KeyRange>,
     /// The writes, in key order.
     pub(crate) writes: Vec<(Bytes, Effect)>,
     /// Shorter forms of some writes to strings, in key order.
     pub(crate) patches: Vec<Patch>,
-    /// Row prefixes of the collections that the procedure has created.
+    /// Row prefixes for the collections that the procedure has created.
     pub(crate) created: Vec<Bytes>,
     pub(crate) messages: Vec<Message>,
     pub(crate) events: Vec<Event>,
@@ -121,7 +121,7 @@ pub(crate) struct Db<'a> {
     pub(crate) scripts_started: Option<Instant>,
     pub(super) seen: BTreeMap<Bytes, Seen>,
     pub(super) writes: Overlay,
-    /// The write that each write has replaced, oldest first.
+    /// The undo log: the previous effect for each write, oldest first.
     undo: Vec<(Bytes, Option<Effect>)>,
     pub(super) changes: Changes,
     /// The current command's [time](Db::probable_time), once it has asked for it.
@@ -173,13 +173,13 @@ impl<'a> Db<'a> {
         self.spent
     }
 
-    /// Announces work whose [cost](cpu) the client controls. Reads and writes announce their own.
+    /// Charges for work whose [cost](cpu) the client controls. Reads and writes charge for themselves.
     pub(crate) fn spend(&mut self, cost: usize) -> Result<()> {
         self.spent = self.spent.saturating_add(cost);
         if self.spent > self.settings.budget { Err(Error::Conflict.into()) } else { Ok(()) }
     }
 
-    /// Announces memory that the current command holds until it ends, such as its reply.
+    /// Accounts for memory that the current command holds until it ends, such as its reply.
     pub(crate) fn keep(&mut self, bytes: usize) -> Result<()> {
         self.kept_bytes = self.kept_bytes.saturating_add(bytes);
         within("bytes read per command", KEPT_BYTES_MAX, self.kept_bytes)?;
@@ -204,7 +204,7 @@ impl<'a> Db<'a> {
         self.changes.events.truncate(savepoint.events);
     }
 
-    /// Fails unless the cluster has format 7. `what` is a plural, such as "streams".
+    /// Fails unless the cluster format is at least 7. `what` is a plural noun, such as "streams".
     pub(crate) fn require_format(&self, what: &str) -> Result<()> {
         match self.settings.layout {
             Layout::Versioned => Ok(()),
@@ -233,12 +233,12 @@ impl<'a> Db<'a> {
         Ok(())
     }
 
-    /// Returns the time of the log's last time entry. A deadline in log time has passed once this reaches it (C27).
+    /// Returns the time in the log's last time entry. A log-time deadline has passed once this reaches it (C27).
     pub(crate) fn log_time(&self) -> Result<Duration> {
         Ok(self.settings.source.times()?.0)
     }
 
-    /// Returns the log time that has probably been reached, in steps of 100 ms. It stands still during a command.
+    /// Returns the log time that has probably been reached, in steps of 100 ms. It is frozen during a command.
     pub(crate) fn probable_time(&self) -> Result<Duration> {
         let time = self.time.get().map_or_else(|| self.settings.source.times().map(|times| times.1), Ok)?;
         self.time.set(Some(time));
@@ -269,14 +269,14 @@ impl<'a> Db<'a> {
         self.depend_on(key, value.clone()).map(|()| value)
     }
 
-    /// Records what the source has returned for a row, unless the procedure has read that row before.
+    /// Adds a row to the read set, unless the procedure has already read it.
     pub(super) fn depend_on(&mut self, key: &Bytes, value: Option<Bytes>) -> Result<()> {
         self.count_write(key.len() + value.as_ref().map_or(0, Bytes::len))?;
         self.seen.entry(key.clone()).or_insert(Seen { value, expiry: None });
         Ok(())
     }
 
-    /// Reads a row from the source, without depending on it.
+    /// Reads a row from the source, without adding it to the read set.
     pub(super) fn fetch(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         let value = self.settings.source.get(key)?.map(|(value, _)| value);
         self.spend(READ_COST + value.as_ref().map_or(0, Bytes::len))?;
@@ -307,14 +307,14 @@ impl<'a> Db<'a> {
         Ok(())
     }
 
-    /// Counts memory that the procedure holds until it ends.
+    /// Accounts for memory that the procedure holds until it ends.
     fn count_write(&mut self, bytes: usize) -> Result<()> {
         self.written_bytes += 2 * ROW_BYTES + bytes;
         within("transaction or script size", WRITTEN_BYTES_MAX, self.written_bytes)?;
         self.spend(cpu::ITEM)
     }
 
-    /// Forgets the procedure's writes to the rows of a collection that it has removed.
+    /// Discards the procedure's writes to a removed collection's rows.
     pub(super) fn discard(&mut self, prefix: &[u8]) {
         let keys: Vec<Bytes> = self.writes.range(&KeyRange::prefix(prefix)).map(|(key, _)| key.clone()).collect();
         for key in keys {
@@ -323,7 +323,7 @@ impl<'a> Db<'a> {
         }
     }
 
-    /// Returns the first rows of a range. If `is_new`, only the procedure's own writes count.
+    /// Returns the first rows in a range. If `is_new`, only the procedure's own writes count.
     pub(super) fn page(&mut self, range: &KeyRange, reverse: bool, limit: usize, is_new: bool) -> Result<ScanPage> {
         let (source, mut cost) = (self.settings.source, READ_COST);
         let page = self.writes.page(range, reverse, limit, |range, limit| {

@@ -8,7 +8,7 @@
 //! | [`TIMERS`], store key | Empty |
 //! | [`ALARMS`], store key | Empty. The row expires at the earliest deadline. |
 //!
-//! A deadline is a log time in milliseconds (u64). A field is gone once the log's time has reached its deadline (C27),
+//! A deadline is a log time in milliseconds (u64). A field is gone once log time has reached its deadline (C27),
 //! although its rows stay until the sweeper purges them.
 
 use std::time::Duration;
@@ -18,15 +18,15 @@ use coracle_level::{Expiry, KeyRange, procedure::Effect};
 
 use super::{Collection, Db, Head, Kind, Result, Scan, db::ROW_BYTES, keys};
 
-/// Prefix of the rows by which a new leader finds the hashes whose alarms it has missed.
+/// Prefix for the rows that let a new leader find hashes whose alarms it missed.
 pub(crate) const TIMERS: &[u8] = b"!redis!td";
-/// Prefix of the rows whose expiry makes an idle log record the time, and wakes the sweeper.
+/// Prefix for the rows whose expiry makes an idle log record the time, and wakes the sweeper.
 pub(crate) const ALARMS: &[u8] = b"!redis!ta";
-/// Prefix of the index rows with each field's deadline.
+/// Prefix for the index rows that map each field to its deadline.
 pub(crate) const BY_FIELD: &[u8] = b"f";
-/// Prefix of the index rows in the order of the deadlines.
+/// Prefix for the index rows that are ordered by deadline.
 pub(crate) const BY_DEADLINE: &[u8] = b"t";
-/// Maximum number and size of the fields that one procedure purges.
+/// Maximum number and total size of fields purged per procedure.
 const PURGED_MAX: (usize, usize) = (1000, 256 << 10);
 
 /// An open hash. Changes take effect with [`Hash::save`].
@@ -37,7 +37,7 @@ pub(crate) struct Hash {
     /// The log's time, if it has reached that deadline.
     due_until: Option<Duration>,
     has_changed_deadlines: bool,
-    /// Whether the hash has deadlines but no alarm, because that has expired or `coracle load` could not write it.
+    /// Whether the hash has deadlines but no alarm, because the alarm has expired or `coracle load` could not write it.
     lacks_alarm: bool,
 }
 
@@ -83,7 +83,7 @@ impl Hash {
         if self.is_due(db, &encoded)? { Ok(None) } else { self.collection.elements().get(db, &encoded) }
     }
 
-    /// Returns the next field of a scan over the [element rows](Collection::elements), with its value. The name is
+    /// Returns the next field from a scan over the [element rows](Collection::elements), with its value. The name is
     /// still [encoded](Collection::decode_name).
     pub(crate) fn next(&self, db: &mut Db<'_>, scan: &mut Scan) -> Result<Option<(Bytes, Bytes)>> {
         while let Some((encoded, value)) = scan.next(db)? {
@@ -143,12 +143,12 @@ impl Hash {
         self.collection.remove_name(db, encoded)
     }
 
-    /// Returns the deadline of a field that exists.
+    /// Returns an existing field's deadline.
     pub(crate) fn deadline(&self, db: &mut Db<'_>, field: &Bytes) -> Result<Option<Duration>> {
         self.stored_deadline(db, &Collection::encode_name(field))
     }
 
-    /// Sets or removes the deadline of a field that exists. Returns the previous one.
+    /// Sets or removes an existing field's deadline. Returns the previous deadline.
     pub(crate) fn set_deadline(
         &mut self,
         db: &mut Db<'_>,
@@ -194,7 +194,7 @@ impl Hash {
         Ok(self.stored_deadline(db, encoded)?.is_some_and(|deadline| deadline <= now))
     }
 
-    /// Scans the [`BY_DEADLINE`] rows of the fields that are due, if there are any.
+    /// Scans the [`BY_DEADLINE`] rows for expired fields, if there are any.
     fn scan_due(&self) -> Option<Scan> {
         let end = [BY_DEADLINE, &encode_deadline(self.due_until? + Duration::from_millis(1))].concat();
         Some(self.collection.index().scan(KeyRange::new(Bytes::from_static(BY_DEADLINE)..end.into()), false))
@@ -214,14 +214,14 @@ impl Hash {
     }
 }
 
-/// Starts the timer of a hash that has been copied to this key in the selected database. Does nothing for other types.
+/// Starts the timer for a hash that has been copied to this key in the selected database. Does nothing for other types.
 pub(crate) fn after_copy(db: &mut Db<'_>, name: &Bytes) -> Result<()> {
     let head = db.read_row(&keys::stored(db.database(), name))?.as_ref().and_then(Head::decode);
     let earliest = head.filter(|head| head.kind == Kind::Hash).and_then(|head| decode_deadline(&head.extra));
     earliest.map_or(Ok(()), |earliest| set_timer(db, name, Some(earliest)))
 }
 
-/// Removes some of the fields that are due, and renews or removes the timer. Returns whether more are due.
+/// Removes a batch of expired fields, and renews or removes the timer. Returns whether more are due.
 pub(crate) fn purge(db: &mut Db<'_>, collection: Collection) -> Result<bool> {
     let (name, mut hash) = (collection.name().clone(), Hash::new(db, collection)?);
     let Some(mut due) = hash.scan_due() else { return set_timer(db, &name, hash.earliest).map(|()| false) };
@@ -246,7 +246,7 @@ pub(crate) fn purge(db: &mut Db<'_>, collection: Collection) -> Result<bool> {
     Ok(has_more)
 }
 
-/// Removes the timer of a store key that holds no hash.
+/// Removes the timer for a store key that holds no hash.
 pub(crate) fn stop_timer(db: &mut Db<'_>, key: &[u8]) -> Result<()> {
     [TIMERS, ALARMS].into_iter().try_for_each(|prefix| db.write_row([prefix, key].concat().into(), Effect::Delete))
 }
@@ -263,7 +263,7 @@ pub(crate) fn encode_deadline(deadline: Duration) -> [u8; 8] {
     u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).to_be_bytes()
 }
 
-/// Decodes the deadline with which some bytes start.
+/// Decodes the deadline at the start of `bytes`.
 pub(crate) fn decode_deadline(bytes: &[u8]) -> Option<Duration> {
     bytes.first_chunk().map(|millis| Duration::from_millis(u64::from_be_bytes(*millis)))
 }

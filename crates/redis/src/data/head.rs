@@ -21,7 +21,7 @@ impl Kind {
     /// The types that the first layout supports.
     pub(crate) const FIRST_LAYOUT: [Kind; 4] = [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet];
 
-    /// Returns the type of the collection whose key has this value, in either layout, or `None` for a string.
+    /// Returns the collection type that a key's value denotes, in either layout, or `None` for a string.
     pub(crate) fn of(value: &[u8]) -> Option<Kind> {
         // Almost all strings differ in the first byte.
         if value.first() != Some(&0) {
@@ -33,7 +33,7 @@ impl Kind {
         }
     }
 
-    /// Returns the value of a collection's key in the first layout.
+    /// Returns the value stored under a collection's key in the first layout.
     pub(crate) fn marker(self) -> Bytes {
         [b"\0redis ", self.name().as_bytes(), b"\0"].concat().into()
     }
@@ -49,7 +49,7 @@ impl Kind {
         }
     }
 
-    /// Returns the byte that stands for the type in stored data. It is also the class of its keyspace events.
+    /// Returns the byte that represents the type in stored data. It is also the type's keyspace event class.
     pub(crate) fn letter(self) -> u8 {
         match self {
             Kind::Hash => b'h',
@@ -76,11 +76,11 @@ pub(crate) struct Head {
     /// Random for each change. With a counter, two executors could give different contents the same head.
     pub(crate) stamp: u64,
     pub(crate) len: u64,
-    /// Whether the collection was converted from the first layout, whose keys its elements keep.
+    /// Whether the collection was converted from the first layout, so its elements keep their old keys.
     pub(crate) is_in_place: bool,
     /// Whether the collection may have index rows.
     pub(crate) has_index: bool,
-    /// Metadata that depends on the type.
+    /// Type-specific metadata.
     pub(crate) extra: Bytes,
 }
 
@@ -104,8 +104,8 @@ impl Head {
         CollectionHead { version: self.version, body: &body }.encode()
     }
 
-    /// Returns a hash of a key's value that changes whenever its blocked clients should look again. Reading a stream
-    /// in a consumer group changes its stamp, so only a stream's version and `extra` count.
+    /// Hashes a key's value such that the result changes whenever blocked clients should retry. A consumer group read
+    /// changes a stream's stamp, so only a stream's version and `extra` count.
     pub(crate) fn signature(value: Option<&Bytes>) -> u64 {
         value.map_or(0, |value| match Head::decode(value) {
             Some(head) if head.kind == Kind::Stream => head.version ^ fingerprint(&head.extra),
@@ -113,7 +113,7 @@ impl Head {
         })
     }
 
-    /// Returns how many clients that wait for this type a key's value can serve.
+    /// Returns how many clients blocked on this type can be served from a key's value.
     pub(crate) fn supply(value: Option<&Bytes>, kind: Kind) -> u64 {
         value.filter(|value| Kind::of(value) == Some(kind)).map_or(0, |it| Head::decode(it).map_or(1, |head| head.len))
     }

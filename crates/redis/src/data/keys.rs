@@ -16,9 +16,9 @@ use coracle_level::procedure::SPACES;
 use super::Kind;
 use crate::number;
 
-/// Prefix of the published messages.
+/// Row prefix for published messages.
 pub(crate) const MESSAGES: &[u8] = b"!redis!m";
-/// Marks the entries that only remove dead elements of the first layout.
+/// Marks the entries that only remove dead first-layout elements.
 pub(crate) const SWEPT: &[u8] = b"!redis!cleaned";
 /// Number of databases, as in Redis's default configuration.
 pub(crate) const DATABASES: u32 = 16;
@@ -28,31 +28,31 @@ pub(crate) fn is_reserved(key: &[u8]) -> bool {
     key.starts_with(RESERVED)
 }
 
-/// Returns the store key of a client's key.
+/// Maps a client's key to its store key.
 pub(crate) fn stored(database: u32, name: &Bytes) -> Bytes {
     if database == 0 { name.clone() } else { [SPACES, database.to_string().as_bytes(), b":", name].concat().into() }
 }
 
-/// Returns the database and the client's name of a store key, or `None` for an internal row.
+/// Maps a store key back to its database and client key, or to `None` for an internal row.
 pub(crate) fn named(key: &Bytes) -> Option<(u32, Bytes)> {
     let Some(rest) = key.strip_prefix(SPACES) else { return (!is_reserved(key)).then(|| (0, key.clone())) };
     let (database, name) = split_at_colon(rest)?;
     Some((u32::try_from(database).ok()?, key.slice_ref(name)))
 }
 
-/// Returns the prefix of a collection's elements in the first layout, which has no streams.
+/// Returns a collection's element prefix in the first layout, which has no streams.
 pub(crate) fn first_layout_prefix(kind: Kind, key: &[u8]) -> Vec<u8> {
     with_len([RESERVED, &[kind.letter()]].concat(), key)
 }
 
-/// Returns the type and the key of the collection to which a row of the first layout belongs.
+/// Returns the type and key of the collection that owns a first-layout row.
 pub(crate) fn first_layout_owner(row: &Bytes) -> Option<(Kind, Bytes)> {
     let (letter, rest) = row.strip_prefix(RESERVED)?.split_first()?;
     let kind = Kind::FIRST_LAYOUT.into_iter().find(|kind| kind.letter() == *letter)?;
     Some((kind, row.slice_ref(split_len(rest)?.0)))
 }
 
-/// Appends the length of some bytes, a colon and the bytes, so that further bytes can follow.
+/// Appends `bytes` with a length prefix and a colon, so that more data can follow.
 pub(crate) fn with_len(mut out: Vec<u8>, bytes: &[u8]) -> Vec<u8> {
     out.extend_from_slice(bytes.len().to_string().as_bytes());
     out.push(b':');

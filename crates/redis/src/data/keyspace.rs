@@ -1,4 +1,4 @@
-//! The keys of the selected database. Every method checks the user's roles.
+//! The selected database's keyspace. Every method checks the user's roles.
 
 use std::{ops::Bound, time::Duration};
 
@@ -16,15 +16,14 @@ use super::{
 };
 use crate::{error, resp::Reply};
 
-/// Time that the store adds to each TTL, because the log's time advances in steps.
+/// Time that the store adds to each TTL, because log time advances in steps.
 const EXPIRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Maximum length of a key, which leaves room for the longest name in an element's row.
+/// Maximum key length, which leaves room for the longest name in an element's row.
 const KEY_BYTES_MAX: usize = 15 << 10;
 /// Maximum number of keys that a command waits for. Each needs a watch.
 const BLOCKED_KEYS_MAX: usize = 1000;
 
-/// The value of a key.
 pub(crate) enum Object {
     String(Bytes),
     Collection(Collection),
@@ -39,7 +38,7 @@ impl Db<'_> {
         self.database = database;
     }
 
-    /// Returns the store key of a client's key, if the user may access it.
+    /// Maps a client's key to its store key, if the user may access it.
     pub(super) fn locate(&self, name: &Bytes, is_write: bool) -> Result<Bytes> {
         if keys::is_reserved(name) {
             return Err(Reply::refusal(error::RESERVED_KEY).into());
@@ -98,12 +97,13 @@ impl Db<'_> {
         Ok(exists)
     }
 
-    /// Deletes a key without reading it, so that concurrent writes to it are no conflict.
+    /// Deletes a key without reading it, so that concurrent writes to it do not conflict.
     pub(crate) fn erase(&mut self, name: &Bytes) -> Result<()> {
         self.replace(self.locate(name, true)?, Effect::Delete)
     }
 
-    /// Ends whatever a key holds. The store collects only the elements that it has, so the procedure drops its own.
+    /// Overwrites or deletes whatever a key holds. The store garbage-collects only stored elements, so the procedure
+    /// discards its own pending ones.
     pub(super) fn replace(&mut self, key: Bytes, effect: Effect) -> Result<()> {
         if let Some(Effect::Put(value, _)) = self.writes.effect(&key)
             && let Some(head) = Head::decode(value)
@@ -127,7 +127,7 @@ impl Db<'_> {
         })
     }
 
-    /// Changes the expiry of a key that exists.
+    /// Changes an existing key's expiry.
     pub(crate) fn set_expiry(&mut self, name: &Bytes, expiry: Expiry) -> Result<()> {
         self.write_row(self.locate(name, true)?, Effect::Expire(expiry))
     }
@@ -159,7 +159,7 @@ impl Db<'_> {
         Ok(Duration::from_millis(end.saturating_sub(start).max(0).unsigned_abs()) + EXPIRY_DELAY)
     }
 
-    /// Returns the log's time for a new deadline. A replica's own estimate can be hours old after a restart.
+    /// Returns the current log time for a new deadline. A replica's own estimate can be hours old after a restart.
     fn current_time(&self) -> Result<(Duration, Option<ClockReading>)> {
         let reading = if Bug::DeadlineFromEstimate.is_on() { None } else { (self.settings.read_clock)()? };
         let time = self.probable_time()?.max(reading.map(|reading| reading.log_time).unwrap_or_default());
@@ -183,7 +183,7 @@ impl Db<'_> {
         Ok(Scan::new(rows, ranges, reverse))
     }
 
-    /// Lets the procedure commit although the keys that it has scanned have changed.
+    /// Lets the procedure commit even if the keys that it has scanned have changed.
     pub(crate) fn ignore_scans(&mut self) {
         self.changes.scanned.clear();
     }
@@ -205,7 +205,7 @@ impl Db<'_> {
         Ok(keys)
     }
 
-    /// Opens the first of some collections from which a blocking command may take an element.
+    /// Opens the first listed collection from which a blocking command may take an element.
     pub(crate) fn first_ready(&mut self, kind: Kind, names: &[Bytes]) -> Result<Option<Collection>> {
         for name in names {
             let promised = if self.is_nested { 0 } else { (self.settings.promised)(&self.locate(name, true)?) };
@@ -218,7 +218,8 @@ impl Db<'_> {
         Ok(None)
     }
 
-    /// Returns what a command waits for if it needs one of these keys to have, or add to, a collection of this type.
+    /// Returns the wait condition for a command that blocks until one of these keys holds, or adds to, a collection of
+    /// this type.
     pub(crate) fn block(&mut self, kind: Kind, names: &[Bytes], timeout: Option<Duration>) -> Result<Box<Block>> {
         if names.len() > BLOCKED_KEYS_MAX {
             return Err(Reply::refusal(format!(
@@ -236,7 +237,7 @@ impl Db<'_> {
     }
 }
 
-/// Returns the store keys of a database's keys.
+/// Returns the store key ranges that make up a database.
 pub(crate) fn database_ranges(database: u32) -> Vec<KeyRange> {
     match database {
         0 => around_reserved(KeyRange::all()),
@@ -244,7 +245,7 @@ pub(crate) fn database_ranges(database: u32) -> Vec<KeyRange> {
     }
 }
 
-/// Returns the parts of a range that lie before and after the reserved prefix.
+/// Splits a range around the reserved prefix.
 fn around_reserved(range: KeyRange) -> Vec<KeyRange> {
     let Bound::Excluded(end) = KeyRange::prefix(RESERVED).to else { return vec![range] };
     let (mut before, mut after) = (range.clone(), range);

@@ -8,22 +8,21 @@ use coracle_level::{Expiry, KeyRange};
 
 use super::{Collection, Db, Failure, Kind, Layout, Result, Scan};
 
-/// Maximum size of a change in place, which must fit in one log entry. A larger change builds a new collection, whose
-/// rows can go ahead in entries of their own.
+/// Maximum size of an in-place change, which must fit in one log entry. A larger change builds a new collection, whose
+/// rows can be staged in earlier entries.
 const CHANGE_BYTES_MAX: u64 = 3 << 20;
-/// Approximate size of a write in a log entry, besides its value.
+/// Approximate log entry overhead per write, excluding its value.
 const WRITE_BYTES: u64 = 10;
-/// Number of writes up to which a change stays in place, even if a new collection would need fewer.
+/// Changes with at most this many writes stay in place, even if a new collection would need fewer.
 const FEW_WRITES: u64 = 1000;
 
-/// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     Left,
     Right,
 }
 
-/// A part of a list after a change.
+/// A segment in a rewritten list.
 enum Piece {
     /// The elements that had these indexes.
     Kept(Range<u64>),
@@ -104,7 +103,7 @@ impl List {
         self.collection.elements().put(db, &suffix(self.position(index)), element)
     }
 
-    /// Scans the elements with these indexes, starting at one end. They are the values of the rows.
+    /// Scans the elements with these indexes, starting at one end. Each row's value is an element.
     pub(crate) fn scan(&self, indexes: Range<u64>, from: End) -> Scan {
         let bound = |index| Bytes::copy_from_slice(&suffix(self.position(index)));
         self.collection.elements().scan(KeyRange::new(bound(indexes.start)..bound(indexes.end)), from == End::Right)
@@ -202,7 +201,7 @@ impl List {
         vacated.try_for_each(|position| self.collection.elements().delete(db, &suffix(position)))
     }
 
-    /// Copies the pieces to a new collection. The store collects the old one in the background.
+    /// Copies the pieces to a new collection. The store garbage-collects the old collection in the background.
     fn rebuild(&mut self, db: &mut Db<'_>, pieces: &[Piece]) -> Result<()> {
         let mut list = List { expiry: db.expiry(self.name())?, ..List::create(db, self.name())? };
         for piece in pieces {
@@ -212,7 +211,7 @@ impl List {
         Ok(())
     }
 
-    /// Passes a piece's elements to `visit` as long as it returns `true`. Returns `false` if it has not.
+    /// Passes a piece's elements to `visit` until it returns `false`. Returns `false` if it stopped early.
     fn read(
         &self,
         db: &mut Db<'_>,
@@ -247,12 +246,12 @@ impl List {
     }
 }
 
-/// Returns the position of the first element, given a list's [`extra`](Collection::extra).
+/// Returns the first element's position, given a list's [`extra`](Collection::extra).
 pub(crate) fn first_position(extra: &[u8]) -> i64 {
     extra.first_chunk().map_or(0, |first| i64::from_be_bytes(*first))
 }
 
-/// Returns the suffix of the row at a position. Suffixes sort like their positions.
+/// Returns the row suffix for a position. Suffixes sort in position order.
 pub(crate) fn suffix(position: i64) -> [u8; 8] {
     (position ^ i64::MIN).to_be_bytes()
 }

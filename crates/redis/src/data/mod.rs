@@ -39,9 +39,9 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 pub(crate) enum Failure {
     /// The command fails with this reply, and its writes are undone. The rest of its transaction or script continues.
     Command(Reply),
-    /// The whole procedure fails and has no effect. After [`Error::Conflict`], it runs again.
+    /// The whole procedure fails and has no effect. After [`Error::Conflict`], it is retried.
     Store(Error),
-    /// The command has to wait, and then runs again. Its writes are kept. Where it cannot wait, it has this reply.
+    /// The command has to wait, and then runs again. Its writes are kept. Where it cannot block, it returns this reply.
     Blocked(Box<Block>, Reply),
 }
 
@@ -74,6 +74,6 @@ pub(crate) struct Block {
     pub(crate) keys: Vec<(Bytes, u64)>,
     /// The longest wait, or `None` to wait forever.
     pub(crate) timeout: Option<Duration>,
-    /// The request that replaces the original one, for example with `$` resolved to a stream ID.
+    /// The request that replaces the original, for example with `$` resolved to a stream ID.
     pub(crate) request: Option<Request>,
 }

@@ -1,4 +1,4 @@
-//! Writes that the store does not have yet, and reads that include them.
+//! Buffers writes that have not reached the store, and merges them into reads.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
@@ -11,7 +11,7 @@ use coracle_level::{
 
 use super::Source;
 
-/// Maximum number of rows to read from below at once, while skipping rows that the overlay deletes.
+/// Maximum number of rows to read from the underlying source at once, while skipping rows that the overlay deletes.
 const PAGE_LEN_MAX: usize = 4096;
 
 /// The last write to each key, with a tag that names its writer.
@@ -23,7 +23,7 @@ impl Overlay {
         self.0.get(key).map(|(effect, _)| effect)
     }
 
-    /// Combines a write with the previous one to the same key, and returns that one.
+    /// Merges a write with the previous write to the same key, and returns the previous write.
     pub(crate) fn write(&mut self, key: Bytes, effect: Effect, tag: u64) -> Option<Effect> {
         let previous = self.0.entry(key);
         let std::collections::btree_map::Entry::Occupied(mut previous) = previous else {
@@ -50,7 +50,7 @@ impl Overlay {
         previous.map(|(effect, _)| effect)
     }
 
-    /// Removes a write that the store now has, unless a later one has replaced it.
+    /// Removes a write that has reached the store, unless a later write has replaced it.
     pub(crate) fn retire(&mut self, key: Bytes, tag: u64) {
         if let std::collections::btree_map::Entry::Occupied(entry) = self.0.entry(key)
             && entry.get().1 == tag
@@ -69,7 +69,7 @@ impl Overlay {
         self.0.into_iter().map(|(key, (effect, _))| (key, effect)).collect()
     }
 
-    /// Returns the first rows of a range, given the first rows that it has below the overlay.
+    /// Returns the first rows in a range, merged with those from the underlying source.
     pub(super) fn page(
         &self,
         range: &KeyRange,

@@ -7,10 +7,10 @@ use coracle_level::{Expiry, KeyRange, procedure::Effect};
 
 use super::{Db, Result, db::ROW_BYTES};
 
-/// Number of rows in a scan's first page, and in its largest.
+/// Initial and maximum number of rows per scan page.
 const PAGE_LENS: (usize, usize) = (8, 1024);
 
-/// What proves that the rows that a procedure has read are unchanged when it commits (C33).
+/// The evidence that a procedure's rows are unchanged when it commits (C33).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Proof {
     /// The collection's head, which changes with each of its rows.
@@ -23,8 +23,7 @@ pub(super) enum Proof {
     Ranges,
 }
 
-/// An ordered map within the store, such as a collection's elements. Its methods take and return the part of each key
-/// that follows the prefix.
+/// An ordered map within the store, such as a collection's elements. Its methods take and return key suffixes.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows {
     pub(super) prefix: Bytes,
@@ -65,12 +64,12 @@ impl Rows {
         db.write_row(self.key(suffix), Effect::Delete)
     }
 
-    /// Starts a scan over a range of suffixes.
+    /// Starts a scan over a suffix range.
     pub(crate) fn scan(&self, range: impl Into<KeyRange>, reverse: bool) -> Scan {
         Scan::new(self.clone(), vec![self.range(range.into())], reverse)
     }
 
-    /// Converts a range of suffixes to a range of store keys.
+    /// Converts a suffix range to a store key range.
     pub(super) fn range(&self, KeyRange { from, to }: KeyRange) -> KeyRange {
         KeyRange {
             from: match from {
@@ -88,7 +87,7 @@ impl Rows {
 /// A scan, which reads ahead in growing pages. It may miss writes that the procedure makes after it has started.
 pub(crate) struct Scan {
     rows: Rows,
-    /// The ranges that remain, the next one last.
+    /// The remaining ranges, in reverse order.
     ranges: Vec<KeyRange>,
     reverse: bool,
     page: vec::IntoIter<(Bytes, Bytes)>,
@@ -138,7 +137,7 @@ impl Scan {
     pub(crate) fn take(&mut self, db: &mut Db<'_>, limit: usize) -> Result<Vec<(Bytes, Bytes)>> {
         let mut rows = Vec::new();
         while rows.len() < limit {
-            // A generous limit says little about the size of the range.
+            // A generous limit says little about the range's size.
             self.page_len = (limit - rows.len()).min(self.page_len.max(128));
             let Some((suffix, value)) = self.next(db)? else { break };
             db.keep(ROW_BYTES + self.rows.prefix.len() + suffix.len() + value.len())?;

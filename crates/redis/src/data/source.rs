@@ -12,8 +12,7 @@ use tokio::runtime::Handle;
 
 /// Synchronous reads of the store's rows.
 pub(crate) trait Source {
-    /// Returns a key's value, and the revision of its last write. That is the highest possible one if the write has
-    /// not committed yet.
+    /// Returns a key's value and modification revision. An uncommitted write has the highest possible revision.
     fn get(&self, key: &Bytes) -> Result<Option<(Bytes, Revision)>>;
 
     /// Returns whether a key has an uncommitted write that its value does not show.
@@ -27,13 +26,13 @@ pub(crate) trait Source {
     /// Returns the log time at which a key with a lease expires.
     fn lease_deadline(&self, key: &Bytes) -> Result<Option<Duration>>;
 
-    /// Returns up to `limit` rows of a range, and at least one if it has any.
+    /// Returns up to `limit` rows from a range, and at least one if it has any.
     fn page(&self, range: &KeyRange, reverse: bool, limit: usize) -> Result<ScanPage>;
 
     /// Returns the number of keys in a database, if the store has counted them.
     fn key_count(&self, database: u32) -> Result<Option<KeyCount>>;
 
-    /// Returns the time of the log's last time entry, and the time that has probably been reached.
+    /// Returns the time in the log's last time entry, and an estimate of the current log time.
     fn times(&self) -> Result<(Duration, Duration)>;
 }
 
@@ -45,7 +44,7 @@ pub(crate) struct RemoteSource<'a> {
 }
 
 impl RemoteSource<'_> {
-    /// Returns the log's time, and the deadline of the first key if it exists.
+    /// Returns the log time, and the first key's deadline if that key exists.
     fn deadlines(&self, keys: &[Bytes]) -> Result<(Duration, Option<Option<Duration>>)> {
         match self.runtime.block_on(self.kv.lookup(self.at, ReadRequest::Deadlines(keys.to_vec())))?.value {
             ReadResponse::Deadlines { now, keys } => Ok((now, keys.into_iter().next().flatten())),
@@ -88,7 +87,7 @@ pub(crate) struct LocalSource<'a> {
     pub(crate) state: &'a dyn StateReader,
     /// A pinned revision, or `None` for the newest state.
     pub(crate) at: Option<Revision>,
-    /// Finds the deadlines of leases. It is `None` on a thread that must not block.
+    /// Looks up lease deadlines. `None` on a thread that must not block.
     pub(crate) remote: Option<RemoteSource<'a>>,
 }
 

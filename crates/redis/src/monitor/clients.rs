@@ -21,7 +21,7 @@ use crate::{
     resp::Protocol,
 };
 
-/// Values of [`Client::wait`], besides those of [`Unblock`].
+/// Values of [`Client::wait`], in addition to those of [`Unblock`].
 const RUNNING: u8 = 0;
 const BLOCKED: u8 = 1;
 
@@ -32,7 +32,7 @@ pub(crate) enum Unblock {
     Error = 3,
 }
 
-/// One connection. Whatever changes with each request is atomic, so that requests take no lock.
+/// One connection. Per-request fields are atomic, so that requests take no lock.
 pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) usage: Arc<Usage>,
@@ -41,14 +41,14 @@ pub(crate) struct Client {
     pub(crate) is_writing: AtomicBool,
     /// Whether the client has sent a command that needs the store.
     pub(crate) uses_store: AtomicBool,
-    /// The [index](Spec::index) of the last command.
+    /// The last command's [index](Spec::index).
     command: AtomicUsize,
     /// When the last command arrived, in milliseconds after the connection was opened.
     active: AtomicU64,
     wait: AtomicU8,
 }
 
-/// The properties of a connection that rarely change.
+/// Connection properties that rarely change.
 #[derive(Clone, Default)]
 pub(crate) struct Details {
     pub(crate) address: Option<SocketAddr>,
@@ -56,11 +56,11 @@ pub(crate) struct Details {
     /// `None` before authentication, and on a port without users.
     pub(crate) user: Option<UserId>,
     pub(crate) name: Bytes,
-    /// Name and version of the client library.
+    /// Client library name and version.
     pub(crate) library: (Bytes, Bytes),
     pub(crate) protocol: Protocol,
     pub(crate) database: u32,
-    /// Number of subscriptions to channels, to patterns and to shard channels.
+    /// Channel, pattern and shard channel subscription counts.
     pub(crate) subscriptions: [usize; 3],
     /// Number of queued commands, or `None` outside `MULTI`.
     pub(crate) queued: Option<usize>,
@@ -101,7 +101,7 @@ impl Client {
         self.wait.store(if is_blocked { BLOCKED } else { RUNNING }, Relaxed);
     }
 
-    /// Asks the connection to end its blocking command. Returns whether it has one.
+    /// Asks the connection to interrupt its blocking command. Returns whether it has one.
     pub(crate) fn unblock(&self, how: Unblock) -> bool {
         let was_blocked = self.wait.compare_exchange(BLOCKED, how as u8, Relaxed, Relaxed).is_ok();
         self.usage.wake();

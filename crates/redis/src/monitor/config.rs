@@ -1,4 +1,4 @@
-//! The options of `CONFIG GET` and `CONFIG SET`. They belong to one node, and last until it restarts.
+//! The options of `CONFIG GET` and `CONFIG SET`. They are per node, and last until it restarts.
 //!
 //! Tuning options for Redis's internals are remembered but have no effect. An option that would promise different
 //! behavior, such as eviction, accepts only its current value.
@@ -15,7 +15,7 @@ use crate::{data::keys::DATABASES, error, number, resp::Reply};
 /// The option that the pub/sub hub stores, because it applies to the whole cluster.
 pub(crate) const EVENTS_OPTION: &str = "notify-keyspace-events";
 
-/// Maximum length of the slow log, whatever `slowlog-max-len` says. An entry has up to 5 KiB.
+/// Maximum slow log length, regardless of `slowlog-max-len`. An entry takes up to 5 KiB.
 const SLOW_ENTRIES_MAX: i64 = 4096;
 
 /// The values that a tunable option accepts.
@@ -31,7 +31,7 @@ enum Kind {
 const COUNT: Kind = Kind::Integer(0, i64::MAX);
 const SMALL_COUNT: Kind = Kind::Integer(0, i32::MAX as i64);
 
-/// Positions in [`TUNABLE`] of the options that have an effect.
+/// Positions in [`TUNABLE`] for the options that have an effect.
 const SLOW_MICROS: usize = 0;
 const SLOW_ENTRIES: usize = 1;
 
@@ -146,7 +146,7 @@ impl Config {
                 Reply::error(format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {why}"))
             };
             let is_named = |option: &str| name.eq_ignore_ascii_case(option.as_bytes());
-            // This ends the loop after as many pairs as there are options.
+            // Rejecting duplicates also bounds the loop by the number of options.
             if pairs[..number].iter().any(|[earlier, _]| earlier.eq_ignore_ascii_case(name)) {
                 return Err(failed("duplicate parameter"));
             }

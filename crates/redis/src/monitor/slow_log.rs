@@ -26,7 +26,7 @@ struct State {
 }
 
 impl SlowLog {
-    /// Adds a request of `len` words, of which `words` has at least those that fit an entry.
+    /// Adds a request with `len` words. `words` contains at least the words that fit in an entry.
     pub(crate) fn add(&self, client: &Client, words: &[Bytes], len: usize, duration: Duration, entries_max: usize) {
         let shown = if len > LOGGED_WORDS_MAX { LOGGED_WORDS_MAX - 1 } else { len };
         let shorten = |word: &Bytes| match word.split_at_checked(WORD_BYTES_MAX) {

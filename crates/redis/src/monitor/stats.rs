@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::command::{self, Spec};
 
-/// Maximum number and length of the error codes that are counted separately. Scripts can invent any.
+/// Limits on the number and length of error codes that are counted separately. Scripts can invent arbitrary codes.
 const CODES_MAX: usize = 128;
 const CODE_BYTES_MAX: usize = 32;
 /// Shortest time over which the command rate is measured.
@@ -34,7 +34,7 @@ impl Counter {
 pub(crate) struct CommandStats {
     pub(crate) calls: Counter,
     pub(crate) micros: Counter,
-    /// Requests that were not executed, for example because of their number of arguments.
+    /// Requests that were not executed, for example because of an arity error.
     pub(crate) rejected: Counter,
     pub(crate) failed: Counter,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Stats {
     pub(crate) errors: Counter,
     codes: Mutex<BTreeMap<Vec<u8>, u64>>,
     memory_peak: AtomicU64,
-    /// The time of the last measurement, the number of commands until then, and the rate.
+    /// The last measurement's time, the command count at that time, and the rate.
     rate: Mutex<(Instant, u64, u64)>,
 }
 

@@ -10,7 +10,7 @@ use coracle_listener::Activity;
 use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
 
-/// Values of [`Usage::ending`]. A higher one replaces a lower one.
+/// Values of [`Usage::ending`]. The value only increases.
 const OPEN: u8 = 0;
 /// The server is shutting down: close at the end of the current pipeline.
 const DRAINING: u8 = 1;

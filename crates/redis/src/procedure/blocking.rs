@@ -19,20 +19,20 @@ use tokio::{
 use super::{Caller, Invocation, Outcome, router::Router};
 use crate::{command, resp::Reply};
 
-/// Approximate size of a wait in memory for each word of its request.
+/// Approximate memory that a blocked command uses per request word.
 const WORD_BYTES: usize = 2 << 10;
 
-/// Time in which a command may still take an element after its client has closed the connection. A client such as `nc`
-/// closes only its own side, and reads the reply.
+/// Grace period in which a command may still take an element after its client has closed the connection. A client such
+/// as `nc` half-closes the socket, and still reads the reply.
 const GRACE: Duration = Duration::from_millis(100);
 
 /// Blocking command in progress.
 pub(crate) struct Wait {
     reply: BoxFuture<'static, Option<Result<Reply, Error>>>,
-    /// Ends the wait when it is dropped.
+    /// Stops the wait when dropped.
     stop: Option<oneshot::Sender<()>>,
     started: Instant,
-    /// Cancels the command of a disconnected client, including a pop that waits for a leader.
+    /// Cancels a disconnected client's command, including a pop that waits for a leader.
     cancellation: Option<Pin<Box<Sleep>>>,
     bytes: usize,
 }
@@ -50,8 +50,7 @@ impl Wait {
         }
     }
 
-    /// Ends the wait. If the command is taking an element at the moment, its reply follows, unless the client has
-    /// `disconnected`.
+    /// Stops the wait. If a pop is already in progress, its reply still follows, unless the client has `disconnected`.
     pub(crate) fn stop(&mut self, disconnected: Option<Instant>) {
         self.stop = None;
         if let Some(disconnected) = disconnected {
@@ -59,7 +58,7 @@ impl Wait {
         }
     }
 
-    /// Returns the approximate size of the wait in memory.
+    /// Returns the wait's approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
         mem::size_of::<Wait>() + self.bytes
     }
@@ -76,7 +75,7 @@ impl Wait {
     }
 }
 
-/// Gives up a client's place in the leader's queues when it is dropped, unless its command has ended.
+/// Releases a client's place in the leader's queues when dropped, unless its command has finished.
 struct Departure<'a>(Option<&'a Router>, u64);
 
 impl Drop for Departure<'_> {

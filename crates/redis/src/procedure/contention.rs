@@ -12,9 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time for which a conflict counts.
+/// Time for which a conflict marks a key as contended.
 const CONTENTION_TIME: Duration = Duration::from_secs(5);
-/// Maximum number of keys.
 const KEYS_MAX: usize = 10_000;
 
 pub(super) struct Contention {
@@ -22,7 +21,7 @@ pub(super) struct Contention {
     has_any: AtomicBool,
 }
 
-/// The times of the last conflicts.
+/// The most recent conflict times.
 struct Conflicts {
     by_key: HashMap<Bytes, Instant>,
     of_all_keys: Option<Instant>,

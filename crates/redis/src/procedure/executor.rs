@@ -1,11 +1,27 @@
-//! Runs procedures one after the other on a dedicated thread, and proposes their effects.
+//! Runs procedures serially on a dedicated thread, and proposes their effects.
 //!
 //! Each procedure sees the [effects of its predecessors](super::speculation) before they commit, so a group of them
-//! shares one sync. Its entry is conditional on what it has read (C33). If an entry fails, the executor waits for those
-//! in flight, and runs the failed procedures again in their order.
+//! shares one sync. Its entry is conditional on its read set (C33). If an entry fails, the executor drains the entries
+//! in flight, and reruns the failed procedures in order.
 //!
 //! No condition can describe a scan of uncommitted keys. A procedure that scans therefore waits until nothing is in
 //! flight, and reads a pinned revision.
+//!
+//! ```text
+//! ┌────────┐ ── job arrives ──────▶ ┌─────────┐ ── job would take a promised element ─▶ ┌──────────┐
+//! │ parked │                        │ running │                                         │ yielding │
+//! └────────┘ ◀─ queue is empty ──── └─────────┘ ◀─ promise is gone, or 250 ms pass ──── └──────────┘
+//!     │                               │     ▲
+//!     │          entry fails, job is  │     │  nothing is in flight: discard the
+//!     │ entry    postponed, or the    │     │  speculation, and requeue the
+//!     │ fails    speculation is full  ▼     │  rejected jobs
+//!     │                             ┌──────────┐
+//!     └───────────────────────────▶ │ draining │
+//!                                   └──────────┘
+//! ```
+//!
+//! A running executor submits its entries after 1 ms, or before it parks. While it yields, only blocking commands run.
+//! While it drains, no job runs.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -38,19 +54,19 @@ use super::{
 };
 use crate::data::{Changes, Layout, keys::RESERVED};
 
-/// Stack size of the thread, which also runs Lua.
+/// Stack size for the executor thread, which also runs Lua.
 const STACK_BYTES: usize = 16 << 20;
-/// Time after which the entries so far are submitted, although more procedures wait.
+/// Time after which a group of entries is submitted, even if more procedures are queued.
 const GROUP_TIME: Duration = Duration::from_millis(1);
-/// Maximum number of times that a procedure runs. The client's node then sends it again after a pause.
+/// Maximum attempts per procedure. After that, the client's node backs off and resends it.
 const ATTEMPTS_MAX: u32 = 32;
-/// Maximum size of a reply within its entry, for a client of this node and of another.
+/// Maximum size of a reply embedded in its entry, for local and remote clients respectively.
 const INLINE_BYTES_MAX: (usize, usize) = (200, 16 << 10);
-/// Number of completed procedures to remember, at least.
+/// Minimum number of completed procedures to remember.
 const COMPLETED_KEPT: usize = 4096;
-/// Number of departed clients to remember, at least.
+/// Minimum number of departed clients to remember.
 const DEPARTED_KEPT: usize = 100_000;
-/// The pipeline number of signals, whose answers do not matter.
+/// The pipeline number for signals, whose answers are ignored.
 const UNANSWERED: u64 = 0;
 const DAMAGED: &str = "a collection is damaged; run `coracle verify`";
 
@@ -60,7 +76,7 @@ struct Proposal {
     attempt: u64,
 }
 
-/// What a procedure has done, ready to be proposed.
+/// A procedure's outcome and effects, ready to be proposed.
 struct Draft {
     outcome: Result<Outcome>,
     changes: Changes,
@@ -79,7 +95,7 @@ pub(super) struct Executor {
     tickets: Arc<Tickets>,
     waiting: Arc<Waiting>,
     link: Arc<Link>,
-    /// The start of the group whose entries have not been submitted.
+    /// The start time of the current group, whose entries have not been submitted yet.
     group: Option<Instant>,
     /// Whether that group serves a blocked client.
     has_pop: bool,
@@ -90,16 +106,16 @@ pub(super) struct Executor {
     speculation: Speculation,
     /// Jobs whose entries were rejected, with the answers, by number.
     rejected: BTreeMap<u64, (Job, Result<WriteResponse>)>,
-    /// Whether no job runs until all entries in flight are answered, and the speculation is discarded.
+    /// Whether jobs are paused until all in-flight entries are answered and the speculation is discarded.
     is_draining: bool,
     /// Completed procedures. Their sessions may already have dropped their replies.
     completed: Recent<TicketKey>,
-    /// Blocked clients that have gone.
+    /// Blocked clients that have stopped waiting.
     departed: Recent<u64>,
     turns: Turns,
-    /// A key whose promised elements the first job would take, and how long that job waits at most.
+    /// A key whose promised elements the first job would take, and the deadline until which that job yields.
     yielding: Option<(Bytes, Instant)>,
-    /// Blocked clients of this node that are about to ask again.
+    /// Local blocked clients that are about to retry.
     expected: Vec<u64>,
 }
 
@@ -192,7 +208,7 @@ impl Executor {
 
     fn next_job(&mut self) -> Option<Job> {
         if self.is_draining || self.speculation.is_full() {
-            // A timeout would wake the thread in vain.
+            // Clear an expired deadline, which would keep waking the thread.
             self.yielding.take_if(|(_, until)| Instant::now() >= *until);
             return None;
         }
@@ -205,7 +221,7 @@ impl Executor {
     fn execute(&mut self, mut job: Job) {
         match job.invocation.waiter {
             Some(_) if Bug::PopOutlivesClient.is_on() => {}
-            // After a leader change, the news that a client has gone may not reach this node.
+            // After a leader change, a client's departure may not reach this node.
             Some(waiter) if self.departed.contains(&waiter) || self.runner.is_outdated(&job) => return,
             // The popped element's client may give up while this job runs.
             None if self.has_pop => self.submit(),
@@ -223,7 +239,7 @@ impl Executor {
         let draft = match self.draft(&mut job) {
             Ok(draft) => draft,
             Err(Error::Conflict) if job.attempts < ATTEMPTS_MAX => {
-                // Only a pinned revision tells a damaged collection from one that is changing.
+                // Only a pinned revision distinguishes a corrupt collection from a concurrently modified one.
                 job.needs_pin |= job.attempts >= ATTEMPTS_MAX / 2;
                 return self.postpone(job);
             }
@@ -256,7 +272,7 @@ impl Executor {
         self.queue.push_front(job);
     }
 
-    /// Returns the sequence number of the job's predecessor, unless that is known to be applied.
+    /// Returns the predecessor's sequence number, unless it is known to be applied.
     fn open_predecessor(&self, job: &Job) -> Option<u64> {
         job.predecessor().filter(|key| !self.completed.contains(key)).map(|key| key.1)
     }
@@ -270,7 +286,7 @@ impl Executor {
         self.propose(job, Draft { outcome: Err(Error::Conflict), changes, conditions: Vec::new() });
     }
 
-    /// Runs a procedure. The error is one that another attempt may not have.
+    /// Runs a procedure. An error means that another attempt may succeed.
     fn draft(&mut self, job: &mut Job) -> Result<Draft> {
         if let Some(outcome) = job.verdict.clone() {
             return Ok(Draft::without_effects(outcome));
@@ -289,7 +305,7 @@ impl Executor {
             (Err(error), _) if error.is_retryable() || *error == Error::Closed => return Err(error.clone()),
             (_, None) if changes.has_scan => return Err(Error::Conflict),
             (_, None) => Vec::new(),
-            // A procedure without effects takes its place in the order of procedures at the revision that it has read.
+            // A procedure without writes is serialized at the revision that it read.
             (_, Some(_)) if changes.writes.is_empty() => {
                 changes.expected.clear();
                 Vec::new()
@@ -337,7 +353,7 @@ impl Executor {
         self.proposals.insert(number, Proposal { job, attempt });
     }
 
-    /// Sends a large reply ahead of its entry. Returns what the entry contains.
+    /// Sends a large reply ahead of its entry. Returns the bytes to embed in the entry.
     fn send_reply(&self, job: &Job, attempt: u64, outcome: &Result<Outcome>) -> Result<Bytes> {
         let (reply, attempt_bytes) = (message::encode(outcome), attempt.to_le_bytes());
         if reply.len() <= if job.is_local() { INLINE_BYTES_MAX.0 } else { INLINE_BYTES_MAX.1 } {
@@ -376,7 +392,7 @@ impl Executor {
         }
     }
 
-    /// Discards the speculation, and queues the rejected jobs again or fails them. No entry is in flight.
+    /// Discards the speculation, and requeues or fails the rejected jobs. No entry may be in flight.
     fn start_over(&mut self) {
         (self.is_draining, self.speculation) = (false, Speculation::default());
         let (mut again, mut keys) = (VecDeque::new(), HashSet::new());
@@ -399,7 +415,7 @@ impl Executor {
         }
     }
 
-    /// Decides what a rejected job commits next. The error is the one to give back instead.
+    /// Prepares a rejected job for its next attempt, or returns the error with which to fail it.
     fn prepare_retry(&mut self, job: &mut Job, answer: Result<WriteResponse>, follows_retry: bool) -> Result<()> {
         match answer {
             Ok(_) if job.attempts >= ATTEMPTS_MAX => return Err(Error::Conflict),
@@ -412,7 +428,7 @@ impl Executor {
             }
             Ok(_) => {}
             Err(Error::Unavailable(_)) if follows_retry => job.attempts = 0,
-            // The error goes through the session, which may hold the reply of an earlier attempt.
+            // The error goes through the session, which may hold an earlier attempt's reply.
             Err(error) if is_final(&error) && job.verdict.is_none() => {
                 (job.verdict, job.attempts) = (Some(Err(error)), 0)
             }
@@ -421,7 +437,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Gives a job back to its client's node, which may send it again.
+    /// Reports a failure to the client's node, which may resend the job.
     fn fail(&mut self, job: &Job, error: Error) {
         if job.is_local() {
             self.tickets.fail(job.key(), false, error);
@@ -437,7 +453,7 @@ impl Executor {
     }
 }
 
-/// Returns whether an entry was rejected for its content, so that running the procedure again would not help.
+/// Returns whether an entry was rejected for its content, so that rerunning the procedure would not help.
 fn is_final(error: &Error) -> bool {
     match error {
         Error::LimitExceeded { limit, .. } => !limit.starts_with("session_"),

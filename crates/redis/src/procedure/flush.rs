@@ -7,7 +7,8 @@ use coracle_level::{Error, Result, Step, Transaction, store::WriteRequest};
 use super::{Caller, Invocation, Outcome, portable};
 use crate::{command, data::database_ranges, resp::Reply};
 
-/// Returns `None` if the procedure is something else, or has to run in steps, or has to find the right error.
+/// Returns `None` if the procedure is not a lone flush, has to run in steps, or has to run normally to produce the
+/// right error.
 pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<Option<Outcome>> {
     let ([request], false) = (&invocation.requests[..], invocation.is_transaction) else { return Ok(None) };
     let Some(databases) = command::flushed_databases(request, invocation.database) else { return Ok(None) };

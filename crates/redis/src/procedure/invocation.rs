@@ -19,17 +19,17 @@ const REPLY_BYTES_MAX: usize = 256 << 20;
 const SHORT_READS: &str = "exists get hexists hget hlen lindex llen pttl scard sismember strlen ttl type xlen zcard \
                            zcount zrank zrevrank zscore";
 
-/// A command or a transaction, with everything that its execution needs to know about the connection.
+/// A command or a transaction, with the connection state needed to execute it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Invocation {
     pub(crate) requests: Vec<Request>,
     pub(crate) is_transaction: bool,
-    /// Whether none of the commands may write.
+    /// Whether all commands are read-only.
     pub(crate) is_read: bool,
     pub(crate) watched: Vec<Watched>,
     pub(crate) database: u32,
     pub(crate) protocol: Protocol,
-    /// The user's roles, or `None` if it may do everything.
+    /// The user's roles, or `None` if access is unrestricted.
     pub(crate) roles: Option<Vec<UserRole>>,
     /// Identifies a blocking command across its attempts.
     pub(crate) waiter: Option<u64>,
@@ -40,11 +40,11 @@ pub(crate) struct Invocation {
 pub(crate) struct Watched {
     /// The store key.
     pub(crate) key: Bytes,
-    /// The revision of the key's last write, if it existed.
+    /// The key's modification revision, if it existed.
     pub(crate) modified: Option<Revision>,
     /// The revision that `WATCH` has read.
     pub(crate) revision: Revision,
-    /// The elements of a collection with a marker, which does not change along with them.
+    /// The element range for a collection with a marker, since a marker does not change with its elements.
     pub(crate) elements: Option<KeyRange>,
 }
 
@@ -61,7 +61,6 @@ impl Watched {
     }
 }
 
-/// The result of a procedure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Outcome {
     Replies {
@@ -71,7 +70,7 @@ pub(crate) enum Outcome {
         database: u32,
         has_messages: bool,
     },
-    /// A watched key has changed. Unless that is certain, the store may only have forgotten its deletions.
+    /// A watched key has changed. If not `is_certain`, the store may merely have forgotten old deletions.
     Aborted { is_certain: bool },
     /// The command has to wait. This is its encoded reply if the wait times out.
     Blocked(Box<Block>, Bytes),
@@ -123,13 +122,13 @@ impl<'a> Site<'a> {
 /// A procedure that has run.
 pub(super) struct Execution {
     pub(super) outcome: Result<Outcome, Error>,
-    /// The writes end with the rows of messages and events. After an error, there are none.
+    /// The message and event rows come last among the writes. After an error, there are no writes.
     pub(super) changes: Changes,
     pub(super) cost: usize,
 }
 
 impl Invocation {
-    /// Returns whether the procedure is a read of one element or number.
+    /// Returns whether the procedure reads only one element or number.
     pub(crate) fn is_short_read(&self) -> bool {
         let is_short = |name: &Bytes| SHORT_READS.split(' ').any(|short| name.eq_ignore_ascii_case(short.as_bytes()));
         self.requests.iter().all(|request| request.first().is_some_and(is_short))
@@ -191,7 +190,7 @@ impl Invocation {
         Ok(Outcome::Replies { replies, database: db.database(), has_messages: false })
     }
 
-    /// Returns the outcome of a single command that has run in another way.
+    /// Returns the outcome for a single command that ran by another path.
     pub(super) fn outcome(&self, reply: &Reply) -> Outcome {
         Outcome::Replies { replies: vec![self.encode(reply)], database: self.database, has_messages: false }
     }

@@ -13,7 +13,7 @@ use super::{
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
     Local,
-    /// Another node, which sends the job to the next leader once this term has ended.
+    /// Another node, which resends the job to the next leader once this term has ended.
     Forwarded {
         term: u64,
     },
@@ -27,7 +27,7 @@ pub(super) struct Job {
     pub(super) origin: Origin,
     pub(super) received: Instant,
     pub(super) attempts: u32,
-    /// The outcome to commit without running the procedure again.
+    /// The outcome to commit without rerunning the procedure.
     pub(super) verdict: Option<Result<Outcome>>,
     /// Whether the job has already waited for blocked clients.
     pub(super) has_yielded: bool,

@@ -1,7 +1,7 @@
 //! Connects the executor's thread to the runtime.
 //!
-//! Waking a thread costs more than most procedures. A task on the runtime therefore wakes the executor once for all the
-//! jobs of a turn, and answers the clients itself when their entries have been applied.
+//! Waking a thread costs more than most procedures. A task on the runtime therefore wakes the executor once for all
+//! jobs in a turn, and answers the clients itself when their entries have been applied.
 
 use std::{
     collections::HashMap,
@@ -29,7 +29,7 @@ use super::{job::Job, message::TicketKey, tickets::Tickets};
 #[expect(clippy::large_enum_variant, reason = "half of all events are jobs, and a box would allocate for each")]
 pub(super) enum Event {
     Job(Job),
-    /// The blocked client with this number has gone.
+    /// The blocked client with this ID has stopped waiting.
     Left(u64),
     /// The answer to the entry with this number. It arrives before any job that its client sends in response.
     Answer(u64, Result<WriteResponse>),
@@ -64,7 +64,7 @@ impl Link {
         self.task.wake();
     }
 
-    /// Passes on the answers. Returns whether there were any.
+    /// Delivers the answers. Returns whether there were any.
     fn deliver(&self, cx: &mut Context<'_>, events: &mpsc::Sender<Event>, tickets: &Tickets) -> bool {
         // The executor may be encoding a large entry. It wakes this task again when it submits that.
         let Some(mut calls) = self.calls.try_lock() else { return false };
@@ -85,7 +85,7 @@ impl Link {
     }
 }
 
-/// The sending side of an executor. Dropping it ends the task and the thread.
+/// A handle to an executor. Dropping it stops the task and the thread.
 pub(super) struct ExecutorHandle {
     link: Arc<Link>,
     events: mpsc::Sender<Event>,

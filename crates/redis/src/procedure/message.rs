@@ -5,7 +5,7 @@ use bytes::Bytes;
 use coracle_level::{Error, store::IdempotencyKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Maximum size of a decoded value. The largest reply fits.
+/// Maximum decoded size. The largest reply fits.
 const BYTES_MAX: usize = 512 << 20;
 const CONFIG: Configuration<LittleEndian, Varint, Limit<BYTES_MAX>> = config::standard().with_limit();
 
@@ -20,7 +20,7 @@ pub(super) fn ticket_key(once: IdempotencyKey) -> TicketKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) once: IdempotencyKey,
-    /// The sequence number of the connection's write that must be applied first.
+    /// The sequence number that must be applied first: the connection's previous write.
     pub(super) previous: Option<u64>,
     /// The encoded [`Invocation`](super::Invocation).
     pub(super) invocation: Bytes,
@@ -35,11 +35,11 @@ pub(super) enum Message {
     Serving(u64),
     /// An order for the leader of this term. A later leader may apply it long after its client has gone.
     Order(u64, Order),
-    /// A part of a large reply: the procedure, the attempt, and the bytes.
+    /// One chunk of a large reply: the procedure, the attempt, and the bytes.
     Part(TicketKey, u64, Bytes),
     /// The executor has given up on an order.
     Failed(TicketKey, Error),
-    /// The blocked client with this number has gone.
+    /// The blocked client with this ID has stopped waiting.
     Left(u64),
     /// A procedure that scans keys keeps conflicting with direct writes.
     Contended,

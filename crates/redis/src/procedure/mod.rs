@@ -1,8 +1,8 @@
 //! Runs procedures: single commands, transactions and scripts.
 //!
 //! A procedure that may write goes through the [router](router) to a serial [executor](executor), normally the
-//! leader's. One that only reads runs [on the client's node](query). Without cluster format 7, or on a store in another
-//! process, procedures run [optimistically](portable).
+//! leader's. A read-only procedure runs [on the client's node](query). Without cluster format 7, or on a store in
+//! another process, procedures run [optimistically](portable).
 
 mod blocking;
 mod contention;
@@ -48,15 +48,15 @@ use crate::{
     command::{Services, direct::Context},
 };
 
-/// Maximum number of procedures that run on blocking threads. Each may keep much data in memory.
+/// Maximum number of procedures that run on blocking threads. Each may use a lot of memory.
 const THREADS_MAX: usize = 8;
-/// Maximum number of those that run read-only scripts, so that slow ones cannot hold up all large reads.
+/// Maximum number of those threads that run read-only scripts, so that slow scripts cannot starve large reads.
 const SCRIPT_THREADS_MAX: usize = 4;
 
 /// The state that all connections share for their procedures.
 pub(crate) struct Procedures {
     services: Arc<Services>,
-    /// The store with all rights.
+    /// The store, without permission checks.
     kv: Arc<dyn Kv>,
     /// `None` if the store has no replica in this process.
     router: Option<Arc<Router>>,
@@ -74,7 +74,7 @@ impl Procedures {
         Procedures { services, kv, router, portable: Portable::default(), waiting, threads, script_threads }
     }
 
-    /// Receives the other nodes' procedures and replies until it is dropped.
+    /// Receives the other nodes' procedures and replies until dropped.
     pub(crate) fn run(&self) -> impl Future<Output = ()> + Send + use<> {
         let running = self.router.clone().map(Router::run);
         async move {
@@ -84,7 +84,7 @@ impl Procedures {
         }
     }
 
-    /// Waits until another node looks for an executor.
+    /// Waits until another node probes for an executor.
     pub(crate) async fn wait_for_probe(&self) {
         match &self.router {
             Some(router) => router.was_probed.notified().await,
@@ -97,7 +97,7 @@ impl Procedures {
         self.waiting.len()
     }
 
-    /// Returns the state of the replica in this process, if there is one.
+    /// Returns the local replica's state, if there is one.
     pub(crate) fn state(&self) -> Option<&dyn StateReader> {
         self.router.as_ref().map(|router| &*router.state)
     }
@@ -107,7 +107,7 @@ impl Procedures {
 pub(crate) struct Caller {
     procedures: Arc<Procedures>,
     pub(crate) access: Access,
-    /// The store with the client's rights, for reads.
+    /// The store with the client's permissions, for reads.
     pub(crate) db: Level,
     /// Orders the connection's writes and procedures.
     pub(crate) writer: OrderedWriter,
@@ -168,8 +168,8 @@ impl Caller {
         }
     }
 
-    /// Runs procedures that only read, after one read barrier. Stops once their replies exceed `bytes_max`, and leaves
-    /// the others in `invocations`.
+    /// Runs read-only procedures after one shared read barrier. Stops once their replies exceed `bytes_max`, and leaves
+    /// the rest in `invocations`.
     pub(crate) async fn query(
         self: &Arc<Caller>,
         at: ReadAt,

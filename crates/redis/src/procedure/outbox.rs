@@ -1,7 +1,7 @@
 //! Turns an executed procedure into log entries.
 //!
-//! Its visible effects are always one entry (C23). If they are too large for that, the rows of the collections that it
-//! creates go ahead in entries of their own, because nobody can see them before their head.
+//! Its visible effects are always one entry (C23). If they are too large, the rows for newly created collections are
+//! staged in earlier entries, since they are invisible until their head is written.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::data::Changes;
 
 /// Approximate time to apply a row, expressed in bytes.
 const ROW_BYTES: usize = 40;
-/// Time after which the store removes the rows of a procedure that has not committed.
+/// Time after which the store removes an uncommitted procedure's staged rows.
 const GUARD_TTL: Duration = Duration::from_secs(600);
 
 /// Proposes entries one at a time, and blocks until each is applied.
@@ -38,7 +38,7 @@ impl Outbox<'_> {
         })
     }
 
-    /// Writes the rows of new collections ahead if the procedure is large, and removes them from `changes`.
+    /// Stages a large procedure's new collection rows in earlier entries, and removes them from `changes`.
     pub(super) fn stage(&self, changes: &mut Changes) -> Result<()> {
         if changes.created.is_empty() || changes.writes.iter().map(size).sum::<usize>() <= entry_bytes() {
             return Ok(());
@@ -100,7 +100,7 @@ fn entry_bytes() -> usize {
     limit(2 << 20, 8 << 10)
 }
 
-/// Returns the approximate cost of a write in an entry.
+/// Returns a write's approximate cost within an entry.
 pub(super) fn size((key, effect): &(Bytes, Effect)) -> usize {
     ROW_BYTES + key.len() + if let Effect::Put(value, _) = effect { value.len() } else { 0 }
 }

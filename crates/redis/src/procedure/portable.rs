@@ -1,8 +1,8 @@
 //! Runs procedures optimistically through the ordinary store API: before cluster format 7, and on stores without a
 //! replica in this process.
 //!
-//! A procedure reads a pinned revision, commits on condition that nothing it has read has changed, and otherwise runs
-//! again after a pause.
+//! A procedure reads a pinned revision, commits on condition that nothing it has read has changed, and otherwise
+//! retries with backoff.
 
 use std::{
     cell::LazyCell,
@@ -42,19 +42,19 @@ use crate::{
     error, pubsub,
 };
 
-/// Maximum time for the attempts at a procedure.
+/// Total time allowed for all attempts at a procedure.
 const TIME_MAX: Duration = Duration::from_secs(10);
-/// First and longest pause between attempts.
+/// Initial and maximum backoff between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
 
-/// What this node knows about the format of a store whose replica it cannot see.
+/// The known format of a store that has no replica in this process.
 #[derive(Default)]
 pub(super) struct Portable {
     is_probed: OnceCell<()>,
     rejects_first_layout: AtomicBool,
 }
 
-/// Finds out whether the store rejects the first layout, with a transaction that changes nothing.
+/// Probes whether the store rejects the first layout, with a no-op transaction.
 async fn probe(caller: &Caller) -> Result<()> {
     let list = keys::first_layout_prefix(Kind::List, b"").into();
     let then = vec![Step::Trim { list, first: 0, last: -1, values: false }];

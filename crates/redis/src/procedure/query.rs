@@ -1,8 +1,8 @@
-//! Runs procedures that only read, on this node's replica.
+//! Runs read-only procedures on this node's replica.
 //!
-//! Most are small, and run on the connection's thread while entries continue to be applied. Such a run counts only if
+//! Most are small, and run on the connection's thread while entries continue to be applied. Such a run is valid only if
 //! the keys that it has read are unchanged afterwards, and after a scan only if no entry was applied at all. Otherwise,
-//! it runs on a blocking thread at a pinned revision.
+//! the procedure reruns on a blocking thread at a pinned revision.
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ use crate::{
     data::{Layout, LocalSource, RemoteSource},
 };
 
-/// Maximum [cost](cpu) of a run without a pinned revision, which is about a thousand rows.
+/// Maximum [cost](cpu) without a pinned revision, which is about a thousand rows.
 const BUDGET: usize = cpu::BUDGET / 2;
 
-/// Number of times that a run's reads are compared with a state that keeps changing.
+/// Maximum attempts to validate a run's reads against a state that keeps changing.
 const VALIDATIONS_MAX: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,7 +93,7 @@ async fn offload(
     running.await.map_err(|_| Error::Closed)?
 }
 
-/// Runs a procedure once. Returns its outcome, which is a conflict if it has not seen one state, and its cost.
+/// Runs a procedure once. Returns its outcome and cost. The outcome is a conflict if it did not see a consistent state.
 fn attempt(
     invocation: &Invocation,
     services: &Services,
@@ -105,7 +105,7 @@ fn attempt(
         Mode::Pinned => (usize::MAX, false),
         Mode::Unpinned { budget, is_stale } => (budget, is_stale),
     };
-    // A count on its own is one read, and a stale scan does not promise to show one state.
+    // A count on its own is one read, and a stale scan does not guarantee a consistent view.
     let is_count =
         !invocation.is_transaction && has_command(invocation, |spec| matches!(spec.name, "dbsize" | "memory"));
     let needs_one_state = mode != Mode::Pinned && !is_stale && !is_count;
@@ -132,7 +132,7 @@ fn attempt(
     (outcome.and_then(validate), cost)
 }
 
-/// Fails with a conflict unless there is one moment at which all keys are as they were read.
+/// Fails with a conflict unless all reads were valid at one point in time.
 fn check_reads(state: &dyn StateReader, reads: &[Expected]) -> Result<()> {
     let generation = || (reads.len() > 1).then(|| state.generation());
     for _ in 0..VALIDATIONS_MAX {

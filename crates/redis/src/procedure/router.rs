@@ -1,8 +1,8 @@
 //! Sends each procedure to an executor, beneath the [`OrderedWriter`](coracle_level::store::OrderedWriter) that retries
 //! it.
 //!
-//! A follower forwards its procedures through the log, so that one executor runs them all. Until the leader has
-//! confirmed that it has an executor, each node uses its own, which is just as safe (C33) but causes conflicts.
+//! A follower forwards its procedures through the log, so that one executor runs them all. Until the leader confirms
+//! that it has an executor, each node uses its own, which is just as safe (C33) but causes conflicts.
 
 use std::{
     collections::VecDeque,
@@ -43,34 +43,34 @@ use crate::command::Services;
 
 /// Interval at which forwarded procedures are checked for a leader change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Time after which a forwarded procedure is sent again.
+/// Time after which a forwarded procedure is resent.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(6);
-/// Extra time for each KiB of a forwarded procedure, which crosses a link up to three times, here at 4 Mbit/s.
+/// Extra timeout per KiB forwarded. A procedure crosses a link up to three times, assumed to run at 4 Mbit/s.
 const TIME_PER_KIB: Duration = Duration::from_millis(6);
-/// Minimum time between two probes of the same leader.
+/// Minimum interval between probes to the same leader.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs on its own node.
+/// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs locally.
 const FORWARDED_BYTES_MAX: usize = 4 << 20;
-/// Marks the numbers of signals in a pipeline.
+/// Flag that marks a pipeline call number as a signal.
 const SIGNAL: u64 = 1 << 63;
 
 pub(super) struct Router {
-    /// The store with all rights.
+    /// The store, without permission checks.
     kv: Arc<dyn Kv>,
     replica: Arc<dyn LocalReplica>,
     pub(super) state: Arc<dyn StateReader>,
     services: Arc<Services>,
     waiting: Arc<Waiting>,
     tickets: Arc<Tickets>,
-    /// Started by the first procedure. Its thread ends when this is dropped.
+    /// Started by the first procedure. Its thread exits when this is dropped.
     executor: OnceLock<Option<ExecutorHandle>>,
     /// The last term whose leader has confirmed that it has an executor.
     serving: AtomicU64,
-    /// The term and the time of the last probe.
+    /// The last probe's term and time.
     probed: Mutex<Option<(u64, Instant)>>,
     /// Notified when a procedure is forwarded.
     forwarded: Notify,
-    /// Notified when any node looks for an executor.
+    /// Notified when any node probes for an executor.
     pub(super) was_probed: Notify,
     pub(super) contention: Contention,
 }
@@ -106,7 +106,7 @@ impl Router {
                 tokio::select! {
                     received = notices.recv() => match received {
                         Ok(notices) => notices.iter().for_each(|notice| self.receive(notice)),
-                        // The procedures concerned time out, and are sent again.
+                        // The affected procedures time out and are resent.
                         Err(RecvError::Lagged(_)) => {}
                         Err(RecvError::Closed) => return,
                     },
@@ -155,7 +155,8 @@ impl Router {
         });
     }
 
-    /// Tells the executors that a blocked client has gone, so that they neither take nor keep an element for it.
+    /// Tells the executors that a blocked client has stopped waiting, so that they neither pop nor reserve an element
+    /// for it.
     pub(super) fn leave(&self, waiter: u64) {
         self.forget(waiter);
         // A runtime that shuts down drops its tasks outside its context.
@@ -185,7 +186,7 @@ impl Router {
         !forwarded.is_empty()
     }
 
-    /// Sends a message whose loss is harmless.
+    /// Sends a best-effort message.
     fn send(&self, message: &Message) {
         let (kv, signal) = (self.kv.clone(), WriteRequest::Signal(message::encode(message)));
         tokio::spawn(async move { kv.update(signal, None).await });
@@ -248,7 +249,7 @@ struct RoutedPipeline {
     router: Arc<Router>,
     user: UserId,
     inbox: Arc<Inbox>,
-    /// The tickets that may still be open, each with the number of its call.
+    /// The tickets that may still be open, with their call numbers.
     open: VecDeque<(u64, TicketKey)>,
     /// The signals in flight, with their tickets.
     signals: Vec<(u64, TicketKey)>,

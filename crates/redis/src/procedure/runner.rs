@@ -28,15 +28,15 @@ use crate::{
     data::{Changes, ClockReading, Layered, Layout, LocalSource, RemoteSource},
 };
 
-/// Its methods block the thread.
+/// Runs jobs on the executor thread. Its methods block.
 pub(super) struct Runner {
-    /// The store with all rights.
+    /// The store, without permission checks.
     db: Level,
     replica: Arc<dyn LocalReplica>,
     state: Arc<dyn StateReader>,
     services: Arc<Services>,
     pub(super) runtime: runtime::Handle,
-    /// The last reading of the log's clock, and the moment before it. It serves all jobs that were received by then.
+    /// The last log clock reading, and the time just before it. It is valid for all jobs received by then.
     reading: Cell<Option<(Instant, ClockReading)>>,
 }
 
@@ -64,7 +64,7 @@ impl Runner {
         matches!(job.origin, Origin::Forwarded { term } if term != self.replica.leadership().term)
     }
 
-    /// Waits until a follower has applied everything that has committed, so that the next attempts have a chance.
+    /// Waits until a follower has applied everything that has committed, so that the next attempts can succeed.
     pub(super) fn catch_up(&self) -> Result<()> {
         if self.replica.leadership().is_leader {
             return Ok(());
@@ -118,14 +118,14 @@ impl Runner {
         let promised = |key: &[u8]| turns.promised(key, job.invocation.waiter);
         let read_clock = || self.read_clock(job.received).map(Some);
         let site = Site { promised: &promised, read_clock: &read_clock, ..site };
-        // One command's bug must not end the thread on which all others depend.
+        // A bug in one command must not kill the thread that all others depend on.
         panic::catch_unwind(AssertUnwindSafe(|| job.invocation.execute(site))).unwrap_or_else(|_| {
             let error = Error::Rejected("internal error while executing the command".to_owned());
             Execution { outcome: Err(error), changes: Changes::default(), cost: 0 }
         })
     }
 
-    /// Returns a reading of the log's clock that began after `since`.
+    /// Returns a log clock reading that began after `since`.
     fn read_clock(&self, since: Instant) -> Result<ClockReading> {
         if let Some((_, reading)) = self.reading.get().filter(|(began, _)| *began >= since) {
             return Ok(reading);
@@ -137,7 +137,7 @@ impl Runner {
     }
 }
 
-/// Converts the error of an auxiliary request, which says nothing about the procedure.
+/// Converts an auxiliary request's error, which says nothing about the procedure.
 pub(super) fn as_retryable(error: Error) -> Error {
     if error.is_retryable() || error == Error::Closed { error } else { Error::Unavailable(error.to_string()) }
 }

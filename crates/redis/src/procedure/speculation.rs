@@ -1,12 +1,12 @@
-//! The writes of an executor's entries that its own replica may not have yet.
+//! Writes that the executor has proposed, but that its replica may not have applied yet.
 //!
-//! An entry names only the head of a collection that it has read, so its procedure must see exactly the rows that
+//! An entry's conditions cover only the head of each collection read, so its procedure must see exactly the rows that
 //! belong to that head (C33). Every entry that writes a row also writes the head, with a random stamp. Rows and heads
 //! therefore match as long as entries leave the overlay in only two ways:
 //!
 //! - In order, once this replica has applied them. The leader's answer is not enough, because it can arrive first.
-//! - All at once, when none is in flight. The next procedure then sees the replica alone. If that lags, its head is old
-//!   too, and the entry is rejected.
+//! - All at once, when none is in flight. The next procedure then sees the replica alone. If the replica lags, its head
+//!   is old too, and the entry is rejected.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ use coracle_level::{Revision, internal::simulation::Bug, procedure::Effect};
 use super::outbox;
 use crate::data::Overlay;
 
-/// Maximum number and size of the entries.
+/// Maximum number and total size of speculative entries.
 const ENTRIES_MAX: (usize, usize) = (1024, 8 << 20);
 
 struct Entry {
@@ -30,15 +30,15 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Speculation {
     overlay: Overlay,
-    /// In the order of their numbers.
+    /// Sorted by number.
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// The revision of the last entry that has left the overlay.
+    /// The last retired entry's revision.
     floor: Revision,
 }
 
 impl Speculation {
-    /// Returns the overlay for a replica that has applied this revision, or `None` if the replica has gone back.
+    /// Returns the overlay for a replica that has applied this revision, or `None` if the replica has moved backwards.
     pub(super) fn over(&self, applied: Revision) -> Option<&Overlay> {
         (applied >= self.floor || Bug::RowsRetiredOnAnswer.is_on()).then_some(&self.overlay)
     }
@@ -47,7 +47,7 @@ impl Speculation {
         self.entries.len() >= ENTRIES_MAX.0 || self.bytes >= ENTRIES_MAX.1
     }
 
-    /// Adds all writes of a procedure, including those that go ahead of its entry.
+    /// Adds all a procedure's writes, including those staged ahead of its entry.
     pub(super) fn add(&mut self, number: u64, writes: &[(Bytes, Effect)]) {
         writes.iter().for_each(|(key, effect)| drop(self.overlay.write(key.clone(), effect.clone(), number)));
         let (written, bytes) =
@@ -62,7 +62,7 @@ impl Speculation {
         }
     }
 
-    /// Removes the oldest entries, as far as the replica has applied them.
+    /// Removes the oldest entries that the replica has already applied.
     pub(super) fn retire(&mut self, applied: impl FnOnce() -> Revision) {
         if self.entries.front().is_none_or(|entry| entry.revision.is_none()) {
             return;

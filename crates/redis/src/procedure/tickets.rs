@@ -1,7 +1,7 @@
-//! This node's procedures that wait for their outcome.
+//! Tracks this node's procedures until their outcome arrives.
 //!
-//! A session keeps the number of the attempt that was applied, followed by its reply if that is small. A larger reply
-//! reaches the ticket separately, before the attempt is proposed.
+//! A session stores the applied attempt's number, followed by the reply if it is small. A larger reply reaches the
+//! ticket separately, before the attempt is proposed.
 
 use std::{
     collections::HashMap,
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::message::TicketKey;
 
-/// A pipeline's answers that it has not polled yet.
+/// Answers that a pipeline has not polled yet.
 #[derive(Default)]
 pub(super) struct Inbox {
     answers: Mutex<Vec<(u64, Result<Answer, Error>)>>,
@@ -56,7 +56,7 @@ pub(super) struct Receiver {
 struct Ticket {
     /// `None` between a failure and the retry.
     receiver: Option<Receiver>,
-    /// The large replies of the attempts that may still be applied.
+    /// Large replies from attempts that may still be applied.
     replies: Vec<(u64, Vec<u8>)>,
 }
 
@@ -73,7 +73,7 @@ impl Tickets {
         self.0.lock().remove(&key);
     }
 
-    /// Appends to the reply of an attempt.
+    /// Appends a chunk to an attempt's reply.
     pub(super) fn hold(&self, key: TicketKey, attempt: u64, part: Bytes) {
         let mut tickets = self.0.lock();
         let Some(Ticket { replies, .. }) = tickets.get_mut(&key) else { return };
@@ -83,7 +83,7 @@ impl Tickets {
         }
     }
 
-    /// Drops the reply of an attempt that was certainly not applied.
+    /// Drops the reply from an attempt that was certainly not applied.
     pub(super) fn release(&self, key: TicketKey, attempt: u64) {
         if let Some(ticket) = self.0.lock().get_mut(&key) {
             ticket.replies.retain(|(held, _)| *held != attempt);
@@ -119,7 +119,7 @@ impl Tickets {
         }
     }
 
-    /// Returns the calls that wait for the leader, with the term and the time at which they were sent.
+    /// Returns the calls that wait for the leader, each with the term in which it was sent and its deadline.
     pub(super) fn forwarded(&self) -> Vec<(TicketKey, (u64, Instant))> {
         self.0.lock().iter().filter_map(|(key, ticket)| Some((*key, ticket.receiver.as_ref()?.forwarded?))).collect()
     }

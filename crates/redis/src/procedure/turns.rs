@@ -1,7 +1,7 @@
 //! The order in which an executor serves blocked clients.
 //!
 //! The executor never pops on a client's behalf, because that client may be gone. Instead, it promises new elements to
-//! the clients that have waited longest, and keeps them for a moment until those clients ask again.
+//! the clients that have waited longest, and reserves them briefly until those clients retry.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -14,20 +14,20 @@ use coracle_level::procedure::Effect;
 use super::waiting::{Waiting, Wake};
 use crate::data::{Block, Head, Kind};
 
-/// Time for which an element is kept for a client.
+/// Time for which an element stays reserved for a client.
 pub(super) const PROMISE_TIME: Duration = Duration::from_millis(250);
-/// Time after which a client loses its place. It is still served, but after those who have one.
+/// Time after which a client loses its place. It is still served, but only after the queued clients.
 const PLACE_TIME: Duration = Duration::from_secs(3600);
-/// Maximum number of clients with a place.
+/// Maximum number of queued clients.
 const CLIENTS_MAX: usize = 100_000;
-/// Interval at which the places of departed clients are removed.
+/// Interval at which departed clients are removed from the queues.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Client {
     keys: Vec<Bytes>,
     kind: Kind,
     is_local: bool,
-    /// The end of the client's wait.
+    /// The client's wait deadline.
     until: Instant,
 }
 
@@ -49,7 +49,7 @@ impl Turns {
         Turns { clients: HashMap::new(), queues: HashMap::new(), pruned: Instant::now() }
     }
 
-    /// Returns how many of a key's elements are promised to the clients ahead of `client`.
+    /// Returns how many elements under a key are promised to the clients ahead of `client`.
     pub(super) fn promised(&self, key: &[u8], client: Option<u64>) -> u64 {
         let Some(queue) = self.queues.get(key) else { return 0 };
         let (now, ahead) = (Instant::now(), queue.iter().take_while(|place| Some(place.client) != client));
@@ -67,7 +67,7 @@ impl Turns {
         if self.queues.is_empty() { None } else { writes.iter().find(is_broken).map(|(key, _)| key.clone()) }
     }
 
-    /// Queues a client that has found nothing. It keeps the place that it already has.
+    /// Queues a client that has found nothing. An already queued client keeps its place.
     pub(super) fn wait(&mut self, client: u64, is_local: bool, block: &Block, waiting: &Waiting) {
         let now = Instant::now();
         if now >= self.pruned + PRUNE_INTERVAL {
@@ -102,15 +102,15 @@ impl Turns {
         }
     }
 
-    /// Promises the elements of the written keys. Returns the clients of this node that will ask again at once.
+    /// Promises the written keys' elements to waiting clients. Returns the local clients that will retry immediately.
     pub(super) fn promise(&mut self, writes: &[(Bytes, Effect)], waiting: &Waiting) -> Vec<u64> {
         let (mut woken, mut gone) = (Vec::new(), Vec::new());
         for (key, effect) in if self.queues.is_empty() { &[] } else { writes } {
             let (Effect::Put(value, _), Some(queue)) = (effect, self.queues.get_mut(key)) else { continue };
             let Some(Head { kind, len: mut supply, .. }) = Head::decode(value) else { continue };
             let now = Instant::now();
-            // One lapsed promise probably means that a whole node has gone. Waiting for each of its clients would stall
-            // the executor again and again.
+            // One lapsed promise probably means that a whole node is down. Waiting for each of its clients would stall
+            // the executor repeatedly.
             let is_lapsed = |place: &Place| place.promised_until.is_some_and(|until| now >= until);
             let is_remote = |place: &Place| self.clients.get(&place.client).is_some_and(|client| !client.is_local);
             let has_lost_node = queue.front().is_some_and(|first| is_lapsed(first) && is_remote(first));

@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::data::{Block, Head, Kind};
 
-/// Pause before a client asks again for an element that was promised to another.
+/// Delay before a client retries for an element that was promised to another client.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Pause after a watch has failed.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wake {
     Woken,
-    /// The client's previous attempt is still in flight. It will ask again afterwards.
+    /// The client's previous attempt is still in flight. It will retry afterwards.
     Busy,
     Gone,
 }
@@ -47,7 +47,7 @@ struct State {
 
 struct Client {
     notify: Arc<Notify>,
-    /// What the last attempt has found. `None` during the first one.
+    /// The last attempt's wait condition. `None` during the first attempt.
     block: Option<Block>,
     /// The time at which the client began to sleep. `None` during an attempt.
     asleep_since: Option<Instant>,
@@ -56,7 +56,7 @@ struct Client {
 /// The clients that wait for one key, in order.
 struct Queue {
     clients: VecDeque<u64>,
-    /// Notified when the watch should look at the key, although it may not have changed.
+    /// Notified when the watch should recheck the key, even if it has not changed.
     check: Arc<Notify>,
     watch: AbortHandle,
 }
@@ -115,7 +115,7 @@ impl Waiting {
     }
 }
 
-/// Offers each value of a key to its clients.
+/// Offers each new value to the clients that wait for a key.
 async fn watch(waiting: Weak<Waiting>, db: Level, key: Bytes, check: Arc<Notify>) {
     // The replica in this process is at least as new as its clients' attempts.
     let at = if db.kv().replica().is_some() { ReadAt::Stale } else { ReadAt::Linearizable };
@@ -144,7 +144,7 @@ async fn watch(waiting: Weak<Waiting>, db: Level, key: Bytes, check: Arc<Notify>
     }
 }
 
-/// A blocked client's registration, which ends when it is dropped.
+/// A blocked client's registration, which is removed on drop.
 pub(super) struct Waiter {
     waiting: Arc<Waiting>,
     pub(super) id: u64,
@@ -185,7 +185,7 @@ impl Drop for Waiter {
         for (key, _) in block.into_iter().flat_map(|block| block.keys) {
             let Some(queue) = state.queues.get_mut(&key) else { continue };
             queue.clients.retain(|client| *client != self.id);
-            // The element that this client was woken for may be left.
+            // The element that this client was woken for may still be there.
             queue.check.notify_one();
             if queue.clients.is_empty() {
                 queue.watch.abort();

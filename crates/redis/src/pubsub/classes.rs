@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-/// The letter of each flag, in the order of the bits and of the canonical form.
+/// The letter of each flag, in bit order, which is also the canonical order.
 const LETTERS: &[u8] = b"g$lshzxetdnKEm";
 /// The classes that `A` stands for.
 const ALL: &[u8] = b"g$lshzxetd";
-/// The classes of the events that commands record.
+/// The event classes that commands record.
 const RECORDED: &[u8] = b"g$lshzt";
 
-/// A set of event classes, and of the two kinds of channels, `K` and `E`.
+/// A set of event classes, plus the two channel kinds `K` and `E`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Classes(pub(super) u16);
 
@@ -44,7 +44,8 @@ impl Classes {
         self.has(b'K') || self.has(b'E')
     }
 
-    /// Returns whether commands must record their events. The others, such as `expired`, are evident from the changes.
+    /// Returns whether commands must record their events. Other events, such as `expired`, are derived from the
+    /// changes.
     pub(super) fn needs_recording(self) -> bool {
         self.has_channels() && RECORDED.iter().any(|class| self.has(*class))
     }

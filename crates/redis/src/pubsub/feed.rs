@@ -1,4 +1,4 @@
-//! Watches that feed the subscribers of a node.
+//! Watches that feed a node's subscribers.
 
 use std::{
     sync::{Arc, Weak},
@@ -28,11 +28,11 @@ use crate::{
     },
 };
 
-/// Pause between two checks that the node still follows its cluster.
+/// Interval between checks that the node is still connected to its cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which such a check fails. An ordinary election is over long before.
+/// Timeout for that check. A normal election finishes much sooner.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a read that has failed during a check.
+/// Delay before retrying a failed read during a check.
 const PROBE_RETRY: Duration = Duration::from_millis(100);
 
 /// Kind of changes that a feed watches.
@@ -53,7 +53,7 @@ impl Source {
     }
 }
 
-/// Task that delivers the changes of a watch, and the connections that depend on it.
+/// The task that delivers a watch's changes, and the connections that depend on it.
 #[derive(Default)]
 pub(super) struct Feed {
     task: Option<AbortHandle>,
@@ -96,7 +96,7 @@ impl Hub {
         self.start(source, |feed| drop(feed.connections.insert(connection, sender.clone()))).await
     }
 
-    /// Starts a feed unless it runs, and calls `started` while it does.
+    /// Starts a feed unless it is already running, and calls `started` while it runs.
     async fn start(self: &Arc<Hub>, source: Source, started: impl FnOnce(&mut Feed)) -> Result<(), Error> {
         let mut opened = None;
         loop {
@@ -131,8 +131,8 @@ impl Hub {
         }
     }
 
-    /// Returns whether patterns such as `*` must receive events. They only must once events have been configured,
-    /// because Redis sends none by default.
+    /// Returns whether patterns such as `*` must receive events. That is the case only once events have been
+    /// configured, because Redis sends none by default.
     fn serves_catch_alls(&self) -> bool {
         self.mirror.setting().is_some_and(Classes::has_channels) && !self.state().catch_alls.is_empty()
     }
@@ -156,7 +156,7 @@ impl Hub {
 
     fn spawn(self: &Arc<Hub>, source: Source, watch: Watch, classes: Classes) -> AbortHandle {
         if source == Source::Messages {
-            // Earlier messages do not arrive any more.
+            // Earlier messages will no longer arrive.
             self.delivered.send_replace(watch.revision().0);
         }
         let hub = Arc::downgrade(self);
@@ -182,12 +182,12 @@ impl Hub {
     }
 }
 
-/// Returns the classes that a value of the setting's row selects.
+/// Parses the event classes from the setting's stored value.
 fn classes(setting: Option<&Bytes>) -> Classes {
     setting.and_then(|setting| Classes::parse(setting)).unwrap_or(Classes::DEFAULT)
 }
 
-/// Returns once the node no longer follows its cluster. Its watch would just fall silent.
+/// Returns once the node is cut off from its cluster, where its watch would just go silent.
 async fn until_cut_off(db: &Level) {
     loop {
         sleep(PROBE_INTERVAL).await;
@@ -233,7 +233,7 @@ async fn send_messages(hub: &Hub, changes: Changes) {
     hub.delivered.send_replace(changes.revision.0);
 }
 
-/// Sends an entry's events. The feed follows the setting itself, so that a change applies from its place in the log.
+/// Sends an entry's events. The feed follows the setting itself, so that a change applies from its log position onward.
 async fn send_events(hub: &Hub, changes: &[Change], selected: &mut Classes) {
     if let Some(change) = changes.iter().find(|change| change.key() == rows::SETTING) {
         *selected = classes(if let Change::Put { value, .. } = change { Some(&value.value) } else { None });

@@ -1,4 +1,4 @@
-//! The keyspace events of a log entry.
+//! Derives keyspace events from a log entry.
 //!
 //! Once `notify-keyspace-events` is set, a procedure's entry carries the events that its commands have recorded. For
 //! all other entries, the events are derived from the changes. Those show a command's result but not its name, so any
@@ -41,7 +41,7 @@ fn event(class: u8, name: &'static str, key: &Bytes) -> Notification {
 }
 
 fn derived(changes: &[Change]) -> Vec<Notification> {
-    // The sweeper only removes elements of collections that have ended before.
+    // The sweeper only removes elements from collections that were already deleted.
     if changes.iter().any(|change| matches!(change, Change::Put { key, .. } if key == SWEPT)) {
         return Vec::new();
     }
@@ -87,7 +87,7 @@ fn changed_collections(changes: &[Change]) -> BTreeMap<(Kind, Bytes), bool> {
             }
             .map(|kind| (kind, key, is_written))
         } else if let Some(key) = row.strip_prefix(GUARDS).filter(|_| !is_written) {
-            // The elements of a large new collection went ahead in other entries.
+            // A large new collection's elements were staged in earlier entries.
             let key = row.slice_ref(key);
             heads.get(&key).map(|head| (head.kind, key, true))
         } else {
@@ -105,12 +105,12 @@ fn changed_collections(changes: &[Change]) -> BTreeMap<(Kind, Bytes), bool> {
     collections
 }
 
-/// Returns the type of a collection whose head is gone. The last byte of its version is the type's letter.
+/// Recovers a collection's type after its head is gone. The version's last byte is the type letter.
 fn kind_of_version(version: u64) -> Option<Kind> {
     Kind::FIRST_LAYOUT.into_iter().chain([Kind::Stream]).find(|kind| u64::from(kind.letter()) == version & 0xff)
 }
 
-/// Returns the key and the version of the collection to which an element row belongs.
+/// Returns the key and version of the collection that owns an element row.
 fn versioned_owner(row: &Bytes) -> Option<(Bytes, u64)> {
     let (key, rest) = keys::split_len(row.strip_prefix(ELEMENTS)?)?;
     let (version, suffix) = rest.split_first_chunk()?;
@@ -123,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    /// The version of a hash.
+    /// A version that ends in the hash type letter.
     const VERSION: u64 = 0x100 + b'h' as u64;
 
     fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Change {
@@ -156,7 +156,7 @@ mod tests {
     fn events_are_derived_from_the_first_layout() {
         assert_eq!(names(&[put("a", "1"), deleted("b"), deleted(SWEPT)]), "set a, del b");
         assert_eq!(names(&[Change::Expired { key: "a".into() }]), "expired a");
-        // A new hash removes what an earlier one has left.
+        // A new hash removes an earlier hash's leftover rows.
         let field = |name| first_layout_row(Kind::Hash, name);
         assert_eq!(names(&[put("c", Kind::Hash.marker()), deleted(field("old")), put(field("a"), "1")]), "hset c");
         assert_eq!(names(&[deleted(field("a")), deleted("c")]), "hdel c, del c");

@@ -1,4 +1,4 @@
-//! Subscriptions of one connection, and its queue of messages.
+//! A connection's subscriptions and message queue.
 
 use std::{
     collections::BTreeSet,
@@ -18,17 +18,17 @@ use tokio::{runtime::Handle, sync::mpsc};
 use super::{Hub, Topic, feed::Source};
 use crate::{access::Access, cpu, error, resp::Reply};
 
-/// Maximum size of the messages that wait for a subscriber. A slower one is disconnected.
+/// Maximum queued message bytes per subscriber. A subscriber that falls further behind is disconnected.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of the subscriptions of a connection.
+/// Maximum subscription memory per connection.
 const TOPIC_BYTES_MAX: usize = 96 << 20;
-/// Approximate size of a subscription in memory, besides its name. Most of it is a tree node for the topic's
+/// Approximate memory overhead per subscription, excluding its name. Most of it is a tree node for the topic's
 /// subscribers.
 const TOPIC_BYTES: usize = 700;
 /// [Cost](cpu) of adding or removing a subscription.
 pub(crate) const TOPIC_COST: usize = 10 * cpu::ITEM;
 
-/// Source of a message, which determines who may read it.
+/// A message's source, which determines who may read it.
 #[derive(Clone)]
 pub(super) enum Origin {
     Client,
@@ -79,7 +79,7 @@ impl Sender {
     }
 }
 
-/// Messages for a connection, and its subscriptions. They end when this is dropped.
+/// Messages for a connection, and its subscriptions. Dropping it unsubscribes from everything.
 pub(crate) struct Mailbox {
     connection: u64,
     hub: Arc<Hub>,
@@ -93,7 +93,7 @@ pub(crate) struct Mailbox {
     catch_alls: usize,
     /// Number of topics that name Sentinel's events, and so need no role.
     sentinel_topics: usize,
-    /// The version of the node's subscriber counts that has this connection's last change, until it is written.
+    /// The registry version that includes this connection's last change, until that version is written.
     unregistered: Option<u64>,
     /// Keys that the user must be able to read to keep its subscriptions.
     range: KeyRange,
@@ -101,7 +101,7 @@ pub(crate) struct Mailbox {
     messages: mpsc::UnboundedReceiver<Message>,
 }
 
-/// Returns the approximate size of a subscription in memory.
+/// Returns a subscription's approximate memory use.
 fn bytes(topic: &Topic) -> usize {
     // The hub has its own copy of a pattern.
     let copies = if matches!(topic, Topic::Pattern(_)) { 2 } else { 1 };
@@ -129,7 +129,6 @@ impl Mailbox {
         }
     }
 
-    /// Returns the topics of the connection.
     pub(crate) fn topics(&self) -> &BTreeSet<Topic> {
         &self.topics
     }
@@ -139,12 +138,12 @@ impl Mailbox {
         self.counts
     }
 
-    /// Returns the approximate size of the subscriptions in memory.
+    /// Returns the subscriptions' approximate memory use.
     pub(crate) fn topic_bytes(&self) -> usize {
         self.topic_bytes
     }
 
-    /// Returns the approximate size of the waiting messages.
+    /// Returns the queued messages' approximate size.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.sender.0.bytes.load(Ordering::Acquire)
     }
@@ -204,7 +203,7 @@ impl Mailbox {
     }
 
     /// Waits until other nodes can count the connection's subscriptions. Confirmations are sent only afterwards, so
-    /// those of a pipeline share one write.
+    /// pipelined subscriptions share one write.
     pub(crate) async fn wait_until_counted(&mut self) {
         if let Some(version) = self.unregistered.take() {
             Box::pin(self.hub.wait_for_registry(version)).await;

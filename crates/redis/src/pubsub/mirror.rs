@@ -30,19 +30,19 @@ use crate::cpu;
 
 /// [Cost](cpu) of applying one row of counts.
 pub(super) const ROW_COST: usize = 500 * cpu::ITEM;
-/// First and longest pause before the rows are loaded again.
+/// Initial and maximum backoff before the rows are reloaded.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
 /// Maximum time that `CONFIG SET` waits for its own write to arrive.
 const SETTING_TIMEOUT: Duration = Duration::from_secs(1);
-/// The bits of a setting that has never been written.
+/// Sentinel value for a setting that has never been written.
 const UNSET: u16 = u16::MAX;
 
 pub(super) struct Mirror {
     rows: Mutex<Rows>,
     wakeups: Arc<Wakeups>,
-    /// Number of the wake-ups whose changes have been taken from the watch.
+    /// Number of wake-ups whose changes have been read from the watch.
     handled: AtomicU64,
-    /// The bits of the setting's [`Classes`].
+    /// The setting's [`Classes`] bits.
     setting: AtomicU16,
     /// A revision at which the store had this setting.
     setting_revision: watch::Sender<Revision>,
@@ -52,7 +52,7 @@ pub(super) struct Mirror {
 struct Rows {
     /// `None` until the rows have been loaded, and after the watch has failed.
     watch: Option<Watch>,
-    /// Changed rows of counts that have not been applied. A deleted row has an empty value.
+    /// Changed count rows that have not been applied. A deleted row has an empty value.
     queue: VecDeque<(Bytes, Bytes)>,
     /// The rows whose counts the hub's topics include.
     applied: HashMap<Bytes, Bytes>,
@@ -89,7 +89,7 @@ impl Mirror {
         Some(Classes(self.setting.load(Ordering::Acquire))).filter(|classes| classes.0 != UNSET)
     }
 
-    /// Returns the number of changed rows of counts that have not been applied.
+    /// Returns the number of changed count rows that have not been applied.
     pub(super) fn backlog(&self) -> usize {
         self.poll_watch();
         self.rows.lock().queue.len()
@@ -160,7 +160,7 @@ impl Hub {
         }
     }
 
-    /// Reads all rows, and watches them from the first page's revision on. That repeats changes to later pages, which
+    /// Reads all rows, and watches them from the first page's revision on. That replays changes to later pages, which
     /// is harmless.
     async fn load_mirror(&self) -> Result<(), Error> {
         let KeyRange { mut from, to } = KeyRange::prefix(rows::MIRRORED);
@@ -190,7 +190,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Applies one changed row of counts. Returns `false` if there is none, so that the counts are current.
+    /// Applies one changed count row. Returns `false` if there is none, so that the counts are current.
     pub(super) fn apply_next_row(&self) -> bool {
         self.mirror.poll_watch();
         let mut rows = self.mirror.rows.lock();

@@ -1,10 +1,10 @@
-//! Subscriptions to channels, and to keyspace events.
+//! Pub/sub: channel subscriptions and keyspace events.
 //!
 //! A published message is a write to a key that all nodes watch. Each node then delivers the message to its own
 //! subscribers. A subscriber never misses a message silently: if the node cannot deliver all of them, it closes the
 //! connection.
 //!
-//! Each node also [writes](registry) its subscriber counts to the store, and [mirrors](mirror) those of the others.
+//! Each node also [writes](registry) its subscriber counts to the store, and [mirrors](mirror) the other nodes' counts.
 //! Delivery does not depend on them.
 
 mod classes;
@@ -54,11 +54,11 @@ use crate::{
     resp::Reply,
 };
 
-/// Maximum length of the channel that a message is published to. Every node matches it against all its patterns.
+/// Maximum channel name length when publishing. Every node matches the name against all its patterns.
 pub(crate) const CHANNEL_BYTES_MAX: usize = 8 << 10;
-/// Maximum time for the delivery of the messages that were published before the end of a subscription.
+/// Timeout for delivering the messages that were published before an unsubscribe.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum [cost](cpu) of the work that is done at once while the hub is locked.
+/// Maximum [cost](cpu) per critical section under the hub's lock.
 const LOCKED_COST_MAX: usize = cpu::BUDGET / 2;
 /// Maximum cost of counting the receivers for a direct write. A pipeline's replies are all computed in one poll.
 const DIRECT_COST_MAX: usize = cpu::BUDGET / 32;
@@ -66,21 +66,21 @@ const DIRECT_COST_MAX: usize = cpu::BUDGET / 32;
 const INVALID_CLASS: &str = "ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - Invalid \
                              event class character. Use 'Ag$lshzxeKEtmdn'.";
 
-/// Subscriptions of this node, and the watches behind them.
+/// This node's subscriptions, and the watches behind them.
 pub(crate) struct Hub {
     db: Level,
     scheduler: Arc<Scheduler>,
-    /// Its lock comes before that of `state`.
+    /// Lock order: `mirror` before `state`.
     mirror: Mirror,
     state: Mutex<State>,
     /// Number of messages that this node has written.
     next_message: AtomicU64,
-    /// Revision of the last message that this node has published.
+    /// Revision at which this node last published a message.
     published: AtomicU64,
-    /// Revision up to which the subscribers of this node have all messages.
+    /// Revision up to which all messages have been delivered to local subscribers.
     delivered: watch::Sender<u64>,
     registry_changed: Notify,
-    /// Version of the registry that the store has, or the highest number while writes fail.
+    /// The registry version in the store, or `u64::MAX` while writes fail.
     registered: watch::Sender<u64>,
 }
 
@@ -109,7 +109,7 @@ impl Hub {
         }
     }
 
-    /// Runs the hub's background work until it is dropped.
+    /// Runs the hub's background work until dropped.
     pub(crate) async fn run(self: Arc<Hub>) {
         let following = self.scheduler.clone().run(Box::pin(self.clone().follow()));
         tokio::join!(following, self.scheduler.clone().run(Box::pin(self.clone().register())));
@@ -140,7 +140,7 @@ impl Hub {
         cpu::spend(cpu::ITEM * text.len()).await;
         let classes = Classes::parse(text).ok_or(Reply::error(INVALID_CLASS))?;
         let revision = match db.put(rows::SETTING, classes.letters()).await {
-            // Libraries ask for their events at startup, also as users with few rights.
+            // Client libraries enable their events at startup, even as unprivileged users.
             Err(Error::PermissionDenied(_)) if self.mirror.setting().is_none_or(|set| set.includes(classes)) => {
                 return Ok(());
             }
@@ -151,7 +151,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Returns the writes which say that their entry has no keyspace events.
+    /// Returns the writes that mark their entry as having no keyspace events.
     pub(crate) fn no_events(&self) -> Vec<(Bytes, Effect)> {
         if self.has_events() { rows::event_rows(iter::empty()).collect() } else { Vec::new() }
     }
@@ -188,7 +188,7 @@ impl Hub {
         self.published.fetch_max(revision.0, Ordering::Relaxed);
     }
 
-    /// Waits until the subscribers of this node have all messages that it has published so far.
+    /// Waits until local subscribers have received all messages that this node has published so far.
     pub(crate) async fn flush(&self) {
         if !self.state().messages.is_running() {
             return;
@@ -198,7 +198,7 @@ impl Hub {
         let _ = timeout(DELIVERY_TIMEOUT, delivered.wait_for(|revision| *revision >= published)).await;
     }
 
-    /// Adds or removes a subscription. Returns the version of the registry with this change.
+    /// Adds or removes a subscription. Returns the registry version that includes this change.
     fn set_subscriber(&self, topic: &Topic, connection: u64, sender: &Sender, is_added: bool) -> Result<u64, Reply> {
         let mut state = self.state();
         let count = state.topics.update(topic, |Audience { local, .. }| {
@@ -277,8 +277,8 @@ impl Hub {
         self.count_receivers(channel, DIRECT_COST_MAX, |audience| audience.local.len())
     }
 
-    /// Returns how many subscriptions on other nodes would receive a message. The time for that is limited, so the
-    /// result may be inexact while thousands of subscriptions change.
+    /// Returns how many subscriptions on other nodes would receive a message. The work is bounded, so the result may be
+    /// inexact while thousands of subscriptions change.
     pub(crate) fn remote_receivers(&self, channel: &Topic) -> usize {
         let backlog = self.mirror.backlog();
         if backlog <= registry::PAGES_PER_ENTRY {
@@ -326,7 +326,7 @@ impl Hub {
         }
     }
 
-    /// Returns the number of a topic's subscribers in the cluster.
+    /// Returns a topic's cluster-wide subscriber count.
     pub(crate) fn subscribers(&self, topic: &Topic) -> usize {
         self.state().topics.get(topic).map_or(0, Audience::len)
     }

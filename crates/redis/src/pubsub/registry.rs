@@ -17,17 +17,17 @@ use tokio::time::{sleep, timeout};
 use super::{CHANNEL_BYTES_MAX, Hub, Topic, rows};
 use crate::{cpu, number};
 
-/// Time after which the subscribers of a dead node no longer count.
+/// Time after which a dead node's subscribers no longer count.
 const LEASE_TTL: Duration = Duration::from_secs(6);
 /// Time for which an unused lease is kept, because many clients subscribe only briefly.
 const LINGER: Duration = Duration::from_secs(1);
 /// Pause after a failed write.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum time that a confirmation waits for the write. An ordinary election is over long before.
+/// Maximum time that a confirmation waits for the write. A normal election finishes much sooner.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Size from which a page takes no further topic.
+/// A page of this size accepts no more topics.
 const PAGE_BYTES: usize = 2 << 10;
-/// Size that a topic counts for besides its name, which limits a page to 64 topics.
+/// Size charged per topic in addition to its name, which limits a page to 64 topics.
 const TOPIC_BYTES: usize = 32;
 /// Maximum number of pages in one log entry.
 pub(super) const PAGES_PER_ENTRY: usize = 64;
@@ -66,7 +66,7 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// Sets a topic's number of subscribers, and returns the version that includes the change.
+    /// Sets a topic's subscriber count, and returns the version that includes the change.
     pub(super) fn set(&mut self, topic: &Topic, count: usize) -> u64 {
         // Nobody can publish to such a channel.
         if topic.name().len() > CHANNEL_BYTES_MAX {
@@ -102,7 +102,7 @@ impl Registry {
         usize::try_from(number::integer(key.strip_prefix(&self.prefix[..])?)?).ok()
     }
 
-    /// Schedules another write of a page whose row has disappeared, for example with its lease.
+    /// Schedules a rewrite for a page whose row has disappeared, for example with its lease.
     pub(super) fn repair(&mut self, number: usize) {
         if self.pages.get(number).is_some_and(|page| !page.counts.is_empty()) {
             self.dirty.insert(number);
@@ -177,7 +177,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Waits until the store has a [version](Registry::set) of the counts, unless it does not accept them.
+    /// Waits until a [version](Registry::set) has been written to the store, or the store rejects the write.
     pub(super) async fn wait_for_registry(&self, version: u64) {
         let mut registered = self.registered.subscribe();
         let _ = timeout(WRITE_TIMEOUT, registered.wait_for(|registered| *registered >= version)).await;

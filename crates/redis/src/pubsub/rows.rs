@@ -21,20 +21,20 @@ use crate::data::{
     keys::{self, MESSAGES},
 };
 
-/// Prefix of the rows with a procedure's events. They reveal keys, so they are not among the messages.
+/// Prefix for the rows that hold a procedure's events. They reveal keys, so they are kept apart from messages.
 pub(crate) const EVENTS: &[u8] = b"!redis!e";
-/// Prefix of the rows that every node mirrors.
+/// Prefix for the rows that every node mirrors.
 pub(super) const MIRRORED: &[u8] = b"!redis!u";
 /// Key of `notify-keyspace-events`.
 pub(super) const SETTING: &[u8] = b"!redis!ue";
-/// Prefix of the subscriber counts.
+/// Row prefix for subscriber counts.
 pub(super) const COUNTS: &[u8] = b"!redis!un";
 
 /// Number of keys that messages overwrite in turn.
 const MESSAGE_KEYS: u64 = 1024;
 /// Size above which a procedure's events continue in another row.
 const EVENT_ROW_BYTES: usize = 64 << 10;
-/// Expiry of the additional rows that only a large procedure needs. Watches do not depend on a row's lifetime.
+/// Expiry for the extra rows that only a large procedure needs. Watches do not depend on a row's lifetime.
 const TEMPORARY: Expiry = Expiry::After(Duration::from_secs(1));
 
 /// A keyspace event.
@@ -46,7 +46,7 @@ pub(super) struct Notification {
     pub(super) key: Bytes,
 }
 
-/// Returns the row of an entry's message with this `index`. `first` is the node's count of earlier messages.
+/// Returns the row for message number `index` in an entry. `first` is the node's count of earlier messages.
 pub(super) fn message_row(message: &Message, first: u64, index: u64) -> (Bytes, Bytes, Expiry) {
     let (number, expiry) =
         if index < MESSAGE_KEYS { ((first + index) % MESSAGE_KEYS, Expiry::Never) } else { (index, TEMPORARY) };

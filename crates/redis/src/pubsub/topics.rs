@@ -14,9 +14,9 @@ use crate::{
     resp::Reply,
 };
 
-/// Beginning of all channels with keyspace events.
+/// Prefix shared by all keyspace event channels.
 const EVENTS: &[u8] = b"__key";
-/// Number of channels or patterns that are visited while the hub is locked. The runtime's thread may wait for the lock.
+/// Number of channels or patterns visited per lock acquisition. The runtime's thread may be waiting for the hub's lock.
 const PAGE_LEN: usize = 256;
 
 /// The events that Redis Sentinel publishes, each on the channel of that name. Clients act on them, so only the node
@@ -30,7 +30,7 @@ const SENTINEL_CHANNELS: &str = "\
     +failover-state-wait-promotion +failover-state-reconf-slaves -failover-abort-not-elected \
     -failover-abort-no-good-slave -failover-abort-slave-timeout +slave-reconf-sent +slave-reconf-sent-be \
     -slave-reconf-sent-timeout +slave-reconf-inprog +slave-reconf-done +replica-reconf-done __sentinel__:hello";
-/// Maximum length of a pattern for Sentinel's channels, which every user may subscribe to.
+/// Maximum pattern length for Sentinel channels, which every user may subscribe to.
 const SENTINEL_PATTERN_BYTES_MAX: usize = 64;
 
 fn sentinel_channels() -> &'static BTreeSet<&'static [u8]> {
@@ -43,7 +43,7 @@ pub(crate) fn is_sentinel_channel(name: &[u8]) -> bool {
     sentinel_channels().contains(name)
 }
 
-/// Channel or pattern of a subscription.
+/// A subscription's channel or pattern.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Topic {
     Channel(Bytes),
@@ -97,7 +97,7 @@ impl Topic {
     }
 }
 
-/// Subscribers by the ID of their connection.
+/// Subscribers by connection ID.
 pub(super) type Subscribers = BTreeMap<u64, Sender>;
 
 /// The subscribers of one topic.
@@ -138,7 +138,7 @@ impl Topics {
         [self.channels.len(), self.patterns.len(), self.shard_channels.len()]
     }
 
-    /// Changes a topic's subscribers, and returns the number of local ones.
+    /// Changes a topic's subscribers, and returns the local subscriber count.
     ///
     /// # Errors
     /// The reply for a pattern that is too long.
@@ -190,7 +190,7 @@ impl Topics {
         page(channels, last).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the next few patterns, in order, each with its number of subscribers.
+    /// Returns the next few patterns, in order, each with its subscriber count.
     pub(super) fn patterns_after(&self, last: Option<&Bytes>) -> Vec<(Bytes, Pattern, usize)> {
         let page = page(&self.patterns, last);
         page.map(|(name, (pattern, audience))| (name.clone(), pattern.clone(), audience.len())).collect()

@@ -1,4 +1,4 @@
-//! Decodes requests from the bytes of a connection.
+//! Decodes RESP requests.
 
 use std::{fmt, mem, ops::Range};
 
@@ -6,21 +6,19 @@ use bytes::{Buf, BytesMut};
 
 use super::{Request, words};
 
-/// Maximum length of a request that is a line of text.
+/// Maximum length of an inline command.
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// Maximum length of a number with its end of line.
+/// Maximum length of a number, including its CRLF.
 const NUMBER_BYTES_MAX: usize = 24;
 
-/// Limits of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestLimits {
-    /// Maximum number of words.
     pub(crate) words_max: usize,
-    /// Maximum size of all words with their lengths.
+    /// Maximum total size of all words, including their length headers.
     pub(crate) bytes_max: usize,
 }
 
-/// Bytes that are no request. The connection cannot continue after them.
+/// A protocol error, after which the connection must close.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DecodeError(String);
 
@@ -30,17 +28,17 @@ impl fmt::Display for DecodeError {
     }
 }
 
-/// Decodes the requests of a connection.
+/// An incremental request decoder for one connection.
 ///
-/// The decoder remembers the words of an incomplete request, so that each byte is read only once.
+/// The decoder remembers an incomplete request's words, so that each byte is read only once.
 #[derive(Debug)]
 pub(crate) struct Decoder {
     limits: RequestLimits,
-    /// Number of words that are missing from an incomplete request. Between two requests, it is 0.
+    /// Number of words that the current request still lacks, or 0 between requests.
     missing: usize,
-    /// Positions of the complete words, from the beginning of the request.
+    /// Each complete word's position, relative to the request's start.
     words: Vec<Range<usize>>,
-    /// Length of the complete words with their lengths.
+    /// Bytes parsed so far: the complete words and their length headers.
     len: usize,
 }
 
@@ -49,7 +47,7 @@ impl Decoder {
         Decoder { limits, missing: 0, words: Vec::new(), len: 0 }
     }
 
-    /// Changes the limits of the requests that are not complete.
+    /// Changes the limits, including for a partially decoded request.
     pub(crate) fn set_limits(&mut self, limits: RequestLimits) {
         self.limits = limits;
     }
@@ -57,7 +55,7 @@ impl Decoder {
     /// Removes the next request from the input. Returns `None` if it is incomplete.
     ///
     /// # Errors
-    /// If the input is no request, or exceeds a limit.
+    /// If the input is not a valid request, or exceeds a limit.
     pub(crate) fn decode(&mut self, input: &mut BytesMut) -> Result<Option<Request>, DecodeError> {
         while self.missing == 0 {
             match input.first() {
@@ -76,7 +74,7 @@ impl Decoder {
                     (self.missing, self.len) = (count, len);
                 }
                 Some(_) => match take_line(input)? {
-                    // An empty line is no request.
+                    // An empty line is not a request.
                     Some(words) if words.is_empty() => {}
                     words => return Ok(words),
                 },
@@ -91,7 +89,7 @@ impl Decoder {
         Ok(Some(self.words.drain(..).map(|word| request.slice(word)).collect()))
     }
 
-    /// Looks for the next word of the request. Returns whether it is complete.
+    /// Parses the request's next word. Returns whether it is complete.
     fn find_word(&mut self, input: &[u8]) -> Result<bool, DecodeError> {
         let rest = &input[self.len..];
         match rest.first() {
@@ -123,12 +121,12 @@ fn invalid(reason: String) -> DecodeError {
     DecodeError(reason)
 }
 
-/// Parses a line such as `$3`. Returns the number and the length of the line, or `None` if the line is incomplete.
+/// Parses a line such as `$3`. Returns the number and the line's length, or `None` if the line is incomplete.
 fn number(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, DecodeError> {
     short_number(input).map_or_else(|| any_number(input, error), |found| Ok(Some(found)))
 }
 
-/// Parses a line like [`number`], also with a sign or many digits.
+/// Like [`number`], but also accepts a sign or many digits.
 #[cold]
 fn any_number(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, DecodeError> {
     let Some(end) = input.iter().take(NUMBER_BYTES_MAX).position(|byte| *byte == b'\n') else {
@@ -142,7 +140,7 @@ fn any_number(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, DecodeE
     }
 }
 
-/// Parses a line with one to nine digits, as nearly all are. Returns `None` for any other line.
+/// Fast path for lines with one to nine digits, which covers nearly all. Returns `None` for any other line.
 fn short_number(input: &[u8]) -> Option<(i64, usize)> {
     let mut number = 0;
     for at in 1..=10 {
@@ -155,7 +153,7 @@ fn short_number(input: &[u8]) -> Option<(i64, usize)> {
     None
 }
 
-/// Removes a line of text from the input, and returns its words.
+/// Removes an inline command from the input, and returns its words.
 fn take_line(input: &mut BytesMut) -> Result<Option<Request>, DecodeError> {
     let Some(end) = input.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
         let is_incomplete = input.len() < LINE_BYTES_MAX;

@@ -5,7 +5,6 @@ use super::{Protocol, Reply};
 const END: &[u8] = b"\r\n";
 
 impl Reply {
-    /// Appends the encoded reply.
     pub(crate) fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
         let is_three = protocol == Protocol::Three;
         match self {
@@ -94,8 +93,7 @@ fn put_len(kind: u8, len: usize, out: &mut Vec<u8>) {
     put_number(kind, i64::try_from(len).unwrap_or(i64::MAX), out);
 }
 
-/// Appends a line with a number. Most replies have one, and the formatter of the standard library takes several times
-/// as long.
+/// Appends a line with a number. Most replies contain one, and `std::fmt` is several times slower.
 fn put_number(kind: u8, number: i64, out: &mut Vec<u8>) {
     let mut digits = [0; 20];
     let (mut first, mut rest) = (digits.len(), number.unsigned_abs());

@@ -16,10 +16,10 @@ pub(crate) use self::{
     words::split,
 };
 
-/// The version of Redis that the port reports to clients and scripts.
+/// The Redis version that the port reports to clients and scripts.
 pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
-/// Version of the protocol. A connection begins with version 2, and can change it with HELLO.
+/// The protocol version. A connection starts in RESP2, and can switch with `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Protocol {
     #[default]
@@ -27,45 +27,43 @@ pub(crate) enum Protocol {
     Three,
 }
 
-/// Words of a request. The first is the name of the command.
+/// A request's words, starting with the command name.
 pub(crate) type Request = Vec<Bytes>;
 
-/// Reply to a request.
+/// A reply, independent of the protocol version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// Short text, such as OK.
+    /// A simple string, such as `OK`.
     Status(Cow<'static, str>),
-    /// Error, which begins with a code such as ERR.
+    /// An error, which starts with a code such as `ERR`.
     Error(Cow<'static, str>),
-    /// Error that Redis would not return, for a feature that Coracle lacks or for one of its limits. It undoes a
-    /// script.
+    /// An error that Redis would not return, for an unsupported feature or a Coracle limit. It rolls back a script.
     Refusal(Cow<'static, str>),
     Integer(i64),
     Bulk(Bytes),
-    /// Text for people.
+    /// Human-readable text.
     Text(String),
-    /// Number with decimals, as text. Bulk in version 2.
+    /// A floating-point number, as text. A bulk string in RESP2.
     Double(String),
-    /// 1 or 0 in version 2.
+    /// 1 or 0 in RESP2.
     Boolean(bool),
-    /// Integer of any size, as text. Bulk in version 2.
+    /// An arbitrary-size integer, as text. A bulk string in RESP2.
     BigNumber(String),
-    /// Bytes in a named format, such as `txt`. Bulk in version 2.
+    /// Bytes in a named format, such as `txt`. A bulk string in RESP2.
     Verbatim([u8; 3], Vec<u8>),
-    /// Absent value.
     Null,
-    /// Absent array: the result of an aborted transaction.
+    /// A null array, such as the reply to an aborted transaction.
     NullArray,
     Array(Vec<Reply>),
-    /// Array of pairs in version 2.
+    /// A flat array of alternating keys and values in RESP2.
     Map(Vec<(Reply, Reply)>),
-    /// Array of pairs in version 3, and of all their parts in version 2.
+    /// An array of pairs in RESP3, and a flat array in RESP2.
     Pairs(Vec<(Reply, Reply)>),
-    /// Map in version 3, and array of two-element arrays in version 2.
+    /// A map in RESP3, and an array of two-element arrays in RESP2.
     NestedMap(Vec<(Reply, Reply)>),
-    /// Array in version 2.
+    /// An array in RESP2.
     Set(Vec<Reply>),
-    /// Message that belongs to no request. Array in version 2.
+    /// An out-of-band message. An array in RESP2.
     Push(Vec<Reply>),
     /// A reply that is already encoded in the connection's protocol.
     Encoded(Bytes),
@@ -100,7 +98,7 @@ impl Reply {
         Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect())
     }
 
-    /// Returns a copy of some bytes as a reply.
+    /// Copies bytes into a bulk reply.
     pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Reply {
         Reply::Bulk(Bytes::copy_from_slice(bytes.as_ref()))
     }
@@ -110,17 +108,15 @@ impl Reply {
         value.map_or(Reply::Null, Reply::Bulk)
     }
 
-    /// Returns an array of values.
     pub(crate) fn values(values: impl IntoIterator<Item = Bytes>) -> Reply {
         Reply::Array(values.into_iter().map(Reply::Bulk).collect())
     }
 
-    /// Returns a count as an integer.
     pub(crate) fn count(count: impl TryInto<i64>) -> Reply {
         Reply::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
-    /// Returns the approximate size of the reply in memory.
+    /// Returns the reply's approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
         let content = match self {
             Reply::Bulk(bytes) | Reply::Encoded(bytes) => bytes.len(),

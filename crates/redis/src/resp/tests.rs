@@ -102,7 +102,7 @@ fn replies_have_the_bytes_of_both_versions() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Requests arrive unchanged, wherever the network cuts them.
+    /// Requests decode unchanged, however the network splits them.
     #[test]
     fn requests_in_pieces_are_decoded(
         requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 1..6), 0..5),

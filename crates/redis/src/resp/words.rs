@@ -1,12 +1,12 @@
-//! Splits a request that a person has typed, such as `SET greeting "hello world"`.
+//! Splits an inline command, such as `SET greeting "hello world"`.
 
 use bytes::Bytes;
 
 use super::Request;
 
-/// Returns the words of a line. Returns `None` if a quotation mark is missing, or if text follows one directly.
+/// Splits a line into words. Returns `None` if a quote is unclosed, or if text directly follows a closing quote.
 ///
-/// Double quotation marks permit escapes such as `\n` and `\x00`, and single ones only `\'`.
+/// Double quotes allow escapes such as `\n` and `\x00`. Single quotes allow only `\'`.
 pub(crate) fn split(line: &[u8]) -> Option<Request> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -37,7 +37,7 @@ fn take_word<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     }
 }
 
-/// Appends the text up to the closing quotation mark, and returns the bytes after the mark.
+/// Appends the text up to the closing quote, and returns the bytes after it.
 fn take_quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         let (byte, after) = match rest {
@@ -57,7 +57,6 @@ fn take_quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<
     }
 }
 
-/// Returns the value of a hexadecimal digit.
 fn hex(digit: u8) -> u8 {
     match digit {
         b'0'..=b'9' => digit - b'0',

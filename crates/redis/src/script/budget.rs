@@ -1,4 +1,4 @@
-//! Enforces the limits of a run.
+//! Enforces a script's time, stack and memory limits.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,10 +13,10 @@ use crate::{data::Failure, resp::Reply};
 /// Maximum stack that a run uses. A blocking thread has 2 MiB, and the rest is for the commands that it calls.
 const STACK_BYTES_MAX: usize = 1400 << 10;
 
-/// What remains of the current run's [`Limits`].
+/// The current run's remaining [`Limits`].
 ///
-/// Once a run is aborted, every [check](Budget::check) fails. Luau checks at each call, return and loop iteration, so
-/// catching the error gets a script nowhere.
+/// Once a run is aborted, every [check](Budget::check) fails. Luau checks at each call, return and loop iteration, so a
+/// script cannot escape by catching the error.
 pub(super) struct Budget {
     limits: Cell<Limits>,
     deadline: Cell<Instant>,

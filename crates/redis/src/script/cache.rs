@@ -1,4 +1,4 @@
-//! Scripts that only this node knows, because the command that sent them could not write.
+//! Scripts cached only on this node, because the command that sent them could not write.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Digest;
 
-/// Maximum number and total size of the scripts.
+/// Maximum script count and total size.
 const CAPACITY: (usize, usize) = (500, 32 << 20);
 
 /// The users who may flush a script, besides those who may write all keys.
@@ -22,7 +22,7 @@ pub(crate) enum Owner {
 }
 
 impl Owner {
-    /// Returns the owner of the scripts that a user sends. `None` stands for a user who may write all keys.
+    /// Returns the owner for scripts that a user sends. `None` means a user who may write all keys.
     pub(crate) fn of(user: Option<&User>) -> Owner {
         let role = |role: &UserRole| match role {
             UserRole::Read(prefix) => Digest::of(&[b"r", &prefix[..]].concat()).short(),
@@ -32,7 +32,7 @@ impl Owner {
         user.map_or(Owner::Everyone, |user| Owner::Roles(user.roles.iter().map(role).fold(0, u64::wrapping_add)))
     }
 
-    /// Returns the owner of a script that `sender` has sent again.
+    /// Returns a script's new owner after `sender` has sent it again.
     pub(crate) fn shared_with(self, sender: Owner) -> Owner {
         if self == sender { self } else { Owner::Everyone }
     }
@@ -80,7 +80,7 @@ impl LocalCache {
             (entry.owner, entry.flushes, entry.used) = (entry.owner.shared_with(owner), flushes, entries.clock);
             return;
         }
-        // A slice of the request would keep its whole buffer alive.
+        // A slice would keep the whole request buffer alive.
         let entry = Entry { source: Bytes::copy_from_slice(source), owner, flushes, used: entries.clock };
         entries.scripts.insert(digest, entry);
         entries.bytes += source.len();
@@ -98,7 +98,7 @@ impl LocalCache {
 }
 
 impl Entries {
-    /// Removes the least recently used script of the owner with the most scripts.
+    /// Evicts the least recently used script from the owner with the most scripts.
     fn evict(&mut self) {
         let mut counts: HashMap<Owner, usize> = HashMap::new();
         self.scripts.values().for_each(|entry| *counts.entry(entry.owner).or_default() += 1);

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use fastrand::Rng;
 
-/// One in this many operators gets a check of the budget.
+/// One in this many operators is given a budget check.
 const STEP_INTERVAL: u8 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ enum Token {
     Concat,
     /// An operator that binds more tightly than `..`.
     Tight,
-    /// A comparison or `=`.
+    /// A comparison operator or `=`.
     Loose,
     Function,
     Other,
@@ -50,7 +50,7 @@ enum Edit {
 /// The state within one pair of brackets.
 #[derive(Default)]
 struct Level {
-    /// The start of the expression that is an operand of `..` if one is next to it.
+    /// The start of the current expression, which becomes an operand if `..` is adjacent.
     operand: Option<usize>,
     follows_concat: bool,
     /// Whether the current term is an argument of `__step`.
@@ -76,7 +76,7 @@ struct Rewriter<'a> {
 /// Returns the code to compile.
 ///
 /// # Errors
-/// The line of a token that is not part of Lua.
+/// The line number of a token that is not valid Lua 5.1.
 pub(super) fn translate(source: &[u8], seed: u64) -> Result<Vec<u8>, usize> {
     let mut rewriter = Rewriter {
         source,
@@ -92,7 +92,7 @@ pub(super) fn translate(source: &[u8], seed: u64) -> Result<Vec<u8>, usize> {
     let mut at = 0;
     while let Some(byte) = source.get(at) {
         let (token, end) = rewriter.scan(at);
-        // Luau has `if` expressions, which would hide operands from the checks of the budget.
+        // Luau has `if` expressions, which would hide operands from the budget checks.
         let is_operand = matches!(rewriter.previous.0, Token::Tight | Token::Loose | Token::Concat | Token::Open(_));
         // Luau would stop at a NUL, and read a backtick as the start of a string.
         if matches!(byte, 0 | b'`') || is_operand && &source[at..end] == b"if" {
@@ -261,7 +261,7 @@ fn word(word: &[u8]) -> Token {
     }
 }
 
-/// Returns the length of the number at the start of a text.
+/// Returns the length of the numeric literal that starts `text`.
 fn number(text: &[u8]) -> usize {
     let mut len = span(text, |byte| byte.is_ascii_digit() || byte == b'.');
     if matches!(text[len..], [b'e' | b'E', b'+' | b'-', ..]) {
@@ -270,7 +270,7 @@ fn number(text: &[u8]) -> usize {
     len + span(&text[len..], is_word)
 }
 
-/// Returns the length of a string such as `[==[text]==]`, if a text starts with one.
+/// Returns the length of a long string such as `[==[text]==]`, if `text` starts with one.
 fn long_bracket(text: &[u8]) -> Option<usize> {
     let is_equals = |byte| byte == b'=';
     let level = span(text.strip_prefix(b"[")?, is_equals);

@@ -8,7 +8,7 @@ use crate::{
     resp::{self, Reply},
 };
 
-/// The flags of a script or function. Only `no-writes` has an effect here.
+/// Script and function flags. Only `no-writes` has an effect here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ScriptFlags(u8);
 

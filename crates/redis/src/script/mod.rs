@@ -31,7 +31,7 @@ use crate::{
     resp::Reply,
 };
 
-/// Maximum size of a script or library, which is the store's default limit for values.
+/// Maximum script or library size, which equals the store's default value limit.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
 
 /// A node's settings and state for scripts.
@@ -48,7 +48,7 @@ impl Scripts {
         Scripts { is_enabled, limits, local: LocalCache::default() }
     }
 
-    /// Returns the limits of a procedure's next scripting command, or fails if it must not start.
+    /// Returns the limits for a procedure's next scripting command, or fails if it must not start.
     pub(crate) fn admit(&self, db: &mut Db<'_>) -> Result<Limits> {
         self.check_enabled()?;
         let limits = Limits { elapsed: db.scripts_started.get_or_insert_with(Instant::now).elapsed(), ..self.limits };
@@ -67,7 +67,7 @@ pub(crate) struct Limits {
     pub(crate) timeout: Duration,
     /// The part of `timeout` that earlier scripts in the same procedure have used.
     pub(crate) elapsed: Duration,
-    /// Maximum size of the Lua heap, and of each reply, request or encoding that is built from it.
+    /// Maximum size for the Lua heap, and for each reply, request or encoding that is built from it.
     pub(crate) memory_bytes_max: usize,
 }
 
@@ -97,7 +97,7 @@ impl Digest {
         Digest(out)
     }
 
-    /// Parses 40 hexadecimal digits in any case.
+    /// Parses 40 hexadecimal digits in either case.
     pub(crate) fn parse(text: &[u8]) -> Option<Digest> {
         let mut out = [0; 20];
         hex::decode_to_slice(text, &mut out).ok().map(|()| Digest(out))

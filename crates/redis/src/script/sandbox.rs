@@ -34,7 +34,7 @@ thread_local! {
     static IDLE: Cell<Option<Box<Sandbox>>> = const { Cell::new(None) };
 }
 
-/// The kind of a [`Program`].
+/// Whether a [`Program`] is a script or a library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
     Script,
@@ -67,7 +67,7 @@ pub(crate) struct FunctionInfo {
     pub(crate) flags: ScriptFlags,
 }
 
-/// The input of a run.
+/// The input to a run.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Call<'a> {
     /// The function to call, if the program is a library.
@@ -112,7 +112,7 @@ impl Sandbox {
         static PRELUDE: OnceLock<Vec<u8>> = OnceLock::new();
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(false))?;
-        // Only the prelude gets Luau's fast calls to builtins, which skip the check of the budget.
+        // Only the prelude gets Luau's fast calls to builtins, which skip the budget check.
         lua.globals().set_safeenv(true);
         let state = Rc::new(State::new());
         let bytecode = match PRELUDE.get() {
@@ -264,7 +264,7 @@ impl Sandbox {
     }
 }
 
-/// Compiles code on a thread of its own, whatever the size of the caller's stack.
+/// Compiles code on a dedicated thread, so that the caller's stack size does not matter.
 fn bytecode(code: &[u8], digest: Digest) -> mlua::Result<Vec<u8>> {
     let invalid = |message| Error::SyntaxError { message, incomplete_input: false };
     let code =

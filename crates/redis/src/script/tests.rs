@@ -45,7 +45,7 @@ fn run(source: &str) -> Reply {
     }
 }
 
-/// Checks that code is aborted, even if it tries to catch that and to go on.
+/// Checks that code is aborted, even if it tries to catch the error and continue.
 fn assert_aborted(code: &str, limits: Limits, is_expected: impl Fn(&Failure) -> bool) {
     for catch in ["f()", "pcall(f)", "xpcall(f, function() end)", "coroutine.resume(coroutine.create(f))"] {
         let (source, mut host) = (format!("local function f() {code} end {catch} redis.call('after')"), Counter(0));
@@ -167,7 +167,7 @@ fn run_starts_without_the_state_of_earlier_runs() {
     assert_eq!([run(library), run(library)], [Reply::Integer(1), Reply::Integer(1)]);
 }
 
-/// The checks of the budget land in other places whenever the source changes.
+/// The budget checks move whenever the source changes.
 #[test]
 fn rewriting_keeps_the_meaning_of_code() {
     let code = r#"

@@ -1,4 +1,4 @@
-//! Converts between Lua values and the requests and replies of Redis.
+//! Converts between Lua values and Redis requests and replies.
 
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, LuaString, MultiValue, Result, Table, Value};
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{number, resp::Reply};
 
-/// Maximum nesting of a script's reply. Deeper tables are replaced with an error.
+/// Maximum reply nesting depth. Deeper tables are replaced with an error.
 const DEPTH_MAX: usize = 200;
 
 /// Returns a Lua array of strings.
@@ -17,7 +17,7 @@ pub(super) fn list(lua: &Lua, words: &[Bytes]) -> Result<Table> {
     array(lua, words.iter(), |word| lua.create_string(word))
 }
 
-/// Returns a text that fits into one line of the protocol.
+/// Returns text that fits on one protocol line.
 pub(super) fn line(text: &LuaString) -> String {
     text.to_string_lossy().trim_end_matches(['\r', '\n']).replace(['\r', '\n'], " ")
 }
@@ -117,7 +117,7 @@ pub(super) fn reply(state: &State, value: &Value) -> Result<Reply> {
 
 struct Replier<'a> {
     state: &'a State,
-    /// Size of the reply so far. Tables can share their contents, so the heap's limit does not bound it.
+    /// The reply's size so far. Tables can share their contents, so the heap's limit does not bound it.
     bytes: usize,
 }
 
@@ -137,7 +137,7 @@ impl Replier<'_> {
                 Some(reply) => reply,
                 None => return self.aggregate(table, depth + 1),
             },
-            // Numbers beyond the range of integers convert as they do in C on x86-64.
+            // Numbers outside the integer range convert as they do in C on x86-64.
             value => as_number(value).map_or(Reply::Null, |number| {
                 Reply::Integer(if number.abs() < i64::MAX as f64 { number as i64 } else { i64::MIN })
             }),

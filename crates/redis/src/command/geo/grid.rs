@@ -1,15 +1,15 @@
-//! Geohashes and distances. Clients compare coordinates as text and see the order in which cells are searched, so the
-//! rounding and the choice of cells are those of Redis.
+//! Geohashes and distances. Clients compare coordinates as text and see the order in which cells are searched, so
+//! rounding and cell selection match Redis.
 
 use std::ops::{Range, RangeInclusive};
 
-/// The latitudes of the Web Mercator projection are within this limit.
+/// Maximum absolute latitude in the Web Mercator projection.
 const LATITUDE_MAX: f64 = 85.051_128_78;
 const LONGITUDE_MAX: f64 = 180.0;
 /// Number of bits for each coordinate in a score.
 const DEPTH_MAX: u32 = 26;
 const EARTH_RADIUS_METERS: f64 = 6_372_797.560_856;
-/// Half of the equator in the Mercator projection.
+/// Half the equator's length in the Mercator projection.
 const HALF_EQUATOR_METERS: f64 = 20_037_726.37;
 
 /// A position in degrees.
@@ -24,7 +24,7 @@ impl Point {
         self.longitude.abs() <= LONGITUDE_MAX && self.latitude.abs() <= LATITUDE_MAX
     }
 
-    /// Returns the center of the cell that a score names.
+    /// Returns the center of the cell that a score encodes.
     pub(super) fn from_score(score: f64) -> Point {
         let bits = score as u64;
         let cell = Cell { column: even_bits(bits >> 1), row: even_bits(bits), depth: DEPTH_MAX };
@@ -105,7 +105,7 @@ fn even_bits(bits: u64) -> u32 {
     (0..32).fold(0, |index, bit| index | u32::from(bits >> (2 * bit) & 1 == 1) << bit)
 }
 
-/// The outline of a search, in meters.
+/// A search area, in meters.
 #[derive(Clone, Copy)]
 pub(super) enum Shape {
     Circle { radius: f64 },

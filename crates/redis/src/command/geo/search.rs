@@ -23,7 +23,7 @@ use crate::{
     resp::Reply,
 };
 
-/// Returns the positions of the source and the target in a `GEORADIUS` or `GEORADIUSBYMEMBER` request.
+/// Returns the source and target key positions in a `GEORADIUS` or `GEORADIUSBYMEMBER` request.
 pub(super) fn key_positions(request: &[Bytes]) -> Vec<usize> {
     let (mut at, mut target) = (5, None);
     while at + 1 < request.len() {
@@ -45,7 +45,7 @@ enum Center {
 #[derive(Default)]
 struct Search<'a> {
     center: Option<Center>,
-    /// The shape, and the length of its unit in meters.
+    /// The shape, and its unit in meters.
     shape: Option<(Shape, f64)>,
     is_descending: Option<bool>,
     count: Option<usize>,

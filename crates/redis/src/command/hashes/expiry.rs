@@ -1,4 +1,4 @@
-//! The hash commands with a `FIELDS` argument, most of which set or read the deadlines of fields.
+//! The hash commands with a `FIELDS` argument, most of which set or read field deadlines.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const NO_FIELDS_ARGUMENT: &str = "ERR Mandatory argument FIELDS is missing or no
 const INVALID_COUNT: &str = "ERR Number of fields must be a positive integer";
 const INVALID_COUNT_EX: &str = "ERR invalid number of fields";
 
-/// What a command does to a field's deadline.
+/// A change to a field's deadline.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Change {
     Keep,
@@ -59,7 +59,7 @@ impl Change {
         Change::parse(db, args, unit, option.ends_with("AT")).map(Some)
     }
 
-    /// Applies the change to a field that exists. Returns whether that has had any effect.
+    /// Applies the change to an existing field. Returns whether anything changed.
     fn apply(self, db: &mut Db<'_>, hash: &mut Hash, field: &Bytes) -> Result<bool> {
         match self {
             Change::Keep => Ok(false),
@@ -78,12 +78,12 @@ impl Change {
     }
 }
 
-/// Returns the unit of a command such as `HPTTL`.
+/// Returns the time unit implied by a command name such as `HPTTL`.
 fn named_unit(command: &str) -> Unit {
     if command.starts_with("hp") { Unit::Milliseconds } else { Unit::Seconds }
 }
 
-/// Parses `FIELDS`, their number and the fields. `invalid` is the error for that number.
+/// Parses `FIELDS numfields field...`. `invalid` is the error for a bad `numfields`.
 fn parse_fields<'a>(mut args: Arguments<'a>, invalid: &'static str) -> Result<&'a [Bytes]> {
     if !args.accept("fields") {
         return Err(Reply::error(NO_FIELDS_ARGUMENT).into());
@@ -94,7 +94,7 @@ fn parse_fields<'a>(mut args: Arguments<'a>, invalid: &'static str) -> Result<&'
     Ok(args.rest())
 }
 
-/// Applies a change to those of the fields that exist, and returns an array with a reply for each field.
+/// Applies a change to each field that exists, and returns an array with one reply per requested field.
 ///
 /// `visit` receives a field with its value, and returns the reply and whether it has changed the hash.
 fn change_each(
@@ -160,7 +160,7 @@ pub(super) fn httl(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     })
 }
 
-/// Returns the values of fields, and applies a change to them.
+/// Returns the fields' values, and applies a change to them.
 fn get_and_change(db: &mut Db<'_>, hash: Option<Hash>, fields: &[Bytes], change: Change) -> Outcome {
     change_each(db, hash, fields, (change, Reply::Null), |db, hash, field, value| {
         Ok((kept(db, Some(value))?, change.apply(db, hash, field)?))
@@ -181,7 +181,8 @@ pub(super) fn hgetex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     get_and_change(db, hash, parse_fields(args, INVALID_COUNT_EX)?, change)
 }
 
-/// Parses the options of `HSETEX` and the word `FIELDS`. Returns whether all fields or none must exist, and the change.
+/// Parses the `HSETEX` options up to and including `FIELDS`. Returns the existence condition (all fields or none), and
+/// the change.
 fn parse_hsetex_options(db: &Db<'_>, args: &mut Arguments<'_>) -> Result<(Option<bool>, Change)> {
     let (mut must_exist, mut change) = (None, None);
     let only_one = |options: &str| Reply::error(format!("ERR Only one of {options} arguments can be specified"));

@@ -126,7 +126,7 @@ fn hstrlen(db: &mut Db<'_>, args: Arguments<'_>) -> Outcome {
     Ok(Reply::count(value(db, args)?.map_or(0, |value| value.len())))
 }
 
-/// Returns a value as part of a larger reply.
+/// Wraps a value for use in a larger reply, and accounts for its memory.
 fn kept(db: &mut Db<'_>, value: Option<Bytes>) -> Outcome {
     db.keep(value.as_ref().map_or(0, Bytes::len))?;
     Ok(Reply::value(value))

@@ -1,4 +1,4 @@
-//! Commands that give a value another key. A collection's rows contain its key, so all of them are rewritten.
+//! Commands that copy or move a value to another key. A collection's rows embed its key, so they are all rewritten.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ fn notify(db: &mut Db<'_>, event: &'static str, (database, key): Place<'_>) -> R
     })
 }
 
-/// Replaces a key with the value and expiry of another key, if that exists.
+/// Overwrites a key with the source key's value and expiry, if the source exists.
 fn duplicate(db: &mut Db<'_>, from: Place<'_>, (database, key): Place<'_>) -> Result<()> {
     let source = in_database(db, from.0, |db| Ok(db.object(from.1)?.zip(db.expiry(from.1)?)))?;
     in_database(db, database, |db| match source {

@@ -1,4 +1,4 @@
-//! `EXPIRE`, `TTL` and their relatives.
+//! `EXPIRE`, `TTL` and related commands.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl Deadline {
         millis.checked_add(data::unix_millis()).map(|_| Deadline::After(millis))
     }
 
-    /// Returns the TTL in the terms of [`Db::time_to_live`].
+    /// Returns the TTL in the same form as [`Db::time_to_live`].
     fn ttl(self, db: &Db<'_>) -> Result<i64> {
         Ok(match self {
             Deadline::After(ttl) => ttl,
@@ -48,7 +48,7 @@ impl Deadline {
         })
     }
 
-    /// Sets the expiry of a key that exists, or deletes the key if the deadline is in the past.
+    /// Sets an existing key's expiry, or deletes the key if the deadline is in the past.
     pub(in crate::command) fn apply(self, db: &mut Db<'_>, key: &Bytes) -> Result<()> {
         let Some(expiry) = self.expiry(db)? else { return super::delete(db, key).map(drop) };
         db.notify(b'g', "expire", key);

@@ -1,7 +1,7 @@
 //! `FLUSHDB` and `FLUSHALL`.
 //!
 //! A flush that does not fit into one entry continues in steps, in key order. It stops at the key that was last when it
-//! reached the database, so it ends although other clients keep writing.
+//! reached the database, so it terminates even if other clients keep writing.
 
 use std::ops::{Bound, Range};
 
@@ -24,10 +24,10 @@ pub(super) const RESUME: &str = "coracle.flush";
 
 /// The size of the first step, which is the only one in a transaction or script.
 const FIRST_STEP: Step = Step { keys: 100_000, key_bytes: 16 << 20 };
-/// The size of the later steps, which also fits into an ordinary transaction.
+/// The size of each later step, which also fits into an ordinary transaction.
 const SMALL_STEP: Step = Step { keys: 5_000, key_bytes: 1 << 20 };
 
-/// How much a step may still delete.
+/// A step's remaining deletion budget.
 struct Step {
     keys: usize,
     key_bytes: usize,
@@ -88,7 +88,7 @@ fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: St
     Ok(Reply::OK)
 }
 
-/// Deletes a range in the selected database. If the step ends first, returns the first and last key that remain.
+/// Deletes a range in the selected database. If the step's budget runs out, returns the first and last key that remain.
 fn erase(db: &mut Db<'_>, range: KeyRange, step: &mut Step) -> Result<Option<[Bytes; 2]>> {
     let mut scan = db.keys(range.clone(), false)?;
     while let Some((key, _)) = scan.next(db)? {

@@ -48,12 +48,12 @@ pub(super) const COMMANDS: &[Spec] = &[
         .with_subcommands(object::MEMORY),
 ];
 
-/// Number of keys among which `RANDOMKEY` chooses evenly.
+/// Number of keys among which `RANDOMKEY` chooses uniformly.
 const RANDOM_CHOICES: usize = 32;
 /// Maximum number of times that `RANDOMKEY` narrows its range.
 const RANDOM_STEPS_MAX: usize = 16;
 
-/// Deletes a key with the event `del`. Returns whether it existed.
+/// Deletes a key and emits a `del` event. Returns whether it existed.
 pub(super) fn delete(db: &mut Db<'_>, key: &Bytes) -> Result<bool> {
     let existed = db.delete(key)?;
     if existed {
@@ -119,7 +119,7 @@ fn keys(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     Ok(Reply::Array(keys))
 }
 
-/// Follows random branches of the keys' prefix tree until few keys remain.
+/// Follows random branches through the key trie until few keys remain.
 fn randomkey(db: &mut Db<'_>, _: Arguments<'_>) -> Outcome {
     let (mut range, mut choices) = (KeyRange::all(), Vec::new());
     for _ in 0..RANDOM_STEPS_MAX {

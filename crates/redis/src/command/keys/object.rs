@@ -1,4 +1,4 @@
-//! `OBJECT` and `MEMORY`, which describe values in the terms of Redis's data structures.
+//! `OBJECT` and `MEMORY`, which describe values in terms of Redis's data structures.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::{
     resp::Reply,
 };
 
-/// Approximate size of a row's metadata in the store.
+/// Approximate per-row metadata overhead in the store.
 const ROW_OVERHEAD: u64 = 32;
 
 pub(super) const OBJECT: &[Subcommand] = &[
@@ -98,7 +98,7 @@ fn usage(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         Some(Object::String(value)) => return Ok(Reply::count(row_bytes(value.len()))),
         Some(Object::Collection(collection)) => collection,
     };
-    // A sorted set has each member in the order of names and in the order of scores.
+    // A sorted set stores each member twice: by name and by score.
     let rows = collection.len(db)?.saturating_mul(if collection.kind() == Kind::SortedSet { 2 } else { 1 });
     let (mut scan, mut sampled, mut bytes) = (collection.elements().scan(.., false), 0, 0);
     while (samples == 0 || sampled < samples)

@@ -15,7 +15,7 @@ const LIBRARY: u8 = 0xf5;
 /// The RDB version of Redis 7.0. Later versions store libraries in the same way.
 const VERSION: u16 = 10;
 const CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
-/// The first byte of a 32-bit length, and of a string that is compressed with LZF.
+/// Tag bytes for a 32-bit length and for an LZF-compressed string.
 const LONG: u8 = 0x80;
 const COMPRESSED: u8 = 0xc3;
 

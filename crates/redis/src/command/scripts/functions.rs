@@ -52,8 +52,8 @@ pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_
 pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
     let (all, limits) = (args, services.scripts.admit(db)?);
     let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
-    // A function runs with its caller's rights, so whoever may change it could borrow them.
-    // Its code may contain secrets.
+    // A function runs with its caller's permissions, so anyone who can modify it could escalate privileges. Its code
+    // may contain secrets.
     if matches!(subcommand, "LOAD" | "DELETE" | "FLUSH" | "RESTORE" | "DUMP") {
         check_author(db)?;
     }
@@ -128,7 +128,7 @@ fn restore(db: &mut Db<'_>, payload: &[u8], policy: &[u8], limits: Limits) -> Ou
     if policy == b"flush" {
         flush(db)?;
     }
-    // A function may move to another library, so all old ones go first.
+    // A function may move to another library, so all old libraries are removed first.
     let mut restored = Vec::new();
     for source in &sources {
         // All libraries share one timeout.

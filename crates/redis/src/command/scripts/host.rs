@@ -58,7 +58,7 @@ impl Host for Commands<'_, '_> {
             Err(_) if is_known(request) => Reply::error("ERR Wrong number of args calling Redis command from script"),
             Err(_) => Reply::error("ERR Unknown Redis command called from script"),
         };
-        // A script was not written to expect a refusal, so it must not continue after one.
+        // Scripts do not expect a refusal, so one aborts the script.
         if matches!(reply, Reply::Refusal(_)) { Err(reply.into()) } else { Ok(reply) }
     }
 
@@ -71,7 +71,7 @@ impl Host for Commands<'_, '_> {
         let may_access =
             |at: &usize| self.db.check_access(&keys::stored(self.db.database(), &request[*at]), is_write).is_ok();
         let positions = spec.keys.positions(request).unwrap_or_default();
-        // A write without keys, such as FLUSHDB, affects all of them.
+        // A keyless write, such as `FLUSHDB`, affects all keys.
         let is_global = is_write && positions.is_empty();
         Ok(if is_global { self.db.check_access(b"", true).is_ok() } else { positions.iter().all(may_access) })
     }

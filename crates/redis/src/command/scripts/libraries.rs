@@ -28,7 +28,7 @@ const FUNCTIONS: u8 = b'n';
 const FUNCTIONS_MAX: u64 = 3000;
 /// Maximum size of all libraries, whose dump must fit into a request.
 const BYTES_MAX: u64 = 16 << 20;
-/// Maximum length of a library's or function's name, which is part of a key.
+/// Maximum length of a library or function name, which is embedded in a key.
 const NAME_BYTES_MAX: usize = 1024;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub(super) struct Totals {
 pub(super) struct Library {
     pub(super) name: Bytes,
     pub(super) digest: Digest,
-    /// Size of the source code and of the functions' descriptions.
+    /// Combined size of the source code and function descriptions.
     pub(super) bytes: u64,
     pub(super) functions: Vec<FunctionInfo>,
 }
@@ -68,12 +68,12 @@ pub(super) fn library(db: &mut Db<'_>, name: &[u8]) -> Result<Option<Library>> {
     if can_exist(db, name) { read(db, LIBRARIES, name) } else { Ok(None) }
 }
 
-/// Returns the code of a library whose row, or whose function's row, the procedure has read.
+/// Returns a library's source code. The procedure must have read the row for the library or one of its functions.
 pub(super) fn source(db: &mut Db<'_>, library: &[u8]) -> Result<Bytes> {
     rows(SOURCES).get(db, library)?.ok_or_else(Failure::inconsistent)
 }
 
-/// Returns all libraries in the order of their names.
+/// Returns all libraries, sorted by name.
 pub(super) fn all(db: &mut Db<'_>) -> Result<Vec<Library>> {
     if Totals::read(db)?.libraries == 0 {
         return Ok(Vec::new());

@@ -7,7 +7,7 @@
 //! | `b`, digest | Its source code |
 //! | `q`, queue, position | Its digest |
 //!
-//! A script stays in the node's own cache if its command cannot write, or if the cluster does not have format 7 yet.
+//! A script stays in the node's local cache if its command cannot write, or if the cluster does not have format 7 yet.
 
 use bytes::Bytes;
 use coracle_level::{Error, KeyRange};
@@ -25,7 +25,7 @@ const ENTRIES: u8 = b's';
 const SOURCES: u8 = b'b';
 const QUEUES: u8 = b'q';
 
-/// The order in which scripts are evicted, oldest first. `EVAL` cannot displace the scripts of `SCRIPT LOAD`.
+/// An eviction queue, oldest first. `EVAL` cannot evict scripts added by `SCRIPT LOAD`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Queue {
     Evaluated,
@@ -33,7 +33,7 @@ pub(super) enum Queue {
 }
 
 impl Queue {
-    /// Returns the maximum number and total size of the queue's scripts.
+    /// Returns the queue's maximum script count and total size.
     fn capacity(self) -> (u64, u64) {
         match self {
             Queue::Evaluated => (500, 32 << 20),
@@ -107,7 +107,7 @@ pub(super) fn find(db: &mut Db<'_>, scripts: &Scripts, digest: Digest) -> Result
     Ok(scripts.local.get(digest, flushes).map(Script::Local))
 }
 
-/// Makes a script known. Without a queue, it is not replicated.
+/// Registers a script. Without a queue, it is not replicated.
 pub(super) fn add(
     db: &mut Db<'_>,
     scripts: &Scripts,
@@ -141,7 +141,7 @@ pub(super) fn add(
     rows(TOTALS).put(db, b"", encode(&totals)?)
 }
 
-/// Removes all scripts for a user who may write all keys, and only its own scripts for another writer.
+/// Removes all scripts if the user may write all keys. Any other writer removes only its own scripts.
 pub(super) fn flush(db: &mut Db<'_>, scripts: &Scripts) -> Result<()> {
     db.settings().user.map_or(Ok(()), |user| user.check_writer())?;
     let user = Owner::of(db.settings().user);
@@ -170,8 +170,8 @@ impl Totals {
         rows(QUEUES).delete(db, &entry.place())
     }
 
-    /// Evicts scripts until a new one fits, and counts that. A user cannot displace others' loaded scripts unless it
-    /// may also flush them.
+    /// Evicts scripts until a new one fits, and adds it to the totals. A user cannot evict other users' loaded scripts
+    /// unless it may also flush them.
     fn make_room(&mut self, db: &mut Db<'_>, new: &Entry, sender: Owner) -> Result<()> {
         let (count_max, bytes_max) = new.queue.capacity();
         let mut oldest = rows(QUEUES).scan(KeyRange::prefix([new.queue as u8]), false).expecting(1);

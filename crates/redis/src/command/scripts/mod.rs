@@ -19,9 +19,9 @@ use crate::{
     script::{Call, Digest, Kind, Sandbox},
 };
 
-/// Prefix of the rows of scripts and libraries.
+/// Row prefix for scripts and libraries.
 const PREFIX: &[u8] = b"!redis!f";
-/// Limits the memory that decoding a damaged row reserves.
+/// Caps the allocation when decoding a corrupt row.
 const DECODED_BYTES_MAX: usize = 16 << 20;
 
 pub(super) const COMMANDS: &[Spec] = &[
@@ -78,7 +78,7 @@ fn evalsha(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Out
     })
 }
 
-/// Parses the number of keys, the keys and the arguments. `invalid` is the error if that is not an integer.
+/// Parses `numkeys`, the keys and the arguments. `invalid` is the error for a non-integer `numkeys`.
 fn parse_call<'a>(args: &mut Arguments<'a>, invalid: &'static str) -> Result<Call<'a>> {
     let count = usize::try_from(args.integer_or(invalid)?);
     let count = count.map_err(|_| Reply::error("ERR Number of keys can't be negative"))?;
@@ -122,7 +122,7 @@ fn not_busy() -> Reply {
     Reply::error("NOTBUSY No scripts in execution right now.")
 }
 
-/// Returns the store key of a row in one of the tables under [`PREFIX`].
+/// Returns the store key for a row in a table under [`PREFIX`].
 fn key(table: u8, name: &[u8]) -> Bytes {
     [PREFIX, &[table], name].concat().into()
 }
@@ -140,7 +140,7 @@ fn decode<T: DeserializeOwned>(row: &[u8]) -> Result<T> {
     bincode::serde::decode_from_slice(row, config).map(|(value, _)| value).map_err(|_| damaged())
 }
 
-/// Reads a row on which the procedure then depends.
+/// Reads a row, and adds it to the procedure's read set.
 fn read<T: DeserializeOwned>(db: &mut Db<'_>, table: u8, name: &[u8]) -> Result<Option<T>> {
     db.read_row(&key(table, name))?.as_deref().map(decode).transpose()
 }

@@ -33,7 +33,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("sunionstore", -3, Keys::ALL, store),
 ];
 
-/// Maximum size of the sets of integers that Redis returns in numeric order, on which applications come to rely.
+/// Redis returns integer sets up to this size in numeric order, which applications come to rely on.
 const ORDERED_LEN_MAX: usize = 512;
 
 fn open(db: &mut Db<'_>, key: &Bytes) -> Result<Option<Collection>> {
@@ -176,8 +176,8 @@ fn open_all(db: &mut Db<'_>, keys: &[Bytes]) -> Result<Vec<Option<Collection>>> 
     keys.iter().map(|key| open(db, key)).collect()
 }
 
-/// Passes the members of `set` to `visit` until it returns `false`, in their encoded form. Skips a member unless all
-/// `others` contain it, or with `is_common` false, unless none does.
+/// Passes the encoded members of `set` to `visit` until it returns `false`. If `is_common`, visits only members that
+/// are in all `others`; otherwise only members that are in none.
 fn filter(
     db: &mut Db<'_>,
     set: &Collection,
@@ -217,7 +217,7 @@ fn members(db: &mut Db<'_>, set: &Collection, test: (&[Collection], bool)) -> Re
     Ok(members)
 }
 
-/// Returns the intersection, union or difference of the remaining keys, according to the command's name.
+/// Returns the intersection, union or difference of the remaining keys, depending on the command.
 fn combined(db: &mut Db<'_>, mut args: Arguments<'_>) -> Result<Vec<Bytes>> {
     let sets = open_all(db, args.rest())?;
     if args.command.starts_with("sunion") {

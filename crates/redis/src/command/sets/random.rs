@@ -1,7 +1,7 @@
 //! Random elements of sets and hashes.
 //!
-//! The choice is uniform if the collection is small, or if it takes a good part of the elements. Otherwise, reading all
-//! rows would be too slow, so it takes rows near random names. That favors names in sparse parts of the order.
+//! Sampling is uniform if the collection is small, or if the sample is a large fraction of it. Otherwise a full scan
+//! would be too slow, so rows are picked near random names, which favors sparse regions of the key space.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -15,17 +15,17 @@ use crate::{
     resp::Reply,
 };
 
-/// Number of elements up to which the choice is always uniform.
+/// Collections up to this size are always sampled uniformly.
 const SMALL_LEN: u64 = 512;
-/// The choice is also uniform if it takes at least one in this many elements.
+/// Sampling is also uniform if it takes at least one in this many elements.
 const DENSE_RATIO: u64 = 16;
-/// Number of random names near which a large sample is taken.
+/// Number of random positions from which a large sample is drawn.
 const PLACES: u64 = 64;
-/// Minimum number of rows to choose from at each of them.
+/// Minimum number of candidate rows at each position.
 const WINDOW_LEN: usize = 32;
-/// Maximum number of bytes of a name that are chosen at random.
+/// Maximum number of name bytes that are chosen at random.
 const DEPTH_MAX: usize = 16;
-/// Number of tries to hit a byte that some name has, before the next such byte is taken.
+/// Number of attempts to hit a byte that occurs in some name, before rounding up to the next such byte.
 const TRIES: usize = 4;
 
 /// A row's suffix and value.
@@ -40,7 +40,7 @@ pub(in crate::command) fn parse_count(args: &mut Arguments<'_>) -> Result<i64> {
     Ok(count)
 }
 
-/// Chooses `count` different rows out of `len`, or all of them. A negative count allows repetitions.
+/// Chooses `count` distinct rows out of `len`, or all of them. A negative count allows duplicates.
 pub(in crate::command) fn sample(db: &mut Db<'_>, rows: &Rows, len: u64, count: i64) -> Result<Vec<Row>> {
     let wanted = count.unsigned_abs();
     if len > SMALL_LEN
@@ -85,7 +85,7 @@ pub(in crate::command) fn sample_uniformly(
     Ok(sample)
 }
 
-/// Chooses different rows near random names. Returns `None` if it keeps finding the same ones.
+/// Chooses distinct rows near random names. Returns `None` if it keeps finding the same rows.
 fn sample_sparsely(db: &mut Db<'_>, rows: &Rows, count: u64) -> Result<Option<Vec<Row>>> {
     let (per_place, mut chosen) = (count.div_ceil(PLACES) as usize, BTreeMap::new());
     let window_len = WINDOW_LEN + 4 * per_place;

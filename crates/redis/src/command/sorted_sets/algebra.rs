@@ -94,7 +94,7 @@ impl Aggregate {
     }
 }
 
-/// Gives results such as infinity times zero the score that they have in Redis.
+/// Maps NaN, such as infinity times zero, to 0, as Redis does.
 fn zero_if_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
@@ -151,14 +151,14 @@ impl Operation {
                 _ => return Err(error::syntax().into()),
             }
         }
-        // A union does not get faster, but its sums are then rounded as in Redis.
+        // This does not speed up a union, but makes its sums round as in Redis.
         if operator != Operator::Difference {
             operation.inputs.sort_by_key(|input| input.len);
         }
         Ok(operation)
     }
 
-    /// Returns the resulting score for a member of the first input, if it belongs to the intersection or difference.
+    /// Returns the resulting score for a member from the first input, if it belongs to the intersection or difference.
     fn filter(&self, db: &mut Db<'_>, name: &Bytes, mut total: f64) -> Result<Option<f64>> {
         for input in &self.inputs[1..] {
             match (self.operator, input.score(db, name)?) {

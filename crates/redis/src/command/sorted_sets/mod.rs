@@ -57,7 +57,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("zdiffstore", -4, Keys::OneAndCounted, algebra::combine_and_store),
 ];
 
-/// Approximate size of a member in a result, besides its name.
+/// Approximate memory overhead per member in a result, excluding its name.
 pub(super) const MEMBER_BYTES: usize = 96;
 
 /// The options of `ZADD`.
@@ -74,7 +74,7 @@ pub(super) struct AddOptions {
 }
 
 impl AddOptions {
-    /// Consumes the options at the start of the arguments. `GEOADD` has none that concern scores.
+    /// Consumes the leading options. `GEOADD` has no score-related options.
     pub(super) fn parse(args: &mut Arguments<'_>) -> AddOptions {
         let mut options = AddOptions { incr: args.command == "zincrby", ..AddOptions::default() };
         let known = if args.command == "geoadd" { 3 } else { 6 };
@@ -242,7 +242,8 @@ fn sample(db: &mut Db<'_>, set: &SortedSet, count: u64, may_repeat: bool) -> Res
     Ok(members)
 }
 
-/// Replaces a key with a sorted set of distinct members, or deletes it if there are none. Replies with their number.
+/// Replaces a key with a sorted set of distinct members, or deletes it if there are none. Replies with the member
+/// count.
 pub(super) fn store(db: &mut Db<'_>, key: &Bytes, members: Vec<Member>, event: &'static str) -> Outcome {
     let count = Reply::count(members.len());
     if members.is_empty() {

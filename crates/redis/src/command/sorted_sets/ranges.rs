@@ -16,7 +16,7 @@ use crate::{
     score,
 };
 
-/// Number of removed members from which it pays to check whether the whole set can be dropped instead.
+/// When removing at least this many members, it pays to check whether the whole set can be dropped instead.
 const BULK_LEN: u64 = 256;
 
 /// The property by which a command selects members.
@@ -28,7 +28,7 @@ enum By {
 }
 
 impl By {
-    /// Returns the property in a command's name.
+    /// Returns the property implied by a command name.
     fn of(command: &str) -> By {
         match command {
             "zrangebyscore" | "zrevrangebyscore" | "zremrangebyscore" | "zcount" => By::Score,
@@ -79,7 +79,7 @@ fn ranks(set: &SortedSet, first: i64, last: i64) -> Range<u64> {
     start..end.min(len)
 }
 
-/// The arguments of `ZRANGE` or one of its relatives.
+/// The arguments to `ZRANGE` and its variants.
 struct Query<'a> {
     key: &'a Bytes,
     selection: Selection,
@@ -168,7 +168,7 @@ pub(super) fn zremrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     Ok(Reply::count(removed))
 }
 
-/// Returns the selected members, or `None` if they are all the members of a large set.
+/// Returns the selected members, or `None` if the selection covers an entire large set.
 fn members_unless_all(db: &mut Db<'_>, set: &SortedSet, selection: &Selection) -> Result<Option<Vec<Member>>> {
     match selection {
         Selection::Ranks(first, last) => match ranks(set, *first, *last) {

@@ -27,7 +27,7 @@ pub(super) const SUBCOMMANDS: &[Subcommand] = &[
     ),
 ];
 
-/// Default length of the lists in the full description.
+/// Default length of each list in `XINFO STREAM FULL`.
 const FULL_COUNT: u64 = 10;
 
 type Field = (&'static str, Reply);
@@ -130,7 +130,7 @@ fn full(db: &mut Db<'_>, stream: &Stream, count: u64) -> Outcome {
     ))
 }
 
-/// Lists the first pending entries of a consumer, or of a group together with their consumers.
+/// Lists a consumer's first pending entries, or a group's together with their consumers.
 fn pending(db: &mut Db<'_>, group: &Group, consumer: Option<&Bytes>, count: u64) -> Outcome {
     let (mut scan, mut found) = (group.scan_pending(consumer, Id::MIN..=Id::MAX, false, count), Vec::new());
     while (found.len() as u64) < count

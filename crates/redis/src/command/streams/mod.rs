@@ -53,7 +53,7 @@ struct TrimOptions {
 }
 
 impl TrimOptions {
-    /// Consumes the options, up to the first word that is not one.
+    /// Consumes the options, stopping at the first other word.
     fn parse(args: &mut Arguments<'_>) -> Result<TrimOptions> {
         let mut options = TrimOptions::default();
         loop {
@@ -229,7 +229,7 @@ fn fail<T>(error: &'static str) -> Result<T> {
     Err(Reply::error(error).into())
 }
 
-/// Parses an integer that must not be negative.
+/// Parses a non-negative integer.
 fn unsigned(args: &mut Arguments<'_>, error_if_negative: &'static str) -> Result<u64> {
     u64::try_from(args.integer()?).or_else(|_| fail(error_if_negative))
 }
@@ -239,7 +239,7 @@ fn clamped(count: i64) -> u64 {
     u64::try_from(count).unwrap_or(0)
 }
 
-/// Converts a limit for which 0 stands for none.
+/// Converts a limit where 0 means unlimited.
 fn or_unlimited(limit: u64) -> u64 {
     if limit == 0 { u64::MAX } else { limit }
 }
@@ -262,7 +262,7 @@ fn any_id(word: &[u8], default_sequence: u64) -> Result<Id> {
     }
 }
 
-/// Parses the bounds of a range. An opening parenthesis excludes its ID.
+/// Parses range bounds. A leading `(` makes a bound exclusive.
 fn interval(start: &[u8], end: &[u8]) -> Result<RangeInclusive<Id>> {
     let bound = |word: &[u8], sequence, inwards: fn(Id) -> Option<Id>, error| match word.strip_prefix(b"(") {
         Some(word) => inwards(Id::parse(word, sequence).ok_or_else(invalid_id)?).map_or_else(|| fail(error), Ok),
@@ -284,17 +284,17 @@ fn entries_reply(entries: Vec<Entry>) -> Reply {
     Reply::Array(entries.into_iter().map(entry_reply).collect())
 }
 
-/// Returns the start of a word, for an error.
+/// Truncates a word for an error message.
 fn shown(word: &[u8]) -> String {
     String::from_utf8_lossy(&word[..word.len().min(8 * SHOWN_BYTES)]).into_owned()
 }
 
-/// Returns the error for a stream or group that is absent.
+/// Returns the error for a missing stream or group.
 fn no_key_or_group(key: &[u8], group: &[u8], context: &str) -> Failure {
     Reply::error(format!("NOGROUP No such key '{}' or consumer group '{}'{context}", shown(key), shown(group))).into()
 }
 
-/// Returns the error for a group that a stream does not have.
+/// Returns the error for a missing group.
 fn no_group(key: &[u8], group: &[u8]) -> Failure {
     Reply::error(format!("NOGROUP No such consumer group '{}' for key name '{}'", shown(group), shown(key))).into()
 }

@@ -14,9 +14,9 @@ use crate::{
     resp::Reply,
 };
 
-/// Approximate size of a pending entry in a reply, besides its consumer's name.
+/// Approximate reply size per pending entry, excluding the consumer name.
 pub(super) const PENDING_BYTES: usize = 256;
-/// Number of pending entries that `XAUTOCLAIM` examines for each that it may claim.
+/// Number of pending entries that `XAUTOCLAIM` examines per entry that it may claim.
 const ATTEMPTS_PER_CLAIM: u64 = 10;
 
 fn find(db: &mut Db<'_>, key: &Bytes, name: &Bytes) -> Result<Option<(Stream, Group)>> {
@@ -87,7 +87,7 @@ struct Claim<'a> {
     now: i64,
     min_idle: i64,
     delivered_at: i64,
-    /// The new delivery count, unless it only goes up.
+    /// The new delivery count, or `None` to use the default increment.
     deliveries: Option<u64>,
     just_id: bool,
 }
@@ -97,7 +97,7 @@ enum Claimed {
     Taken(Reply),
     /// The entry was delivered too recently.
     Busy,
-    /// The stream no longer has the entry, so it is no longer pending.
+    /// The entry was deleted from the stream, so it is no longer pending.
     Deleted,
 }
 

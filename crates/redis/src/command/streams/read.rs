@@ -23,10 +23,10 @@ pub(super) const XREADGROUP_AGAIN: &str = "xreadgroup-blocked";
 
 /// Maximum number of entries for a client that has been blocked and gives no count, as in Redis.
 const BLOCKED_COUNT: u64 = 1000;
-/// Approximate size of a deleted entry in a reply.
+/// Approximate reply size per deleted entry.
 const DELETED_BYTES: usize = 128;
 
-/// Returns the positions of the keys in a request.
+/// Returns the key positions in a request.
 pub(super) fn key_positions(request: &[Bytes]) -> Vec<usize> {
     let mut at = 1;
     while let Some(word) = request.get(at) {
@@ -43,7 +43,7 @@ pub(super) fn key_positions(request: &[Bytes]) -> Vec<usize> {
 struct Read<'a> {
     /// The group's and the consumer's names.
     reader: Option<(&'a Bytes, &'a Bytes)>,
-    /// The maximum number of entries from each stream, or 0.
+    /// The maximum number of entries from each stream, or 0 for no limit.
     count: u64,
     /// The timeout, if the command may block.
     block: Option<Option<Duration>>,

@@ -10,10 +10,10 @@ use crate::{
     resp::Reply,
 };
 
-/// Maximum size of the table of lengths, which two strings of 5,700 bytes need.
+/// Maximum size of the length table, enough for two 5,700-byte strings.
 const TABLE_BYTES_MAX: usize = 128 << 20;
 
-/// Bytes of the subsequence that are adjacent in both strings.
+/// A run of subsequence bytes that is contiguous in both strings.
 struct Run {
     starts: [usize; 2],
     len: usize,
@@ -56,7 +56,7 @@ pub(super) fn lcs(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     Ok(Reply::Map(vec![(Reply::copy("matches"), Reply::Array(matches.collect())), (Reply::copy("len"), len)]))
 }
 
-/// Returns the subsequence from its end. Of several that are equally long, it is the one that Redis finds.
+/// Returns the subsequence's runs, last first. Ties are broken as in Redis.
 fn runs(one: &[u8], other: &[u8]) -> Vec<Run> {
     // The cell in row `i` and column `j` is the answer for `one[..i]` and `other[..j]`.
     let width = other.len() + 1;

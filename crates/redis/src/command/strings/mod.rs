@@ -42,10 +42,10 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("incrbyfloat", 3, Keys::ONE, incrbyfloat),
 ];
 
-/// Maximum length of a string in Redis. The store permits less.
+/// Redis's maximum string length. The store's limit is lower.
 const REDIS_BYTES_MAX: usize = 512 << 20;
 
-/// Returns a copy of a string that is padded with zeros to at least `len` bytes, unless no store would accept it.
+/// Returns a copy of `value`, zero-padded to at least `len` bytes. Fails if no store would accept that size.
 pub(super) fn padded(db: &mut Db<'_>, value: &[u8], len: usize) -> Result<Vec<u8>> {
     let len = len.max(value.len());
     if len > REDIS_BYTES_MAX {
@@ -86,7 +86,7 @@ fn strlen(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 fn getrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let (key, first, last) = (args.word()?, args.integer()?, args.integer()?);
     let value = db.string(key)?.unwrap_or_default();
-    // Two positions before the beginning stand for nothing only in this order.
+    // Two positions before the start of the string yield an empty range only in this order.
     let is_reversed = last < first && first < 0;
     Ok(Reply::Bulk(if is_reversed { Bytes::new() } else { value.slice(positions(value.len(), first, last)) }))
 }
@@ -111,7 +111,7 @@ impl Condition<'_> {
     }
 }
 
-/// An option such as `EX`, with its time. If a client repeats the option, the last time counts.
+/// An option such as `EX`, with its time. If a client repeats the option, the last value wins.
 #[derive(Default)]
 struct ExpiryOption<'a> {
     name: String,
@@ -119,7 +119,7 @@ struct ExpiryOption<'a> {
 }
 
 impl<'a> ExpiryOption<'a> {
-    /// Accepts an option with a time, or `plain`, which has none. Different options exclude each other.
+    /// Accepts an option with a time, or `plain`, which has none. Different options are mutually exclusive.
     fn set(&mut self, name: String, plain: &str, args: &mut Arguments<'a>) -> Result<()> {
         let has_time = matches!(&*name, "EX" | "PX" | "EXAT" | "PXAT");
         if !has_time && name != plain || !self.name.is_empty() && self.name != name {
@@ -134,13 +134,13 @@ impl<'a> ExpiryOption<'a> {
     }
 }
 
-/// Parses the time of an option such as `EX`.
+/// Parses the time argument for an option such as `EX`.
 fn positive_deadline(command: &str, option: &str, time: &[u8]) -> Result<Deadline> {
     let time = number::integer(time).ok_or_else(|| Reply::error(error::NOT_AN_INTEGER))?;
     Ok(Deadline::new(option, time).filter(|_| time > 0).ok_or_else(|| error::invalid_expiry(command))?)
 }
 
-/// Replaces a key without reading it. The key has the expiry `otherwise` unless there is a deadline.
+/// Replaces a key without reading it. Without a deadline, its expiry is `otherwise`.
 fn put(db: &mut Db<'_>, key: &Bytes, value: &Bytes, deadline: Option<Deadline>, otherwise: Expiry) -> Result<()> {
     db.notify(b'$', "set", key);
     let Some(deadline) = deadline else { return db.set_string(key, value.clone(), otherwise) };

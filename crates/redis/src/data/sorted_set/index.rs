@@ -1,12 +1,12 @@
 //! A counted B-tree over a sorted set's score rows, which converts between rows and ranks in logarithmic time.
 //!
 //! The leaves are buckets: runs of score rows that the tree only counts. A change thus rewrites at most one node on
-//! each level, and none if a member stays in its bucket. Nodes are removed once they are empty but never merged, which
+//! each level, and none if a member stays in its bucket. Empty nodes are removed, but nodes are never merged, which
 //! keeps the height logarithmic in the number of insertions.
 //!
 //! The root is the index row `n`, and every other node is `n` with a random ID (u64). A node holds its height (u8) and
-//! then its children. Each child has the length (u16) and the bytes of its lower bound, followed by its count (u8) if
-//! it is a bucket, and otherwise by its count (u48) and ID.
+//! then its children. Each child is its length-prefixed (u16) lower bound, followed by its count (u8) if it is a
+//! bucket, and otherwise by its count (u48) and ID.
 
 use std::{mem, ops::Range};
 
@@ -19,7 +19,7 @@ use crate::data::{Collection, Db, Failure, Result, Rows};
 pub(crate) const BUCKET_MAX: u64 = if cfg!(test) { 4 } else { 128 };
 /// Maximum number of children in a node.
 pub(crate) const CHILDREN_MAX: usize = if cfg!(test) { 4 } else { 64 };
-/// Total size of the bounds above which a node is split early. Only names with long common prefixes reach it.
+/// A node is split early once its bounds exceed this total size, which takes names with long common prefixes.
 pub(crate) const BOUND_BYTES_MAX: usize = 8 << 10;
 const HEIGHT_MAX: u8 = 64;
 pub(crate) const ROOT: &[u8] = b"n";
@@ -31,7 +31,7 @@ type Change = (Bytes, i64);
 pub(crate) struct Child {
     /// The inclusive lower bound. It is empty for a first child, which starts where its node does.
     pub(crate) start: Bytes,
-    /// The number of members below.
+    /// The number of members in this subtree.
     pub(crate) count: u64,
     /// The node's ID, or 0 for a bucket.
     pub(crate) id: u64,
@@ -93,7 +93,7 @@ impl Node {
     }
 }
 
-/// The result of a search.
+/// The bucket that a search found.
 struct Bucket {
     rows: Range<Bytes>,
     ranks: Range<u64>,
@@ -189,7 +189,7 @@ impl Index {
         node.filter(|node| node.height == height).ok_or_else(Failure::inconsistent)
     }
 
-    /// Records changes that the score rows already have. Visits each affected node once.
+    /// Updates the index for changes already made to the score rows. Visits each affected node once.
     pub(super) fn update(self, db: &mut Db<'_>, mut changes: Vec<Change>) -> Result<()> {
         changes.sort_unstable();
         let mut root = self.updated(db, &self.root, &Span::ALL.0, &changes)?;

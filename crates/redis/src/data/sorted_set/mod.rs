@@ -18,13 +18,13 @@ use self::index::{BUCKET_MAX, Index};
 use super::{Collection, Db, Failure, Kind, Result, Scan, db::ROW_BYTES};
 
 pub(crate) const KEYS: RankingKeys<'static> = RankingKeys(b"");
-/// The bounds of the rows that are ordered by name.
+/// Bounds for the rows ordered by name.
 pub(crate) const NAMES_START: Bytes = Bytes::from_static(b"m");
 const NAMES_END: Bytes = Bytes::from_static(b"n");
-/// The bounds of the rows that are ordered by score.
+/// Bounds for the rows ordered by score.
 pub(crate) const SCORES_START: Bytes = Bytes::from_static(b"s");
 pub(crate) const SCORES_END: Bytes = Bytes::from_static(b"t");
-/// Number of rows that are cheaper to skip than to pass with the index.
+/// Up to this many rows, skipping is cheaper than an index lookup.
 const SKIP_MAX: u64 = BUCKET_MAX / 2;
 
 /// A name and its score.
@@ -39,7 +39,7 @@ pub(crate) enum NameCut {
     Highest,
 }
 
-/// Consecutive members in the order of their scores or of their names, as a range of element rows.
+/// Consecutive members in score or name order, as a range of element rows.
 #[derive(Clone, Debug)]
 pub(crate) struct Span(Range<Bytes>);
 
@@ -71,7 +71,7 @@ pub(crate) struct SortedSet {
     collection: Collection,
     /// The number of members when the set was opened.
     len: u64,
-    /// The score rows that were added (1) or deleted (-1), which the index learns all at once.
+    /// The score rows that were added (1) or deleted (-1), which are applied to the index in one batch.
     changes: Vec<(Bytes, i64)>,
     /// Whether all members were removed without deleting their rows.
     is_cleared: bool,
@@ -119,8 +119,8 @@ impl SortedSet {
         }
     }
 
-    /// Returns the index and a span's score rows, unless the span has to be scanned. Names are in the order of the
-    /// index only if all scores are equal.
+    /// Returns the index and a span's score rows, unless the span has to be scanned. Name order matches the index only
+    /// if all scores are equal.
     fn indexed(&self, db: &mut Db<'_>, Span(rows): &Span) -> Result<Option<(Index, Range<Bytes>)>> {
         let index = if self.len > BUCKET_MAX { Index::open(db, &self.collection)? } else { None };
         let Some(index) = index else { return Ok(None) };
@@ -150,7 +150,7 @@ impl SortedSet {
             Some((index, rows)) => index.advance(db, rows, reverse, offset)?,
             None => (span.0.clone(), offset),
         };
-        // A generous limit says little about the size of a span.
+        // A generous limit says little about the span's size.
         let expected = offset.saturating_add(expected.min(128)).min(self.len);
         let expected = usize::try_from(expected).unwrap_or(usize::MAX);
         let mut scan = self.collection.elements().scan(rows, reverse).expecting(expected);
@@ -172,7 +172,7 @@ impl SortedSet {
         Ok(members)
     }
 
-    /// Returns the member for each of some ascending ranks, which may repeat.
+    /// Returns the member at each rank. Ranks must be ascending, and may repeat.
     pub(crate) fn select(&self, db: &mut Db<'_>, ranks: &[u64]) -> Result<Vec<Member>> {
         let gap_max = if Index::open(db, &self.collection)?.is_some() { BUCKET_MAX } else { u64::MAX };
         let mut selected = Vec::with_capacity(ranks.len());

@@ -7,7 +7,7 @@
 //! | `p`, group, ID | Delivery time (i64), delivery count (u64), consumer |
 //! | `q`, group, consumer, ID | Empty |
 //!
-//! A name that does not end its row's key starts with its length and a colon. Times are Unix milliseconds.
+//! A name that is not last in its row key is prefixed with its length and a colon. Times are Unix milliseconds.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -19,10 +19,10 @@ use crate::{
     error,
 };
 
-/// Maximum length of a group's or consumer's name. A row's key holds both.
+/// Maximum length of a group or consumer name. A row key holds both.
 const NAME_BYTES_MAX: usize = 16 << 10;
 
-/// The value of a group's row.
+/// The state stored in a group's row.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct State {
     /// The ID after which entries are new to the group.
@@ -74,7 +74,7 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    /// Returns the milliseconds since the last delivery, which another node's clock may have timed.
+    /// Returns the milliseconds since the last delivery, which may have been timestamped by another node's clock.
     pub(crate) fn idle(&self, now: i64) -> i64 {
         now.saturating_sub(self.delivered_at).max(0)
     }
@@ -107,7 +107,7 @@ impl Stream {
         value.map(|value| self.decode_group(name.clone(), value)).transpose()
     }
 
-    /// Returns all groups in the order of their names.
+    /// Returns all groups, sorted by name.
     pub(crate) fn groups(&self, db: &mut Db<'_>) -> Result<Vec<Group>> {
         let rows = under(&self.collection.index(), b"g").scan(.., false).take(db, usize::MAX)?;
         rows.into_iter().map(|(name, value)| self.decode_group(name, value)).collect()
@@ -118,7 +118,7 @@ impl Stream {
         Ok(Group { index: self.collection.index(), name, state, stored: Some(state), changed: BTreeMap::new() })
     }
 
-    /// Starts a group that the stream does not have yet.
+    /// Creates a group, which must not exist yet.
     pub(crate) fn create_group(&mut self, db: &Db<'_>, name: &Bytes) -> Result<Group> {
         let index = self.collection.index_mut(db).ok_or_else(Failure::inconsistent)?;
         let state = State { last_id: Id::MIN, entries_read: None, pending: 0, consumers: 0 };
@@ -169,7 +169,7 @@ impl Group {
             .transpose()
     }
 
-    /// Returns all saved consumers in the order of their names.
+    /// Returns all saved consumers, sorted by name.
     pub(crate) fn consumers(&self, db: &mut Db<'_>) -> Result<Vec<(Bytes, Consumer)>> {
         let rows = self.rows(b'c').scan(.., false).take(db, usize::MAX)?.into_iter();
         rows.map(|(name, value)| Ok((name, Consumer::decode(value).ok_or_else(Failure::inconsistent)?))).collect()
@@ -186,7 +186,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes a consumer that exists, and its pending entries.
+    /// Removes an existing consumer, and its pending entries.
     pub(crate) fn remove_consumer(&mut self, db: &mut Db<'_>, name: &Bytes) -> Result<()> {
         let (by_id, owned) = (self.rows(b'p'), self.owned_rows(name));
         let mut scan = owned.scan(.., false);
@@ -217,7 +217,7 @@ impl Group {
         PendingScan { scan, details: consumer.map(|_| self.rows(b'p')) }
     }
 
-    /// Stores a pending entry, whose consumer must exist. `owner` is the consumer for which it was pending before.
+    /// Stores a pending entry, whose consumer must exist. `owner` is its previous consumer.
     pub(crate) fn assign(&mut self, db: &mut Db<'_>, pending: &Pending, owner: Option<&Bytes>) -> Result<()> {
         if owner != Some(&pending.consumer) {
             if let Some(owner) = owner {
@@ -267,7 +267,7 @@ impl Group {
         (self.state.last_id, self.state.entries_read, self.stored) = (last_id, entries_read, None);
     }
 
-    /// Deletes all of the group's rows, and saves its stream.
+    /// Deletes all the group's rows, and saves its stream.
     pub(crate) fn destroy(self, db: &mut Db<'_>, mut stream: Stream) -> Result<()> {
         for rows in b"cpq".map(|letter| self.rows(letter)) {
             let mut scan = rows.scan(.., false);

@@ -16,7 +16,7 @@ impl Id {
         Id(u128::from(millis) << 64 | u128::from(sequence))
     }
 
-    /// Parses an ID such as `5-1`, or one such as `5` that gets the default sequence number.
+    /// Parses an ID such as `5-1`, or one such as `5` with the default sequence number.
     pub(crate) fn parse(word: &[u8], default_sequence: u64) -> Option<Id> {
         let word = str::from_utf8(word).ok().filter(|word| word.len() < 128)?;
         let number = |text: &str| text.trim_ascii_start().parse().ok();

@@ -1,6 +1,7 @@
 //! Streams: one element row for each entry, and index rows for the [consumer groups](group).
 //!
-//! An entry's suffix is its ID (u128). Its value holds the fields and values in turn, each after its length (u32).
+//! An entry's suffix is its ID (u128). Its value holds alternating fields and values, each prefixed with its length
+//! (u32).
 
 pub(crate) mod group;
 mod id;
@@ -21,7 +22,7 @@ pub(crate) const BATCH_LEN: u64 = 100;
 
 pub(crate) struct Entry {
     pub(crate) id: Id,
-    /// The fields and their values in turn.
+    /// Alternating fields and values.
     pub(crate) words: Vec<Bytes>,
 }
 
@@ -106,7 +107,7 @@ impl Stream {
         Ok(self.collection.elements().get(db, &id.encode())?.is_some())
     }
 
-    /// Returns up to `limit` entries of a range.
+    /// Returns up to `limit` entries from a range.
     pub(crate) fn range(
         &self,
         db: &mut Db<'_>,
@@ -115,7 +116,7 @@ impl Stream {
         limit: u64,
     ) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        // Readers that have caught up ask all the time.
+        // Fast path: readers that have caught up poll constantly.
         if *ids.start() > self.meta.last_id {
             return Ok(entries);
         }
@@ -138,7 +139,7 @@ impl Stream {
         Ok(next(db, &mut self.scan(Id::MIN..=Id::MAX, is_last, 1))?.map_or(Id::MIN, |(id, _)| id))
     }
 
-    /// Adds an entry whose ID is higher than all before.
+    /// Adds an entry whose ID is higher than all earlier IDs.
     pub(crate) fn append(&mut self, db: &mut Db<'_>, id: Id, words: &[Bytes]) -> Result<()> {
         self.collection.elements().put(db, &id.encode(), encode_words(words))?;
         (self.meta.last_id, self.meta.entries_added) = (id, self.meta.entries_added.saturating_add(1));
@@ -161,7 +162,7 @@ impl Stream {
         self.collection.elements().delete(db, &id.encode())
     }
 
-    /// Sets the ID that a new entry must exceed. No entry may have a higher one.
+    /// Sets the ID that a new entry must exceed. No entry may have a higher ID.
     pub(crate) fn set_last_id(&mut self, id: Id) {
         (self.meta.last_id, self.meta.batch_end) = (id, Id::MIN);
     }
@@ -193,7 +194,7 @@ impl Stream {
         }
     }
 
-    /// Makes the blocked clients look at the stream again once it is saved.
+    /// Wakes the blocked clients once the stream is saved.
     pub(crate) fn wake_clients(&mut self) {
         self.meta.wakeups = self.meta.wakeups.wrapping_add(1);
     }
@@ -220,7 +221,7 @@ impl Stream {
     }
 }
 
-/// Returns the next row of a scan whose suffixes are IDs.
+/// Returns the next row from a scan whose suffixes are IDs.
 fn next(db: &mut Db<'_>, scan: &mut Scan) -> Result<Option<(Id, Bytes)>> {
     let Some((mut suffix, value)) = scan.next(db)? else { return Ok(None) };
     Ok(Some((Id::read(&mut suffix).ok_or_else(Failure::inconsistent)?, value)))

@@ -37,8 +37,8 @@ pub(super) fn open(module: Module<'_>) -> Result<Table> {
     Ok(module.table)
 }
 
-/// Returns an argument, rounded and modulo 2^32.
+/// Returns an argument, rounded and reduced modulo 2^32.
 fn bits(args: &Args<'_>, at: usize) -> Result<u32> {
-    // In a sum of this size, the lowest bit of the mantissa has the value 1.
+    // At this magnitude, the mantissa's lowest bit has the value 1.
     Ok((args.number(at)? + (3_u64 << 51) as f64).to_bits() as u32)
 }

@@ -20,17 +20,16 @@ const RESULTS_MAX: usize = 8000;
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// Luau's errors for allocations that are too large.
 const MEMORY_ERRORS: [&str; 2] = ["not enough memory", "resulting string too large"];
-/// Luau's words for an error, and those of Redis.
+/// Luau error messages, and their Redis equivalents.
 const REWORDINGS: [(&str, &str); 2] = [
     (": attempt to modify a readonly table", ": Attempt to modify a readonly table"),
     (": invalid argument #", ": bad argument #"),
 ];
 
-/// The state of the current run.
 pub(super) struct State {
     pub(super) budget: Budget,
     pub(super) uses_resp3: Cell<bool>,
-    /// The 48 bits of the generator behind `math.random`.
+    /// The 48-bit generator state behind `math.random`.
     random: Cell<u64>,
     json: Rc<Cell<json::Settings>>,
 }
@@ -94,7 +93,7 @@ impl<'a> Module<'a> {
     fn add<R: IntoLuaMulti>(&self, name: &'static str, run: impl Fn(&Args<'_>) -> Result<R> + 'static) -> Result<()> {
         let state = self.state.clone();
         let function = self.lua.create_function(move |lua, values| {
-            // Luau does not check before calls from its own library, such as those of `table.foreach`.
+            // Luau does not check before calls from its own library, such as `table.foreach` callbacks.
             state.budget.check()?;
             run(&Args { lua, state: &state, name, values })
         })?;
@@ -169,7 +168,7 @@ fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// Returns the number of a table's entries and its highest key, if all keys are positive integers.
+/// Returns a table's entry count and highest key, if all keys are positive integers.
 fn array_shape(table: &Table) -> Result<Option<(usize, usize)>> {
     let (mut count, mut max) = (0, 0);
     for entry in table.pairs::<Value, Value>() {
@@ -198,8 +197,7 @@ pub(super) fn is_out_of_memory(error: &Error) -> bool {
     matches!(cause(error), Error::MemoryError(_))
 }
 
-/// Returns an error as Redis would raise it, and the line of the script in which it arose. Aborts the run if memory is
-/// exhausted.
+/// Returns an error as Redis would raise it, and the script line that caused it. Aborts the run if memory is exhausted.
 fn explain(args: &Args<'_>) -> Result<(Value, Option<usize>)> {
     let place = |frame: &mlua::debug::Debug<'_>| {
         let chunk = frame.source().short_src.filter(|chunk| chunk.starts_with("user_"))?;
@@ -236,7 +234,7 @@ fn log(args: &Args<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Implements `math.random` on the generator of POSIX's `lrand48`, so that a seed gives the same numbers as in Redis.
+/// Implements `math.random` with POSIX's `lrand48` generator, so that a seed gives the same numbers as in Redis.
 fn random(args: &Args<'_>) -> Result<f64> {
     let bits = args.state.random.get().wrapping_mul(0x5_deec_e66d).wrapping_add(11) % (1 << 48);
     args.state.random.set(bits);

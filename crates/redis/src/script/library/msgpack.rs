@@ -5,7 +5,7 @@ use rmp::{Marker, encode};
 
 use super::{Args, Module, RESULTS_MAX, array_shape, as_number};
 
-/// Depth at which tables are packed as `nil`, which also ends cycles.
+/// Depth at which tables are packed as `nil`, which also breaks cycles.
 const DEPTH_MAX: usize = 16;
 
 pub(super) fn open(module: Module<'_>) -> Result<Table> {
@@ -52,8 +52,8 @@ fn pack(args: &Args<'_>, value: &Value, depth: usize, out: &mut Vec<u8>) -> Resu
     Ok(())
 }
 
-/// Returns up to `limit` values after the offset of the next one, which is -1 at the end. Without a limit and an
-/// offset, returns all values and no offset.
+/// Returns the next value's offset, or -1 at the end, followed by up to `limit` values. Without a limit and an offset,
+/// returns all values and no offset.
 fn unpack(args: &Args<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
     let input = args.string(0)?.as_bytes();
     if offset < 0 || limit < 0 {
@@ -121,7 +121,7 @@ impl<'a> Reader<'a> {
             Marker::I64 => operand as i64 as f64,
             Marker::F32 => f32::from_bits(operand as u32).into(),
             Marker::F64 => f64::from_bits(operand),
-            // Redis knows neither binary strings nor extensions.
+            // Redis supports neither the binary nor the extension types.
             _ => return Err(Error::runtime("Bad data format in input.")),
         }))
     }

@@ -31,9 +31,9 @@ enum Kind {
     Unsigned,
     Float,
     Padding,
-    /// A string of the field's size, or of any size if that is 0.
+    /// A fixed-size string, or a variable-size one if the size is 0.
     Characters,
-    /// A string that ends with a NUL.
+    /// A NUL-terminated string.
     Terminated,
 }
 
@@ -44,7 +44,7 @@ struct Field {
     size: usize,
 }
 
-/// The part of a format string that has not been read yet.
+/// The unread part of a format string.
 struct Format<'a> {
     args: &'a Args<'a>,
     rest: &'a [u8],

@@ -63,7 +63,7 @@ struct Parser<'a> {
     settings: &'a Settings,
     text: &'a [u8],
     at: usize,
-    /// The position of the last token, or of the error in it.
+    /// The last token's position, or that of an error within it.
     start: usize,
 }
 
@@ -165,7 +165,7 @@ impl Parser<'_> {
     }
 }
 
-/// Returns the character of a `\u` escape or of a surrogate pair, and the length of its text.
+/// Decodes a `\u` escape or a surrogate pair. Returns the character and the number of bytes consumed.
 fn unicode(text: &[u8]) -> Option<(char, usize)> {
     let unit = |at: usize| {
         let mut bytes = [0; 2];
@@ -176,7 +176,7 @@ fn unicode(text: &[u8]) -> Option<(char, usize)> {
     Some((character, 6 * character.len_utf16()))
 }
 
-/// Parses the start of a text like C's `strtod`. Returns the number, its length, and whether JSON allows its form.
+/// Parses a numeric prefix like C's `strtod`. Returns the number, its length, and whether JSON allows its form.
 fn number(text: &[u8]) -> Option<(f64, usize, bool)> {
     let digits =
         |at: usize, radix| at + text[at..].iter().take_while(|byte| char::from(**byte).is_digit(radix)).count();

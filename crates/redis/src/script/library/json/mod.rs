@@ -110,7 +110,7 @@ fn count(args: &Args<'_>, at: usize, range: RangeInclusive<usize>, option: &mut 
     Ok(*option)
 }
 
-/// Like [`count`], for an option that is on or off.
+/// Like [`count`], for a boolean option.
 fn switch(args: &Args<'_>, option: &mut bool) -> Result<bool> {
     match args.get(0) {
         Value::Nil => {}
