@@ -30,7 +30,6 @@ use crate::{
 /// those without a reply. Kubernetes kills a pod after 30 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The settings of the Redis port.
 #[derive(Clone, Default)]
 pub(crate) struct RedisSettings {
     pub(crate) advertised: Option<(String, u16)>,
@@ -38,14 +37,14 @@ pub(crate) struct RedisSettings {
     pub(crate) disables_scripting: bool,
 }
 
-/// Port for Redis clients. It rejects them until the node is ready.
+/// The Redis port. It rejects clients until the node is ready.
 pub(crate) struct RedisPort {
     node: oneshot::Sender<(Arc<LocalNode>, AccessControl)>,
     task: ServingTask,
 }
 
 impl RedisPort {
-    /// Accepts connections from now on.
+    /// Starts accepting connections.
     pub(crate) fn open(
         listener: TcpListener,
         security: &PortSecurity,
@@ -57,9 +56,9 @@ impl RedisPort {
         RedisPort { node, task: task.drain_timeout(DRAIN_TIMEOUT) }
     }
 
-    /// Serves the data of a node from now on.
+    /// Starts serving a node's data.
     pub(crate) fn start(self, node: &Arc<LocalNode>, access: &AccessControl) -> ServingTask {
-        // An error means that the task has ended.
+        // An error means that the task has exited.
         let _ = self.node.send((node.clone(), access.clone()));
         self.task
     }
@@ -107,13 +106,13 @@ async fn serve(
     server.serve(listener, stop).await;
 }
 
-/// Runs the commands of other nodes' Redis clients on a node without a Redis port.
+/// Executes commands for other nodes' Redis clients on a node without a Redis port.
 pub(crate) fn serve_peers(node: &Node, settings: &RedisSettings) -> impl Future<Output = ()> + use<> {
     let (server, node) = (Server::new(node.kv()).scripting(!settings.disables_scripting), node.clone());
     server.options(Options { status: Arc::new(move || status(&node)), ..Options::default() }).serve_peers()
 }
 
-/// Returns the address to give to clients. A port on all interfaces uses the host of the node's other addresses.
+/// Returns the address to give to clients. A port on all interfaces uses the host from the node's other addresses.
 fn default_address(node: &Node, bound: SocketAddr) -> (String, u16) {
     let own = node.status().members.into_iter().find(|member| member.is_self).filter(|_| bound.ip().is_unspecified());
     let hosts = own.iter().flat_map(|own| {
@@ -169,7 +168,7 @@ impl Topology for Members {
     }
 }
 
-/// Secures the connections of Redis clients, and lets the clients log in like all others.
+/// Applies TLS to Redis connections, and authenticates their clients like all others.
 struct Gate {
     security: PortSecurity,
     access: AccessControl,
@@ -189,7 +188,7 @@ impl coracle_redis::Gate for Gate {
     }
 }
 
-/// Login of the client of a connection.
+/// Authenticates one connection's client.
 struct Login {
     access: AccessControl,
     peer: Peer,

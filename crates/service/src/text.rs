@@ -1,8 +1,8 @@
-//! Notation of bytes as text.
+//! A text notation for arbitrary bytes.
 //!
 //! Keys and values are bytes. All commands print them in one notation: text is unchanged, and `\xNN` is the byte with
-//! that hexadecimal number. A backslash that would begin such an escape by chance is printed as `\x5c`, so that
-//! different bytes never have the same notation.
+//! that hexadecimal number. A backslash that happens to start such an escape is printed as `\x5c`, so that different
+//! bytes never have the same notation.
 
 use std::fmt::{Display, Write};
 
@@ -14,8 +14,7 @@ use icu_properties::{
 
 const ESCAPE_LEN: usize = r"\xNN".len();
 
-/// Returns the notation of these bytes in a single line. It escapes line ends, tabs, other hidden
-/// characters, and all bytes that are not UTF-8.
+/// Formats bytes on a single line. Escapes newlines, tabs, other hidden characters, and all invalid UTF-8.
 pub fn line(bytes: &[u8]) -> String {
     escaped(bytes, is_hidden)
 }
@@ -37,14 +36,14 @@ fn is_hidden(character: char) -> bool {
             && !CodePointSetData::new::<VariationSelector>().contains(character))
 }
 
-/// Makes finished output safe for a terminal: hidden characters other than line ends and tabs become `\uXXXX`.
+/// Makes finished output safe for a terminal: hidden characters other than newlines and tabs become `\uXXXX`.
 ///
 /// That is JSON's own escape, so serialized JSON still parses to the same value.
 pub fn printable(text: impl Display) -> String {
     unicode_escaped(text.to_string(), |character| !matches!(character, '\n' | '\t') && is_hidden(character))
 }
 
-/// Like [`printable`], but also escapes line ends and tabs, so that a field cannot forge a row or a log line.
+/// Like [`printable`], but also escapes newlines and tabs, so that a field cannot forge a row or a log line.
 pub fn printable_field(text: impl Display) -> String {
     unicode_escaped(text.to_string(), is_hidden)
 }
@@ -67,8 +66,7 @@ fn unicode_escaped(text: String, must_escape: impl Fn(char) -> bool) -> String {
     escaped
 }
 
-/// Returns the notation of these bytes for JSON. It escapes only bytes that are not UTF-8, since JSON has its own
-/// escapes for control characters.
+/// Formats bytes for JSON. Escapes only invalid UTF-8, since JSON has its own escapes for control characters.
 pub fn json(bytes: &[u8]) -> String {
     escaped(bytes, |_| false)
 }
@@ -97,8 +95,7 @@ pub fn put_escapes(text: &mut String, bytes: &[u8]) {
     }
 }
 
-/// Returns the bytes that this text stands for. Every text is valid: a backslash that begins no escape stands for
-/// itself.
+/// Parses the notation back into bytes. Any text is valid: a backslash that does not start an escape is literal.
 pub fn bytes(text: &str) -> Bytes {
     let mut rest = text.as_bytes();
     let mut bytes = Vec::with_capacity(rest.len());
@@ -117,7 +114,7 @@ pub fn bytes(text: &str) -> Bytes {
     bytes.into()
 }
 
-/// Returns the byte of the escape at the beginning of `text`, if there is one.
+/// Decodes the escape that starts `text`, if there is one.
 fn escape(text: &[u8]) -> Option<u8> {
     let mut byte = [0];
     hex::decode_to_slice(text.strip_prefix(br"\x")?.get(..2)?, &mut byte).ok()?;
@@ -166,7 +163,7 @@ mod tests {
 
     #[test]
     fn notation_round_trips_for_all_bytes() {
-        // Single random bytes rarely form an escape, so that parts of escapes are generated too.
+        // Single random bytes rarely form an escape, so escape fragments are generated too.
         let piece = prop_oneof![
             any::<u8>().prop_map(|byte| vec![byte]),
             "\\\\|x|\\\\x|5c|f|ff|\\\\xff|ä|\t|\n".prop_map(String::into_bytes)

@@ -1,7 +1,7 @@
 //! Decides when a node's user table can be used to authenticate clients.
 //!
-//! A state that is still being replayed lacks users, and an empty table would admit everyone. Once a table is complete,
-//! it stays so: a rebuild keeps the last one published (C31), and a snapshot replaces it in one step.
+//! A partially replayed state may lack users, and an empty table would admit everyone. Once a table is complete, it
+//! stays so: a rebuild keeps the last one published (C31), and a snapshot replaces it in one step.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Time after the start for which a node looks for a leader before it relies on its own log.
+/// Time after startup for which a node looks for a leader before it relies on its own log.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after the start until which clients wait for the table, unless the node is cut off.
+/// Time after startup for which clients wait for the table, unless the node is cut off.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const WAITING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Longer, because each check may read the end of the log.
@@ -29,13 +29,13 @@ pub(super) const INCOMPLETE: &str =
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Table {
-    /// Incomplete, but expected so soon that clients wait for it.
+    /// Incomplete, but expected soon enough that clients wait for it.
     Awaited,
     Incomplete,
     Complete,
 }
 
-/// Tells whether the node's user table is complete. The default is complete.
+/// Tracks whether the node's user table is complete. The default is complete.
 #[derive(Clone)]
 pub(crate) struct Completeness(watch::Receiver<Table>);
 
@@ -46,7 +46,7 @@ impl Default for Completeness {
 }
 
 impl Completeness {
-    /// Follows a node with a task on `tasks`, until its table is complete.
+    /// Spawns a task on `tasks` that monitors the node until its table is complete.
     pub(crate) fn follow(node: &Node, tasks: &mut JoinSet<()>) -> Completeness {
         if Bug::IncompleteUserTable.is_on() {
             return Completeness::default();
@@ -87,7 +87,7 @@ impl Completeness {
     }
 }
 
-/// Returns once the node's own data shows that its table is complete. Meanwhile, ends the wait of clients in time.
+/// Returns once the node's own data shows that its table is complete. Meanwhile, times out the waiting clients.
 async fn complete_without_quorum(node: &Node, table: &watch::Sender<Table>) {
     let started = Instant::now();
     loop {
@@ -109,7 +109,8 @@ async fn complete_without_quorum(node: &Node, table: &watch::Sender<Table>) {
     }
 }
 
-/// Returns whether the node has users, and started from a stored state. That has every user that it ever published.
+/// Returns whether the node has users, and started from a stored state. Such a state contains every user that the node
+/// ever published.
 fn continues_stored_users(node: &Node) -> bool {
     node.has_stored_users() && node.kv().users().is_some_and(|users| !users.table().is_empty())
 }
@@ -122,6 +123,7 @@ fn has_replayed(node: &Node) -> bool {
     let has_joined = is_member
         && status.membership.node(status.id).is_some()
         && (status.leader.is_none() || status.membership_index <= status.commit_index);
-    // A founder writes the first entry itself, so that entry says nothing about what the cluster has done since.
+    // A node that bootstraps the cluster writes the first entry itself, so that entry says nothing about what the
+    // cluster has done since.
     has_joined && !status.is_state_behind && status.applied_index >= status.commit_index.max(Index(2))
 }

@@ -15,7 +15,7 @@ use super::ConnectionCount;
 
 pub(crate) type OperatorResult<T> = Result<T, ClusterError>;
 
-/// Access to a node for operators.
+/// The admin operations on a node.
 #[tonic::async_trait]
 pub(crate) trait NodeControl: Send + Sync + 'static {
     /// Returns the node's current status.
@@ -24,39 +24,35 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     fn measure(&self) -> pb::Measurements;
     /// Returns the node's name, data counts and readiness.
     fn details(&self) -> pb::NodeDetails;
-    /// Returns the node's sync time, its distance from the other members, and the warnings about both.
+    /// Returns the node's sync time, its latency to the other members, and the warnings about both.
     fn diagnose(&self) -> pb::Diagnosis;
-    /// Notes that a complete backup has just been sent.
+    /// Records that a complete backup has just been sent.
     fn record_backup(&self);
     /// Counts a gRPC connection until the result is dropped.
     fn count_connection(&self) -> ConnectionCount;
-    /// Returns the members that the node knows.
     async fn members(&self) -> pb::MembersResponse;
-    /// Returns the metadata of the members that have some.
+    /// Returns each member's metadata, if it has any.
     fn metadata(&self) -> pb::MetadataResponse;
     /// Adds a node to the cluster.
     async fn join(&self, address: Address, learner: bool) -> OperatorResult<NodeId>;
-    /// Removes a member.
     async fn leave(&self, id: NodeId) -> OperatorResult<()>;
-    /// Starts a comparison of the replicas.
+    /// Starts a replica comparison.
     async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error>;
-    /// Returns the newest finished comparison.
+    /// Returns the latest completed replica comparison.
     fn last_comparison(&self) -> Option<Comparison>;
-    /// Transfers leadership.
     async fn transfer(&self, to: Option<NodeId>) -> OperatorResult<NodeId>;
     /// Makes the node avoid leadership for this time.
     fn weaken(&self, duration: Duration);
-    /// Takes a snapshot of the state.
     async fn snapshot(&self) -> OperatorResult<Index>;
-    /// Returns a backup of the writes that the node has applied.
+    /// Returns a backup of the node's applied state, which may be stale.
     async fn stale_backup(&self) -> Result<Box<dyn SnapshotSource>, Error>;
-    /// Starts a backup of a custom state machine. Returns `None` for the key-value store.
+    /// Starts backing up a custom state machine. Returns `None` for the key-value store.
     async fn custom_backup(&self) -> Result<Option<Box<dyn SnapshotSource>>, Error> {
         Ok(None)
     }
-    /// Returns the term and the index of the last log entry.
+    /// Returns the last log entry's term and index.
     fn log_end(&self) -> (Term, Index);
-    /// Replaces the filter of the log that this program writes.
+    /// Replaces the process's log filter.
     fn set_log_level(&self, filter: &str) -> OperatorResult<()>;
     /// Returns the data size, the quota, and the node's disk space.
     async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error>;

@@ -1,4 +1,4 @@
-//! Measures the round-trip time and the clock skew to each member, and names what slows the cluster down.
+//! Measures the round-trip time and clock skew to each member, and reports what slows the cluster down.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::LocalNode;
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of recent pings per member. The fastest one counts, because the others have waited in some queue.
+/// Number of recent pings per member. The fastest one counts, because the others include queueing delay.
 const PINGS_MAX: usize = 5;
 /// Above this round-trip time, elections with the default timeouts often need several attempts.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Diagnostics {
     pings: Mutex<BTreeMap<NodeId, VecDeque<pb::PeerTiming>>>,
-    /// Members for which this node has stopped keeping its log, and whether that was for lack of disk space.
+    /// Members for which this node has stopped keeping its log, and whether that was due to low disk space.
     abandoned: Mutex<BTreeMap<NodeId, bool>>,
 }
 
@@ -47,8 +47,8 @@ impl Diagnostics {
         Duration::from_micros(timings.map(|timing| timing.round_trip_us).max().unwrap_or(0))
     }
 
-    /// Returns `timeout` for a request to a nearby member, extended by the distance to this one. A request takes two
-    /// round trips, or three if the member has several addresses.
+    /// Extends `timeout`, which suits a nearby member, by the latency to `member`. A request takes two round trips, or
+    /// three if the member has several addresses.
     pub(super) fn timeout_for(&self, member: NodeId, timeout: Duration) -> Duration {
         timeout + 4 * Duration::from_micros(self.timing(member).map_or(0, |timing| timing.round_trip_us))
     }
@@ -62,7 +62,7 @@ impl LocalNode {
             self.diagnostics.pings.lock().retain(|id, _| status.membership.node(*id).is_some());
             let others = status.membership.nodes.iter().filter(|member| member.id != status.id);
             join_all(others.map(|member| self.ping(member.id))).await;
-            // A member that is kept waiting for a snapshot, or has just got one, is at or before the start of the log.
+            // A member that is waiting for a snapshot, or has just received one, is at or before the log start.
             let status = self.node.raft_status();
             let is_behind = |id| status.peers.iter().any(|peer| peer.id == id && peer.match_index <= status.base_index);
             self.diagnostics.abandoned.lock().retain(|id, _| is_behind(*id));
@@ -117,7 +117,7 @@ fn warnings(
             let millis = peer.round_trip_us / 1000;
             warnings.push(format!("slow link: a round trip to {name} takes {millis} ms; check the network"));
         }
-        // The answer may have taken any part of the round trip.
+        // The remote clock may have been read at any point during the round trip.
         let is_skewed = |skew: &i64| skew.unsigned_abs() > micros(CLOCK_SKEW_MAX) + peer.round_trip_us / 2;
         if let Some(skew) = peer.clock_skew_us.filter(is_skewed) {
             let (seconds, side) = (skew.unsigned_abs() as f64 / 1e6, if skew > 0 { "ahead" } else { "behind" });

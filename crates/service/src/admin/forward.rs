@@ -1,7 +1,7 @@
-//! Requests between the services of two members: for member lists, measurements, notes and Redis addresses.
+//! Requests between two members' services: member lists, measurements, notes and Redis addresses.
 //!
 //! The node forwards membership changes and transfers by itself. Version 0.1.1 forwards them here instead, so they are
-//! still answered, and still sent to a leader of that version.
+//! still answered, and still sent to a 0.1.1 leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,15 +25,15 @@ use super::{
     to_status,
 };
 
-/// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
-/// This and the next timeout grow with the distance to the member.
+/// Timeout for member lists and measurements. If the leader does not respond, a node answers with its own member list.
+/// This timeout and the next grow with the latency to the member.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for a member to describe itself. Sentinel clients wait for the slowest one.
+/// Timeout for a member to describe itself. Sentinel clients wait for the slowest member.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Maximum time for a change. The leader may wait for other nodes.
+/// Timeout for a cluster change. The leader may wait for other nodes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 
-// First byte of a request. The message of the gRPC interface follows.
+// Request tags. The gRPC API's message follows the tag byte.
 pub(super) const MEMBERS: u8 = 1;
 pub(super) const JOIN: u8 = 2;
 pub(super) const LEAVE: u8 = 3;
@@ -44,11 +44,11 @@ const INSPECT: u8 = 7;
 pub(super) const NOTES: u8 = 8;
 const DIAGNOSE: u8 = 9;
 
-// First byte of an answer.
+// Response tags.
 const DONE: u8 = 0;
 const FAILED: u8 = 1;
 
-/// A member's own account of its Redis port.
+/// A member's description of its own Redis port.
 #[derive(Clone, Message)]
 pub(crate) struct Description {
     /// The address to give to Redis clients. The port is 0 if the member has none.
@@ -68,7 +68,7 @@ pub(crate) struct Description {
     pub(crate) is_impaired: bool,
 }
 
-/// The latest [`Appointment`] that a member knows. It is also the request for a [`Description`].
+/// A member's latest known [`Appointment`]. It is also the request for a [`Description`].
 #[derive(Clone, Copy, Message)]
 pub(crate) struct AppointmentMessage {
     #[prost(uint64, tag = "1")]
@@ -106,7 +106,7 @@ impl LocalNode {
         self.node.ask_member(member, request, self.diagnostics.timeout_for(member, timeout)).await
     }
 
-    /// Sends a request to the leader. Returns `None` if that is this node, or if no leader is known that answers such
+    /// Sends a request to the leader. Returns `None` if that is this node, or if no known leader supports such
     /// requests.
     pub(super) async fn ask_leader<A: Message + Default>(
         &self,
@@ -137,8 +137,8 @@ impl LocalNode {
         self.ask_leader(kind, request).await.map_or(result, |answer| answer.map(convert))
     }
 
-    /// Requests the measurements of another member. Returns `None` if it does not answer in time, or has a version
-    /// without them. The other parts are empty if its version lacks only those.
+    /// Fetches another member's measurements. Returns `None` on a timeout, or if its version does not support them. The
+    /// other parts are empty if its version lacks only those.
     pub(crate) async fn measure_member(
         &self,
         member: NodeId,
@@ -149,8 +149,8 @@ impl LocalNode {
         Some((decode_answer(&measured).ok()?, details.unwrap_or_default(), diagnosis.unwrap_or_default()))
     }
 
-    /// Asks a member to describe itself. Returns `None` if it does not answer in time, and an empty description if it
-    /// does not understand the request.
+    /// Asks a member to describe itself. Returns `None` on a timeout, and an empty description if it does not
+    /// understand the request.
     pub(crate) async fn describe_member(&self, member: NodeId) -> Option<Description> {
         if member == self.node.id() {
             return Some(self.describe());
@@ -167,7 +167,7 @@ impl LocalNode {
         }
     }
 
-    /// Learns a member's notes, if it answers in time.
+    /// Fetches and merges a member's notes, unless the request times out.
     pub(super) async fn learn_from(&self, member: NodeId) {
         if let Ok(answer) = self.ask(member, vec![NOTES], READ_TIMEOUT).await
             && let Ok(LeaderNotes { notes, .. }) = decode_answer(&answer)
@@ -195,7 +195,7 @@ impl LocalNode {
         }
     }
 
-    /// Processes the request of another member, and returns the encoded response.
+    /// Handles another member's request, and returns the encoded response.
     async fn process(&self, request: &[u8]) -> OperatorResult<Vec<u8>> {
         let (kind, message) = request.split_first().ok_or_else(invalid_request)?;
         Ok(match *kind {
@@ -238,7 +238,7 @@ fn invalid_request() -> ClusterError {
     Error::Protocol("another member forwarded a request that this version does not support".to_owned()).into()
 }
 
-/// Returns the bytes of an answer: the response, or the code and the details of the error's gRPC status.
+/// Encodes a response, or an error's gRPC status code and details.
 fn encode_answer(response: OperatorResult<Vec<u8>>) -> Bytes {
     let answer = match response {
         Ok(response) => [&[DONE][..], &response].concat(),

@@ -1,4 +1,4 @@
-//! The node of this process, as its ports for clients and operators use it.
+//! The local node, as the client and admin ports see it.
 
 mod completeness;
 mod control;
@@ -49,7 +49,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 /// Replaces the process's log filter, or returns why it is invalid.
 pub(crate) type SetLogLevel = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
-/// The server's settings that concern the node as a whole.
+/// Node-wide server settings.
 #[derive(Default)]
 pub(crate) struct NodeSettings {
     pub(crate) name: String,
@@ -62,7 +62,7 @@ pub(crate) struct NodeSettings {
     pub(crate) tls: Option<coracle::transport::tls::Tls>,
 }
 
-/// Node of this process, and the resources that it uses.
+/// The local node and its resource usage.
 pub(crate) struct LocalNode {
     pub(crate) node: Node,
     pub(crate) resources: ResourceMonitor,
@@ -72,12 +72,12 @@ pub(crate) struct LocalNode {
     settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
     pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
-    /// The node that Sentinel and Cluster clients should use. Nodes without a Redis port pass it on too.
+    /// The node that Sentinel and Cluster clients should use. Nodes without a Redis port also propagate it.
     pub(crate) redis_master: tokio::sync::watch::Sender<Option<coracle_redis::Appointment>>,
 }
 
-/// Only the leader can list, change and transfer. Other nodes forward such requests, because an operator may reach only
-/// one node, for example behind a port mapping.
+/// Only the leader can list members, change membership and transfer leadership. Other nodes forward such requests,
+/// because an operator may be able to reach only one node, for example behind a port mapping.
 #[tonic::async_trait]
 impl NodeControl for LocalNode {
     fn status(&self) -> StatusResponse {
@@ -363,7 +363,7 @@ fn wire_members(status: &NodeStatus) -> Vec<Member> {
     status.members.iter().map(member).collect()
 }
 
-/// Returns the state of a member, as its leader sees it.
+/// Returns a member's state, as the leader sees it.
 fn state(member: &MemberStatus) -> &'static str {
     match &member.progress {
         _ if member.is_self => "leading",

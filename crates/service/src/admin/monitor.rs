@@ -28,7 +28,7 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Monitor {
     pub(super) notes: watch::Sender<Notes>,
-    /// Start of the last complete round of asking all members for their notes. Locked during a round.
+    /// Start time of the last complete round that collected all members' notes. Locked during a round.
     pub(super) notes_collected: tokio::sync::Mutex<Option<Instant>>,
     leader_commits: Mutex<LeaderCommits>,
     pub(super) grpc_connections: ConnectionCount,
@@ -49,7 +49,7 @@ pub(super) struct LeaderNotes {
 }
 
 impl LocalNode {
-    /// Loads the notes. Spawns the tasks that exchange and save them, and that watch the cluster, on `tasks`.
+    /// Loads the notes, and spawns background tasks on `tasks` to exchange and save them, and to monitor the cluster.
     pub(crate) fn start_monitor(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         self.learn(self.node.data_dir().map(Notes::load).unwrap_or_default());
         if let Some(directory) = self.node.data_dir() {
@@ -96,7 +96,7 @@ impl LocalNode {
         });
     }
 
-    /// Returns when the first of the peer and client certificates expires.
+    /// Returns the earliest expiry among the peer and client certificates.
     fn certificate_expiry(&self) -> Option<SystemTime> {
         let expiries = self.node.certificate_expiry().into_iter();
         #[cfg(feature = "tls")]
@@ -135,7 +135,7 @@ impl LocalNode {
         }
     }
 
-    /// Returns the metrics of the node, its ports and its process.
+    /// Returns the node, port and process metrics.
     pub(crate) fn metrics(&self) -> Metrics {
         let (Metrics(mut metrics), resources, details) = (self.node.metrics(), self.resources.latest(), self.details());
         for metric in &mut metrics {

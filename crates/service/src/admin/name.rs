@@ -1,6 +1,6 @@
 //! Node names.
 
-/// The maximum length of a host name.
+/// The maximum host name length.
 const NAME_BYTES_MAX: usize = 253;
 
 fn is_allowed(c: char) -> bool {

@@ -1,16 +1,16 @@
-//! States of nodes as people and scripts see them: in commands, and on the dashboard.
+//! Formats node state for the CLI and the dashboard.
 
 use coracle::client::pb::{self, Role, StatusResponse};
 use serde_json::{Value as Json, json};
 
 use crate::admin::rates::{Rate, Rates};
 
-/// Formats the ID of a node or a cluster.
+/// Formats a node ID or cluster ID.
 pub fn id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// Returns the name of a node's role.
+/// Returns a node's role name.
 pub fn role(status: &StatusResponse) -> &'static str {
     match status.role() {
         _ if !status.stopped.is_empty() => "stopped",
@@ -31,7 +31,7 @@ pub fn name(details: &pb::NodeDetails, member: u64) -> Option<&str> {
     details.members.iter().find(|named| named.node_id == member).map(|named| &named.name[..])
 }
 
-/// Returns the description of a node's problem, if it has one that its role does not show.
+/// Describes a node's problem, if it has one that its role does not reveal.
 pub fn problem(status: &StatusResponse) -> Option<String> {
     match (status.stopped.as_str(), status.damaged_entries) {
         ("", 0) if !status.no_space.is_empty() => {
@@ -59,7 +59,7 @@ pub fn problem(status: &StatusResponse) -> Option<String> {
     }
 }
 
-/// Returns a member of the cluster, as JSON.
+/// Returns a cluster member as JSON.
 pub fn member(member: &pb::Member, name: Option<&str>) -> Json {
     json!({
         "id": id(member.node_id),
@@ -74,7 +74,7 @@ pub fn member(member: &pb::Member, name: Option<&str>) -> Json {
     })
 }
 
-/// Returns the state of a node, as `dashboard/page/model.js` reads it.
+/// Returns a node's state, in the form that `dashboard/page/model.js` reads.
 pub fn node(measured: &pb::Measurements, details: &pb::NodeDetails, rates: &Rates) -> Json {
     let status = measured.status.clone().unwrap_or_default();
     let node = json!({
@@ -129,12 +129,11 @@ pub fn with_diagnosis(mut node: Json, diagnosis: &pb::Diagnosis) -> Json {
     node
 }
 
-/// Returns the committed entries per second, and for each kind of operation its number per second and the quantiles 0.5
-/// and 0.99 of its latency in milliseconds.
+/// Returns the committed entries per second, and each operation's rate and p50 and p99 latency in milliseconds.
 pub fn rates(rates: &Rates) -> Json {
     let Rates { entries, writes, reads, commits, syncs } = rates;
     let of = |Rate { per_second, p50, p99 }: &Rate| [Some(*per_second), *p50, *p99];
     let numbers = [Some(*entries)].into_iter().chain([writes, reads, commits, syncs].into_iter().flat_map(of));
-    // Two digits after the point are enough, and keep the events short.
+    // Two decimal places are enough, and keep the events short.
     numbers.map(|number| number.map(|number| (number * 100.0).round() / 100.0)).collect::<Vec<_>>().into()
 }

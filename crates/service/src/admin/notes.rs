@@ -1,7 +1,7 @@
-//! Member names, their public token keys, and the time of the last backup.
+//! Member names, their public token keys, and the last backup time.
 //!
 //! These are not in the Raft log, so they need neither a quorum nor a cluster format. Followers exchange them with the
-//! leader, and each node caches them in a file. That file is not synced: a lost copy is learned again.
+//! leader, and each node caches them in a file. That file is not synced: a lost copy is fetched again.
 
 use std::{
     collections::BTreeMap,
@@ -20,9 +20,10 @@ use super::{name, token_keys::TokenKey};
 
 const FILE: &str = "members.json";
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Pause after a failed write, for example to a full disk.
+/// Retry delay after a failed write, for example on a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Clock skew allowed for a backup time. A later one comes from a wrong clock, and would silence the backup alert.
+/// Clock skew allowed for a backup time. A time further in the future comes from a wrong clock, and would silence the
+/// backup alert.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
@@ -46,7 +47,7 @@ impl Notes {
             .unwrap_or_default()
     }
 
-    /// Adds the valid parts of `other`, and forgets former members.
+    /// Merges in the valid parts of `other`, and drops former members.
     pub(super) fn merge(&mut self, other: Notes, is_member: impl Fn(u64) -> bool) {
         self.names.extend(other.names.into_iter().filter(|(_, name)| name::is_valid(name)));
         self.names.retain(|id, _| is_member(*id));

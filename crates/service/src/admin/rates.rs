@@ -1,4 +1,4 @@
-//! Work of nodes per second, which follows from two measurements.
+//! Per-second rates, derived from two consecutive measurements.
 
 use std::{
     collections::BTreeMap,
@@ -8,10 +8,10 @@ use std::{
 use coracle::{LatencyHistogram, client::pb};
 use serde::Serialize;
 
-/// Shortest time between the two measurements.
+/// Minimum interval between the two measurements.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Work of a node per second.
+/// A node's throughput and latency.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Rates {
     /// Committed log entries per second.
@@ -26,7 +26,7 @@ pub struct Rates {
     pub syncs: Rate,
 }
 
-/// Number of operations per second, and quantiles of their durations in milliseconds.
+/// An operation's rate, and its latency quantiles in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Rate {
     /// Operations per second.
@@ -64,13 +64,13 @@ fn histogram(latency: &Option<pb::Latency>) -> LatencyHistogram {
     LatencyHistogram::from_counts(counts.iter().copied(), Duration::from_micros(*sum_us))
 }
 
-/// Latest measurements and rates of several nodes, by their IDs.
+/// The latest measurements and rates, by node ID.
 #[derive(Default)]
 pub struct RateMeter(BTreeMap<u64, (Instant, pb::Measurements, Rates)>);
 
 impl RateMeter {
-    /// Adds measurements of a node, and returns the rates of at least the last second. They are 0 after the first
-    /// measurements.
+    /// Records a node's measurements, and returns its rates over at least the last second. The rates are 0 after the
+    /// first call.
     pub fn add(&mut self, measured: &pb::Measurements, now: Instant) -> Rates {
         let id = measured.status.as_ref().map_or(0, |status| status.node_id);
         let (since, before, rates) = self.0.entry(id).or_insert_with(|| (now, measured.clone(), Rates::default()));

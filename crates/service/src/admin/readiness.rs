@@ -1,4 +1,4 @@
-//! Decides whether a node should receive clients.
+//! Decides whether a node is ready to serve clients.
 
 use std::{collections::VecDeque, time::SystemTime};
 
@@ -6,13 +6,13 @@ use coracle::client::pb::{Role, StatusResponse};
 
 /// Number of commit indexes that a follower keeps. It receives one per second.
 const COMMITS_MAX: usize = 10;
-/// Number of entries by which a ready node can trail the oldest of them.
+/// Maximum number of entries by which a ready node may trail the oldest kept commit index.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
 /// The leader's recent commit indexes.
 ///
-/// A follower's own commit index stops at the end of its log, so it does not reveal a lag. Comparing with an older
-/// index keeps followers ready during a burst of writes.
+/// A follower's own commit index stops at the end of its log, so it does not reveal lag. Comparing with an older index
+/// keeps followers ready during a burst of writes.
 #[derive(Default)]
 pub(super) struct LeaderCommits(VecDeque<u64>);
 
@@ -27,7 +27,7 @@ impl LeaderCommits {
 
 /// Returns the reason if a node cannot serve reads and writes.
 ///
-/// The quota and the disk reserve are no such reason, because deletes must still reach the node.
+/// Reaching the quota or the disk reserve does not count, because deletes must still reach the node.
 pub(super) fn problem(
     node: &StatusResponse,
     certificate_expiry: Option<SystemTime>,

@@ -1,4 +1,4 @@
-//! Memory, processor time and disk space that the process of a node uses.
+//! The process's memory, CPU and disk usage.
 
 use std::{
     fs,
@@ -13,10 +13,10 @@ use std::{
 use coracle::storage::files;
 use parking_lot::Mutex;
 
-/// Time after which the values are read again.
+/// Time after which the cached values are refreshed.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Resources of this process. Values that the system does not report are 0.
+/// This process's resource usage. Values that the system does not report are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Resources {
     pub(crate) memory_bytes: u64,
@@ -24,15 +24,15 @@ pub(crate) struct Resources {
     /// The part of that time spent in the kernel.
     pub(crate) system_seconds: f64,
     pub(crate) open_files: u64,
-    /// Size of the files in the node's directory.
+    /// Total file size in the data directory.
     pub(crate) disk_used_bytes: u64,
-    /// Free space on the disk of this directory.
+    /// Free space on that directory's disk.
     pub(crate) disk_free_bytes: u64,
-    /// Size of this disk.
+    /// That disk's capacity.
     pub(crate) disk_size_bytes: u64,
 }
 
-/// Reads the resources of this process. Clones share the values.
+/// Samples this process's resource usage. Clones share the values.
 #[derive(Clone)]
 pub(crate) struct ResourceMonitor(Arc<State>);
 
@@ -50,8 +50,8 @@ impl ResourceMonitor {
         ResourceMonitor(Arc::new(State { directory, latest, is_reading: AtomicBool::new(false) }))
     }
 
-    /// Returns the latest values, and has another thread read new ones if they are old. A disk that does not respond
-    /// therefore delays nobody.
+    /// Returns the cached values, and refreshes them on another thread if they are stale, so that a hung disk blocks no
+    /// caller.
     pub(crate) fn latest(&self) -> Resources {
         let (read_at, latest) = *self.0.latest.lock();
         if read_at.elapsed() >= AGE_MAX && !self.0.is_reading.swap(true, Ordering::AcqRel) {
@@ -82,18 +82,18 @@ impl Resources {
     }
 }
 
-/// Returns the resident memory in bytes, from the text of `/proc/self/status`.
+/// Parses the resident memory in bytes from `/proc/self/status`.
 fn memory_in(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     kib.unwrap_or_default() << 10
 }
 
-/// Returns the user and system time in seconds, from the text of `/proc/self/stat`.
+/// Parses the user and system time in seconds from `/proc/self/stat`.
 fn cpu_in(stat: &str) -> (f64, f64) {
-    /// Linux reports these times in hundredths of a second, whatever its clock is.
+    /// Linux reports these times in hundredths of a second, regardless of its tick rate.
     const TICKS_PER_SECOND: f64 = 100.0;
-    // The name of the program, in parentheses, may have spaces. The times are the 12th and 13th field after it.
+    // The parenthesized process name may contain spaces. The times are the 12th and 13th field after it.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let mut seconds = fields.skip(11).map(|field| field.parse().unwrap_or(0.0) / TICKS_PER_SECOND);
     (seconds.next().unwrap_or(0.0), seconds.next().unwrap_or(0.0))

@@ -14,7 +14,7 @@ use super::{LocalNode, notes::Notes};
 const KEYS_PER_MEMBER: usize = 4;
 const KEY_BYTES: usize = 32;
 
-/// The Ed25519 public key of one run of a member.
+/// The Ed25519 public key that a member uses until it restarts.
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
 pub(super) struct TokenKey {
     #[prost(fixed64, tag = "1")]
@@ -27,7 +27,7 @@ pub(super) struct TokenKey {
 }
 
 impl Notes {
-    /// Adds valid keys, and keeps the newest ones of each member.
+    /// Adds valid keys, and keeps each member's newest keys.
     pub(super) fn merge_keys(&mut self, other: Vec<TokenKey>, is_member: impl Fn(u64) -> bool) {
         let mut all = std::mem::take(&mut self.token_keys);
         all.extend(other);
@@ -66,7 +66,8 @@ impl LocalNode {
         self.node.raft_status().membership.node(NodeId(key.member)).map(|_| key.public)
     }
 
-    /// Learns the notes of all reachable members. Concurrent callers share a round, because any client can cause one.
+    /// Collects the notes from all reachable members. Concurrent callers share a round, because any client can trigger
+    /// one.
     async fn collect_notes(&self) {
         let requested = Instant::now();
         let mut last_round = self.monitor.notes_collected.lock().await;

@@ -1,4 +1,5 @@
-//! The audit log: `tracing` events for failed logins, denied requests, backups, and changes to users and members.
+//! The audit log: `tracing` events for authentication failures, denied requests, backups, and changes to users and
+//! members.
 //!
 //! Events never contain credentials, keys or values. Key names are omitted too, because they often contain session IDs.
 
@@ -58,7 +59,7 @@ impl Audit {
         Audit { limits: Arc::new(limits), client: None, port: None, user: None }
     }
 
-    /// Returns the log for a connection's client.
+    /// Returns a handle that attributes events to a connection's client.
     pub(crate) fn of(&self, peer: &Peer, user: Option<&str>) -> Audit {
         Audit { limits: Arc::clone(&self.limits), client: peer.address, port: peer.port, user: user.map(Arc::from) }
     }

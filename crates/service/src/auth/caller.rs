@@ -1,4 +1,4 @@
-//! Clients that have logged in.
+//! Authenticated clients.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::{AccessControl, Audit, NEW_STATE_TIMEOUT, REFRESH_TIMEOUT, denied, store::CheckedKv};
 
-/// Client that has logged in. Clones are cheap, and share the roles that were read last.
+/// An authenticated client. Clones are cheap, and share the cached roles.
 #[derive(Clone)]
 pub(crate) struct Caller(Arc<State>);
 
@@ -19,15 +19,15 @@ struct State {
     access: AccessControl,
     audit: Audit,
     login: Login,
-    /// The user, with the version of the users from which it comes.
+    /// The cached user, with the user table version that it came from.
     latest: Mutex<Option<(u64, Result<Arc<User>>)>>,
 }
 
-/// Way in which a client has logged in.
+/// The way in which a client authenticated.
 pub(super) enum Login {
-    /// Without credentials, before there were users.
+    /// Without credentials, before any users existed.
     Anyone,
-    /// With a token that only somebody with access to the node's directory can have.
+    /// With a recovery token, which requires access to the node's data directory.
     Operator,
     User {
         name: String,
@@ -36,7 +36,7 @@ pub(super) enum Login {
     },
 }
 
-/// Credentials of a client, as they were stored when it logged in. When they change, the client loses its access.
+/// A client's stored credential at the time it authenticated. Changing the credential revokes the client's access.
 pub(super) enum Proof {
     Password(String),
     Token(String),
@@ -57,7 +57,7 @@ impl Login {
         }
     }
 
-    /// Returns the user with its present roles.
+    /// Returns the user with its current roles.
     fn user(&self, table: &UserTable) -> Result<Arc<User>> {
         match self {
             Login::Anyone if table.is_empty() => Ok(Arc::new(User::anyone())),
@@ -86,10 +86,10 @@ impl Caller {
         Caller(Arc::new(State { access, audit, login, latest: Mutex::default() }))
     }
 
-    /// Returns the user with the roles in the state of this node. This takes some nanoseconds while no user changes.
+    /// Returns the user with its roles from this node's local state. This takes nanoseconds unless a user has changed.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`] if the client has lost its access.
+    /// [`Error::Unauthenticated`] if the client has had its access revoked.
     pub(crate) fn user(&self) -> Result<Arc<User>> {
         let State { access, login, latest, .. } = &*self.0;
         let version = access.version();
@@ -104,7 +104,7 @@ impl Caller {
         user
     }
 
-    /// Returns the store, which checks the roles that the user has at each call.
+    /// Returns a store that checks the user's current roles on every call.
     pub(crate) fn kv(&self) -> Arc<dyn Kv> {
         self.kv_with(Some(self.audit().clone()))
     }
@@ -122,7 +122,7 @@ impl Caller {
         &self.0.audit
     }
 
-    /// Returns the user's name, and the stored hash of the password that the client authenticated with.
+    /// Returns the user's name, and the stored password hash that the client authenticated against.
     ///
     /// # Errors
     /// [`Error::PermissionDenied`] for other credentials. A stolen token must not yield a password that outlives it.
@@ -145,10 +145,10 @@ impl Caller {
         if let Login::User { id, .. } = &self.0.login { *id } else { UserId::ANYONE }
     }
 
-    /// Checks that the user may change the cluster. Takes into account all changes of users that were complete before.
+    /// Checks that the user may change the cluster. The check reflects all user changes that completed earlier.
     ///
     /// # Errors
-    /// [`Error::PermissionDenied`] without the role. [`Error::Unavailable`] if the node does not get the latest users.
+    /// [`Error::PermissionDenied`] without the role. [`Error::Unavailable`] if the node cannot fetch the latest users.
     pub(crate) async fn check_admin(&self) -> Result<()> {
         self.check_latest(&UserRole::Admin).await
     }
@@ -166,14 +166,13 @@ impl Caller {
         Err(Error::Unavailable(why.to_owned()))
     }
 
-    /// Checks that the user may control this node, which is possible without a leader: the users in the state of this
-    /// node count.
+    /// Checks that the user may control this node. This uses the node's local user table, so it works without a leader.
     ///
     /// # Errors
     /// [`Error::PermissionDenied`] without the role.
     pub(crate) async fn check_admin_of_node(&self) -> Result<()> {
         if self.check_role(&UserRole::Admin).is_err() {
-            // The state of this node may be older than the role.
+            // This node may not have applied the role grant yet.
             self.0.access.refresh(REFRESH_TIMEOUT).await;
         }
         self.check_role(&UserRole::Admin)
@@ -191,17 +190,17 @@ impl Caller {
     /// Checks that the user may change users.
     ///
     /// # Errors
-    /// As for [`Caller::check_admin`].
+    /// Same as [`Caller::check_admin`].
     pub(crate) async fn check_admin_of_users(&self) -> Result<()> {
         if matches!(self.0.login, Login::Operator) { Ok(()) } else { self.check_admin().await }
     }
 
-    /// Returns the version of the users in the state of this node.
+    /// Returns the local user table's version.
     pub(super) fn version(&self) -> u64 {
         self.0.access.version()
     }
 
-    /// Waits until the users differ from those with this version.
+    /// Waits until the user table changes from this version.
     pub(super) async fn changed(self, version: u64) {
         if let Some(users) = &self.0.access.users {
             users.changed(version).await;

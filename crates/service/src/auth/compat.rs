@@ -1,4 +1,4 @@
-//! The etcd tokens of version 0.1.2, whose nodes accept no others during a rolling upgrade.
+//! Version 0.1.2's etcd tokens, the only kind that its nodes accept during a rolling upgrade.
 //!
 //! Such a token is a user's name and their encrypted credential, which is decrypted and checked like any other. The
 //! encryption key is derived from the credential's stored hash and a secret in an ordinary key.
@@ -38,7 +38,7 @@ fn open(secret: &[u8], credential_hash: &str, mut sealed: Vec<u8>) -> Option<Str
     String::from_utf8(key.open_in_place(nonce, aead::Aad::empty(), encrypted).ok()?.to_vec()).ok()
 }
 
-/// Returns a token, or `None` if there is no secret and the store cannot take one.
+/// Returns a token, or `None` if there is no secret and the store cannot accept one.
 pub(super) async fn encrypt(local: &LocalNode, credential_hash: &str, name: &str, password: &str) -> Option<String> {
     let (value, get) = (new_token("").ok()?.into(), Step::Get(SECRET_KEY.into()));
     let put = Step::Put { key: SECRET_KEY.into(), value, expiry: Expiry::After(SECRET_TTL) };

@@ -1,7 +1,7 @@
-//! Access control of the ports for clients.
+//! Access control for the client ports.
 //!
-//! A port logs its client in once for a connection, with [`AccessControl::log_in`].
-//! [`Caller::kv`] then returns the store, which checks the roles that the user has at each call.
+//! A port authenticates its client once per connection, with [`AccessControl::log_in`]. [`Caller::kv`] then returns a
+//! store that checks the user's current roles on every call.
 
 mod audit;
 mod caller;
@@ -42,15 +42,15 @@ use self::{
 };
 use crate::{admin::Completeness, listener::Peer};
 
-/// Name that clients send if they only have a password, as in Redis.
+/// The user name that clients send if they only have a password, as in Redis.
 const NAMELESS: &str = "default";
 const NO_USERS: &str = "users are stored in the key-value store, which a node with a custom state machine lacks; restrict access with client certificates instead";
-/// Maximum time to wait for the latest users, which only the leader knows.
+/// Timeout for fetching the latest users, which only the leader knows.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a node without users, whose cluster may still be electing its first leader.
+/// The same timeout for a node without users, whose cluster may still be electing its first leader.
 const NEW_STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Access control of a node. Clones are cheap.
+/// A node's access control. Clones are cheap.
 #[derive(Clone)]
 pub(crate) struct AccessControl {
     kv: Arc<dyn Kv>,
@@ -60,7 +60,7 @@ pub(crate) struct AccessControl {
     node: Option<Node>,
     pub(crate) completeness: Completeness,
     passwords: Arc<PasswordChecks>,
-    /// Directory of the node's data.
+    /// The node's data directory.
     directory: Option<Arc<Path>>,
     pub(crate) audit: Audit,
 }
@@ -80,17 +80,17 @@ impl AccessControl {
         })
     }
 
-    /// Refuses logins until the user table of the store's node is complete. Spawns a task on `tasks`.
+    /// Rejects authentication until the node's user table is complete. Spawns a task on `tasks`.
     pub(crate) fn follow(self, node: &Node, tasks: &mut JoinSet<()>) -> AccessControl {
         AccessControl { node: Some(node.clone()), completeness: Completeness::follow(node, tasks), ..self }
     }
 
-    /// Logs a client in: with its credentials, or otherwise with its certificate. Before there are users, every trusted
-    /// client may do everything.
+    /// Authenticates a client by its credentials, or otherwise by its certificate. Until the first user exists, every
+    /// trusted client has full access.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`] without valid credentials, [`Error::Unavailable`] while the user table is
-    /// incomplete, and [`Error::Busy`] if too many passwords have to be checked.
+    /// [`Error::Unauthenticated`] without valid credentials, [`Error::Unavailable`] while the user table is incomplete,
+    /// and [`Error::Busy`] if too many password checks are queued.
     pub(crate) async fn log_in(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Caller> {
         self.try_log_in(peer, credentials).await.inspect_err(|error| {
             let name = match credentials {
@@ -125,7 +125,7 @@ impl AccessControl {
         self.completeness.check().await?;
         let version = self.version();
         let mut login = self.authenticate(peer, credentials).await;
-        // The state of this node may be older than the user.
+        // This node may not have applied the new user yet.
         let names_user = credentials.is_some() || peer.certified_user().is_ok();
         let has_leader = || self.node.as_ref().is_some_and(|node| node.raft_status().leader.is_some());
         let is_unchecked = credentials.is_some() && matches!(login, Ok(Login::Anyone)) && has_leader();
@@ -138,7 +138,7 @@ impl AccessControl {
         login.map(|login| self.caller(peer, login))
     }
 
-    /// Checks what a login needs besides credentials: a connection that the port accepts, and a complete user table.
+    /// Checks the preconditions for authentication: a connection that the port accepts, and a complete user table.
     pub(crate) async fn admit(&self, peer: &Peer) -> Result<()> {
         peer.check_certificate().inspect_err(|error| self.audit.of(peer, None).check_login(error))?;
         self.completeness.check().await
@@ -162,15 +162,15 @@ impl AccessControl {
         self.kv.backup().await
     }
 
-    /// Returns the users of the store.
+    /// Returns the store's user management interface.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if the store has none.
+    /// [`Error::Unsupported`] if the store does not support users.
     pub(crate) fn users(&self) -> Result<&dyn Users> {
         self.users.as_deref().ok_or_else(|| Error::Unsupported(NO_USERS.to_owned()))
     }
 
-    /// Hashes a new password, within the same CPU limit as logins.
+    /// Hashes a new password, within the same CPU limit as password checks.
     pub(crate) async fn hash_password(&self, password: String) -> Result<String> {
         self.passwords.hash(password).await
     }
@@ -183,7 +183,7 @@ impl AccessControl {
         self.users.as_ref().map_or(0, |users| users.version())
     }
 
-    /// Waits until the state of this node has all earlier changes of users. Returns whether it has them.
+    /// Waits until this node has applied all earlier user changes. Returns `false` if that fails or times out.
     async fn refresh(&self, time_max: Duration) -> bool {
         if self.users.is_none() {
             return true;
@@ -232,8 +232,8 @@ impl AccessControl {
         if let (Some(user), Some(token)) = (user, token.filter(|token| *token == hash_token(password))) {
             return Ok(Login::new(name, user, Proof::Token(token)));
         }
-        // An unknown user takes as long and has the same error as a wrong password, so that nobody can search for
-        // names.
+        // An unknown user takes as long and returns the same error as a wrong password, which prevents user
+        // enumeration.
         let stored = user.and_then(|user| user.password.clone()).unwrap_or_else(secret::unknown_password);
         let is_valid = self.passwords.is_valid(name, password, &stored).await?;
         match user.filter(|_| is_valid) {
@@ -247,8 +247,7 @@ fn denied(reason: &str) -> Error {
     Error::Unauthenticated(reason.to_owned())
 }
 
-/// Returns the credentials in an `authorization` header of HTTP: `Bearer TOKEN`, or `Basic` and the Base64 form of
-/// `USER:PASSWORD`.
+/// Parses an HTTP `authorization` header: `Bearer TOKEN`, or `Basic` followed by Base64-encoded `USER:PASSWORD`.
 ///
 /// # Errors
 /// [`Error::Unauthenticated`] if the header has another form.

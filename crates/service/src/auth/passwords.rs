@@ -8,20 +8,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::secret;
 
-/// Maximum number of logins that wait for the check of a password. Further ones are rejected.
+/// Maximum number of queued password checks. Further attempts are rejected.
 const WAITING_MAX: usize = 64;
-/// Time after which a client should retry a rejected login.
+/// Time after which a client should retry a rejected attempt.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Maximum number of remembered results.
+/// Maximum number of cached results.
 const KNOWN_MAX: usize = 10_000;
 
-/// Checks of passwords. Each one takes about a tenth of a second of one core, so that half of the cores stay free for
-/// other work, and results are remembered. A client that has given up therefore gets the result of its first attempt
-/// with the next one.
+/// Runs password checks. Each takes about 100 ms of CPU, so they are limited to half the cores, and results are cached.
+/// A client that times out therefore finds its first attempt's result when it retries.
 pub(super) struct PasswordChecks {
-    /// Random bytes for the marks of this process.
+    /// A per-process random salt for the cache keys.
     key: String,
-    /// Results by the marks of user, hash and password.
+    /// Cached results, keyed by a digest of user name, stored hash and password.
     known: Arc<Mutex<HashMap<String, bool>>>,
     running: Arc<Semaphore>,
     waiting: Semaphore,
@@ -38,19 +37,19 @@ impl PasswordChecks {
         })
     }
 
-    /// Returns whether the password of a user has this hash.
+    /// Returns whether a user's password matches the stored hash.
     ///
     /// # Errors
-    /// [`Error::Busy`] if too many passwords wait for their check.
+    /// [`Error::Busy`] if too many checks are queued.
     pub(super) async fn is_valid(&self, user: &str, password: &str, stored: &str) -> Result<bool> {
-        // Without the name, all unknown users would share a mark, and the time of an answer would show which users
+        // Without the name, all unknown users would share a cache key, and response times would reveal which users
         // exist.
         let mark = secret::hash_token(&format!("{}:{user}:{stored}:{password}", self.key));
         if let Some(is_valid) = self.known(&mark) {
             return Ok(is_valid);
         }
         let permit = self.permit().await?;
-        // Many connections begin at the same time after a restart.
+        // Many clients connect at the same time after a restart.
         if let Some(is_valid) = self.known(&mark) {
             return Ok(is_valid);
         }

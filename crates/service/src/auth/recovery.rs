@@ -1,7 +1,7 @@
 //! Access for an operator without valid credentials.
 //!
-//! `coracle user recover` leaves the hash of a token in the directory of a node's data. With the token, the node then
-//! accepts changes of users. Somebody with access to this directory can read and change the data in any case.
+//! `coracle user recover` writes a token's hash to a node's data directory. The node then accepts user changes from a
+//! client with that token. Anyone with access to the directory can already read and modify the data.
 
 use std::{
     fs,
@@ -16,23 +16,23 @@ use coracle::storage::files;
 use super::secret::{hash_token, new_token};
 
 const FILE: &str = "user-recovery";
-/// File that each directory of a node has.
+/// A file that every data directory contains.
 const IDENTITY: &str = "identity";
-/// Maximum time between the creation of a token and its use.
+/// A recovery token's lifetime.
 const VALID_MAX: Duration = Duration::from_secs(600);
 
-/// Returns whether the directory has the hash of this token.
+/// Returns whether the directory contains this token's hash.
 pub(super) fn is_valid(directory: &Path, token: &str) -> bool {
     let file = directory.join(FILE);
     let check = || {
-        // A file from the future is new: the clock was set back.
+        // A modification time in the future means that the clock was set back, so treat the file as new.
         let age = fs::metadata(&file)?.modified()?.elapsed().unwrap_or_default();
         Ok::<_, io::Error>(age <= VALID_MAX && fs::read_to_string(&file)? == hash_token(token))
     };
     check().unwrap_or(false)
 }
 
-/// Token for the node with a directory, until this is dropped.
+/// A recovery token for the node that owns a data directory. Dropping it revokes the token.
 pub struct RecoveryToken {
     /// The token to present to the node.
     pub token: String,
@@ -40,7 +40,8 @@ pub struct RecoveryToken {
 }
 
 impl RecoveryToken {
-    /// Leaves the hash of a new token in the directory. Fails with `NotFound` if it is not a node's data directory.
+    /// Creates a token, and writes its hash to the directory. Fails with `NotFound` if it is not a node's data
+    /// directory.
     pub fn create(directory: &Path) -> io::Result<RecoveryToken> {
         let identity = directory.join(IDENTITY);
         // Other errors, such as a missing permission, are reported by the write.
@@ -59,7 +60,7 @@ fn write_for_node(path: &Path, hash: &str, identity: &Path) -> io::Result<()> {
     let _ = fs::remove_file(path);
     let mut file = files::private_file().create_new(true).open(path)?;
     file.write_all(hash.as_bytes())?;
-    // Only root can give a file away. The hash of a random token is safe for others to read.
+    // Only root can change a file's owner. A random token's hash is safe for others to read.
     fchown(&file, Some(fs::metadata(identity)?.uid()), None)
         .or_else(|_| file.set_permissions(fs::Permissions::from_mode(0o644)))
 }

@@ -1,6 +1,6 @@
-//! Hashes of passwords and tokens.
+//! Password and token hashing.
 //!
-//! A password is stored as `pbkdf2-sha512:ITERATIONS:SALT:HASH`. A token is random and long, so that `sha256:HASH` is
+//! A password is stored as `pbkdf2-sha512:ITERATIONS:SALT:HASH`. A token is random and long, so `sha256:HASH` is
 //! enough.
 
 use std::{io, num::NonZeroU32};
@@ -15,13 +15,13 @@ const PASSWORD: &str = "pbkdf2-sha512";
 const TOKEN: &str = "sha256";
 /// Number of iterations that OWASP recommends for PBKDF2 with HMAC-SHA-512. They take about a tenth of a second.
 const ITERATIONS: u32 = 210_000;
-/// Maximum number of iterations in a stored hash, so that none occupies a core for long.
+/// Maximum number of iterations in a stored hash, so that no check occupies a core for long.
 const ITERATIONS_MAX: u32 = 10 * ITERATIONS;
 const SALT_BYTES: usize = 16;
-/// Length of the hash of a password, which is the output of SHA-512.
+/// Password hash length, which is SHA-512's output size.
 const HASH_BYTES: usize = 64;
 const TOKEN_BYTES: usize = 32;
-/// Minimum length of a token from elsewhere. With fewer characters, its plain hash could be reversed.
+/// Minimum length for an externally supplied token. A shorter token could be brute-forced from its unsalted hash.
 pub(crate) const TOKEN_LEN_MIN: usize = 32;
 
 fn iterations() -> u32 {
@@ -33,7 +33,7 @@ pub fn new_token(prefix: &str) -> io::Result<String> {
     Ok(format!("{prefix}{}", hex::encode(random::<TOKEN_BYTES>()?)))
 }
 
-/// Returns the hash of a password with a new salt. This takes as long as the check of one.
+/// Hashes a password with a new salt. This takes as long as verifying one.
 pub(crate) fn hash_password(password: &str) -> io::Result<String> {
     let salt = random::<SALT_BYTES>()?;
     let mut hash = [0; HASH_BYTES];
@@ -43,12 +43,12 @@ pub(crate) fn hash_password(password: &str) -> io::Result<String> {
     Ok(format!("{PASSWORD}:{}:{}:{}", iterations(), hex::encode(salt), hex::encode(hash)))
 }
 
-/// Returns a hash that no password has. The check of a password against it takes as long as any other.
+/// Returns a dummy hash that matches no password, but takes as long to check as a real one.
 pub(crate) fn unknown_password() -> String {
     format!("{PASSWORD}:{}:{}:{}", iterations(), hex::encode([0; SALT_BYTES]), hex::encode([0; HASH_BYTES]))
 }
 
-/// Returns whether a password has this hash. A hash of another form fits none.
+/// Returns whether a password matches the stored hash. A malformed hash matches nothing.
 pub(crate) fn is_password(password: &str, stored: &str) -> bool {
     let mut parts = stored.split(':');
     let (Some(PASSWORD), Some(iterations), Some(salt), Some(hash)) =
@@ -60,7 +60,7 @@ pub(crate) fn is_password(password: &str, stored: &str) -> bool {
     let (Some(iterations), Ok(salt), Ok(hash)) = (iterations, hex::decode(salt), hex::decode(hash)) else {
         return false;
     };
-    // A part of the hash would fit as well.
+    // A truncated hash would otherwise match too.
     hash.len() == HASH_BYTES
         && pbkdf2::verify(pbkdf2::PBKDF2_HMAC_SHA512, iterations, &salt, password.as_bytes(), &hash).is_ok()
 }

@@ -1,7 +1,7 @@
-//! The store of a caller, which checks the roles of the user.
+//! A store wrapper that enforces a user's roles.
 //!
-//! The state machine checks writes once more, with the roles at their place in the log.
-//! The store itself tracks who owns snapshots, pins, sessions and leases.
+//! The state machine checks writes again, against the roles at their log position. The store itself tracks who owns
+//! snapshots, pins, sessions and leases.
 
 use std::{
     pin::Pin,
@@ -20,10 +20,9 @@ use futures_util::{Stream, future::BoxFuture};
 
 use super::{Audit, Caller};
 
-/// Longest part of a key that an error shows.
+/// Maximum number of key bytes shown in an error.
 const SHOWN_KEY_BYTES: usize = 100;
 
-/// Store of a caller.
 pub(super) struct CheckedKv {
     caller: Caller,
     kv: Arc<dyn Kv>,
@@ -36,8 +35,8 @@ impl CheckedKv {
     }
 }
 
-/// Returns whether the roles of a caller are still those with which a read was checked. Otherwise the read could show
-/// writes that the user may not see.
+/// Returns whether the caller's roles are unchanged since a read was authorized. Otherwise the read could reveal writes
+/// that the user may not see.
 fn is_same(caller: &Caller, user: &Arc<User>) -> bool {
     caller.user().is_ok_and(|now| now == *user)
 }
@@ -54,7 +53,7 @@ fn check_call(caller: &Caller, user: &User, call: &Call) -> Result<()> {
     })
 }
 
-/// Describes the part of a denied call that the user's roles do not cover.
+/// Describes the action that the user's roles do not permit.
 fn denied_action(user: &User, call: &Call) -> String {
     let show = |verb: &str, key: &[u8]| {
         let ellipsis = if key.len() > SHOWN_KEY_BYTES { "..." } else { "" };
@@ -145,15 +144,15 @@ impl store::Backend for CheckedKv {
     }
 }
 
-/// Pipeline of a caller.
+/// A pipeline that checks each call against the caller's roles.
 struct CheckedPipeline {
     caller: Caller,
     audit: Option<Audit>,
     pipeline: Box<dyn Pipeline>,
-    /// User with whose roles all calls in flight were checked, and the version of the users at that time.
+    /// The user whose roles authorized all in-flight calls, and the user table version at that time.
     user: Option<(u64, Arc<User>)>,
     in_flight: usize,
-    /// Errors of calls that have not gone to the store.
+    /// Errors for calls that were rejected before they reached the store.
     rejected: Vec<(u64, Result<Answer>)>,
 }
 
@@ -220,15 +219,15 @@ impl Pipeline for CheckedPipeline {
     }
 }
 
-/// Watch of a caller. It ends when the user may no longer read the watched keys.
+/// A watch that closes once the user may no longer read the watched keys.
 struct CheckedWatch {
     caller: Caller,
     range: KeyRange,
-    /// Version of the users with which the range was checked.
+    /// The user table version against which the range was checked.
     version: u64,
-    /// Completes when there are others.
+    /// Completes when the user table changes.
     changed: BoxFuture<'static, ()>,
-    /// `None` after the end.
+    /// `None` once the watch has closed.
     changes: Option<ChangeStream>,
 }
 
@@ -252,8 +251,8 @@ impl Stream for CheckedWatch {
         loop {
             let Some(changes) = &mut self.changes else { return Poll::Ready(None) };
             let next = changes.as_mut().poll_next(cx);
-            // The store publishes users before later changes. An earlier check could miss a role that these changes
-            // come after.
+            // The store publishes user changes before later key changes. Checking any earlier could miss a role change
+            // that precedes these changes.
             if let Err(error) = self.check() {
                 self.changes = None;
                 return Poll::Ready(Some(Err(error)));
@@ -280,7 +279,7 @@ mod tests {
 
     use super::{super::AccessControl, *};
 
-    /// Adds the first user. Clients without a login then lose their access.
+    /// Adds the first user. Unauthenticated clients then lose access.
     async fn add_user(access: &AccessControl) {
         let change =
             UserChange { roles: Some(vec![UserRole::Admin]), has_certificate: Some(true), ..UserChange::default() };
@@ -332,7 +331,7 @@ mod tests {
         let access = AccessControl::new(Arc::new(MemoryKv::new()), None).unwrap();
         let (caller, version) = (access.anyone(), access.version());
         let changed = Box::pin(caller.clone().changed(version));
-        // The user loses the access while the watch takes the changes.
+        // The user loses access while the watch is fetching the changes.
         let changes = stream::once(async move {
             add_user(&access).await;
             Ok::<_, Error>(Changes { revision: Revision(2), changes: Vec::new() })

@@ -1,4 +1,4 @@
-//! Tests of logins and of the checks of roles.
+//! Tests for authentication and role checks.
 
 use std::future::pending;
 
@@ -149,7 +149,7 @@ async fn release_snapshots_as(role: UserRole) {
     let has_certificate = UserChange { has_certificate: Some(true), ..UserChange::default() };
     set(&access, "app", &[role], has_certificate).await;
     let ada = access.log_in(&peer, Some(&token(TOKEN))).await.unwrap();
-    // The client has connected again, or uses several connections.
+    // The client has reconnected, or uses several connections.
     let [app, again] = [access.log_in(&peer, None).await.unwrap(), access.log_in(&peer, None).await.unwrap()];
     put(&ada, "k").await.unwrap();
     let read = async |revision| ada.kv().get_many(ReadAt::Revision(revision), vec![Bytes::from("k")]).await;
@@ -202,7 +202,7 @@ async fn backup_role_allows_nothing_else() {
     }
 }
 
-/// Store of a node that waits for a leader.
+/// A store whose node is waiting for a leader.
 struct Leaderless(MemoryKv);
 
 #[tonic::async_trait]

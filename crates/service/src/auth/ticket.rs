@@ -62,7 +62,7 @@ struct Ticket {
     /// Unix time in seconds.
     #[prost(uint64, tag = "2")]
     expiry: u64,
-    /// The start of the public key. With the whole key, a holder could test guesses of the credential's hash.
+    /// The public key's first bytes. With the whole key, a ticket holder could test guesses at the credential's hash.
     #[prost(bytes = "vec", tag = "3")]
     key_id: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
@@ -85,7 +85,7 @@ impl Ticket {
         format!("{PREFIX}{}:{}:{}:{credential_hash}", self.expiry, id.0, self.name).into_bytes()
     }
 
-    /// Returns the login if the signature fits one of the user's current credentials.
+    /// Returns the login if the signature matches one of the user's current credentials.
     fn verify(&self, public: &[u8], table: &UserTable) -> Option<Login> {
         let (user, key) = (table.get(&self.name)?, UnparsedPublicKey::new(&ED25519, public));
         let is_signed = |hash: &String| key.verify(&self.signed_bytes(user.id, hash), &self.signature).is_ok();
@@ -99,7 +99,7 @@ fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// Issues a node's tickets, and checks those of all members.
+/// Issues a node's tickets, and verifies tickets from any member.
 pub(crate) struct Tickets {
     pub(crate) access: AccessControl,
     pub(crate) local: Arc<LocalNode>,

@@ -1,5 +1,4 @@
-//! Texts for the events that the dashboard lists. IDs of nodes are complete, so that the page can replace them by
-//! names.
+//! Messages for the dashboard's event list. Node IDs appear in full, so that the page can replace them with names.
 
 use coracle::{
     NodeEvent, Observation,
@@ -7,8 +6,8 @@ use coracle::{
 };
 use serde_json::{Value as Json, json};
 
-/// Returns an event of this node for the page, with its kind and the time in milliseconds since 1970. Returns `None`
-/// for observations that the page does not list.
+/// Formats a local event for the page, with its kind and Unix time in milliseconds. Returns `None` for observations
+/// that the page does not list.
 pub(super) fn describe(node: NodeId, observation: &Observation, at: u64) -> Option<Json> {
     let (kind, text) = match observation {
         Observation::RoleChanged { role: Role::Leader, term } => ("election", format!("became leader in term {term}")),

@@ -1,7 +1,7 @@
-//! Updates of the nodes for the viewers of the dashboard.
+//! Node updates for dashboard viewers.
 //!
-//! One task makes each update once, and all viewers share its bytes. A slow viewer skips updates, and never delays the
-//! node.
+//! One task encodes each update once, and all viewers share its bytes. A slow viewer skips updates, and never delays
+//! the node.
 
 use std::{
     collections::VecDeque,
@@ -24,13 +24,13 @@ use super::{events, messages, viewer::event};
 use crate::admin::{LocalNode, NodeControl, node_state, rates::RateMeter};
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two samples of the history, and between two requests to the other members.
+/// Interval at which rates are sampled and the other members are polled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of samples that new viewers get: five minutes.
+/// Number of samples sent to a new viewer: five minutes' worth.
 const SAMPLES_MAX: usize = 300;
-/// Number of events that new viewers get.
+/// Number of events sent to a new viewer.
 const EVENTS_MAX: usize = 100;
-/// Number of updates that wait for a slow viewer. They are shared, so that this limits the memory for all viewers.
+/// Number of updates queued for a slow viewer. The queue is shared, so this bounds the memory for all viewers.
 const UPDATES_MAX: usize = 8;
 const VIEWERS_MAX: usize = 64;
 
@@ -39,7 +39,7 @@ pub(super) struct Feed {
     updates: broadcast::Sender<Bytes>,
     /// Summaries of sent Raft messages, for the viewers that request them.
     pub(super) messages: broadcast::Sender<Bytes>,
-    /// Places for viewers.
+    /// Limits the number of viewers.
     pub(super) places: Arc<Semaphore>,
     /// Held by the viewer that reads keys.
     pub(super) reading: Arc<Semaphore>,
@@ -49,11 +49,11 @@ pub(super) struct Feed {
 #[derive(Default)]
 struct State {
     meter: RateMeter,
-    /// Rates of this node, with their times.
+    /// This node's rates, with timestamps.
     samples: VecDeque<Json>,
     next_sample: Option<Instant>,
     events: VecDeque<Json>,
-    /// States of the other members that respond.
+    /// The state reported by each other member that responds.
     others: Vec<Json>,
 }
 
@@ -69,7 +69,8 @@ impl Feed {
         }
     }
 
-    /// Returns the event with the history for a new viewer, and the updates that follow.
+    /// Returns a new viewer's initial event, which holds the recent samples and events, and a receiver for later
+    /// updates.
     pub(super) fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
         let (updates, state) = (self.updates.subscribe(), self.lock());
         let history = json!({ "node": self.node.to_string(), "samples": state.samples, "events": state.events });
@@ -125,7 +126,7 @@ impl Feed {
         }
     }
 
-    /// Requests the measurements of all other members while there are viewers.
+    /// Polls all other members for measurements while there are viewers.
     pub(super) async fn ask_others(self: Arc<Feed>, local: Arc<LocalNode>) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -144,13 +145,13 @@ impl Feed {
     }
 }
 
-/// Adds items at the end of a list, and removes the oldest ones beyond its maximum length.
+/// Appends items to a list, and drops the oldest beyond its maximum length.
 fn push_all(list: &mut VecDeque<Json>, items: impl IntoIterator<Item = Json>, len_max: usize) {
     list.extend(items);
     list.drain(..list.len().saturating_sub(len_max));
 }
 
-/// Returns the time in milliseconds since 1970, as JavaScript counts it.
+/// Returns the Unix time in milliseconds, as JavaScript uses it.
 pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -19,11 +19,11 @@ use super::{
 };
 use crate::{auth::Caller, text};
 
-/// A page ends early once it has read this many bytes of values.
+/// A page ends early once it has read this many value bytes.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// Returns a page of the keys and subfolders under `prefix` that the caller may read, starting at the key `from`.
-/// `next` is where the following page starts. Reads this node's state, and not at a single revision.
+/// Returns a page of keys and subfolders under `prefix` that the caller may read, starting at the key `from`. `next` is
+/// where the following page starts. Reads this node's state, and not at a single revision.
 pub(super) async fn list(feed: &Feed, caller: &Caller, query: &Query) -> Result<Json> {
     // The semaphore is never closed.
     let _reading = feed.reading.acquire().await;
@@ -51,7 +51,7 @@ pub(super) async fn list(feed: &Feed, caller: &Caller, query: &Query) -> Result<
     Ok(json!({ "entries": entries, "next": null }))
 }
 
-/// Returns the parts of a prefix that a user may read, in order, so that the user can navigate to them from the root.
+/// Returns the sub-prefixes that a user may read, in order, so that the user can navigate to them from the root.
 fn readable_prefixes(user: &User, prefix: &Bytes) -> Result<Vec<Bytes>> {
     let Err(denied) = user.check_range(&KeyRange::prefix(prefix)) else { return Ok(vec![prefix.clone()]) };
     let within = |role: &UserRole| match role {

@@ -1,14 +1,14 @@
-//! Checks the host in the requests of browsers.
+//! Validates the `Host` header in browser requests.
 //!
-//! Any web site can send a browser to a name that stands for the node's IP address, and could then read the responses
-//! as its own (DNS rebinding). A name that does not belong to the node is therefore rejected, unless the request has
-//! valid credentials, which browsers send to the right site only.
+//! Any website can point a browser at a name that resolves to the node's IP address, and then read the responses as its
+//! own (DNS rebinding). Host names that do not belong to the node are therefore rejected, unless the request has valid
+//! credentials, which browsers send only to the right site.
 
 use std::net::IpAddr;
 
 use coracle::transport::Address;
 
-/// Returns the names of a node: those in its addresses for peers, and the one in its address for clients.
+/// Returns the host names in a node's peer addresses and client address.
 pub(super) fn names(addresses: &[Address], client_address: Option<&str>) -> Vec<String> {
     let of_peers = addresses.iter().filter_map(Address::host);
     of_peers.chain(client_address.map(host_of)).map(str::to_ascii_lowercase).collect()

@@ -1,4 +1,4 @@
-//! Keys and values for the dashboard, in the notation of the commands.
+//! Keys and values for the dashboard, in the CLI's notation.
 
 use std::ops::Bound;
 
@@ -14,21 +14,21 @@ use crate::text;
 
 /// Maximum number of keys that the page shows at a time.
 pub(super) const KEYS_MAX: u32 = 50;
-/// Maximum number of bytes of a value in the list of keys.
+/// Maximum value bytes shown in the key list.
 const PREVIEW_BYTES_MAX: usize = 200;
-/// Maximum number of bytes of a single value.
+/// Maximum bytes shown for a single value.
 const VALUE_BYTES_MAX: usize = 64 << 10;
 
-/// Parameters of a request.
+/// A request's query parameters.
 pub(super) struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Parses the part of an address after the question mark.
+    /// Parses a URL's query string.
     pub(super) fn new(query: &str) -> Query {
         Query(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
 
-    /// Returns the bytes that a parameter stands for.
+    /// Decodes a parameter to bytes.
     pub(super) fn bytes(&self, name: &str) -> Option<Bytes> {
         let (_, value) = self.0.iter().find(|(given, _)| given == name)?;
         Some(text::bytes(value))
@@ -45,8 +45,8 @@ impl Query {
     }
 }
 
-/// Returns the first keys of a range with the beginnings of their values, and the revision that they show. Reads the
-/// state of this node.
+/// Returns the first keys in a range with value previews, and the revision that was read. Reads this node's local
+/// state.
 pub(super) async fn page(kv: &dyn Kv, range: &KeyRange) -> Result<(Revision, Json)> {
     let KeyRange { from, to } = range.clone();
     let read = kv.page(ReadAt::Stale, ScanSpec { from, to, reverse: false, limit: KEYS_MAX, values: true }).await?;
@@ -55,7 +55,7 @@ pub(super) async fn page(kv: &dyn Kv, range: &KeyRange) -> Result<(Revision, Jso
     Ok((read.revision, json!({ "keys": keys, "more": read.value.more, "revision": read.revision.0 })))
 }
 
-/// Returns the value of a key, with its revisions. Reads the state of this node.
+/// Returns a key's value and revisions. Reads this node's local state.
 pub(super) async fn value(kv: &dyn Kv, query: &Query) -> Result<Json> {
     let missing = || Error::Protocol("missing query parameter \"key\"".to_owned());
     let key = query.bytes("key").ok_or_else(missing)?;
@@ -75,12 +75,12 @@ pub(super) async fn value(kv: &dyn Kv, query: &Query) -> Result<Json> {
     })
 }
 
-/// Returns the start of a value, for a list of keys.
+/// Returns a value preview for the key list.
 pub(super) fn preview(value: &[u8]) -> String {
     text::line(beginning(value, PREVIEW_BYTES_MAX))
 }
 
-/// Returns the first bytes of a value. They do not end within a character.
+/// Truncates a value without splitting a character.
 fn beginning(value: &[u8], bytes_max: usize) -> &[u8] {
     let end = value.len().min(bytes_max);
     let is_boundary = |at: &usize| value.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);

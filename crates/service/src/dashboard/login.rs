@@ -1,4 +1,4 @@
-//! Connections of the HTTP port, and the users on whose behalf they read.
+//! HTTP connections and their authentication.
 
 use std::sync::{Arc, OnceLock};
 
@@ -20,7 +20,7 @@ pub(super) struct Connection {
     pub(super) served: Arc<OnceLock<Served>>,
     pub(super) activity: Activity,
     peer: Peer,
-    /// Last login, with its header. The checks of a password are expensive.
+    /// The last authenticated client with its header, cached because password checks are expensive.
     latest: Mutex<Option<(Option<HeaderValue>, Caller)>>,
 }
 
@@ -29,7 +29,7 @@ impl Connection {
         Connection { served, activity, peer, latest: Mutex::default() }
     }
 
-    /// Logs the client in as the other ports do.
+    /// Authenticates the client as the other ports do.
     ///
     /// # Errors
     /// [`Error::Unauthenticated`] without valid credentials, and [`Error::PermissionDenied`] for a host that is not
@@ -57,13 +57,13 @@ impl Connection {
             return Ok(caller);
         }
         let caller = served.access.log_in_with_header(&self.peer, header).await?;
-        // An operator's token for recovery has no rights here.
+        // A recovery token grants no access here.
         caller.user()?;
         *self.latest.lock() = Some((header.cloned(), caller.clone()));
         Ok(caller)
     }
 
-    /// Returns the last login if it had the same header, and is still valid.
+    /// Returns the cached client if it sent the same header and still has access.
     fn known(&self, header: Option<&HeaderValue>) -> Option<Caller> {
         let latest = self.latest.lock();
         let (known, caller) = latest.as_ref()?;

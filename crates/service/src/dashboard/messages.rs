@@ -13,7 +13,7 @@ use crate::admin::LocalNode;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Reports messages until the node stops. Observing them adds work to the event loop, so all subscribers share one
-/// observer, which exists only while there are any.
+/// observer, which exists only while there are subscribers.
 pub(super) async fn report(local: &LocalNode, subscribers: &broadcast::Sender<Bytes>) {
     while local.node.is_running() {
         let mut observer = None;
@@ -28,7 +28,7 @@ pub(super) async fn report(local: &LocalNode, subscribers: &broadcast::Sender<By
     }
 }
 
-/// Returns one interval's messages without repeats, so that a report does not grow with the load.
+/// Returns one interval's messages without duplicates, so that a report does not grow with the load.
 async fn collect(node: NodeId, observer: &mut Observer) -> Option<Vec<Json>> {
     let (mut seen, mut messages) = (BTreeSet::new(), Vec::new());
     let mut end = std::pin::pin!(sleep(REPORT_INTERVAL));

@@ -1,6 +1,6 @@
-//! The HTTP port of a node: metrics for Prometheus, health checks, and the dashboard.
+//! A node's HTTP port: Prometheus metrics, health checks and the dashboard.
 //!
-//! No request changes anything. [`respond`] has the paths.
+//! All requests are read-only. [`respond`] lists the paths.
 
 mod events;
 mod feed;

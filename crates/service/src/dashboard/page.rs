@@ -1,10 +1,10 @@
-//! Files of the dashboard, which are a part of the binary.
+//! The dashboard's static files, embedded in the binary.
 
 /// The chart library, with the license that must accompany every copy.
 const UPLOT: &str =
     concat!("/*\n", include_str!("page/vendor/LICENSE"), "\n*/\n", include_str!("page/vendor/uplot.js"));
 
-/// Returns the type and the content of a file of the page.
+/// Returns a static file's content type and content.
 pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
     const SCRIPT: &str = "text/javascript; charset=utf-8";
     Some(match path {

@@ -1,4 +1,4 @@
-//! Responds to the requests of the HTTP port.
+//! Routes and answers HTTP requests.
 
 use std::convert::Infallible;
 
@@ -29,7 +29,8 @@ use crate::{admin::NodeControl, text::printable};
 
 pub(super) type Response = http::Response<Body>;
 
-/// Headers of all responses. The page may load and contact nothing but this port, and other sites may not embed it.
+/// Headers sent with every response. The page may only load from and connect to this port, and other sites may not
+/// embed it.
 const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -41,7 +42,7 @@ const HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-cache"),
 ];
 
-/// Responds to a request. Health checks need neither a login nor TLS, because probes often support neither.
+/// Responds to a request. Health checks need neither authentication nor TLS, because probes often support neither.
 pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
     let served = connection.served.get();
     let mut response = match (head.uri.path().strip_prefix("/health/"), served) {
@@ -51,7 +52,7 @@ pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
         }
         (Some(check), _) => health(check, served),
         (None, Some(served)) => show(connection, served, head).await.unwrap_or_else(|error| from_error(&error)),
-        // A browser asks again until there is a page.
+        // The browser reloads until the page is available.
         (None, None) => with_header(text(StatusCode::SERVICE_UNAVAILABLE, NO_CLUSTER), REFRESH, "2"),
     };
     for (name, value) in HEADERS {
@@ -63,7 +64,7 @@ pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
 const NO_CLUSTER: &str =
     "this node has not joined a cluster yet; run `coracle bootstrap` to see which peers it is waiting for";
 
-/// Responds to a request that needs a login once there are users.
+/// Responds to a request that requires authentication once users exist.
 async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<Response> {
     let caller = connection.log_in(served, &head.headers).await?;
     let query = Query::new(head.uri.query().unwrap_or_default());
@@ -97,7 +98,7 @@ fn health(check: &str, served: Option<&Served>) -> Response {
     }
 }
 
-/// Returns the response for an error of the store or of a login.
+/// Converts a store or authentication error to a response.
 fn from_error(error: &Error) -> Response {
     let status = match error {
         Error::Unauthenticated(_) => {
@@ -117,7 +118,7 @@ fn text(status: StatusCode, text: &str) -> Response {
     response
 }
 
-/// Returns the response for a body of this type, which may be a stream.
+/// Builds a response with this content type. The body may be a stream.
 pub(super) fn with_type(
     kind: &'static str,
     content: impl HttpBody<Data = Bytes, Error = Infallible> + Send + 'static,

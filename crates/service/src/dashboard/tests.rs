@@ -1,4 +1,4 @@
-//! Tests of the HTTP port, with a node in memory and plain requests.
+//! Tests for the HTTP port, with an in-memory node and raw requests.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -41,7 +41,7 @@ async fn open() -> (SocketAddr, HttpPort) {
     (listener.local_addr().unwrap(), HttpPort::open(listener, &PortSecurity::plaintext(false), 20))
 }
 
-/// Opens a port that shows a new node and the keys of this store.
+/// Opens a port that shows a new node and this store's keys.
 async fn serve(node: &str, kv: &Arc<MemoryKv>) -> (Port, Node, AccessControl) {
     let node = Node::builder().address(node).storage("memory:").build().await.unwrap();
     let access = AccessControl::new(kv.clone(), None).unwrap();
@@ -52,7 +52,7 @@ async fn serve(node: &str, kv: &Arc<MemoryKv>) -> (Port, Node, AccessControl) {
 
 async fn send(address: SocketAddr, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    // In HTTP 1.0, the end of the connection ends the response.
+    // In HTTP/1.0, closing the connection ends the response.
     stream.write_all(format!("{request}\r\n\r\n").as_bytes()).await.unwrap();
     stream
 }
@@ -260,7 +260,7 @@ async fn folder_lists_only_what_the_user_may_read() {
     assert_status(&get(port.address, "/folder?prefix=secret/", &web).await, 403);
 }
 
-/// Returns the files that a file of the page names in quotes.
+/// Returns the file names that a static file references in quotes.
 fn references(content: &str) -> impl Iterator<Item = String> {
     let quoted = content.split('"').skip(1).step_by(2);
     let is_file = |name: &&str| [".js", ".css", ".svg"].iter().any(|end| name.ends_with(end)) && !name.contains(' ');

@@ -34,12 +34,12 @@ use super::{
 };
 use crate::{auth::Caller, listener::InFlight, text};
 
-/// Shortest time between two lists of keys.
+/// Minimum interval between key list updates.
 const KEYS_INTERVAL: Duration = Duration::from_millis(500);
-/// Time after which the keys are read again if they cannot be watched.
+/// Polling interval for keys that cannot be watched.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns the response with the events for a viewer. It continues until the viewer or the node leaves.
+/// Returns a viewer's event stream, which lasts until the viewer disconnects or the node stops.
 ///
 /// # Errors
 /// [`Error::Busy`] if there are too many viewers.
@@ -57,12 +57,12 @@ pub(super) fn stream(served: &Served, caller: Caller, query: &Query, request: In
     Ok(with_type("text/event-stream", EventBody(events.boxed())))
 }
 
-/// Formats an event of the stream (server-sent events). The data is one line, because JSON escapes line ends.
+/// Formats a server-sent event. The data is a single line, because JSON escapes newlines.
 pub(super) fn event(name: &str, data: &Json) -> Bytes {
     format!("event: {name}\ndata: {}\n\n", text::printable(data)).into()
 }
 
-/// Body of a response that consists of events.
+/// A response body that streams events.
 struct EventBody(BoxStream<'static, Bytes>);
 
 impl Body for EventBody {
@@ -79,7 +79,7 @@ impl Body for EventBody {
 
 struct Viewer {
     caller: Caller,
-    /// First event.
+    /// The initial event, with the recent samples and events.
     history: Option<Bytes>,
     updates: broadcast::Receiver<Bytes>,
     messages: Option<broadcast::Receiver<Bytes>>,
@@ -90,7 +90,7 @@ struct Viewer {
 }
 
 impl Viewer {
-    /// Waits for the next event. Returns `None` at the end of the node, or when the user has lost the access.
+    /// Waits for the next event. Returns `None` when the node stops or the user loses access.
     async fn next(&mut self) -> Option<Bytes> {
         if let Some(history) = self.history.take() {
             return Some(history);
@@ -119,18 +119,18 @@ impl Viewer {
     }
 }
 
-/// Keys that a viewer looks at.
+/// The keys that a viewer displays.
 struct WatchedKeys {
     kv: Arc<dyn Kv>,
     range: KeyRange,
-    /// Held during a read, so that the viewers need the memory for one list at a time.
+    /// Held during a read, so that all viewers together build only one list at a time.
     reading: Arc<Semaphore>,
     changes: ChangeStream,
     has_changed: bool,
-    /// Time before which no read begins.
+    /// The earliest time for the next read.
     next_read: Instant,
-    /// Read in progress. It has a task of its own, since nothing polls the stream of a slow viewer, and the others wait
-    /// for the semaphore.
+    /// The read in progress. It runs in its own task, because a slow viewer's stream is not polled while other viewers
+    /// wait for the semaphore.
     read: Option<JoinHandle<Result<(Revision, Json)>>>,
 }
 
@@ -140,7 +140,7 @@ impl WatchedKeys {
         WatchedKeys { kv, range, reading, changes, has_changed: true, next_read: Instant::now(), read: None }
     }
 
-    /// Waits for a change, and returns the event with the present list. If this is aborted, the next call continues.
+    /// Waits for a change, and returns an event with the current list. Cancel safe.
     async fn next(&mut self) -> Bytes {
         while !self.has_changed {
             match self.changes.next().await {
@@ -157,7 +157,7 @@ impl WatchedKeys {
         let read = self.read.get_or_insert_with(|| {
             let (kv, range, reading) = (Arc::clone(&self.kv), self.range.clone(), Arc::clone(&self.reading));
             tokio::spawn(async move {
-                // An error is impossible, because the semaphore is never closed.
+                // The semaphore is never closed.
                 let _reading = reading.acquire().await;
                 keys::page(&*kv, &range).await
             })

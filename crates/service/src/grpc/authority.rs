@@ -1,4 +1,4 @@
-//! Removes the invalid `:authority` header of old etcd clients, whose requests the HTTP/2 library would reject.
+//! Strips the invalid `:authority` header that old etcd clients send, which the HTTP/2 library would reject.
 //!
 //! Go's etcd client up to 3.5.0, which is in CoreDNS 1.8, sends values such as `#initially=[http://…]`. A connection
 //! whose first request is valid passes through unchanged.
@@ -16,11 +16,11 @@ use tonic::codegen::http::uri::Authority;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
-/// HTTP/2's default limit for a frame, which also applies to a request's decoded headers here.
+/// HTTP/2's default frame size limit, which also applies to a request's decoded headers here.
 const FRAME_BYTES_MAX: usize = 16 << 10;
 /// Maximum fields in a decoded block, because the decoder rebuilds its Huffman table for each string.
 const FIELDS_MAX: usize = 32;
-/// HTTP/2's default size of the header table.
+/// HTTP/2's default header table size.
 const TABLE_BYTES: usize = 4096;
 const HEADERS: u8 = 1;
 const END_STREAM: u8 = 1;

@@ -15,29 +15,28 @@ use tokio::{
 use super::quota::Activity;
 use crate::listener::ClientSocket;
 
-/// Maximum size of a write that is delayed so that others can join it. Larger ones are worth a system call of their
-/// own.
+/// Writes up to this size are delayed for coalescing. Larger writes are worth their own system call.
 const COALESCED_BYTES_MAX: usize = 16 << 10;
 
-/// Length of the preface that an HTTP/2 client sends first (RFC 9113 §3.4). The HTTP/2 layer checks its content.
+/// The HTTP/2 client preface's length (RFC 9113 §3.4). The HTTP/2 layer checks its content.
 const PREFACE_LEN: usize = 24;
 
-/// Client connection that fails if it does not begin in time, and asks for its end if it is idle for too long.
+/// A client connection that fails if its handshake times out, and closes gracefully if it is idle for too long.
 pub(crate) struct ClientStream {
     stream: ClientSocket,
-    /// Number of bytes of the preface that have not arrived.
+    /// Number of preface bytes that have not arrived yet.
     preface_missing: usize,
     activity: Activity,
     idle_time_max: Duration,
-    /// Whether other tasks were allowed to run since the latest attempt to write began.
+    /// Whether the current write attempt has already yielded to other tasks.
     has_yielded: bool,
-    /// Next check for a missing preface or an idle connection.
+    /// Fires at the next handshake or idle timeout check.
     timer: Pin<Box<Sleep>>,
 }
 
 impl ClientStream {
-    /// Wraps a connection. It fails if it has not sent the preface of HTTP/2 within `handshake_time_max`. Its activity
-    /// asks for its end if it has no request for `idle_time_max`.
+    /// Wraps a connection. It fails unless the HTTP/2 preface arrives within `handshake_time_max`, and is asked to
+    /// close through its activity after `idle_time_max` without a request.
     pub(crate) fn new(stream: ClientSocket, handshake_time_max: Duration, idle_time_max: Duration) -> ClientStream {
         ClientStream {
             stream,
@@ -54,7 +53,7 @@ impl ClientStream {
         self.activity.clone()
     }
 
-    /// Records the number of bytes that were read. After the preface, the limit for idle connections applies.
+    /// Records bytes read. Once the preface is complete, the idle timeout applies.
     fn record_read(&mut self, bytes: usize) {
         let missing = self.preface_missing.saturating_sub(bytes);
         if self.preface_missing > 0 && missing == 0 {
@@ -63,8 +62,8 @@ impl ClientStream {
         self.preface_missing = missing;
     }
 
-    /// Lets other tasks run before a write if several requests are in flight. Answers that become ready together are
-    /// then sent with one system call.
+    /// Yields before a write if several requests are in flight, so that responses that become ready together share one
+    /// system call.
     ///
     /// Large writes, and writes in several `slices`, are not delayed: the HTTP/2 layer adds nothing to these until they
     /// are written.
@@ -84,8 +83,8 @@ impl ClientStream {
         result
     }
 
-    /// Waits until the client should have sent the preface, and returns an error if it has not. After that, closes the
-    /// connection once it is idle for too long.
+    /// Fails if the preface has not arrived by the handshake deadline. After the handshake, closes the connection once
+    /// it is idle for too long.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.preface_missing > 0 {
@@ -161,7 +160,7 @@ mod tests {
     };
     use crate::listener::PortSecurity;
 
-    /// Returns the client's and the server's end of a new connection.
+    /// Returns the client and server ends of a new connection.
     async fn connect() -> (TcpStream, ClientStream) {
         const LONG: Duration = Duration::from_secs(60);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! gRPC service for operators: status, members, and changes of the cluster.
+//! The admin gRPC service: status, members and cluster changes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,10 +26,9 @@ const OPERATIONS_MAX: usize = 16;
 /// Time after which a client should retry an operation beyond this limit.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const ADDRESS_BYTES_MAX: usize = 1024;
-/// Maximum time for which one request can weaken a node.
+/// Maximum time for which one request can make a node avoid leadership.
 const WEAKEN_MAX: Duration = Duration::from_secs(86_400);
 
-/// gRPC service for operators.
 pub(crate) struct ClusterService {
     node: Arc<dyn NodeControl>,
     permits: Semaphore,
@@ -40,7 +39,7 @@ impl ClusterService {
         ClusterService { node, permits: Semaphore::new(OPERATIONS_MAX) }
     }
 
-    /// Returns a permit, which is to be held during an operation.
+    /// Acquires a permit to hold for an operation's duration.
     fn permit(&self) -> Result<SemaphorePermit<'_>, Status> {
         self.permits.try_acquire().map_err(|_| status::from_error(&Error::Busy { retry_after: RETRY_AFTER }))
     }
@@ -103,7 +102,6 @@ impl Cluster for ClusterService {
     }
 }
 
-/// gRPC service for the metadata of the members.
 pub(crate) struct MetadataService(pub(crate) Arc<dyn NodeControl>);
 
 #[tonic::async_trait]
@@ -113,7 +111,6 @@ impl Metadata for MetadataService {
     }
 }
 
-/// gRPC service for measurements.
 pub(crate) struct MonitoringService(pub(crate) Arc<dyn NodeControl>);
 
 #[tonic::async_trait]
@@ -137,7 +134,7 @@ impl Diagnostics for MonitoringService {
     }
 }
 
-/// Parses the address of a node in a request.
+/// Parses a node address from a request.
 pub(super) fn parse_address(address: &str) -> Result<Address, Status> {
     if address.len() > ADDRESS_BYTES_MAX {
         return Err(limit_exceeded("address length", ADDRESS_BYTES_MAX as u128, address.len() as u128));

@@ -1,4 +1,4 @@
-//! The deprecated `Kv` and `Store` services, as conversions around the handlers of `KeyValueStore`.
+//! The deprecated `Kv` and `Store` services, as conversions around the `KeyValueStore` handlers.
 
 use coracle::{
     client::{
@@ -98,7 +98,7 @@ impl Store for KvService {
     }
 }
 
-/// Implements [`Rpc`] with the conversions of the `Exchange` streams.
+/// Implements [`Rpc`] using the `Exchange` stream conversions.
 macro_rules! exchanged {
     ($($request:ident -> $response:ident: $decode:ident($variant:path), $encode:ident;)*) => {$(
         impl Rpc for pb::$request {

@@ -1,4 +1,4 @@
-//! Serves HTTP/2 on each connection of a listener, and HTTP/1.1 for etcd's JSON gateway.
+//! Serves HTTP/2 on each accepted connection, and HTTP/1.1 for etcd's JSON gateway.
 
 use std::{
     convert::Infallible,
@@ -34,23 +34,23 @@ use crate::listener::{ClientSocket, Peer, PortSecurity, Scheduler};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time that an evicted client gets to confirm the GOAWAY frame.
+/// Time that an evicted client gets to acknowledge the GOAWAY frame.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Unread responses below this size are not why the byte budget is exceeded.
+/// A connection with fewer unread response bytes is not blamed for exceeding the byte budget.
 const UNREAD_BYTES_MIN: usize = 64 << 10;
 /// Minimum time between searches for unread responses. A search visits every connection.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum time for a surplus client to send a request, and to read the reason.
+/// Time that a client over the connection limit gets to send a request and read the rejection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Protocols of the connections inside TLS. Only etcd's API needs the second one.
+/// ALPN protocols. Only etcd's API needs HTTP/1.1.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Serves each connection with a service of its own until `stop` is ready. Then waits until all requests in flight are
-/// complete; the caller limits this time.
+/// Serves each connection with its own service until `stop` completes. Then waits for the requests in flight; the
+/// caller applies the timeout.
 ///
-/// When a request exceeds the budget, closes a connection whose client does not read its answers.
-/// All connections are closed when this returns or is dropped.
+/// When a request exceeds the budget, closes a connection whose client does not read its responses. All connections are
+/// closed when this returns or is dropped.
 pub(crate) async fn serve<S, B>(
     listener: TcpListener,
     security: &PortSecurity,

@@ -25,14 +25,14 @@ use crate::{
     listener::Peer,
 };
 
-/// A node's etcd server, and the tokens of its clients.
+/// A node's etcd server, and its clients' tokens.
 pub(crate) struct EtcdApi {
     pub(super) server: Server,
     tickets: Tickets,
 }
 
 impl EtcdApi {
-    /// Creates the API of a node whose clients use `scheme`.
+    /// Creates the API for a node whose clients use `scheme`.
     pub(crate) fn new(tickets: Tickets, scheme: &'static str) -> EtcdApi {
         let local = Arc::clone(&tickets.local);
         let cluster = local.node.status().cluster.map_or(0, |cluster| cluster.0);
@@ -107,7 +107,7 @@ impl EtcdClient {
         let reservation = Reservation::new(&api.kv.budget, Some(&activity));
         let response = async {
             if uri.path() != "/health" {
-                // This includes the calls without a login: `AuthStatus` would report that there are no users.
+                // This includes unauthenticated calls: `AuthStatus` would report that there are no users.
                 api.access.admit(&self.peer).await.map_err(|error| match error {
                     Error::Unauthenticated(_) => Status::unauthenticated(error.to_string()),
                     _ => Status::unavailable(error.to_string()),

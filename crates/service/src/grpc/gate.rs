@@ -1,7 +1,7 @@
-//! Logs the clients of the gRPC API in, and checks whether they may administer the cluster.
+//! Authenticates gRPC clients, and checks whether they may administer the cluster.
 //!
-//! A connection keeps its last login, so that further requests with the same credentials cost nothing.
-//! Health checks and reflection are open to everybody: probes often support neither credentials nor TLS.
+//! A connection caches its last authentication, so further requests with the same credentials cost nothing. Health
+//! checks and reflection are open to everyone, because probes often support neither credentials nor TLS.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{auth::Caller, listener::Peer};
 
-/// Beginning of the paths of all calls that need a login.
+/// Path prefix for all calls that require authentication.
 const OWN_SERVICES: &str = "/coracle.";
 
 /// Calls that describe only the node, and that trusted clients may make while its user table is incomplete.
@@ -29,12 +29,12 @@ const STATUS_CALLS: [&str; 6] = [
     "/coracle.v1.Maintenance/LogEnd",
 ];
 
-/// Right that a call needs. The store checks the roles for keys.
+/// The permission that a call requires. Key permissions are checked by the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Right {
-    /// Every client may make the call, also without a login.
+    /// Any client may make the call, even without authenticating.
     Anyone,
-    /// Every client that has logged in may make the call.
+    /// Any authenticated client may make the call.
     User,
     /// The call changes the password that the client has authenticated with.
     Password,
@@ -60,7 +60,7 @@ impl Right {
     }
 }
 
-/// Right that a request needs, and the credentials that it has.
+/// A request's required permission, and its credentials.
 pub(super) struct Claim {
     right: Right,
     authorization: Option<HeaderValue>,
@@ -75,22 +75,22 @@ impl Claim {
     }
 }
 
-/// Login of the client on one connection.
+/// One connection's authentication state.
 pub(super) struct Gate {
-    /// API for requests that need no login.
+    /// The API for requests that need no authentication.
     pub(super) open: Arc<Api>,
     peer: Peer,
     latest: Mutex<Option<Arc<LoggedIn>>>,
-    /// Held during a login. A client may begin a connection with many requests.
+    /// Held while authenticating, because a client may open a connection with many concurrent requests.
     login: tokio::sync::Mutex<()>,
 }
 
-/// Client that has logged in.
+/// An authenticated client.
 struct LoggedIn {
-    /// Header with which it has logged in.
+    /// The header with which it authenticated.
     authorization: Option<HeaderValue>,
     caller: Caller,
-    /// API whose store checks the roles of the client.
+    /// The API, with a store that checks the client's roles.
     api: Arc<Api>,
 }
 
@@ -108,14 +108,14 @@ impl Gate {
         }
     }
 
-    /// Returns the latest client if it has logged in with the same header, and still has access.
+    /// Returns the cached client if it authenticated with the same header and still has access.
     fn latest(&self, authorization: Option<&HeaderValue>) -> Option<Arc<LoggedIn>> {
         let latest = self.latest.lock().clone()?;
         Some(latest).filter(|client| client.authorization.as_ref() == authorization && client.caller.user().is_ok())
     }
 
-    /// Logs the client in if necessary, and checks that it has the right. Returns the API for the request, to which it
-    /// attaches the [`caller`].
+    /// Authenticates the client if necessary, and checks its permission. Attaches the [`caller`] to the request, and
+    /// returns the API to serve it with.
     pub(super) async fn admit<B>(&self, claim: Claim, request: &mut Request<B>) -> Result<Arc<Api>> {
         let is_status = STATUS_CALLS.contains(&request.uri().path());
         if is_status && !self.open.access.completeness.is_complete() && self.peer.check_trusted().is_ok() {
@@ -150,7 +150,7 @@ impl Gate {
     }
 }
 
-/// Returns the client of a request that needs more than [`Right::User`].
+/// Returns the client behind a request that needs more than [`Right::User`].
 pub(super) fn caller<T>(request: &tonic::Request<T>) -> std::result::Result<Caller, tonic::Status> {
     let missing = || to_status(Error::PermissionDenied("the request was not authorized".to_owned()));
     request.extensions().get().cloned().ok_or_else(missing)
@@ -211,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn clients_have_to_log_in_once_there_are_users() {
         let served = start_with(Arc::new(MemoryKv::new()), ApiLimits::default()).await;
-        // The hash of a password can take seconds on a busy machine.
+        // Hashing a password can take seconds on a busy machine.
         let connect = |options: ClientOptions| {
             Client::connect_lazy([&served.address], options.with_deadline(Duration::from_secs(60))).unwrap()
         };

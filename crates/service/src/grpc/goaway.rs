@@ -1,4 +1,5 @@
-//! Closes connections with the frame GOAWAY, so that their clients send further requests on other ones and lose none.
+//! Closes connections gracefully with a GOAWAY frame, so that clients move to other connections without losing
+//! requests.
 
 use std::{pin::pin, time::Duration};
 
@@ -7,11 +8,11 @@ use tokio::time;
 
 use super::quota::Activity;
 
-/// Serves a connection until it ends. Closes it after [`Activity::close`], and when `stop` is ready. Requests in flight
-/// complete first.
+/// Serves a connection until it closes. Shuts it down after [`Activity::close`], or when `stop` completes. Requests in
+/// flight finish first.
 ///
-/// After [`Activity::close`], a client without requests has `confirmation_time_max` to confirm the end. After `stop`,
-/// the caller limits the time.
+/// After [`Activity::close`], a client without requests has `confirmation_time_max` to acknowledge the shutdown. After
+/// `stop`, the caller applies the timeout.
 pub(super) async fn serve<C: GracefulConnection>(
     connection: C,
     activity: &Activity,

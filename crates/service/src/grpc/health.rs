@@ -25,24 +25,25 @@ use super::{
     service::unknown_path,
 };
 
-/// Maximum size of a request. Clients can send these without a login, and must not use up the bytes of all others.
+/// Maximum request size. These requests are unauthenticated, so they must not be able to exhaust the shared byte
+/// budget.
 const REQUEST_BYTES_MAX: usize = 4096;
-/// Time between two checks for a client that watches the health of a node.
+/// Polling interval for health watches.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 const WATCH: &str = "/grpc.health.v1.Health/Watch";
 const REFLECTION_V1: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
 const REFLECTION_V1ALPHA: &str = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
 
-/// Returns whether the path is that of a call whose response lasts as long as the client needs it.
+/// Returns whether the path names a long-lived streaming call.
 pub(super) fn is_stream(path: &str) -> bool {
     [WATCH, REFLECTION_V1, REFLECTION_V1ALPHA].contains(&path)
 }
 
-/// Server for one of the versions of the reflection service. The types of the servers have no names.
+/// One version of the reflection server. Boxed because the server types cannot be named.
 type Reflection = Box<dyn Fn(HttpRequest) -> HttpFuture + Send + Sync>;
 
-/// Standard services of a node that belongs to a cluster.
+/// The standard services on a node that belongs to a cluster.
 pub(super) struct StandardServices {
     health: HealthServer<HealthService>,
     reflection_v1: Reflection,
@@ -50,7 +51,7 @@ pub(super) struct StandardServices {
 }
 
 impl StandardServices {
-    /// Creates the services. A connection can have `streams_max` streams that watch the health.
+    /// Creates the services. Each connection may open up to `streams_max` health watches.
     pub(super) fn new(node: Arc<dyn NodeControl>, streams_max: usize) -> StandardServices {
         let (Ok(v1), Ok(v1alpha)) = (descriptors().build_v1(), descriptors().build_v1alpha()) else {
             unreachable!("the generated descriptors are valid")
@@ -74,7 +75,7 @@ impl StandardServices {
     }
 }
 
-/// Returns a builder with the descriptors of all services that a node of a cluster has.
+/// Returns a builder with descriptors for all services that a cluster member offers.
 fn descriptors() -> Builder<'static> {
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(pb::FILE_DESCRIPTOR_SET)

@@ -29,23 +29,23 @@ use super::{
     watch_many::WatchManyStream,
 };
 
-/// Default and maximum idle timeout of a snapshot.
+/// Default and maximum snapshot idle timeout.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
-/// Serves the key-value calls of one user.
+/// Serves one user's key-value calls.
 #[derive(Clone)]
 pub(super) struct KvService {
     pub(super) kv: Arc<dyn Kv>,
     pub(super) limits: ApiLimits,
     pub(super) budget: Arc<ByteBudget>,
-    /// Becomes true when the server shuts down, which ends all streams.
+    /// Becomes true when the server shuts down, which closes all streams.
     pub(super) stopping: watch::Receiver<bool>,
     pub(super) watches: Watches,
 }
 
-/// The request of a unary key-value RPC.
+/// A unary key-value RPC's request message.
 pub(super) trait Rpc: Message + Default + 'static {
     type Response: Message + 'static;
 
@@ -99,7 +99,7 @@ pub(super) fn with_defaults(mut call: Call, is_old_client: bool) -> Call {
     call
 }
 
-/// Returns the error for a response of `len` bytes that exceeds the client's limit.
+/// Returns the error for a `len`-byte response that exceeds the client's limit.
 pub(super) fn too_large(len: usize, max: usize, is_write: bool) -> Error {
     if is_write {
         return Error::Unknown(format!(
@@ -109,14 +109,14 @@ pub(super) fn too_large(len: usize, max: usize, is_write: bool) -> Error {
     Error::LimitExceeded { limit: "gRPC message size".to_owned(), max: max as u64, got: len as u64 }
 }
 
-/// Converts a store error to a status.
 pub(super) fn to_status(error: Error) -> Status {
     status::from_error(&after_login(error))
 }
 
 /// Adapts an error for an authenticated client.
 ///
-/// If the store no longer accepts the login, the users have changed since. The client's retry authenticates it again.
+/// If the store no longer accepts the client, the users have changed since it authenticated. Its retry reauthenticates
+/// it.
 pub(super) fn after_login(error: Error) -> Error {
     match error {
         Error::Unauthenticated(_) => {

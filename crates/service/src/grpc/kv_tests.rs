@@ -1,4 +1,4 @@
-//! Tests of `KeyValueStore` through its generated stub, and of its agreement with the deprecated services.
+//! Tests `KeyValueStore` through its generated stub, and checks that it agrees with the deprecated services.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! gRPC service for the maintenance of a cluster. Its clients are admins, which the gate has checked.
+//! The cluster maintenance gRPC service. The gate has already authorized its clients.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,23 +22,22 @@ use super::{
 };
 use crate::{admin::to_status as operator_status, auth::AccessControl};
 
-/// Maximum number of backups at a time. Each one keeps the values of its revision.
+/// Maximum number of concurrent backups. Each one retains the values at its revision.
 const BACKUPS_MAX: usize = 4;
 /// Time after which a client should retry a backup beyond this limit.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Maximum size of a message with a piece of a backup.
+/// Maximum backup chunk size per message.
 const PIECE_BYTES: usize = 1 << 20;
-/// Number of pieces that are read before the client needs them.
+/// Number of chunks to read ahead.
 const PIECES_AHEAD: usize = 4;
-/// Maximum time for which a client can read nothing. After that, the node needs no longer keep the old values.
+/// Timeout for a client that stops reading, after which the node can release the old values.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// gRPC service for the maintenance of a cluster.
 pub(super) struct MaintenanceService {
     access: AccessControl,
     node: Arc<dyn NodeControl>,
     backups: Arc<Semaphore>,
-    /// Becomes true when the server stops. Backups end then.
+    /// Becomes true when the server shuts down, which aborts all backups.
     stopping: watch::Receiver<bool>,
 }
 
@@ -85,7 +84,7 @@ impl StaleBackup for MaintenanceService {
     }
 }
 
-/// Next piece of a backup, or `None` after the last one.
+/// The next backup chunk, or `None` after the last one.
 type Piece = Result<Option<Bytes>, Status>;
 
 #[tonic::async_trait]
@@ -114,7 +113,7 @@ impl Maintenance for MaintenanceService {
     }
 }
 
-/// Stream of a backup.
+/// A backup response stream.
 struct Backup {
     /// The node that records the completion. A stale backup has none, so that it cannot silence the backup alert.
     recorder: Option<Arc<dyn NodeControl>>,
@@ -124,7 +123,7 @@ struct Backup {
 }
 
 impl Backup {
-    /// Returns the next message, and the rest of the stream. An incomplete backup ends with an error.
+    /// Returns the next message, and the remaining stream. An incomplete backup ends with an error.
     async fn next(backup: Option<Backup>) -> Option<(Result<pb::BackupResponse, Status>, Option<Backup>)> {
         let mut backup = backup?;
         let Backup { pieces, stopping, .. } = &mut backup;
@@ -144,14 +143,14 @@ impl Backup {
     }
 }
 
-/// Reads a snapshot, and sends it until the client has all of it, is gone, or reads nothing for too long.
+/// Streams a snapshot until the client has received all of it, disconnects, or stops reading for too long.
 fn read(mut source: Box<dyn SnapshotSource>, pieces: &mpsc::Sender<Piece>, _permit: OwnedSemaphorePermit) {
     let runtime = Handle::current();
     let send = |piece: Piece| runtime.block_on(pieces.send_timeout(piece, SILENCE_MAX)).is_ok();
     loop {
         match source.read(PIECE_BYTES) {
             Ok(Some(mut piece)) => {
-                // A value can be larger than a piece.
+                // A value can be larger than a chunk.
                 while !piece.is_empty() {
                     let len = piece.len().min(PIECE_BYTES);
                     if !send(Ok(Some(piece.split_to(len)))) {

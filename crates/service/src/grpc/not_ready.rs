@@ -1,4 +1,4 @@
-//! API of a node that does not belong to a cluster yet.
+//! The API that a node serves before it belongs to a cluster.
 
 use std::{convert::Infallible, future::Future, sync::Arc, time::Duration};
 
@@ -35,15 +35,14 @@ use super::{
 };
 use crate::listener::{Peer, PortSecurity};
 
-/// Maximum number of bytes of a request. The only ones that are read have at most one address.
+/// Maximum request size. The only requests that are read contain at most one address.
 const REQUEST_BYTES_MAX: usize = 4096;
-/// Maximum time until such a request has arrived.
+/// Timeout for receiving such a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 type HttpResult = Result<http::Response<Body>, Infallible>;
 
-/// Rejects each request with the reason until `stop` is ready, except those of an operator to the bootstrap, and health
-/// checks.
+/// Rejects each request with the reason until `stop` completes, except bootstrap requests and health checks.
 pub(crate) async fn reject_requests(
     listener: TcpListener,
     security: &PortSecurity,
@@ -68,8 +67,7 @@ pub(crate) async fn reject_requests(
                     request.extensions_mut().insert(activity.clone());
                     return Box::pin(in_time(health.clone().call(request)));
                 }
-                // `Unavailable` means that the request had no effect, so that the client tries another node, or this
-                // one again.
+                // `Unavailable` means that the request had no effect, so the client retries here or on another node.
                 path if Route::find(path).is_some() => status::from_error(&Error::Unavailable(reason.to_string())),
                 path if limits.serves_etcd && coracle_etcd::is_etcd_path(path) => {
                     let response = coracle_etcd::refuse(path, Status::unavailable(reason.to_string()));
@@ -93,7 +91,7 @@ async fn in_time(response: impl Future<Output = HttpResult>) -> HttpResult {
     time::timeout(REQUEST_TIMEOUT, response).await.unwrap_or_else(late)
 }
 
-/// gRPC service for the operator of a node that waits for listed peers.
+/// The admin gRPC service on a node that is waiting for its listed peers.
 struct BootstrapService(BootstrapControl);
 
 #[tonic::async_trait]

@@ -33,11 +33,12 @@ use super::{
     quota::{StreamQuota, closing, stopped},
 };
 
-/// Approximate maximum size of a message with answers. A single answer may be larger.
+/// Target size for response messages. A single answer may be larger.
 const MESSAGE_BYTES_TARGET: usize = 64 << 10;
-/// While more bytes of answers than this wait to be sent, no call goes to the store, and no answer is taken from it.
+/// Backpressure threshold: while more answer bytes than this are queued, no calls go to the store and no answers are
+/// collected.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
-/// Upper limit for the bytes that an answer takes in its message besides its content: tag, length and number.
+/// Upper bound on an answer's encoding overhead: tag, length and call number.
 const ANSWER_OVERHEAD: usize = 32;
 
 /// Turns batches of calls (`Q`) into batches of replies (`A`).
@@ -47,40 +48,40 @@ pub(super) struct PipelineStream<Q, A> {
     encode: fn(u64, Result<Answer>) -> A,
     pipeline: Box<dyn Pipeline>,
     limits: ApiLimits,
-    /// Maximum number of bytes of an answer to this client.
+    /// Maximum answer size for this client.
     answer_bytes_max: usize,
     is_old_client: bool,
     quota: StreamQuota,
-    /// Calls of the latest message that have not gone to the pipeline for lack of room.
+    /// Calls from the latest message that are waiting for room in the pipeline.
     waiting: vec::IntoIter<Q>,
     /// Number of calls that the pipeline has not answered.
     in_flight: usize,
-    /// Buffer for answers from the pipeline, which is empty between polls.
+    /// Scratch buffer for pipeline answers. Empty between polls.
     answered: Vec<(u64, Result<Answer>)>,
     /// Answers that have not been sent.
     queued: VecDeque<QueuedAnswer<A>>,
     /// Total size of these answers.
     queued_bytes: usize,
-    /// Reason for which no further message is read.
+    /// Set once the stream stops reading messages.
     end: Option<End>,
-    /// Completes when the server stops or the connection has to end.
+    /// Completes when the server stops or the connection must close.
     stopping: BoxFuture<'static, ()>,
     is_stopping: bool,
 }
 
-/// Answer with its size in a message.
+/// An answer with its encoded size.
 struct QueuedAnswer<A> {
     answer: A,
     len: usize,
 }
 
-/// End of a stream.
+/// The reason why a stream ends.
 enum End {
     /// The client has sent all its calls.
     ClientDone,
-    /// The server ends the stream with this status, after the answers to all accepted calls.
+    /// The server ends the stream with this status, after answering all accepted calls.
     Rejected(Status),
-    /// The stream has returned its end.
+    /// The stream has already yielded its final status.
     Reported,
 }
 
@@ -149,8 +150,8 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         self.pipeline.submit();
     }
 
-    /// Ends the stream with this status, after the answers to all calls in flight. Drops the calls that have not gone
-    /// to the pipeline, and have no effect.
+    /// Ends the stream with this status once all in-flight calls are answered. Calls that have not reached the pipeline
+    /// are dropped without effect.
     fn stop(&mut self, status: Status) {
         self.is_stopping = true;
         if matches!(self.end, None | Some(End::ClientDone)) {
@@ -177,7 +178,7 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
             self.end = Some(End::Rejected(status::from_error(&error)));
             return;
         }
-        // A message is only read when there is room, and so when no call waits.
+        // A message is read only when there is room, so no call can be waiting.
         debug_assert_eq!(self.waiting.len(), 0);
         self.waiting = calls.into_iter();
         self.quota.message_received(self.unanswered());
@@ -202,7 +203,6 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         }
     }
 
-    /// Takes answers from the pipeline.
     fn collect_answers(&mut self, cx: &mut Context<'_>) {
         if self.in_flight == 0 || self.queued_bytes >= QUEUED_BYTES_MAX {
             return;
@@ -214,10 +214,10 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
             let mut bytes = 0;
             for (number, result) in answered.drain(..) {
                 match result {
-                    // The client sends the call again, and logs in with it. A call without an answer had no effect.
+                    // The client resends the call, which reauthenticates it. An unanswered call had no effect.
                     Err(error @ Error::Unauthenticated(_)) => {
                         self.stop(status::from_error(&after_login(error)));
-                        // No answer may be in the queue, whose message would lead to the next poll.
+                        // The queue may be empty, in which case no outgoing message would trigger the next poll.
                         cx.waker().wake_by_ref();
                     }
                     result => bytes += self.queue_answer(number, result),

@@ -1,4 +1,4 @@
-//! gRPC client that knows only HTTP/2 and the messages, as clients in other languages do.
+//! A test-only gRPC client that knows only HTTP/2 and the messages, like clients in other languages.
 
 use std::{
     convert::Infallible,
@@ -29,13 +29,13 @@ use tonic::{
 };
 
 const LONG: Duration = Duration::from_secs(20);
-/// Length of the header before a message: a flag for compression, and the message's length.
+/// Size of the gRPC message header: a compression flag and the message length.
 const HEADER_LEN: usize = 5;
 
-/// Client with one connection.
+/// A client with a single connection.
 pub(super) struct PlainClient {
     sender: SendRequest<Messages>,
-    /// Maximum size of an answer. By default, it is that of most libraries, and the server does not learn it.
+    /// Maximum response size. Defaults to the limit in most gRPC libraries, and is not sent to the server.
     pub(super) answer_bytes_max: usize,
 }
 
@@ -90,7 +90,7 @@ impl PlainClient {
     }
 }
 
-/// Body of a request, whose messages are sent as they come.
+/// A request body that streams messages as they come.
 struct Messages(mpsc::UnboundedReceiver<Bytes>);
 
 impl Body for Messages {
@@ -102,12 +102,12 @@ impl Body for Messages {
     }
 }
 
-/// Call in flight.
+/// A call in flight.
 pub(super) struct PlainStream {
     requests: Option<mpsc::UnboundedSender<Bytes>>,
     response: Option<BoxFuture<'static, hyper::Result<Response<Incoming>>>>,
     body: Option<Incoming>,
-    /// Bytes that belong to no complete message yet.
+    /// Received bytes that do not form a complete message yet.
     received: Vec<u8>,
     answer_bytes_max: usize,
 }
@@ -119,12 +119,12 @@ impl PlainStream {
         self.requests.as_ref().unwrap().send(bytes.into()).unwrap();
     }
 
-    /// Ends the client's side.
+    /// Half-closes the stream.
     pub(super) fn finish(&mut self) {
         self.requests = None;
     }
 
-    /// Returns the next answer, or `None` at the successful end.
+    /// Returns the next response, or `None` once the stream has ended successfully.
     pub(super) async fn next<A: Message + Default>(&mut self) -> Result<Option<A>, Status> {
         timeout(LONG, self.wait_for_next()).await.expect("an answer in time")
     }
@@ -164,7 +164,7 @@ fn take_message(received: &mut Vec<u8>, bytes_max: usize) -> Option<Vec<u8>> {
     (received.len() >= end).then(|| received.drain(..end).skip(HEADER_LEN).collect())
 }
 
-/// Connection on which a test sends frames of its choice.
+/// A raw connection on which a test sends arbitrary frames.
 pub(super) struct FrameStream(TcpStream);
 
 pub(super) struct ReceivedFrame {
@@ -178,9 +178,9 @@ pub(super) const HEADERS: u8 = 1;
 pub(super) const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
 pub(super) const GOAWAY: u8 = 7;
-/// Flag of the last frame of a request.
+/// The flag on a request's last frame.
 pub(super) const END: u8 = 1;
-/// Flag of headers that fit into one frame.
+/// The flag on headers that fit into one frame.
 pub(super) const END_HEADERS: u8 = 4;
 
 impl FrameStream {
@@ -196,7 +196,7 @@ impl FrameStream {
         self.0.write_all(bytes).await.unwrap();
     }
 
-    /// Returns the next frame, or `None` at the end of the connection.
+    /// Returns the next frame, or `None` once the connection closes.
     pub(super) async fn next(&mut self) -> Option<ReceivedFrame> {
         let mut header = [0; 9];
         timeout(LONG, self.0.read_exact(&mut header)).await.expect("a frame in time").ok()?;
@@ -213,7 +213,7 @@ pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     [&[a, b, c, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Encodes the headers of a call, without compression (RFC 7541 §6.2.2 and appendix A).
+/// Encodes a call's headers, without compression (RFC 7541 §6.2.2 and appendix A).
 pub(super) fn call_headers(path: &str) -> Vec<u8> {
     let literal = |name: &[u8], value: &str| [name, &[u8::try_from(value.len()).unwrap()], value.as_bytes()].concat();
     const POST_OVER_HTTP: [u8; 2] = [0x83, 0x86];

@@ -1,5 +1,5 @@
-//! Conventions of gRPC on which clients in other languages rely: the content type, the form of error details, and the
-//! size of answers.
+//! gRPC conventions that clients in other languages rely on: the content type, the error details format, and response
+//! size limits.
 
 use std::{
     convert::Infallible,
@@ -32,25 +32,25 @@ use super::routes::method_of;
 static ANSWER_BYTES: HeaderName = HeaderName::from_static(ANSWER_BYTES_HEADER);
 pub(super) static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// Maximum size of an answer to a client that does not send its own limit: the default of most gRPC libraries.
+/// Response size limit for a client that does not send its own. Most gRPC libraries use this default.
 const ANSWER_BYTES_DEFAULT: usize = 4 << 20;
 
-/// Returns whether a request comes from the Rust client of version 0.1.0, or from another client on tonic that does not
-/// ask for the current interface.
+/// Returns whether a request comes from the version 0.1.0 Rust client, or from another tonic client that does not ask
+/// for the current interface.
 pub(super) fn is_old_client(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
     agent.split(|byte| *byte == b' ').any(|part| part.starts_with(b"tonic/")) && !headers.contains_key(&ANSWER_BYTES)
 }
 
-/// Returns the maximum size of an answer to a request: the limit of its client, up to the server's.
+/// Returns a request's response size limit: the client's limit, capped at the server's.
 pub(super) fn answer_bytes_max(headers: &HeaderMap, server_max: usize) -> usize {
     let own: Option<usize> = headers.get(&ANSWER_BYTES).and_then(|max| max.to_str().ok()?.parse().ok());
     let default = || if is_old_client(headers) { server_max } else { ANSWER_BYTES_DEFAULT };
     own.unwrap_or_else(default).min(server_max)
 }
 
-/// Adds an error to the status of a request that tonic could not read, with the code that gRPC has for it. The error
-/// shows the client that the request had no effect.
+/// Adds error details to the status for a request that tonic could not read, with the matching gRPC code. The details
+/// tell the client that the request had no effect.
 pub(super) fn explain(status: Status) -> Status {
     if !status.details().is_empty() {
         return status;
@@ -59,8 +59,8 @@ pub(super) fn explain(status: Status) -> Status {
     status::with_code(code, &Error::Protocol(status.message().to_owned()))
 }
 
-/// Returns the end of a stream whose connection the server closes. It has the code of [`Error::Closed`], and a text for
-/// people who have not closed anything.
+/// Returns the final status for a stream whose connection the server is closing. It has the code for [`Error::Closed`],
+/// but a message that makes sense to a user who closed nothing.
 pub(super) fn connection_closes() -> Status {
     const TEXT: &str =
         "connection closed: it was idle for too long, or the node is shutting down; reopen the stream to continue";
@@ -68,8 +68,8 @@ pub(super) fn connection_closes() -> Status {
     Status::with_details(Code::Unavailable, format!("{}: {TEXT}", error.code), error.encode_to_vec().into())
 }
 
-/// Rejects requests that are not gRPC, and converts the errors in the responses to the form that each client reads.
-/// Requests for etcd's API pass unchanged if the port serves it.
+/// Rejects requests that are not gRPC, and converts response errors to the form that each client expects. Requests for
+/// etcd's API pass unchanged if the port serves it.
 pub(super) fn respond<S, B>(
     service: &S,
     serves_etcd: bool,
@@ -100,15 +100,15 @@ where
     }
 }
 
-/// Returns whether the content type is `application/grpc`, also with an encoding or parameters. gRPC-Web is another
-/// protocol.
+/// Returns whether the content type is `application/grpc`, optionally with an encoding or parameters. gRPC-Web does not
+/// count.
 fn is_grpc(headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], |content_type| content_type.as_bytes());
     let rest = content_type.strip_prefix(b"application/grpc");
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
-/// Converts the error in the headers or trailers of a response, if there is one.
+/// Converts the error in a response's headers or trailers, if there is one.
 fn convert_error(headers: &mut HeaderMap, is_old: Option<bool>) {
     let Some(is_old) = is_old.filter(|_| headers.get(&STATUS).is_some_and(|code| code != "0")) else { return };
     let Some(mut status) = Status::from_header_map(headers) else { return };
@@ -119,12 +119,12 @@ fn convert_error(headers: &mut HeaderMap, is_old: Option<bool>) {
     }
     let standard = if is_old { None } else { status::to_standard(&status) };
     if is_too_large || standard.is_some() {
-        // An error is impossible here: these are the encodings of a code, a text and bytes.
+        // Cannot fail: this only encodes a status code, a message and bytes.
         let _ = standard.unwrap_or(status).add_header(headers);
     }
 }
 
-/// Body of a response, whose trailers may have an error.
+/// A response body whose trailers may contain an error.
 pub(super) struct ResponseBody<B> {
     inner: B,
     /// `None` for an etcd client, whose errors are not converted.

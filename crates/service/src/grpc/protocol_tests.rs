@@ -86,7 +86,7 @@ struct Any {
     value: Vec<u8>,
 }
 
-/// Returns the error in a status, after the checks of the libraries for Go and Python.
+/// Returns the error in a status, after the same checks that the Go and Python libraries make.
 pub(super) fn error_in(status: &Status) -> pb::Error {
     let rpc_status = RpcStatus::decode(status.details()).unwrap();
     assert_eq!((rpc_status.code, &rpc_status.message[..]), (status.code() as i32, status.message()));
@@ -105,12 +105,12 @@ async fn error_details_have_the_form_that_each_client_reads() {
     };
     let status = failed(&[]).await;
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::FailedPrecondition, "LEVEL_NOT_AN_INTEGER"));
-    // The Rust client of version 0.1.0 reads only the error itself.
+    // The version 0.1.0 Rust client reads only the error itself.
     let status = failed(&[("user-agent", "tonic/0.14.9")]).await;
     assert_eq!(pb::Error::decode(status.details()).unwrap().code, "LEVEL_NOT_AN_INTEGER");
     let status = failed(&[("user-agent", "tonic/0.14.9"), (ANSWER_BYTES_HEADER, "8388608")]).await;
     assert_eq!(error_in(&status).code, "LEVEL_NOT_AN_INTEGER");
-    // A refusal of another service, and the status at the end of a stream.
+    // A rejection from another service, and a stream's final status.
     let leave = pb::LeaveRequest { node_id: 3 };
     let status = client.call::<pb::LeaveResponse>("/coracle.v1.Cluster/Leave", &[], &leave).await.unwrap_err();
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::NotFound, "CLUSTER_NOT_A_MEMBER"));
@@ -247,7 +247,7 @@ async fn answers_fit_into_the_default_limit_of_other_clients() {
     for key in keys {
         client.call::<pb::CommitResponse>(COMMIT, &[], &put(key, 1 << 20)).await.unwrap();
     }
-    // The values have exactly 4 MiB, and the whole answer has more.
+    // The values total exactly 4 MiB, so the whole response is larger.
     let status = client.call::<pb::GetManyResponse>(GET_MANY, &[], &get(&keys)).await.unwrap_err();
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::ResourceExhausted, "LEVEL_LIMIT_EXCEEDED"));
     // On a stream, the other calls are not affected.
@@ -286,7 +286,7 @@ async fn codes_are_those_of_the_table_of_grpc() {
     }
     let status = client.call::<pb::CommitResponse>(COMMIT, &[], &put("k", 2000)).await.unwrap_err();
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::ResourceExhausted, "LEVEL_PROTOCOL"));
-    // Another part of the server reads this request.
+    // A different code path reads this request.
     let join = pb::JoinRequest { address: "x".repeat(2000), ..pb::JoinRequest::default() };
     let status = client.call::<pb::JoinResponse>(JOIN, &[], &join).await.unwrap_err();
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::ResourceExhausted, "LEVEL_PROTOCOL"));
@@ -295,7 +295,7 @@ async fn codes_are_those_of_the_table_of_grpc() {
 #[tokio::test]
 async fn only_the_client_limits_the_duration_of_a_call() {
     let gated = Gated::new();
-    // The request has to arrive in this time, also on a busy machine. The calls below take longer.
+    // The request has to arrive within this timeout, even on a busy machine. The calls below take longer.
     let request_time_max = Duration::from_millis(300);
     let limits = ApiLimits { request_time_max, bytes_in_flight_max: 5000, ..ApiLimits::default() };
     let served = start_with(gated.clone(), limits).await;
@@ -306,7 +306,7 @@ async fn only_the_client_limits_the_duration_of_a_call() {
     gated.wait_for_in_flight(1).await;
     let join = pb::JoinRequest { address: "/memory/404".to_owned(), ..pb::JoinRequest::default() };
     for _ in 0..4 {
-        // Together, these calls would exceed the limit of bytes if they kept theirs.
+        // Together, these calls would exceed the byte budget if they did not release their bytes.
         let metadata = [("grpc-timeout", "50m")];
         let status = client.call::<pb::CommitResponse>(COMMIT, &metadata, &put("k", 2000)).await.unwrap_err();
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
@@ -321,7 +321,7 @@ async fn only_the_client_limits_the_duration_of_a_call() {
 async fn request_that_does_not_arrive_in_time_is_rejected_without_effect() {
     let (_served, client) = start(ApiLimits { request_time_max: SHORT, ..ApiLimits::default() }).await;
     for path in [COMMIT, JOIN] {
-        // The client never ends its side.
+        // The client never half-closes the stream.
         let status = client.open(path, &[]).next::<pb::CommitResponse>().await.unwrap_err();
         assert_eq!((status.code(), &error_in(&status).code[..]), (Code::Unavailable, "LEVEL_UNAVAILABLE"));
     }
@@ -348,7 +348,7 @@ async fn requests_have_working_defaults() {
     }
     let page = client.call::<pb::PageResponse>(PAGE, &[], &pb::PageRequest::default()).await.unwrap();
     assert_eq!((page.entries.len(), page.more), (3, false));
-    // In version 0.1.0, a page without entries says whether there are some.
+    // In version 0.1.0, an empty page reports whether any entries exist.
     let old = [("user-agent", "tonic/0.14.9")];
     let page = client.call::<pb::PageResponse>(PAGE, &old, &pb::PageRequest::default()).await.unwrap();
     assert_eq!((page.entries.len(), page.more), (0, true));

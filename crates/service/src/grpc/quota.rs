@@ -27,13 +27,13 @@ use tonic::{
 pub(crate) use self::watch::WatchQuota;
 pub(super) use crate::listener::{Activity, InFlight};
 
-/// Maximum size of a part of an answer. HTTP/2 accepts a whole part as soon as its client has room for one byte.
+/// Maximum response chunk size. HTTP/2 accepts a whole chunk as soon as the client has room for one byte.
 pub(crate) const CHUNK_BYTES_MAX: usize = 16 << 10;
 
 /// Time after which a client should retry a request that exceeds the budget.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// Limit on the bytes of all requests and answers in flight, over all connections.
+/// Limits the request and response bytes in flight across all connections.
 pub(crate) struct ByteBudget {
     bytes_max: usize,
     bytes: AtomicUsize,
@@ -71,12 +71,12 @@ impl ByteBudget {
     }
 }
 
-/// Bytes of one request and its answer. They return to the budget when this is dropped.
+/// The bytes reserved for one request and its response. Dropping it returns them to the budget.
 pub(crate) struct Reservation {
     budget: Arc<ByteBudget>,
     bytes: AtomicUsize,
     in_flight: Option<InFlight>,
-    /// Connection of a stream, which is not always busy.
+    /// For a stream, its connection, which the reservation does not keep busy.
     stream_of: Option<Activity>,
     /// Whether the request leaves its connection idle.
     is_passive: bool,
@@ -101,7 +101,7 @@ impl Reservation {
         Arc::new(Reservation { budget, bytes: AtomicUsize::new(0), in_flight: None, stream_of, is_passive: false })
     }
 
-    /// Creates an empty reservation whose bytes count against a connection without ending its idle time.
+    /// Creates an empty reservation whose bytes count against a connection without resetting its idle time.
     pub(crate) fn passive(budget: &Arc<ByteBudget>, activity: &Activity) -> Arc<Reservation> {
         let (budget, stream_of) = (Arc::clone(budget), Some(activity.clone()));
         Arc::new(Reservation { budget, bytes: AtomicUsize::new(0), in_flight: None, stream_of, is_passive: true })
@@ -112,7 +112,7 @@ impl Reservation {
         self.in_flight.as_ref().map(|in_flight| &in_flight.activity).or(self.stream_of.as_ref())
     }
 
-    /// Counts bytes that the budget includes already.
+    /// Tracks bytes that have already been charged to the budget.
     fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         if let Some(activity) = self.activity() {
@@ -132,20 +132,20 @@ impl Reservation {
         }
     }
 
-    /// Records that the answer is ready. From here on, the connection only counts as busy while the client reads the
-    /// answer.
+    /// Records that the response is ready. From now on, the connection counts as busy only while the client keeps
+    /// reading.
     pub(crate) fn mark_answered(&self) {
         self.set_answered(true);
     }
 
-    /// Records whether a message of a stream waits for its client.
+    /// Records whether a stream message is waiting for the client to read it.
     pub(super) fn set_answered(&self, is_answered: bool) {
         if let Some(in_flight) = &self.in_flight {
             in_flight.set_answered(is_answered);
         }
     }
 
-    /// Records that the client has read a part of the answer.
+    /// Records that the client has read another response chunk.
     pub(crate) fn mark_progress(&self) {
         if let Some(activity) = self.activity().filter(|_| !self.is_passive) {
             activity.touch();
@@ -158,7 +158,7 @@ impl Reservation {
         self.add(bytes);
     }
 
-    /// Returns some of the bytes to the budget early.
+    /// Returns some bytes to the budget early.
     fn release(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::AcqRel);
         if let Some(activity) = self.activity() {
@@ -175,7 +175,7 @@ impl Drop for Reservation {
     }
 }
 
-/// Returns a future that is ready when the connection of a request has to end. The request's extensions contain its
+/// Returns a future that completes when a request's connection must close. The request's extensions contain its
 /// connection's activity.
 pub(crate) fn closing(extensions: &http::Extensions) -> impl Future<Output = ()> + Send + use<> {
     let activity = extensions.get::<Activity>().cloned();
@@ -189,24 +189,23 @@ pub(crate) fn closing(extensions: &http::Extensions) -> impl Future<Output = ()>
 
 /// Waits until the server stops.
 pub(super) async fn stopped(stopping: &mut tokio::sync::watch::Receiver<bool>) {
-    // A dropped sender means the same as a message.
+    // A dropped sender also means stop.
     let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
 }
 
-/// Bytes of a stream of calls and its answers. Also counts the stream towards the limit of its connection.
+/// Accounts for a call stream's request and response bytes, and counts it toward its connection's stream limit.
 pub(crate) struct StreamQuota {
     reservation: Option<Arc<Reservation>>,
     slot: Option<StreamSlot>,
     /// Marks the connection as busy while calls are in flight.
     in_use: Option<InFlight>,
-    /// Bytes of calls without an answer. They include the beginning of the next message if it arrived in the same
-    /// frame.
+    /// Bytes held by unanswered calls, including any part of the next message that arrived in the same frame.
     call_bytes: usize,
-    /// Bytes of answers that have not been sent.
+    /// Bytes held by unsent answers.
     answer_bytes: usize,
 }
 
-/// Stream that counts towards the limit of its connection.
+/// A stream's slot under its connection's stream limit.
 pub(crate) struct StreamSlot(Activity);
 
 impl StreamSlot {
@@ -234,7 +233,7 @@ impl Drop for StreamSlot {
 }
 
 impl StreamQuota {
-    /// Creates the quota of a new stream. The request's extensions contain its reservation and its connection's
+    /// Creates the quota for a new stream. The request's extensions contain its reservation and its connection's
     /// activity.
     ///
     /// # Errors
@@ -245,7 +244,7 @@ impl StreamQuota {
         Ok(StreamQuota { reservation, slot, in_use: None, call_bytes: 0, answer_bytes: 0 })
     }
 
-    /// Records that a whole message has arrived. `unanswered` includes the calls of this message.
+    /// Records that a whole message has arrived. `unanswered` includes this message's calls.
     pub(crate) fn message_received(&mut self, unanswered: usize) {
         if let Some(reservation) = &self.reservation {
             self.call_bytes = reservation.bytes.load(Ordering::Acquire) - self.answer_bytes;
@@ -267,14 +266,15 @@ impl StreamQuota {
         self.release(self.call_bytes / unanswered * count);
     }
 
-    /// Records whether a message waits for its client. Then the calls in flight do not make the connection busy.
+    /// Records whether a message is waiting for the client to read it. If so, the in-flight calls do not keep the
+    /// connection busy.
     pub(crate) fn set_answered(&self, is_answered: bool) {
         if let Some(in_use) = &self.in_use {
             in_use.set_answered(is_answered);
         }
     }
 
-    /// Records the bytes of answers that wait to be sent.
+    /// Charges for answers that are queued for sending.
     pub(crate) fn answers_queued(&mut self, bytes: usize) {
         self.answer_bytes += bytes;
         if let Some(reservation) = &self.reservation {
@@ -282,7 +282,7 @@ impl StreamQuota {
         }
     }
 
-    /// Records the bytes of answers that are sent. From here on, they count as a part of the response's body.
+    /// Records that answers were sent. From now on, their bytes count toward the response body.
     pub(crate) fn answers_sent(&mut self, bytes: usize) {
         self.answer_bytes -= bytes;
         if let Some(reservation) = &self.reservation {
@@ -298,30 +298,30 @@ impl StreamQuota {
     }
 }
 
-/// Kind of a body, which determines how its bytes are counted.
+/// Determines how a body's bytes are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyKind {
-    /// Body of a request. It fails if its bytes exceed the budget.
+    /// A request body. It fails if its bytes exceed the budget.
     Request,
-    /// Body with one answer. Its bytes count until the whole response is written.
+    /// A unary response. Its bytes count until the whole response is written.
     Response,
-    /// Body with many answers. The bytes of each frame count until the next frame.
+    /// A streaming response. Each frame's bytes count until the next frame.
     ResponseStream,
-    /// Body with the messages of watches. The bytes of each frame count until the client has room for the next one,
-    /// which may come much later.
+    /// A watch stream. Each frame's bytes count until the client has room for the next frame, which may come much
+    /// later.
     Watch,
 }
 
 /// Body whose bytes count towards the budget as soon as they arrive or are encoded.
 pub(crate) struct MeteredBody<B> {
     inner: B,
-    /// Part of the latest frame that has not been sent.
+    /// The latest frame's unsent bytes.
     rest: bytes::Bytes,
     kind: BodyKind,
     reservation: Arc<Reservation>,
-    /// Maximum time to wait for the rest of a request.
+    /// Timeout for receiving the remaining request body.
     arrival_time_max: Option<Duration>,
-    /// Runs once the body has waited.
+    /// Started the first time the body has to wait.
     arrival: Option<Pin<Box<Sleep>>>,
 }
 
@@ -330,12 +330,12 @@ impl<B> MeteredBody<B> {
         MeteredBody { inner, rest: bytes::Bytes::new(), kind, reservation, arrival_time_max: None, arrival: None }
     }
 
-    /// Makes the body fail if it does not arrive in this time.
+    /// Sets a timeout for receiving the body.
     pub(crate) fn arriving_within(self, arrival_time_max: Option<Duration>) -> MeteredBody<B> {
         MeteredBody { arrival_time_max, ..self }
     }
 
-    /// Waits until the request is late. Returns its error.
+    /// Waits for the receive timeout, and returns its error.
     fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         let Some(time_max) = self.arrival_time_max else { return Poll::Pending };
         ready!(self.arrival.get_or_insert_with(|| Box::pin(sleep(time_max))).as_mut().poll(cx));
@@ -343,7 +343,7 @@ impl<B> MeteredBody<B> {
         Poll::Ready(status::from_error(&Error::Unavailable(reason)))
     }
 
-    /// Returns the next part of the latest frame.
+    /// Returns the next chunk from the latest frame.
     fn next_chunk(&mut self) -> bytes::Bytes {
         let len = self.rest.len().min(CHUNK_BYTES_MAX);
         self.rest.split_to(len)

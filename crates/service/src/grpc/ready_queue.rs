@@ -1,4 +1,4 @@
-//! Queues the parts of a task that have been woken, so that the task polls only those.
+//! Tracks which parts of a task have been woken, so that the task polls only those.
 //!
 //! `FuturesUnordered` and `SelectAll` do not fit a stream with thousands of watches: `SelectAll` allocates for every
 //! item it yields, and neither can find or remove one stream in constant time, which closing or merging a watch
@@ -15,7 +15,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Numbers of the parts that have woken, in this order. Each part is in the queue at most once.
+/// The woken parts' numbers, in wake order. Each part is queued at most once.
 #[derive(Default)]
 pub(super) struct ReadyQueue {
     state: Mutex<State>,
@@ -24,12 +24,12 @@ pub(super) struct ReadyQueue {
 #[derive(Default)]
 struct State {
     numbers: VecDeque<u64>,
-    /// Waker of the task, while it waits for a part.
+    /// The task's waker, while it waits for a part.
     task: Option<Waker>,
 }
 
 impl ReadyQueue {
-    /// Returns the next part to poll. If there is none, the next one wakes the task of `cx`.
+    /// Returns the next part to poll. If there is none, registers `cx` to be woken by the next part.
     pub(super) fn poll_next(&self, cx: &Context<'_>) -> Poll<u64> {
         let mut state = self.state.lock();
         let Some(number) = state.numbers.pop_front() else {
@@ -40,7 +40,7 @@ impl ReadyQueue {
     }
 }
 
-/// Waker of one part.
+/// The waker for one part.
 pub(super) struct PartWaker {
     number: u64,
     is_queued: AtomicBool,
@@ -48,7 +48,7 @@ pub(super) struct PartWaker {
 }
 
 impl PartWaker {
-    /// Returns the waker of a new part, which is queued at once.
+    /// Returns the waker for a new part, which is queued at once.
     pub(super) fn new(number: u64, queue: &Arc<ReadyQueue>) -> Arc<PartWaker> {
         let part = Arc::new(PartWaker { number, is_queued: AtomicBool::new(false), queue: Arc::clone(queue) });
         part.wake_by_ref();
@@ -57,7 +57,7 @@ impl PartWaker {
 
     /// Records that the part is about to be polled. From here on, it can be queued again.
     pub(super) fn begin_poll(&self) {
-        // The swap makes everything visible that happened before the last call of the waker. A mere store would not.
+        // The swap acquires everything that happened before the last wake. A plain store would not.
         self.is_queued.swap(false, Ordering::AcqRel);
     }
 }

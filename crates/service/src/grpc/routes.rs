@@ -40,7 +40,7 @@ pub(super) type HttpFuture = BoxFuture<http::Response<Body>, Infallible>;
 /// A service that a cluster member offers.
 pub(super) struct Route {
     pub(super) name: &'static str,
-    /// The right needed for every method that is not in `exceptions`.
+    /// The permission needed for every method that is not in `exceptions`.
     right: Right,
     exceptions: &'static [(&'static str, Right)],
     /// The methods that stream their response.

@@ -40,37 +40,34 @@ use crate::{
     listener::{Peer, PortSecurity},
 };
 
-/// Limits for clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ApiLimits {
-    /// Maximum number of bytes of a message, in either direction.
+    /// Maximum message size, in either direction.
     pub(crate) message_bytes_max: usize,
-    /// Maximum number of requests in flight on a connection, and of calls in flight on a stream. Further ones wait.
+    /// Maximum number of in-flight requests per connection, and of in-flight calls per stream. Excess requests wait.
     pub(crate) requests_max: usize,
-    /// Maximum number of calls in a message of a stream. A message with more ends the stream.
+    /// Maximum number of calls per stream message. Exceeding it ends the stream.
     pub(crate) calls_max: usize,
-    /// Maximum number of streams of calls or of watches on a connection. Further ones are rejected. Libraries for other
-    /// languages share a connection among all clients of a program.
+    /// Maximum number of call or watch streams per connection. Excess streams are rejected. Libraries for other
+    /// languages share one connection among all clients in a process.
     pub(crate) streams_max: usize,
     /// Maximum number of requests on a connection that are cancelled before the server accepts them, or that violate
     /// HTTP/2. Beyond this, h2 closes the connection. It is generous because a client may cancel thousands of calls on
     /// a busy node.
     pub(crate) resets_max: usize,
-    /// Maximum number of watches. Further ones are rejected.
+    /// Maximum number of watches. Excess watches are rejected.
     pub(crate) watches_max: usize,
-    /// Maximum number of connections. Further ones are rejected, unless an idle one can be closed for them.
+    /// Maximum number of connections. Excess connections are rejected, unless an idle one can be evicted.
     pub(crate) connections_max: usize,
-    /// Minimum time that a connection has to be idle before it can be closed for a new one. Its client reconnects when
-    /// necessary.
+    /// Minimum idle time before a connection can be evicted for a new one. Its client reconnects on demand.
     pub(crate) idle_time_min: Duration,
-    /// Maximum time until a request has arrived. After that, only the client's deadline limits it.
+    /// Timeout for receiving a request. After that, only the client's deadline applies.
     pub(crate) request_time_max: Duration,
-    /// Maximum time until a new connection has sent the preface of HTTP/2.
+    /// Timeout for a new connection to send the HTTP/2 preface.
     pub(crate) handshake_time_max: Duration,
-    /// Maximum time that a connection can stay open without a request, even if it responds to pings.
+    /// Idle timeout for a connection without requests, even if it responds to pings.
     pub(crate) idle_time_max: Duration,
-    /// Maximum number of bytes of requests and answers in flight, of all clients together. Further requests are
-    /// rejected as busy.
+    /// Maximum request and response bytes in flight across all clients. Excess requests are rejected as busy.
     pub(crate) bytes_in_flight_max: usize,
     /// Whether the port also serves etcd's API, and therefore HTTP/1.1.
     pub(crate) serves_etcd: bool,
@@ -96,8 +93,7 @@ impl Default for ApiLimits {
     }
 }
 
-/// Serves the API until `stop` is ready. Then waits until all requests in flight are complete; the caller limits this
-/// time.
+/// Serves the API until `stop` completes. Then waits for the requests in flight; the caller applies the timeout.
 pub(crate) async fn serve(
     listener: TcpListener,
     security: &PortSecurity,
@@ -145,7 +141,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Path of the status call, which is open to clients of all clusters.
+/// The status call's path, which is open to clients from any cluster.
 const STATUS: &str = "/coracle.v1.Cluster/Status";
 
 // Parsed once rather than for each request.
@@ -165,7 +161,7 @@ pub(super) struct Api {
     cluster_id: Option<u64>,
 }
 
-/// Service for the requests on a connection.
+/// The service that handles one connection's requests.
 struct Connection {
     gate: Arc<Gate>,
     etcd: Option<Arc<EtcdClient>>,
@@ -186,7 +182,7 @@ impl hyper::service::Service<http::Request<Incoming>> for Connection {
             let (etcd, api, activity) = (Arc::clone(etcd), Arc::clone(&self.gate.open), self.activity.clone());
             return Box::pin(async move { Ok(etcd.respond(&api, request, activity).await) });
         }
-        // A client of another cluster has no login here. After this error, it tries another node.
+        // A client that expects another cluster cannot authenticate here. This error makes it try another node.
         if let Some(rejection) = self.gate.open.check_cluster(&request) {
             return Box::pin(ready(Ok(rejection.into_http())));
         }
@@ -205,7 +201,7 @@ impl hyper::service::Service<http::Request<Incoming>> for Connection {
 }
 
 impl Api {
-    /// Returns the API for a client whose view of the store is `kv`.
+    /// Returns the API for a client that accesses the store through `kv`.
     pub(super) fn with_kv(&self, kv: Arc<dyn Kv>) -> Api {
         Api { kv: Arc::new(KvService { kv, ..KvService::clone(&self.kv) }), ..self.clone() }
     }
@@ -219,8 +215,8 @@ impl Api {
         Box::pin(async move { Ok(api.dispatch(request, activity).await) })
     }
 
-    /// Returns an error if the request is for another cluster. This one has other data, and other sessions, which would
-    /// not recognize a repeated write.
+    /// Returns an error if the request is for another cluster. This cluster has different data, and its sessions would
+    /// not recognize a retried write.
     fn check_cluster<B>(&self, request: &http::Request<B>) -> Option<Status> {
         let requested = request.headers().get(&CLUSTER_ID)?.to_str().unwrap_or_default();
         if request.uri().path() == STATUS {
@@ -231,13 +227,13 @@ impl Api {
             return Some(status::from_error(&Error::Protocol(reason)));
         };
         let own = self.cluster_id.filter(|own| *own != id)?;
-        // `Unavailable` means that the request had no effect, so that the client tries another node.
+        // `Unavailable` means that the request had no effect, so the client tries another node.
         let reason =
             format!("cluster ID mismatch: this node belongs to {own:016x}, but the request is for {requested:?}");
         Some(status::from_error(&Error::Unavailable(reason)))
     }
 
-    /// Passes a request to its generated server, and counts the bytes of both bodies.
+    /// Passes a request to its generated server, and meters both bodies.
     async fn dispatch(&self, mut request: http::Request<Incoming>, activity: Activity) -> HttpResponse {
         let timeout = client_timeout(request.headers());
         let (route, kind) = match Route::find(request.uri().path()) {
@@ -286,7 +282,7 @@ pub(super) fn client_timeout(headers: &http::HeaderMap) -> Option<Duration> {
     grpc_timeout(headers.get(&TIMEOUT)?.to_str().ok()?)
 }
 
-/// Returns the status for a path that belongs to none of the services.
+/// Returns the status for a path that matches no service.
 pub(super) fn unknown_path(path: &str) -> Status {
     let advice =
         if coracle_etcd::is_etcd_path(path) { "; to serve etcd clients, start the node with --etcd" } else { "" };
@@ -322,10 +318,9 @@ pub(super) async fn within(
     response.unwrap_or_else(Status::into_http)
 }
 
-/// Body of a response.
 #[derive(Default)]
 pub(super) enum ResponseBody {
-    /// Body of an error.
+    /// The empty body that accompanies an error.
     #[default]
     Empty,
     Unary(unary::ResponseBody),

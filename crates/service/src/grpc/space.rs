@@ -1,4 +1,4 @@
-//! gRPC service for the data size, its quota, and disk space. The gate has checked the client's rights.
+//! The gRPC service for data size, quota and disk space. The gate has already authorized the client.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Tests of the service `Store`, with a client on a real socket.
+//! Tests for the `Store` service, with a client on a real socket.
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
@@ -33,12 +33,12 @@ fn watch_after(after: Option<u64>) -> WatchSpec {
     WatchSpec { range: KeyRange::all(), after: after.map(Revision), values: true }
 }
 
-/// Returns the next item of a stream, which must come in time.
+/// Returns a stream's next item, with a timeout.
 async fn next<S: Stream + Unpin>(stream: &mut S) -> S::Item {
     tokio::time::timeout(LONG, stream.next()).await.expect("an item comes in time").expect("the stream goes on")
 }
 
-/// Returns the next changes that are no progress report.
+/// Returns the next changes, skipping progress reports.
 async fn next_changes(watch: &mut (impl Stream<Item = Result<Changes, Error>> + Unpin)) -> Changes {
     loop {
         let changes = next(watch).await.unwrap();
@@ -190,7 +190,7 @@ async fn watch_continues_at_another_node_without_gaps_or_duplicates() {
 #[tokio::test]
 async fn watch_finds_the_node_that_still_has_the_changes() {
     let [old, new] = [(); 2].map(|()| Arc::new(MemoryKv::new()));
-    // This is more than a node keeps, so the changes after revision 1 are gone.
+    // This is more than a node keeps, so the changes after revision 1 are compacted.
     let large = Level::new(old.clone());
     for _ in 0..20 {
         large.put("k", vec![0; 1 << 20]).await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of both services over a store in memory, with a real client on a real socket.
+//! Tests for both services over an in-memory store, with a real client on a real socket.
 
 use std::{
     ops::Bound,
@@ -375,7 +375,7 @@ async fn operator_requests_are_limited() {
         })
         .collect();
     let busy = async {
-        // A request takes a permit when it arrives, so that they run out one by one.
+        // A request takes a permit when it arrives, so the permits run out one by one.
         while !matches!(hasty.join("/memory/1", false).await, Err(ClusterError::Call(Error::Busy { .. }))) {}
     };
     tokio::time::timeout(Duration::from_secs(20), busy).await.unwrap();
@@ -393,7 +393,7 @@ async fn only_messages_within_the_limit_are_accepted() {
     let mut limits = ApiLimits::default();
     let served = start(limits).await;
     let client = &served.client;
-    // Four values of 1 MiB make a response larger than the default limit of gRPC.
+    // Four values of 1 MiB make a response larger than gRPC's default limit.
     for n in 0..4 {
         let value = Bytes::from(vec![b'v'; 1 << 20]);
         client.commit(Txn { ops: vec![Op::Put { key: bytes(&format!("big{n}")), value }] }, None).await.unwrap();
@@ -407,7 +407,7 @@ async fn only_messages_within_the_limit_are_accepted() {
     assert!(matches!(&error, Error::Protocol(reason) if reason.contains("too large")), "{error:?}");
 }
 
-/// Starts a server whose only connection has a request in flight, so that it cannot be closed for another one.
+/// Starts a server whose only connection has a request in flight, so that it cannot be evicted.
 async fn full() -> (Served, JoinHandle<OperatorResult<u64>>) {
     let served = start(ApiLimits { connections_max: 1, ..ApiLimits::default() }).await;
     let client = served.client.clone();
@@ -455,7 +455,7 @@ async fn client_reconnects_after_its_idle_connection_was_closed() {
     let second = Client::connect_lazy([&served.address], ClientOptions::default()).unwrap();
     for _ in 0..3 {
         for client in [&served.client, &second] {
-            // A client may send its request before it notices that the connection was closed. It repeats reads, but not
+            // A client may send its request before it notices that the connection was closed. It retries reads, but not
             // writes.
             client.get_many(ReadAt::Linearizable, vec![bytes("k")]).await.unwrap();
         }
@@ -485,7 +485,7 @@ async fn is_closed(stream: &mut TcpStream) {
     let _ = tokio::time::timeout(Duration::from_secs(20), stream.read_to_end(&mut scratch)).await.unwrap();
 }
 
-/// Beginning of an HTTP/2 connection: the preface, and the header of empty settings.
+/// The start of an HTTP/2 connection: the preface, and an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 #[tokio::test]
@@ -516,7 +516,7 @@ async fn idle_connection_is_closed_and_its_client_reconnects() {
     let served = start(ApiLimits { idle_time_max: short, ..ApiLimits::default() }).await;
     let client = &served.client;
     client.commit(puts([1]), None).await.unwrap();
-    // This request takes longer than the limit for idle connections.
+    // This request takes longer than the idle timeout.
     let waiting = tokio::spawn({
         let client = client.clone();
         async move { client.join("/memory/404", false).await }
@@ -533,7 +533,7 @@ async fn idle_connection_is_closed_and_its_client_reconnects() {
 #[tokio::test]
 async fn bytes_in_flight_are_limited_over_all_connections() {
     let served = start(ApiLimits { bytes_in_flight_max: 3000, ..ApiLimits::default() }).await;
-    // These clients have no deadline, and do not repeat rejected requests.
+    // These clients have no deadline, and do not retry rejected requests.
     let client = KvClient::connect(format!("http://{}", served.address)).await.unwrap();
     let operator = ClusterClient::connect(format!("http://{}", served.address)).await.unwrap();
     let is_accepted = async |len: usize| {

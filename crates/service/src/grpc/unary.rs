@@ -32,7 +32,7 @@ use super::{
     service::{self, ResponseFuture, client_timeout, within},
 };
 
-/// Length of the header before a message: a flag for compression, and the message's length.
+/// Size of the gRPC message header: a compression flag and the message length.
 const HEADER_LEN: usize = 5;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -42,7 +42,7 @@ static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 type Handler = fn(&Arc<KvService>, Request<Incoming>, &Activity) -> ResponseFuture;
 
-/// Returns the handler for a request path, if it is one of the frequent calls.
+/// Returns the handler for a request path, if that call has a fast path.
 pub(super) fn fast_path(path: &str) -> Option<Handler> {
     Some(match path.strip_prefix("/coracle.v1.")? {
         "KeyValueStore/Get" => serve::<pb::GetRequest>,
@@ -81,7 +81,7 @@ fn serve<R: Rpc>(kv: &Arc<KvService>, request: Request<Incoming>, activity: &Act
     })
 }
 
-/// Reads the message of a request. `is_encoded` says whether the request's headers allow compressed messages.
+/// Reads a request's message. `is_encoded` says whether the request's headers allow compressed messages.
 ///
 /// # Errors
 /// Returns the body's error, or an error if the body is not exactly one message of at most `bytes_max`.
@@ -103,20 +103,20 @@ where
     wire::decode(buffer.into_message()?)
 }
 
-/// Received bytes of a request. Most requests arrive in one piece, which is not copied.
+/// A request's received bytes. Most requests arrive in one chunk, which is not copied.
 #[derive(Default)]
 struct BodyBuffer {
     first: Bytes,
-    /// All bytes, from the second piece on.
+    /// All received bytes, once a second chunk has arrived.
     all: Vec<u8>,
 }
 
-/// Minimum capacity for a message that arrives in several pieces.
+/// Minimum capacity for a message that arrives in several chunks.
 const CAPACITY_MIN: usize = 16 << 10;
 
 impl BodyBuffer {
     fn add(&mut self, data: Bytes) {
-        // Many clients end each request with an empty piece, which is no reason to copy the message.
+        // Many clients end each request with an empty chunk, which is no reason to copy the message.
         if data.is_empty() {
             return;
         }
@@ -128,7 +128,7 @@ impl BodyBuffer {
             self.all = mem::take(&mut self.first).into();
         }
         if self.all.capacity() - self.all.len() < data.len() {
-            // The capacity at most doubles, so that a false length reserves little memory, and it never exceeds the
+            // The capacity at most doubles, so a bogus length reserves little memory, and it never exceeds the
             // message's length.
             let missing = self.message_len().map_or(0, |len| (HEADER_LEN + len).saturating_sub(self.all.len()));
             let room = missing.min(self.all.len().max(CAPACITY_MIN));
@@ -137,7 +137,7 @@ impl BodyBuffer {
         self.all.extend_from_slice(&data);
     }
 
-    /// Returns the length of the message, once its header has arrived.
+    /// Returns the message length, once its header has arrived.
     fn message_len(&self) -> Option<usize> {
         let &[_, a, b, c, d] = self.bytes().first_chunk()?;
         Some(u32::from_be_bytes([a, b, c, d]) as usize)
@@ -206,10 +206,10 @@ fn encode(message: &impl Message) -> Result<Bytes, Status> {
     Ok(bytes.freeze())
 }
 
-/// Body of a successful response: one message, and trailers.
+/// A successful response's body: one message, then trailers.
 pub(super) struct ResponseBody {
-    /// Part of the message that has not been sent. It is sent in chunks when the client has room, so that bytes that
-    /// wait for room still count.
+    /// The unsent message bytes. They are sent in chunks as the client has room, so that waiting bytes still count
+    /// against the budget.
     message: Bytes,
     is_over: bool,
     reservation: Arc<Reservation>,
@@ -251,7 +251,7 @@ mod tests {
 
     const MAX: usize = 100;
 
-    /// Body that arrives in these pieces.
+    /// A body that arrives in these chunks.
     struct Pieces(VecDeque<Bytes>);
 
     impl Body for Pieces {

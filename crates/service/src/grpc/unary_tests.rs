@@ -1,4 +1,4 @@
-//! Tests of requests with one message that take long.
+//! Tests for slow unary requests.
 
 use std::{future::poll_fn, pin::Pin, sync::Arc, time::Duration};
 
@@ -47,8 +47,7 @@ async fn request_without_reading(channel: &mut Channel) -> http::Response<Body> 
     channel.call(request.body(Body::new(body)).unwrap()).await.unwrap()
 }
 
-/// Starts a server with a value of 1 MiB. The returned channel receives only 64 KiB of a response before somebody reads
-/// it.
+/// Starts a server with a 1 MiB value. The returned channel buffers only 64 KiB of an unread response.
 async fn serve_large(limits: ApiLimits) -> (Served, Channel) {
     let served = start_with(Arc::new(MemoryKv::new()), limits).await;
     put(&mut connect(&served).await, 1 << 20).await.unwrap();

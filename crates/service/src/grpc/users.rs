@@ -23,7 +23,7 @@ use crate::auth::{
     secret::{self, TOKEN_LEN_MIN},
 };
 
-/// Maximum size of a request: 100 roles, each with a prefix of the maximum length of a key.
+/// Maximum request size: 100 roles, each with a prefix as long as the longest key.
 pub(super) const REQUEST_BYTES_MAX: usize = 1 << 20;
 const PASSWORD_LEN_MIN: usize = 8;
 

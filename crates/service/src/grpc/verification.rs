@@ -1,4 +1,4 @@
-//! gRPC service for comparing replicas. The gate has checked that only admins start a comparison.
+//! The replica comparison gRPC service. The gate ensures that only admins can start one.
 
 use std::sync::Arc;
 

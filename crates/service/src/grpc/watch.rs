@@ -1,7 +1,8 @@
-//! Streams of watches.
+//! Watch streams.
 //!
-//! A stream takes changes from the store only when its client has read the last message, so a slow client costs no more
-//! than a fast one. The store keeps the changes for some time. A client that is slower than that loses its watch.
+//! A stream fetches changes from the store only after its client has read the previous message, so a slow client costs
+//! no more than a fast one. The store retains changes for a limited time, and a client that falls further behind loses
+//! its watch.
 
 use std::{
     future::Future,
@@ -34,16 +35,16 @@ use super::{
     quota::{WatchQuota, stopped},
 };
 
-/// Approximate maximum size of a message. A single change may be larger.
+/// Target message size. A single change may be larger.
 pub(super) const MESSAGE_BYTES_TARGET: usize = 16 << 10;
-/// Upper limit for the bytes that a change or an entry takes in a message besides keys and values.
+/// Upper bound on the encoding overhead per change or entry, excluding keys and values.
 pub(super) const OVERHEAD: usize = 64;
-/// Maximum size of the keys in the ranges of all watches. Most ranges have keys of some dozens of bytes.
+/// Maximum total size of all watches' range bounds. Most bounds are a few dozen bytes.
 const RANGE_BYTES_MAX: usize = 16 << 20;
-/// Pause of a stream while the clients use too many bytes.
+/// Time for which a stream pauses while the byte budget is short.
 const ROOM_PAUSE: Duration = Duration::from_millis(200);
 
-/// Limits the watches of all clients.
+/// Limits the watches across all clients.
 #[derive(Clone)]
 pub(crate) struct Watches {
     watches_max: usize,
@@ -51,7 +52,7 @@ pub(crate) struct Watches {
     range_bytes: Arc<Semaphore>,
 }
 
-/// Place of a watch, which is free again when this is dropped.
+/// A watch's slot, which is released on drop.
 pub(super) struct Place {
     _watch: OwnedSemaphorePermit,
     _range: OwnedSemaphorePermit,
@@ -63,7 +64,7 @@ impl Watches {
         Watches { watches_max, places: Arc::new(places), range_bytes: Arc::new(range_bytes) }
     }
 
-    /// Returns the place of a new watch.
+    /// Reserves a slot for a new watch.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if there are too many, so that the client tries another node.
@@ -85,7 +86,7 @@ fn bound_len(bound: &Bound<Bytes>) -> usize {
     }
 }
 
-/// Decides when a stream takes changes from the store.
+/// Decides when a stream fetches changes from the store.
 pub(super) struct Intake {
     pub(super) quota: WatchQuota,
     /// Set while the stream waits for room.
@@ -100,12 +101,12 @@ impl Intake {
         Intake { quota: WatchQuota::open(extensions), pause: None, stopping }
     }
 
-    /// Returns whether the server stops. Must not be called again after that.
+    /// Returns whether the server is shutting down. Must not be called again once it has returned `true`.
     pub(super) fn is_stopping(&mut self, cx: &mut Context<'_>) -> bool {
         self.stopping.as_mut().poll(cx).is_ready()
     }
 
-    /// Waits while the clients use too many bytes.
+    /// Waits until the byte budget has room.
     pub(super) fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.quota.has_room() {
             let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(ROOM_PAUSE)));
@@ -116,21 +117,21 @@ impl Intake {
     }
 }
 
-/// Log entry of which some changes have not been sent.
+/// A log entry whose changes have not all been sent.
 pub(super) struct Entry {
     revision: u64,
     changes: vec::IntoIter<Change>,
 }
 
 impl Entry {
-    /// Counts the bytes of changes that were taken from the store.
+    /// Wraps changes fetched from the store, and charges their bytes to `quota`.
     pub(super) fn new(changes: Changes, quota: &mut WatchQuota) -> Entry {
         let Changes { revision, changes } = changes;
         quota.charge(OVERHEAD + changes.iter().map(size).sum::<usize>());
         Entry { revision: revision.0, changes: changes.into_iter() }
     }
 
-    /// Returns the next changes for a message that has `bytes` already, and adds their size.
+    /// Returns the next changes for a message that already holds `bytes`, and adds their size.
     pub(super) fn next_part(&mut self, bytes: &mut usize) -> pb::Changes {
         let mut part = pb::Changes { revision: self.revision, ..pb::Changes::default() };
         *bytes += OVERHEAD;
@@ -158,7 +159,7 @@ impl WatchStream {
     /// Opens a watch.
     ///
     /// # Errors
-    /// As for [`Watches::take_place`].
+    /// Same as [`Watches::take_place`].
     pub(super) fn open(
         watches: &Watches,
         kv: &dyn Kv,
@@ -171,7 +172,7 @@ impl WatchStream {
         Ok(WatchStream { changes: kv.watch(spec), intake, entry: None, error: None, _place: place })
     }
 
-    /// Takes the next entry from the store.
+    /// Fetches the next entry from the store.
     fn poll_entry(&mut self, cx: &mut Context<'_>) -> Poll<Result<Entry>> {
         ready!(self.intake.poll_room(cx));
         let changes = ready!(self.changes.as_mut().poll_next(cx)).unwrap_or(Err(Error::Closed))?;
@@ -209,7 +210,7 @@ impl Stream for WatchStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        // The client has room again, and so has read the last message.
+        // The client has room again, so it has read the last message.
         if this.entry.is_none() {
             this.intake.quota.release();
         }
@@ -224,7 +225,7 @@ impl Stream for WatchStream {
     }
 }
 
-/// Returns the approximate size of a change in a message.
+/// Returns a change's approximate encoded size.
 fn size(change: &Change) -> usize {
     let value = if let Change::Put { value, .. } = change { value.value.len() } else { 0 };
     OVERHEAD + change.key().len() + value

@@ -1,8 +1,8 @@
-//! Streams of many watches.
+//! Streams that multiplex many watches.
 //!
-//! Like the stream of one watch, they take changes from the store only when their client has read the last message.
-//! Watches of the same keys share a source: an event is taken, encoded and sent once for all of them.
-//! Only the sources that have woken are polled, and they take turns.
+//! Like a single-watch stream, they fetch changes from the store only after the client has read the previous message.
+//! Watches on the same keys share a source, so each event is fetched, encoded and sent once for all of them. Only woken
+//! sources are polled, in turn.
 
 #[cfg(test)]
 mod tests;
@@ -36,9 +36,9 @@ use super::{
     watch::{Entry, Intake, MESSAGE_BYTES_TARGET, OVERHEAD, Place, Watches},
 };
 
-/// Maximum number of sources that are polled in vain before other tasks run.
+/// Maximum number of fruitless source polls before yielding to other tasks.
 const POLLS_MAX: usize = 256;
-/// Approximate size of a watch's number in a message.
+/// Approximate encoded size per watch number.
 const NUMBER_BYTES: usize = 2;
 
 pub(crate) struct WatchManyStream {
@@ -48,17 +48,17 @@ pub(crate) struct WatchManyStream {
     kv: Arc<dyn Kv>,
     limit: Watches,
     intake: Intake,
-    /// Number of the source of each open watch.
+    /// Maps each open watch to its source's number.
     watches: HashMap<u64, u64>,
     sources: HashMap<u64, Source>,
-    /// Number of the source that other watches of the same keys can join.
+    /// For each key range, the source that other watches can join.
     main_sources: HashMap<Keys, u64>,
     last_source: u64,
-    /// Numbers of the sources to poll.
+    /// The sources to poll, by number.
     ready: Arc<ReadyQueue>,
-    /// Errors, with the numbers of the watches that they have ended.
+    /// Errors, each with the watches that it closed.
     failures: VecDeque<(Vec<u64>, Error)>,
-    /// Entry that is being sent, with the numbers of its watches.
+    /// The entry that is being sent, with the watches that receive it.
     entry: Option<(Vec<u64>, Entry)>,
     /// Status that ends the stream after the last message.
     end: Option<Status>,
@@ -68,14 +68,14 @@ pub(crate) struct WatchManyStream {
 /// Watched keys, and whether their values are sent.
 type Keys = (KeyRange, bool);
 
-/// Source of the changes for some watches of the same keys.
+/// A change feed shared by watches on the same keys.
 struct Source {
     changes: ChangeStream,
     keys: Keys,
     part: Arc<PartWaker>,
     /// `part` as a waker.
     waker: Waker,
-    /// Revision of the last changes or progress report.
+    /// The latest revision from a change or progress report.
     revision: u64,
     /// Whether other watches can join.
     is_main: bool,
@@ -83,8 +83,8 @@ struct Source {
 }
 
 struct OpenWatch {
-    /// Revision up to which the watch had all changes when it joined the source; `None` for the first watch of a
-    /// source.
+    /// The revision up to which the watch had all changes when it joined the source, or `None` for a source's first
+    /// watch.
     joined_after: Option<u64>,
     _place: Place,
 }
@@ -121,7 +121,7 @@ impl WatchManyStream {
         })
     }
 
-    /// Reads the requests that have arrived. Stops at one with an error, so that a client cannot fill the memory with
+    /// Reads the requests that have arrived. Stops at the first that fails, so that a client cannot fill memory with
     /// errors that it does not read.
     fn read_requests(&mut self, cx: &mut Context<'_>) {
         while self.has_requests && self.end.is_none() && self.failures.is_empty() {
@@ -155,7 +155,7 @@ impl WatchManyStream {
         self.intake.quota.requests_read();
     }
 
-    /// Opens a watch with a source of its own, because it may begin anywhere in the history.
+    /// Opens a watch with its own source, because it may start at any past revision.
     fn open_watch(&mut self, number: u64, request: pb::WatchRequest) -> Result<()> {
         let mut spec = wire::watch_from_wire(request);
         let place = self.limit.take_place(&spec.range)?;
@@ -182,7 +182,7 @@ impl WatchManyStream {
         }
     }
 
-    /// Removes a source, and returns the numbers of its watches.
+    /// Removes a source, and returns its watch numbers.
     fn remove_source(&mut self, number: u64) -> Vec<u64> {
         let Some(source) = self.sources.remove(&number) else { return Vec::new() };
         if source.is_main {
@@ -195,8 +195,8 @@ impl WatchManyStream {
         watches
     }
 
-    /// Moves the watches of a source, which is not a main one and has just sent changes, to the main source of its
-    /// keys, unless that has sent later ones. Without a main source, it becomes that itself.
+    /// Merges a secondary source that has just sent changes into the main source for its keys, unless the main source
+    /// is further ahead. If there is no main source, this source becomes it.
     fn join_main_source(&mut self, number: u64) {
         let Some(source) = self.sources.get_mut(&number) else { return };
         let revision = source.revision;
@@ -228,7 +228,7 @@ impl WatchManyStream {
             let Some(source) = self.sources.get_mut(&number) else { continue };
             match source.poll_changes() {
                 Poll::Ready(Ok(changes)) => {
-                    // It may have more, or has to register its waker.
+                    // The source may have more changes, or needs to register its waker.
                     source.waker.wake_by_ref();
                     let watches = source.watches_before(changes.revision.0);
                     if !source.is_main {
@@ -239,7 +239,7 @@ impl WatchManyStream {
                     }
                     self.entry = Some((watches, Entry::new(changes, &mut self.intake.quota)));
                 }
-                // The client logs in again with another stream.
+                // The client reauthenticates by opening another stream.
                 Poll::Ready(Err(error @ Error::Unauthenticated(_))) => {
                     self.end = Some(status::from_error(&after_login(error)));
                 }
@@ -284,7 +284,7 @@ impl Stream for WatchManyStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        // The client has room again, and so has read the last message.
+        // The client has room again, so it has read the last message.
         if this.entry.is_none() {
             this.intake.quota.release();
         }
@@ -305,14 +305,14 @@ impl Stream for WatchManyStream {
 }
 
 impl Source {
-    /// Returns the next changes. If there are none, the next ones wake the source.
+    /// Polls for the next changes, and registers the source's waker if there are none.
     fn poll_changes(&mut self) -> Poll<Result<Changes>> {
         self.part.begin_poll();
         let changes = self.changes.as_mut().poll_next(&mut Context::from_waker(&self.waker));
         changes.map(|changes| changes.unwrap_or(Err(Error::Closed)))
     }
 
-    /// Records the revision of the last changes, and returns the numbers of the watches that do not have them.
+    /// Records the latest changes' revision, and returns the watches that have not received them.
     fn watches_before(&mut self, revision: u64) -> Vec<u64> {
         self.revision = revision;
         let needs = |watch: &OpenWatch| watch.joined_after.is_none_or(|after| after < revision);

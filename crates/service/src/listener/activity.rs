@@ -8,21 +8,21 @@ use std::sync::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-/// Activity of a connection. A connection is busy if a request waits for its answer, and idle if it has had no request
-/// and has read no part of an answer for some time.
+/// A connection's activity. A connection is busy while a request awaits its response, and idle if it has neither sent a
+/// request nor read any response data for some time.
 #[derive(Clone)]
 pub(crate) struct Activity(Arc<ActivityState>);
 
 struct ActivityState {
     in_flight: AtomicUsize,
-    /// Number of requests in flight whose answers only wait for the client to read them.
+    /// Number of in-flight requests whose responses are only waiting for the client to read them.
     answered: AtomicUsize,
-    /// Number of streams of calls.
+    /// Number of open call streams.
     streams: AtomicUsize,
-    /// Number of bytes of all requests and answers.
+    /// Total request and response bytes.
     bytes: AtomicUsize,
     last_use: Mutex<Instant>,
-    /// Whether the connection has to end.
+    /// Whether the connection must close.
     closing: tokio::sync::watch::Sender<bool>,
     draining: Notify,
 }
@@ -48,7 +48,6 @@ impl coracle_listener::Activity for ActivityState {
 }
 
 impl Activity {
-    /// Creates the activity of a new connection.
     pub(crate) fn new() -> Activity {
         Activity(Arc::new(ActivityState {
             in_flight: AtomicUsize::new(0),
@@ -61,14 +60,14 @@ impl Activity {
         }))
     }
 
-    /// Closes the connection after its requests in flight.
+    /// Closes the connection once its in-flight requests finish.
     pub(crate) fn close(&self) {
         self.0.closing.send_replace(true);
     }
 
-    /// Waits until the connection has to end.
+    /// Waits until the connection must close.
     pub(crate) async fn closing(&self) {
-        // There is no error, because the sender exists as long as `self`.
+        // Cannot fail, because the sender lives as long as `self`.
         let _ = self.0.closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
 
@@ -77,18 +76,17 @@ impl Activity {
         self.0.draining.notified().await;
     }
 
-    /// Returns the listener's view of the connection.
+    /// Returns this activity as the listener's trait object.
     pub(crate) fn for_listener(&self) -> Arc<dyn coracle_listener::Activity> {
         self.0.clone()
     }
 
-    /// Returns the time since which there was no request and the client has read nothing. Returns `None` if a request
-    /// waits for its answer.
+    /// Returns the time of the client's last request or read, or `None` if a request awaits its response.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         coracle_listener::Activity::idle_since(&*self.0)
     }
 
-    /// Returns the number of bytes of all requests in flight and unread answers.
+    /// Returns the bytes held by in-flight requests and unread responses.
     pub(crate) fn bytes(&self) -> usize {
         self.0.bytes.load(Ordering::Acquire)
     }
@@ -128,14 +126,14 @@ impl Activity {
     }
 }
 
-/// Request in flight, until its answer is written.
+/// Marks a request as in flight until its response is written.
 pub(crate) struct InFlight {
     pub(crate) activity: Activity,
     is_answered: AtomicBool,
 }
 
 impl InFlight {
-    /// Records whether the request only waits for the client to read its answer.
+    /// Records whether the request is only waiting for the client to read its response.
     pub(crate) fn set_answered(&self, is_answered: bool) {
         if self.is_answered.swap(is_answered, Ordering::AcqRel) == is_answered {
             return;

@@ -1,4 +1,4 @@
-//! What the client ports add to [`coracle_listener`]: TLS, activity tracking, and fair scheduling.
+//! Extends [`coracle_listener`] for the client ports with TLS, activity tracking, and fair scheduling.
 
 mod activity;
 pub mod open_files;

@@ -1,7 +1,7 @@
-//! Keeps the tasks of gRPC and HTTP clients from delaying heartbeats, which run on the same threads.
+//! Keeps gRPC and HTTP tasks from delaying heartbeats, which run on the same threads.
 //!
-//! Tasks give way to timers and peers after a shared time slice. One poll cannot be interrupted, though, and decoding a
-//! large message can take hundreds of milliseconds, so such tasks move to other threads for the rest of their life.
+//! Tasks yield to timers and peers after a shared time slice. One poll cannot be interrupted, though, and decoding a
+//! large message can take hundreds of milliseconds, so such tasks move to other threads permanently.
 
 use std::{
     future::poll_fn,
@@ -24,10 +24,10 @@ use tokio::{
 
 use super::Activity;
 
-/// Time for which a port's tasks may run before timers and sockets are polled. A task that needs more in one poll
-/// moves.
+/// Time for which a port's tasks may run before timers and sockets are polled. A task that exceeds it in one poll is
+/// offloaded.
 const SLICE: Duration = Duration::from_millis(10);
-/// Number of bytes in flight above which a connection's requests move.
+/// A connection's requests are offloaded above this many bytes in flight.
 const BYTES_MAX: usize = 256 << 10;
 
 /// Threads for expensive tasks, started on first use.
@@ -39,7 +39,7 @@ static BULK: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     builder.build().inspect_err(|error| tracing::warn!(%error, "cannot start threads for large requests")).ok()
 });
 
-/// Spawns the tasks of one port. Clones share the time slice.
+/// Spawns one port's tasks. Clones share the time slice.
 #[derive(Clone, Default)]
 pub(crate) struct Scheduler {
     slice: Arc<Slice>,
@@ -50,7 +50,7 @@ pub(crate) struct Scheduler {
 #[derive(Default)]
 struct Slice {
     number: AtomicU64,
-    /// Nanoseconds that are used up.
+    /// Time used in the current slice, in nanoseconds.
     spent: AtomicU64,
 }
 
@@ -62,12 +62,12 @@ enum Pause {
 }
 
 impl Scheduler {
-    /// Returns the scheduler for the requests of a connection.
+    /// Returns the scheduler for a connection's requests.
     pub(crate) fn for_requests(&self, activity: &Activity) -> Scheduler {
         Scheduler { slice: Arc::clone(&self.slice), activity: Some(activity.clone()) }
     }
 
-    /// Runs a task. Dropping the future cancels it, even after it has moved.
+    /// Runs a task. Dropping the future cancels it, even after it has been offloaded.
     pub(crate) async fn run(self, mut task: BoxFuture<'static, ()>) {
         loop {
             match self.run_slice(task.as_mut()).await {

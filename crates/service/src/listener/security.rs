@@ -1,6 +1,6 @@
 //! TLS for client connections, and what a connection proves about its client.
 //!
-//! All ports use the same [`PortSecurity`], whatever their protocol is.
+//! All ports use the same [`PortSecurity`], regardless of protocol.
 
 use std::{
     io,
@@ -22,24 +22,24 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Maximum duration of a TLS handshake, from the accepted connection on.
+/// TLS handshake timeout, measured from when the connection is accepted.
 #[cfg(feature = "tls")]
 const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Security of the ports for clients.
+/// The client ports' security settings.
 #[derive(Clone)]
 pub(crate) struct PortSecurity {
-    /// Certificates of the node. With them, clients need TLS.
+    /// The node's certificates. If set, clients must use TLS.
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<Tls>,
     /// Whether clients on other machines need no certificate while the cluster has no users.
     pub(crate) trusts_network: bool,
-    /// Whether every client needs a certificate, wherever it is and whatever other credentials it has.
+    /// Whether every client needs a certificate, regardless of its address and other credentials.
     pub(crate) requires_certificate: bool,
 }
 
 impl PortSecurity {
-    /// Returns the security of a port with plaintext connections.
+    /// Returns the settings for a plaintext port.
     pub(crate) fn plaintext(trusts_network: bool) -> PortSecurity {
         PortSecurity {
             #[cfg(feature = "tls")]
@@ -49,14 +49,14 @@ impl PortSecurity {
         }
     }
 
-    /// Returns the security for the protocols that clients name during the TLS handshake (ALPN), as HTTP/2 requires it.
+    /// Returns a copy that offers these ALPN protocols, as HTTP/2 requires.
     #[cfg(feature = "tls")]
     pub(crate) fn with_protocols(&self, protocols: &[&[u8]]) -> PortSecurity {
         let tls = self.tls.as_ref().map(|tls| tls.speaking_any(protocols));
         PortSecurity { tls, ..*self }
     }
 
-    /// Returns the same, since there is no TLS.
+    /// Returns an unchanged copy, since there is no TLS.
     #[cfg(not(feature = "tls"))]
     pub(crate) fn with_protocols(&self, _: &[&[u8]]) -> PortSecurity {
         self.clone()
@@ -75,7 +75,7 @@ impl PortSecurity {
         self.has_tls() || self.trusts_network || address.ip().is_loopback()
     }
 
-    /// Takes an accepted connection. The TLS handshake happens when the returned socket is first used.
+    /// Wraps an accepted connection. The TLS handshake happens when the returned socket is first used.
     pub(crate) fn accept(&self, stream: TcpStream) -> (ClientSocket, Peer) {
         let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
         let is_local = match (address, local) {
@@ -95,11 +95,11 @@ impl PortSecurity {
     }
 }
 
-/// Does the TLS handshake. A client that does not use TLS gets a plaintext connection, on which its requests are
+/// Performs the TLS handshake. A client that does not use TLS gets a plaintext connection, on which its requests are
 /// rejected with the reason.
 #[cfg(feature = "tls")]
 async fn secure(tls: Tls, stream: TcpStream, peer: Peer) -> io::Result<Box<dyn Io>> {
-    /// First byte of a TLS handshake. No protocol of the ports for clients begins with it.
+    /// The first byte in a TLS handshake. No client protocol starts with it.
     const TLS_HANDSHAKE: u8 = 0x16;
     let handshake = async {
         let mut first = [0];
@@ -118,7 +118,7 @@ async fn secure(tls: Tls, stream: TcpStream, peer: Peer) -> io::Result<Box<dyn I
     tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
 }
 
-/// Describes the fault of a client's certificate to the client.
+/// Explains to a client why its certificate was rejected.
 #[cfg(feature = "tls")]
 fn describe(fault: &TlsError) -> String {
     match fault {
@@ -130,7 +130,7 @@ fn describe(fault: &TlsError) -> String {
     }
 }
 
-/// Facts about the client of a connection. They are complete once the client has sent its first request.
+/// A connection's client, as far as it is known. The details are complete once the client has sent its first request.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
     pub(crate) address: Option<SocketAddr>,
@@ -142,7 +142,7 @@ pub(crate) struct Peer {
     handshake: Arc<OnceLock<Handshake>>,
 }
 
-/// Result of the TLS handshake.
+/// The TLS handshake's result.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "without TLS, all connections are plaintext"))]
 enum Handshake {
@@ -154,13 +154,13 @@ enum Handshake {
     Anonymous,
     /// The client has a valid certificate with this common name.
     Certified(Option<String>),
-    /// The client's certificate has a fault.
+    /// The client's certificate is invalid.
     Invalid(String),
 }
 
 impl Peer {
     fn set(&self, handshake: Handshake) {
-        // There is one handshake for a connection.
+        // A connection has only one handshake.
         let _ = self.handshake.set(handshake);
     }
 
@@ -190,7 +190,7 @@ impl Peer {
         }
     }
 
-    /// Checks that the client may do everything in a cluster without users.
+    /// Checks that the client may have full access in a cluster without users.
     pub(crate) fn check_trusted(&self) -> Result<()> {
         self.check_certificate()?;
         match self.handshake.get() {
@@ -233,21 +233,21 @@ fn denied<T>(reason: &str) -> Result<T> {
     Err(Error::Unauthenticated(reason.to_owned()))
 }
 
-/// Connection of a client, which is secured when it is first used.
+/// A client connection that performs its TLS handshake on first use.
 pub(crate) struct ClientSocket(Socket);
 
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "without TLS, all connections are plaintext"))]
 enum Socket {
     Plain(TcpStream),
-    /// The TLS handshake continues.
+    /// The TLS handshake is in progress.
     Opening(BoxFuture<'static, io::Result<Box<dyn Io>>>),
     Secured(Box<dyn Io>),
     Failed,
 }
 
 impl ClientSocket {
-    /// Returns the TCP stream of a plaintext connection, which can be used without a look at the state of the socket.
-    /// Otherwise returns the socket.
+    /// Unwraps a plaintext connection's TCP stream, which avoids checking the socket's state on each use. Otherwise
+    /// returns the socket.
     pub(crate) fn into_plain(self) -> std::result::Result<TcpStream, ClientSocket> {
         match self.0 {
             Socket::Plain(stream) => Ok(stream),
@@ -307,7 +307,7 @@ impl AsyncWrite for ClientSocket {
         match &mut self.0 {
             Socket::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
             Socket::Secured(stream) => Pin::new(stream).poll_shutdown(cx),
-            // There is nothing to end yet.
+            // There is nothing to shut down yet.
             Socket::Opening(_) | Socket::Failed => Poll::Ready(Ok(())),
         }
     }

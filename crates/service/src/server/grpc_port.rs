@@ -1,7 +1,7 @@
-//! The gRPC port from its binding until the node serves on it.
+//! The gRPC port between binding and serving.
 //!
-//! A member that restarts leaves new connections waiting until it can serve them. Clients with several endpoints then
-//! use the others, whereas a refusal would fail their requests: etcd's Go client, for one, never retries a write.
+//! A restarting member holds new connections until it can serve them. Clients with several endpoints then use the
+//! others, whereas a refusal would fail their requests: etcd's Go client, for one, never retries a write.
 
 use std::{io, pin::pin, sync::Arc, time::Duration};
 
@@ -20,23 +20,23 @@ use crate::{
     listener::{PortSecurity, ServingTask},
 };
 
-/// Interval at which a starting node is checked for whether it waits for other nodes.
+/// Interval for checking whether a starting node is waiting for other nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time for which connections wait for the application to begin its node's start.
+/// Time for which connections are held until the application begins starting its node.
 const UNDECIDED_MAX: Duration = Duration::from_secs(1);
-/// Longest time for which connections wait. By default, Kubernetes restarts a pod that fails liveness probes for 20 s.
+/// Maximum time to hold connections. By default, Kubernetes restarts a pod that fails liveness probes for 20 s.
 const HOLD_MAX: Duration = Duration::from_secs(15);
-/// Longest time for which they wait for a leader. Without one, operators need the node's status.
+/// Maximum time to hold them while there is no leader. In that case, operators need the node's status.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
-/// The treatment of new connections.
+/// Determines whether new connections are held or served.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// They wait, because a node may be about to start.
+    /// Held, because a node may be about to start.
     Undecided,
-    /// They wait, because a node is starting.
+    /// Held, because a node is starting.
     Holding,
-    /// They are answered.
+    /// Served.
     Released,
 }
 
@@ -75,7 +75,7 @@ impl GrpcPort {
         Ok(GrpcPort { not_ready, listener, security: builder.security.clone(), limits, phase, bound_at })
     }
 
-    /// Lets new connections wait, because the node is about to start.
+    /// Holds new connections, because the node is about to start.
     pub(super) fn hold(&self) {
         let mut phase = self.phase.lock();
         if *phase == Phase::Undecided {
@@ -103,7 +103,7 @@ impl GrpcPort {
     }
 }
 
-/// Ends the wait once it is clear that no member is restarting, or once it has lasted too long.
+/// Releases held connections once it is clear that no member is restarting, or after a timeout.
 async fn release(phase: &Mutex<Phase>, bound_at: Instant, control: &BootstrapControl) {
     loop {
         sleep(POLL_INTERVAL).await;

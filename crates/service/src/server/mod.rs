@@ -24,8 +24,8 @@ use crate::{
 
 /// Configures a [`Server`]. Created by [`Server::builder`].
 ///
-/// Every port is off until it is given an address, such as `"127.0.0.1:9590"` or a [`SocketAddr`]. Port 0 picks a free
-/// port, which [`Server::address`] returns.
+/// Every port is disabled until it is given an address, such as `"127.0.0.1:9590"` or a [`SocketAddr`]. Port 0 picks a
+/// free port, which [`Server::address`] returns.
 #[must_use = "call serve() or bind() to open the ports"]
 pub struct Builder {
     name: String,
@@ -52,8 +52,8 @@ impl Builder {
         self.port(Port::Grpc, &address)
     }
 
-    /// Also serves etcd's v3 API on the gRPC port, and enables the cluster's [history](coracle::level::history). Off by
-    /// default.
+    /// Also serves etcd's v3 API on the gRPC port, and enables the cluster's [history](coracle::level::history).
+    /// Disabled by default.
     pub fn etcd(self, is_enabled: bool) -> Builder {
         Builder { serves_etcd: is_enabled, ..self }
     }
@@ -83,7 +83,7 @@ impl Builder {
         self
     }
 
-    /// Requires a certificate signed by the CA from every client, like `coracle serve --client-cert-auth`. Off by
+    /// Requires a certificate signed by the CA from every client, like `coracle serve --client-cert-auth`. Disabled by
     /// default, and needs TLS.
     ///
     /// This includes local clients and those with a password or token, and overrides [`insecure`](Self::insecure).
@@ -93,7 +93,7 @@ impl Builder {
         self
     }
 
-    /// Trusts the network, like `coracle serve --insecure`. Off by default.
+    /// Trusts the network, like `coracle serve --insecure`. Disabled by default.
     ///
     /// This allows plaintext on non-loopback addresses. Until the cluster has users, it also gives **every client full
     /// access**, with or without TLS.
@@ -112,7 +112,7 @@ impl Builder {
 
     /// Sets the address that Sentinel and Cluster clients are given for this node's Redis port.
     ///
-    /// The default is the listen address. For `0.0.0.0`, it is the host of the node's client or peer address.
+    /// The default is the listen address. For `0.0.0.0`, it is the host from the node's client or peer address.
     pub fn advertise_redis(mut self, host: impl Into<String>, port: u16) -> Builder {
         self.redis.advertised = Some((host.into(), port));
         self
@@ -157,7 +157,7 @@ impl Builder {
     /// clients of other members can find it.
     ///
     /// # Errors
-    /// As for [`bind`](Self::bind).
+    /// Same as [`bind`](Self::bind).
     pub async fn serve(self, node: &Node) -> Result<Server, Error> {
         self.bind().await?.serve(node).await
     }
@@ -235,7 +235,7 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Returns the address that `port` is bound to, or `None` if it is off.
+    /// Returns the address that `port` is bound to, or `None` if it is disabled.
     pub fn address(&self, port: Port) -> Option<SocketAddr> {
         self.addresses.get(&port).copied()
     }
@@ -246,8 +246,8 @@ impl Listeners {
     /// This overrides a client address that was set earlier. If clients cannot use the listen address, as with
     /// `0.0.0.0`, call [`Builder::advertise`].
     ///
-    /// If the node turns out to be a member that restarts, gRPC connections wait until it has caught up with a leader,
-    /// so that their requests do not fail. They wait at most 15 s, or 3 s if there is no leader.
+    /// If the node turns out to be a restarting member, gRPC connections wait until it has caught up with a leader, so
+    /// that their requests do not fail. They wait at most 15 s, or 3 s if there is no leader.
     pub fn configure(&self, node: coracle::Builder) -> coracle::Builder {
         self.grpc.iter().for_each(GrpcPort::hold);
         let node = node.bootstrap_control(self.control.clone());
@@ -317,7 +317,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Returns a builder with all ports off.
+    /// Returns a builder with all ports disabled.
     pub fn builder() -> Builder {
         Builder {
             name: name::of_host(),
@@ -332,12 +332,12 @@ impl Server {
         }
     }
 
-    /// Returns the address that `port` is bound to, or `None` if it is off.
+    /// Returns the address that `port` is bound to, or `None` if it is disabled.
     pub fn address(&self, port: Port) -> Option<SocketAddr> {
         self.addresses.get(&port).copied()
     }
 
-    /// Waits until a port stops unexpectedly, which takes a panic. Cancel safe.
+    /// Waits until a port stops unexpectedly, which only a panic can cause. Cancel safe.
     ///
     /// The server outlives a node that has stopped, and reports it in its health checks. Use `Node::stopped` to wait
     /// for that.

@@ -1,4 +1,4 @@
-//! Tests of streams of calls, with a plain gRPC client and with ours.
+//! Tests for pipelined calls, with a plain gRPC client and with ours.
 
 use std::{
     collections::HashMap,
@@ -47,7 +47,7 @@ pub(in crate::grpc) struct Gated {
     gate: Semaphore,
     in_flight: AtomicUsize,
     in_flight_max: AtomicUsize,
-    /// Number of reads of values.
+    /// Number of value reads.
     reads: AtomicUsize,
 }
 
@@ -84,7 +84,6 @@ impl Gated {
     }
 }
 
-/// Commit in flight.
 struct InFlight<'a>(&'a Gated);
 
 impl Drop for InFlight<'_> {
@@ -133,7 +132,7 @@ impl Kv for Gated {
     }
 }
 
-/// Stream of calls on a plain gRPC client.
+/// A call stream on a plain gRPC client.
 struct Stream {
     sender: Option<mpsc::Sender<pb::ExchangeRequest>>,
     answers: Streaming<pb::ExchangeResponse>,
@@ -159,7 +158,7 @@ impl Stream {
         tokio::time::timeout(Duration::from_secs(20), self.answers.message()).await.unwrap()
     }
 
-    /// Waits for this number of answers, and returns them by the numbers of their calls.
+    /// Waits for this number of answers, and returns them by call number.
     async fn answers(&mut self, count: usize) -> HashMap<u64, pb::answer::Answer> {
         let mut all = HashMap::new();
         while all.len() < count {
@@ -358,7 +357,7 @@ async fn answers_hold_their_bytes_until_they_are_sent() {
     wait_for_busy(&other, false).await;
 }
 
-/// Waits until the server has no room for the calls of this client, or has room again.
+/// Waits until the server has no room for this client's calls, or has room again.
 async fn wait_for_busy(kv: &KvClient<Channel>, expected: bool) {
     let is_busy = async || {
         let mut stream = open(kv).await.unwrap();
@@ -490,7 +489,7 @@ async fn c21_stopping_server_does_not_start_waiting_calls() {
     served.serving.await.unwrap();
 }
 
-/// Server with a runtime of its own, so that a test can end it together with its connections.
+/// A server with its own runtime, so that a test can kill it together with its connections.
 struct KillableServer {
     address: SocketAddr,
     runtime: Runtime,

@@ -1,4 +1,4 @@
-//! Tests of streams of many watches, with a plain gRPC client.
+//! Tests for multiplexed watch streams, with a plain gRPC client.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -43,7 +43,7 @@ async fn connect(served: &Served) -> Client {
     Client { requests, responses, events: VecDeque::new() }
 }
 
-/// Returns a watch of all keys with a prefix.
+/// Returns a watch on all keys with a prefix.
 fn watch(number: u64, prefix: &str, after: Option<u64>) -> pb::NumberedWatch {
     let spec = WatchSpec { range: KeyRange::prefix(prefix), after: after.map(Revision), values: true };
     pb::NumberedWatch { number, watch: Some(wire::watch_to_wire(spec)) }
@@ -68,7 +68,7 @@ impl Client {
         }
     }
 
-    /// Returns the watches of the next event, and its changed keys or its error. A progress report has no keys.
+    /// Returns the next event's watches, and its changed keys or its error. A progress report has no keys.
     async fn event(&mut self) -> (Vec<u64>, Result<Vec<Bytes>>) {
         while self.events.is_empty() {
             let message = self.message().await.unwrap().expect("the stream goes on");
@@ -83,7 +83,7 @@ impl Client {
         (event.watches, result)
     }
 
-    /// Returns the next event that is no progress report.
+    /// Returns the next event, skipping progress reports.
     async fn next(&mut self) -> (Vec<u64>, Result<Vec<Bytes>>) {
         loop {
             let event = self.event().await;
@@ -125,7 +125,7 @@ async fn watch_gets_its_own_changes_until_it_is_closed() {
     while client.message().await.unwrap().is_some() {}
 }
 
-/// Puts a key, and returns the watches of each event that follows, beginning with the event of the fewest watches.
+/// Puts a key, and returns the watches for each resulting event, starting with the event that has the fewest watches.
 async fn put(level: &Level, client: &mut Client, key: &'static str, events: usize) -> Vec<Vec<u64>> {
     level.put(key, "").await.unwrap();
     let mut all = Vec::new();
@@ -150,7 +150,7 @@ async fn watches_of_the_same_keys_share_their_events() {
     client.began(&[1, 2, 4, 5]).await;
     assert_eq!(client.next().await, (vec![4], Ok(vec!["a/0".into()])));
     assert_eq!(put(&level, &mut client, "a/1", 2).await, [vec![5], vec![1, 2, 4]]);
-    // Any watch can be closed, also the first one.
+    // Any watch can be closed, even the first one.
     client.send(&[1], vec![watch(3, "a/", None)]).await;
     client.began(&[3]).await;
     assert_eq!(put(&level, &mut client, "a/2", 2).await, [vec![5], vec![2, 3, 4]]);
