@@ -1,6 +1,6 @@
 //! Names and limits for databases that were set aside.
 //!
-//! A damaged database may be the last copy of something, so setting one aside never deletes another.
+//! A damaged database may hold the last copy of some data, so setting one aside never deletes another.
 
 use std::{
     ops::Bound,
@@ -22,9 +22,9 @@ use crate::{
 
 /// Maximum number of numbered files of each kind.
 const NUMBERED_MAX: u32 = 4;
-/// Maximum number of rows that the export of a group reads at once.
+/// Maximum number of rows that a group export reads at once.
 const PAGE_ROWS: usize = 4096;
-/// Size at which such a page ends.
+/// Size limit for one export page.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Sets the database at `path` aside after damage stopped its engine, whether or not the engine could rename it.
@@ -37,8 +37,8 @@ pub(crate) fn keep_damaged_database(path: &Path, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// Renames damaged data of the database at `path`: the first to `aside`, and later data to `aside.newest`, whose
-/// previous content gets a number.
+/// Renames damaged data from the database at `path`. The first occurrence becomes `aside` and later ones
+/// `aside.newest`, whose previous content moves to a numbered file.
 pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<()> {
     let mut kept = path.with_extension("aside");
     if files::exists(&kept)? {
@@ -47,7 +47,7 @@ pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<
             rename(&kept, &unused(path, "aside")?)?;
         }
     }
-    // After a crash while the database was marked as damaged, only its value log has the new name.
+    // A crash while the database was being marked as damaged leaves only its value log renamed.
     let marked = damaged_path(path);
     if damaged == path && !has_values(path)? && has_values(&marked)? && !files::exists(&marked)? {
         files::rename(path, &marked)?;
@@ -64,8 +64,8 @@ pub(crate) fn keep_diverged(path: &Path, reason: &str) -> Result<()> {
     rename_diverged(path, &unused(path, "diverged")?, reason)
 }
 
-/// Copies the data of one group from the intact database at `path` to a database of its own. It stays until an operator
-/// deletes it, or the group is deleted.
+/// Copies one group's data from the intact database at `path` to a separate database, which is kept until an operator
+/// deletes it or the group is deleted.
 pub(crate) fn keep_diverged_group(path: &Path, group: GroupId, kv: &RedbKv, reason: &str) -> Result<()> {
     let (kept, partial) = (unused(path, "diverged")?, path.with_extension("diverged.part"));
     files::remove(&partial)?;
@@ -119,7 +119,7 @@ pub(crate) fn has_superseded(path: &Path) -> bool {
     numbered(path, "aside").any(|old| old.exists() || values::directory(&old).exists())
 }
 
-/// Deletes the numbered damaged databases. The first and the newest stay.
+/// Deletes the numbered damaged databases, keeping the first and the newest.
 pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
     numbered(path, "aside").try_for_each(|old| remove(&old))
 }

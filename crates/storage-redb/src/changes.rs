@@ -1,4 +1,4 @@
-//! Changes in memory that are not committed to the database yet.
+//! The write buffer: in-memory changes that are not committed to the database yet.
 
 use std::{mem, ops::Bound, sync::OnceLock};
 
@@ -12,30 +12,30 @@ use crate::{
     values::{LARGE_BYTES, Segments},
 };
 
-/// Approximate memory overhead of a row.
+/// Approximate memory overhead per row.
 const ROW_BYTES: usize = 32;
-/// Last byte of a row with a value. The value lies before it.
+/// Trailing tag for a row that holds its value inline.
 const PRESENT: u8 = 1;
-/// Last byte of a row with a pointer.
+/// Trailing tag for a row that holds a value log pointer.
 const POINTER: u8 = 2;
-/// Last byte of a row with the position of its value in `Changes::shared`.
+/// Trailing tag for a row that holds an index into `Changes::shared`.
 const SHARED: u8 = 3;
-/// Only byte of a row for a deleted key.
+/// Tag for a tombstone, which has no other bytes.
 const DELETED: u8 = 0;
 
-/// Changed rows, including deleted ones, and the index of the last batch.
+/// Changed rows, including tombstones, and the last batch's applied index.
 #[derive(Default)]
 pub(crate) struct Changes {
     rows: Rows,
-    /// Large values of batches, which are not copied. Those that were replaced are empty.
+    /// Large values, shared with their batches rather than copied. Overwritten values leave an empty slot.
     shared: Vec<Bytes>,
     size: Size,
     applied: Index,
     /// Built once the changes are frozen, if they stay in memory for long.
     filter: OnceLock<Filter>,
-    /// Buffer for encoding a row, kept to reuse its memory.
+    /// Scratch buffer for encoding a row.
     row: Vec<u8>,
-    /// The segments that its pointers reference.
+    /// Keeps the value log segments open that these rows point into.
     pub(crate) segments: Segments,
 }
 
@@ -45,7 +45,7 @@ struct Size {
     bytes: usize,
     deletes: usize,
     has_large: bool,
-    /// Size of the values that pointers reference.
+    /// Total size of the referenced values in the value log.
     separated: u64,
 }
 
@@ -55,7 +55,6 @@ impl Changes {
         Changes { applied, ..Changes::default() }
     }
 
-    /// Returns the index of the last batch.
     pub(crate) fn applied(&self) -> Index {
         self.applied
     }
@@ -64,7 +63,7 @@ impl Changes {
         self.applied = applied;
     }
 
-    /// Returns the approximate memory that the changes take.
+    /// Returns the approximate memory usage.
     pub(crate) fn bytes(&self) -> usize {
         self.size.bytes
     }
@@ -74,12 +73,12 @@ impl Changes {
         self.size.deletes
     }
 
-    /// Returns whether a value was large enough for the value log, even if it has been replaced since.
+    /// Returns whether any value was large enough for the value log, even if it has since been overwritten.
     pub(crate) fn has_large_values(&self) -> bool {
         self.size.has_large
     }
 
-    /// Returns the size of the values that are in the value log.
+    /// Returns the total size of the values that were moved to the value log.
     pub(crate) fn separated_bytes(&self) -> u64 {
         self.size.separated
     }
@@ -89,12 +88,12 @@ impl Changes {
         self.size.rows
     }
 
-    /// Returns the changed value of a key, `Some(None)` if the key was deleted, and `None` if it did not change.
+    /// Returns a key's new value, `Some(None)` if the key was deleted, and `None` if it did not change.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Stored<'_>>> {
         self.rows.get(key).map(|row| value(row, &self.shared))
     }
 
-    /// Speeds up lookups of unchanged keys. No changes may follow.
+    /// Builds the Bloom filter that speeds up lookups of unchanged keys. No changes may follow.
     pub(crate) fn build_filter(&self) {
         self.filter.get_or_init(|| Filter::new(self.size.rows, self.iter().map(|(key, _)| key)));
     }
@@ -145,7 +144,7 @@ impl Changes {
     }
 
     /// Sets a key to the value that `make` appends to an empty buffer. Nothing changes if `make` returns `false`.
-    /// `make` gets the present value as [`Changes::get`] returns it.
+    /// `make` receives the current value, in the form that [`Changes::get`] returns.
     pub(crate) fn update(
         &mut self,
         key: &[u8],
@@ -187,13 +186,13 @@ fn value<'a>(row: &'a [u8], shared: &'a [Bytes]) -> Option<Stored<'a>> {
     }
 }
 
-/// Returns the position of a row's value among the shared ones.
+/// Returns the index of a row's value in `shared`.
 fn shared_at(row: &[u8]) -> Option<usize> {
     row.strip_suffix(&[SHARED])?.try_into().ok().map(usize::from_ne_bytes)
 }
 
 impl Size {
-    /// Counts a change to a row, and frees a shared value that it replaces.
+    /// Accounts for a row change, and frees the shared value that it overwrites, if any.
     fn count(&mut self, key: &[u8], old: Option<&[u8]>, new: &[u8], shared: &mut [Bytes]) {
         self.bytes -= old.and_then(shared_at).map_or(0, |at| mem::take(&mut shared[at]).len());
         self.rows += usize::from(old.is_none());

@@ -1,4 +1,4 @@
-//! A file with a checksum for each page, below redb.
+//! A file layer beneath redb that checksums every page.
 //!
 //! ```text
 //! header page | checksum page | 1,024 data pages | checksum page | 1,024 data pages | ...
@@ -13,7 +13,7 @@
 //! - Commits have two phases. New pages and their checksums are synced before the header refers to them.
 //! - The header is overwritten in place, but it shares one sector with its checksum.
 //!
-//! Free pages may well differ from their checksums. redb overwrites them before it reads them.
+//! Free pages may not match their checksums, but redb overwrites them before it reads them.
 
 use std::{
     collections::{BTreeSet, HashMap, hash_map::Entry},
@@ -30,7 +30,7 @@ pub(crate) const PAGE: usize = 4096;
 const PAGE_BYTES: u64 = PAGE as u64;
 /// Number of data pages after each checksum page. Together they form an extent.
 const EXTENT_PAGES: u64 = PAGE_BYTES / 4;
-/// Size of redb's header, which is all that it uses of its first page.
+/// Size of redb's header. The rest of its first page is unused.
 pub(crate) const HEADER_BYTES: usize = 320;
 const SECTOR: usize = 512;
 /// Position of redb's header in the first sector.
@@ -39,7 +39,7 @@ const HEADER: Range<usize> = 128..128 + HEADER_BYTES;
 const MARK: &[u8; 24] = b"coracle page checksums 1";
 const MARK_AT: usize = 40;
 
-/// Presents the data pages of a file as a plain redb file, and verifies each page that is read.
+/// Presents a file's data pages as a plain redb file, and verifies every page on read.
 pub(crate) struct Checksummed {
     file: Arc<dyn DataFile>,
     sums: Mutex<Sums>,
@@ -47,7 +47,7 @@ pub(crate) struct Checksummed {
 
 #[derive(Default)]
 struct Sums {
-    /// Checksum pages that were used so far, by extent: 1 MiB for each GiB of data.
+    /// Cached checksum pages, by extent: 1 MiB per GiB of data.
     pages: HashMap<u64, Box<[u8; PAGE]>>,
     /// Extents whose checksum page has changed since it was written.
     dirty: BTreeSet<u64>,
@@ -55,12 +55,12 @@ struct Sums {
 
 /// Consecutive data pages in one extent.
 struct Run {
-    /// Number of the first page, as redb counts.
+    /// First page, in redb's numbering.
     page: u64,
     extent: u64,
-    /// Position of the first page within the extent.
+    /// The first page's position within the extent.
     slot: usize,
-    /// Position of the pages in the caller's buffer.
+    /// Byte range in the caller's buffer.
     bytes: Range<usize>,
 }
 
@@ -84,7 +84,7 @@ impl Checksummed {
         Ok(mark == *MARK)
     }
 
-    /// Calls `access` with the checksums of a run and those after it.
+    /// Calls `access` with the extent's checksums, starting at the run's first page.
     fn with_sums<T>(&self, run: &Run, is_changed: bool, access: impl FnOnce(&mut [u8]) -> T) -> io::Result<T> {
         let Sums { pages, dirty } = &mut *self.sums.lock();
         let sums = match pages.entry(run.extent) {
@@ -181,7 +181,7 @@ fn extent_offset(extent: u64) -> u64 {
     (1 + extent * (EXTENT_PAGES + 1)) * PAGE_BYTES
 }
 
-/// Splits an access to whole data pages at the ends of extents.
+/// Splits a page-aligned access at extent boundaries.
 fn runs(offset: u64, len: usize) -> io::Result<impl Iterator<Item = Run>> {
     if offset == 0 || !offset.is_multiple_of(PAGE_BYTES) || !len.is_multiple_of(PAGE) {
         return Err(io::Error::other(format!("unaligned access to {len} bytes at offset {offset}")));
@@ -196,8 +196,8 @@ fn runs(offset: u64, len: usize) -> io::Result<impl Iterator<Item = Run>> {
     }))
 }
 
-/// Returns the checksums of consecutive pages. Each starts from the page's number, so that a page is valid in one place
-/// only.
+/// Returns the checksums for consecutive pages. Each checksum is seeded with the page number, so a misplaced page fails
+/// verification.
 fn checksums(first: u64, pages: &[u8]) -> Vec<[u8; 4]> {
     let checksum = |(number, page): (u64, &[u8])| {
         let mut hasher = crc32fast::Hasher::new_with_initial(number as u32);
@@ -207,10 +207,10 @@ fn checksums(first: u64, pages: &[u8]) -> Vec<[u8; 4]> {
     (first..).zip(pages.chunks(PAGE)).map(checksum).collect()
 }
 
-/// Returns the first sector of the file.
+/// Builds the file's first sector.
 ///
-/// It begins like a file of redb's obsolete format 2. Older versions refuse that, whereas they would discard an unknown
-/// file as damaged.
+/// It mimics redb's obsolete format 2. Older versions refuse to open that format, whereas they would discard an
+/// unrecognized file as damaged.
 fn header_sector(header: &[u8]) -> [u8; SECTOR] {
     let mut sector = [0; SECTOR];
     // Magic number, "recovery required", page size, header pages and data pages per region.

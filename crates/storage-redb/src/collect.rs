@@ -14,20 +14,20 @@ use crate::{
     row::{self, Pointer},
 };
 
-/// A routine pass collects segments of which at most this percentage is live, so it writes no more than it frees.
+/// A routine pass collects segments that are at most this percent live, so it never writes more than it frees.
 const ROUTINE_LIVE_PERCENT: u64 = 50;
-/// The same on a disk that is nearly full.
+/// The threshold when the disk is nearly full.
 const LOW_SPACE_LIVE_PERCENT: u64 = 90;
-/// The same for a pass that an operator has requested.
+/// The threshold for a pass that an operator requested.
 const REQUESTED_LIVE_PERCENT: u64 = 98;
-/// A routine pass must free at least the size of the rows that it walks, divided by this number.
+/// A routine pass must free at least 1 / `WALK_DIVISOR` times the size of the rows that it walks.
 const WALK_DIVISOR: u64 = 4;
-/// A pass frees little before it ends, so it normally moves no more than the free space divided by this number.
+/// A pass frees little until it finishes, so it normally moves at most 1 / `ROOM_DIVISOR` times the free space.
 const ROOM_DIVISOR: u64 = 4;
 
 impl Shared {
-    /// Runs a pass if that is worthwhile, and returns whether it did. Unless it was requested or the disk is nearly
-    /// full, a pass waits until half of the value log is garbage.
+    /// Runs a pass if it is worthwhile, and returns whether it ran. Unless the pass was requested or the disk is nearly
+    /// full, it waits until half the value log is garbage.
     ///
     /// Fails with [`StorageError::Full`](coracle_storage::StorageError::Full) if the values to move do not fit on the
     /// disk.
@@ -99,7 +99,7 @@ impl Shared {
 
     /// Moves the next values out of `victims` in one transaction. Returns whether more rows may follow.
     ///
-    /// Small tables share a transaction, because each one starts a new page of the segment.
+    /// Small tables share a transaction, because every transaction starts a new segment page.
     fn move_next_values(&self, victims: &BTreeSet<u32>, position: &mut Position) -> Result<bool> {
         self.check_open()?;
         let is_moved = |pointer: &Pointer| victims.contains(&pointer.segment);

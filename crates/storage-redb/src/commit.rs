@@ -1,7 +1,7 @@
-//! Work of the commit thread: makes full buffers durable, and merges them into the committed rows.
+//! The commit thread's work: making full buffers durable, and merging them into the committed rows.
 //!
-//! A small buffer is merged at once, in one transaction. Others go to the [journal](crate::journal) first. In both
-//! cases, its large values go to the [value log](crate::values), and only their pointers stay in memory.
+//! A small buffer is merged directly, in one transaction. Larger buffers go to the [journal](crate::journal) first.
+//! Either way, large values go to the [value log](crate::values), and only their pointers stay in memory.
 
 use std::{
     mem,
@@ -23,43 +23,42 @@ use crate::{
     transaction::Transaction,
 };
 
-/// Interval of the commit thread's timer.
+/// The commit thread's timer interval.
 pub(crate) const TICK: Duration = Duration::from_secs(5);
-/// Number of ticks after which changes are merged if they are few, or largely deletes. Only a merge frees the space of
-/// deleted rows.
+/// Ticks before a merge if the changes are few or largely deletes. Only a merge frees the space of deleted rows.
 const TICKS_EARLY: u32 = 4;
-/// Number of ticks after which any changes are merged. The longer random puts wait, the more of them share a page.
+/// Ticks before any changes are merged. The longer random puts wait, the more of them share a page.
 const TICKS_MAX: u32 = 18;
-/// Number of buffers in the journal that starts a merge, because each one slows down reads.
+/// Number of journaled buffers that triggers a merge, because every buffer slows down reads.
 const JOURNALED_MAX: usize = 8;
-/// A merge starts when the buffers reach the file size divided by this number. It then changes several rows in most
-/// pages.
+/// A merge starts once the buffers reach 1 / `FILE_DIVISOR` times the file size. By then it changes several rows in
+/// most pages.
 const FILE_DIVISOR: u64 = 8;
-/// The same for the value log. Values that a buffer replaces take up space until its merge.
+/// Like `FILE_DIVISOR`, for the value log. Overwritten values take up space until their buffer is merged.
 const VALUE_LOG_DIVISOR: u64 = 2;
 const PAGE_BYTES: u64 = 4096;
-/// Number of other groups whose changes a blocking flush takes along, on a node with at least as many dirty groups.
+/// Number of other groups that piggyback on a blocking flush, if the node has at least that many dirty groups.
 const COMPANIONS: usize = 128;
-/// Maximum size of the changes that are taken along from one group.
+/// A group piggybacks only if its changes are at most this large.
 const COMPANION_BYTES_MAX: usize = 16 << 10;
 
-/// Sizes at which buffers are frozen, and merged in one transaction.
+/// Size thresholds for freezing buffers, and for the work done per transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pacing {
-    /// Maximum size of a buffer. This bounds the work of replaying the log after a crash.
+    /// Maximum buffer size, which bounds log replay after a crash.
     pub(crate) freeze_bytes: usize,
-    /// Maximum size of a buffer in a database without a journal, where each merge is a single transaction.
+    /// Maximum buffer size in a database without a journal, where each merge is a single transaction.
     pub(crate) unjournaled_bytes: usize,
-    /// Maximum number of rows in one transaction of a merge. This bounds the pages that it copies, and so the time for
-    /// which it delays writes and log syncs.
+    /// Maximum number of rows per merge transaction. This bounds the pages that it copies, and thus how long it delays
+    /// writes and log syncs.
     pub(crate) merge_rows: usize,
-    /// Size of the rows after which a transaction of a merge ends.
+    /// Row bytes after which a merge transaction commits.
     pub(crate) merge_bytes: usize,
-    /// Size of the rows that a rewrite copies, or a group's deletion removes, between two commits.
+    /// Row bytes that a rewrite copies, or a group deletion removes, between two commits.
     pub(crate) copy_bytes: u64,
-    /// Maximum size of a deleted group's table that is dropped in one transaction.
+    /// A deleted group's table is dropped in a single transaction up to this size.
     pub(crate) drop_bytes: u64,
-    /// Size at which a segment of a small value log is full.
+    /// Segment size while the value log is small.
     pub(crate) segment_bytes: u64,
     /// Minimum space that collecting the value log must free.
     pub(crate) garbage_bytes: u64,
@@ -81,8 +80,8 @@ impl Default for Pacing {
 }
 
 impl Pacing {
-    /// Returns the number of rows or pages up to which buffers skip the journal. That saves writing them twice, which
-    /// is worth a longer transaction.
+    /// Returns the row or page count up to which buffers skip the journal. Not writing them twice is worth a longer
+    /// transaction.
     fn small_rows(&self) -> usize {
         4 * self.merge_rows
     }
@@ -92,7 +91,7 @@ impl Pacing {
 struct Flush<'a> {
     group: &'a Group,
     buffers: Vec<Arc<Changes>>,
-    /// Number of the journal's next chunk, or `None` if the buffers are merged at once.
+    /// The next journal chunk number, or `None` if the buffers are merged directly.
     next_chunk: Option<u64>,
 }
 
@@ -103,7 +102,7 @@ impl Shared {
         self.buffer_bytes().min(max)
     }
 
-    /// Makes the frozen buffers of the groups durable, in one transaction.
+    /// Makes the groups' frozen buffers durable in one transaction.
     pub(crate) fn commit(&self, groups: &[Arc<Group>]) -> Result<()> {
         let begun = Instant::now();
         let mut flushes: Vec<_> = groups.iter().filter_map(|group| self.plan_flush(group)).collect();
@@ -145,7 +144,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Moves a buffer's large values to the value log, and replaces the buffer with one that has their pointers.
+    /// Moves a buffer's large values to the value log, and replaces the buffer with a copy that holds pointers instead.
     fn separate(
         &self,
         transaction: &Transaction<'_>,
@@ -176,7 +175,7 @@ impl Shared {
         (!buffers.is_empty()).then(|| Flush { group, buffers, next_chunk: is_journaled.then_some(layers.journal.end) })
     }
 
-    /// Commits the next transaction of a group's merge, if one is due. Queues the group again if it did.
+    /// Commits a group's next merge transaction, if one is due, and then requeues the group.
     pub(crate) fn continue_merge(&self, group: &Arc<Group>) -> Result<()> {
         let (mut merge, buffers, journal_start) = {
             let mut layers = group.lock();
@@ -209,8 +208,8 @@ impl Shared {
         layers.journaled > 0 && (layers.is_merge_due || layers.journaled >= JOURNALED_MAX || is_large)
     }
 
-    /// Returns the newest changes for one transaction, and whether they are the last. Adds the rows that it has read to
-    /// `read`.
+    /// Returns the newest changes for the next transaction, and whether they complete the merge. Adds the number of
+    /// rows consumed to `read`.
     fn next_rows<'a>(
         &self,
         buffers: &'a [Arc<Changes>],
@@ -248,7 +247,7 @@ impl Shared {
         }
     }
 
-    /// Requests a merge if a group's changes exceed its share of the buffer, which has shrunk since they were written.
+    /// Requests a merge if a group's changes exceed its buffer share, which may have shrunk since they were written.
     pub(crate) fn enforce_share(&self, group: &Arc<Group>) {
         let mut layers = group.lock();
         if layers.buffered_bytes() > self.buffer_bytes() {
@@ -256,8 +255,8 @@ impl Shared {
         }
     }
 
-    /// Adds the small changes of some other groups to the next commit. Flushing thousands of groups one after another
-    /// would otherwise take as many commits.
+    /// Piggybacks other groups' small changes on the next commit. Otherwise, flushing thousands of groups in turn would
+    /// take one commit each.
     pub(crate) fn take_companions(&self) {
         for group in self.next_dirty_groups(COMPANIONS) {
             let mut layers = group.lock();
@@ -267,7 +266,7 @@ impl Shared {
         }
     }
 
-    /// Makes the commit thread merge all changes that were written so far.
+    /// Asks the commit thread to merge all changes written so far.
     pub(crate) fn request_merge(&self, group: &Arc<Group>, layers: &mut Layers) {
         if layers.is_unfrozen(layers.written) && !layers.is_replacing {
             if layers.has_room() && !layers.is_staging {

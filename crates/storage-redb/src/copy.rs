@@ -1,6 +1,6 @@
 //! A new database file that is filled while the old one stays in use.
 //!
-//! Rows are copied in slices, in key order, between commits. Each commit repeats its changes to the rows that were
+//! Rows are copied in slices, in key order, between commits. Each commit also applies its changes to the rows that were
 //! already copied. The copy is therefore complete as soon as the last slice is, without pinning old pages or queueing
 //! changes.
 
@@ -17,7 +17,7 @@ use crate::{
     usage::Usage,
 };
 
-/// Page cache of a copy while it is being filled.
+/// Page cache size while a copy is being filled.
 const CACHE_BYTES: usize = 8 << 20;
 
 pub(crate) struct FileCopy {
@@ -26,9 +26,9 @@ pub(crate) struct FileCopy {
     db: Redb,
     place: String,
     usage: Usage,
-    /// The rows that were copied.
+    /// Marks the rows that were already copied.
     pub(crate) position: Position,
-    /// Error of a repeated change. The commit itself does not fail.
+    /// Error from mirroring a change into the copy. It does not fail the database's own commit.
     failure: Option<StorageError>,
     /// Whether a snapshot has replaced a table, so that copying must start over.
     pub(crate) is_outdated: bool,
@@ -79,7 +79,7 @@ impl FileCopy {
         });
     }
 
-    /// Sets the rows with the groups' applied indexes.
+    /// Writes the groups' applied indexes.
     pub(crate) fn set_groups(&mut self, groups: &[(u64, Vec<u8>)]) {
         self.run(|transaction, _| {
             let mut table = transaction.open_table(GROUPS)?;
@@ -87,7 +87,8 @@ impl FileCopy {
         });
     }
 
-    /// Writes and syncs the changes so far, so that little remains for the switch. Returns the first error of any step.
+    /// Writes and syncs the changes so far, so that little is left to do at the switch. Returns the first error from
+    /// any step.
     pub(crate) fn commit(&mut self) -> Result<()> {
         self.run(|transaction, usage| usage.save(transaction));
         let Some(transaction) = self.transaction.take() else {

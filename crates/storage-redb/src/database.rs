@@ -1,4 +1,4 @@
-//! Access to redb. It converts redb's errors and panics to [`StorageError`].
+//! A wrapper around redb that converts its errors and panics to [`StorageError`].
 
 use std::{
     cell::RefCell,
@@ -35,15 +35,15 @@ use crate::{
 
 /// Applied index of each group, with a checksum.
 pub(crate) const GROUPS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("groups");
-/// Version of the tables and rows, under the key `format`.
+/// Holds the format version under the key `format`.
 pub(crate) const METADATA: TableDefinition<'_, &str, u64> = TableDefinition::new("coracle");
 const FORMAT: u64 = 1;
-/// Version of a database that may reference a [value log](crate::values).
+/// Format version for a database that may reference a [value log](crate::values).
 pub(crate) const FORMAT_WITH_VALUE_LOG: u64 = 2;
-/// A file without page checksums is verified in full at each start, up to this size.
+/// A file without page checksums is fully verified on every start, if it is at most this large.
 const VERIFIED_BYTES_MAX: u64 = 256 << 20;
 
-/// Committed rows of a group, as they were after one commit.
+/// A group's committed rows, as of one commit.
 pub(crate) struct Table {
     rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
     _file: Arc<OpenFile>,
@@ -58,17 +58,17 @@ impl Deref for Table {
     }
 }
 
-/// Key or value in a page of the database.
+/// A key or value borrowed from a database page.
 pub(crate) type Row<'a> = AccessGuard<'a, &'static [u8]>;
 
-/// Tables of a group.
+/// The tables that each group has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     /// Rows that reads return.
     Rows,
-    /// Rows of a snapshot that is being installed.
+    /// Rows from a snapshot that is being installed.
     Incoming,
-    /// Chunks of the [journal](crate::journal), whose changes are newer than the rows.
+    /// Chunks in the [journal](crate::journal), whose changes are newer than the rows.
     Journal,
 }
 
@@ -85,9 +85,9 @@ impl Part {
 /// Ways to open a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// A new file is one that older versions can open.
+    /// Creates new files in the layout that older versions can open.
     Plain,
-    /// A new file has page checksums.
+    /// Creates new files with page checksums.
     Checksums,
     /// Verifies every page that is in use, and never rewrites the file.
     Inspect,
@@ -103,7 +103,8 @@ pub(crate) struct Database {
     file: Mutex<Arc<OpenFile>>,
     /// Replaced files that readers still use.
     replaced: Mutex<Vec<Arc<OpenFile>>>,
-    /// Held by the thread that gets `writer` next. Without it, a thread that writes in a loop would starve the others.
+    /// Held by the thread that is next in line for `writer`. Without it, a thread that writes in a loop would starve
+    /// the others.
     turnstile: Mutex<()>,
     writer: Mutex<Writer>,
     /// [`Usage::reusable_bytes`] at the last commit, for readers that cannot wait for `writer`.
@@ -116,11 +117,11 @@ pub(crate) struct Writer {
     pub(crate) usage: Usage,
     /// The copy that is being filled, if any.
     pub(crate) copy: Option<FileCopy>,
-    /// `false` once a failed transaction has taken the reference counts with it.
+    /// `false` once a failed transaction has lost the reference counts.
     is_intact: bool,
 }
 
-/// An instance of redb. Views and tables keep it open.
+/// A redb instance. Views and tables keep it open.
 struct OpenFile {
     /// `None` only while this is dropped.
     db: Option<Redb>,
@@ -235,18 +236,18 @@ impl Database {
         Ok(())
     }
 
-    /// Returns the space of deleted rows that later commits fill before the file grows.
+    /// Returns the space freed by deletes, which later commits reuse before the file grows.
     pub(crate) fn reusable_bytes(&self) -> u64 {
         self.reusable.load(Ordering::Relaxed)
     }
 
-    /// Waits until no transaction runs, and keeps others from starting.
+    /// Takes the writer lock, which waits for the running transaction and blocks new ones.
     pub(crate) fn writer(&self) -> MutexGuard<'_, Writer> {
         let _next = self.turnstile.lock();
         self.writer.lock()
     }
 
-    /// Commits changes. They are durable when this returns. After an error, the database must not be used any more.
+    /// Commits changes, which are durable when this returns. After an error, the database must not be used again.
     pub(crate) fn transact(
         &self,
         operation: &str,
@@ -275,7 +276,7 @@ impl Database {
         values.delete_unreferenced(writer.usage.references.totals())
     }
 
-    /// Returns a view of the state after the last commit.
+    /// Returns a view as of the last commit.
     pub(crate) fn view(&self) -> Result<View> {
         let ((transaction, file), segments) = self.values.pin(|| {
             let file = self.file();
@@ -284,18 +285,18 @@ impl Database {
         Ok(View { transaction: transaction?, file, segments })
     }
 
-    /// Returns the last commit, for reading it from the file. Long reads fail once `is_closing` is set.
+    /// Returns the last commit, to be read directly from the file. Long reads fail once `is_closing` is set.
     pub(crate) fn last_commit(&self, _: &Writer, is_closing: Arc<AtomicBool>) -> Result<Commit> {
         let view = self.view()?;
         self.read("read the header", || Ok(Commit::new(view.file.backing.pages(), view, is_closing)?))
     }
 
-    /// Stops all writes to the present file.
+    /// Stops all writes to the current file.
     pub(crate) fn detach(&self) {
         self.file().backing.detach();
     }
 
-    /// Continues in a complete copy. Existing views keep reading the old file.
+    /// Switches to a complete copy. Existing views keep reading the old file.
     pub(crate) fn switch(&self, writer: &mut Writer, copy: Arc<Backing>) -> Result<()> {
         let new = OpenFile::new(copy, &self.place, &self.space, Redb::builder().set_cache_size(self.cache_bytes))?;
         let old = mem::replace(&mut *self.file.lock(), new);
@@ -303,8 +304,8 @@ impl Database {
         self.load_usage(writer)
     }
 
-    /// Closes the replaced files and deleted segments that nobody reads any more. Freeing their space takes too long to
-    /// leave it to the last reader.
+    /// Closes replaced files and deleted segments that have no readers left. Freeing their space is too slow to leave
+    /// to the last reader.
     pub(crate) fn close_replaced(&self) {
         self.replaced.lock().retain(|file| Arc::strong_count(file) > 1);
         self.values.close_deleted();
@@ -326,7 +327,7 @@ impl Database {
         }
     }
 
-    /// Runs an operation of redb.
+    /// Runs a redb operation, and converts its errors and panics.
     pub(crate) fn read<T>(
         &self,
         operation: &str,
@@ -339,7 +340,7 @@ impl Database {
     }
 }
 
-/// A consistent view of the data of all groups.
+/// A consistent view of all groups' data.
 pub(crate) struct View {
     transaction: ReadTransaction,
     file: Arc<OpenFile>,
@@ -347,7 +348,7 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Returns the rows of a group, or `None` if it has no rows yet.
+    /// Opens one of the group's tables, or returns `None` if it does not exist yet.
     pub(crate) fn table(&self, group: GroupId, part: Part) -> std::result::Result<Option<Table>, redb::Error> {
         match self.transaction.open_table(TableDefinition::new(&part.name(group))) {
             Ok(rows) => Ok(Some(Table { rows, _file: self.file.clone(), _segments: self.segments.clone() })),
@@ -366,7 +367,7 @@ impl View {
         Ok(false)
     }
 
-    /// Returns the applied index of a group, or `None` if the group was never written.
+    /// Returns a group's applied index, or `None` if the group was never written.
     pub(crate) fn applied(&self, group: GroupId) -> std::result::Result<Option<Index>, redb::Error> {
         let groups = self.transaction.open_table(GROUPS)?;
         let Some(found) = groups.get(group.0)? else { return Ok(None) };
@@ -383,8 +384,7 @@ pub(crate) fn create_tables(transaction: &WriteTransaction) -> std::result::Resu
     Ok(())
 }
 
-/// Checks the bounds of a key or row within its page. In a damaged page this panics, so call it inside
-/// [`Database::read`].
+/// Checks that a key or row lies within its page. This panics on a damaged page, so call it inside [`Database::read`].
 pub(crate) fn check_bounds(row: &Row<'_>) {
     let _ = row.value();
 }
@@ -405,7 +405,7 @@ pub(crate) fn catch_panic<T>(
     }
 }
 
-/// Converts an error of redb. Unreadable sectors and files that are no database are damage; a failed write is an I/O
+/// Converts a redb error. Unreadable sectors and files that are not databases count as damage; a failed write is an I/O
 /// error.
 fn convert_error(place: &str, operation: &str, error: redb::Error) -> StorageError {
     let what = || format!("{operation} in {place}");
@@ -417,7 +417,7 @@ fn convert_error(place: &str, operation: &str, error: redb::Error) -> StorageErr
             StorageError::io(what(), source)
         }
         redb::Error::Corrupted(what) => StorageError::damaged(place, what),
-        // No release wrote an older format of redb.
+        // No release ever wrote an older redb format.
         redb::Error::UpgradeRequired(_) => StorageError::damaged(place, "invalid header"),
         redb::Error::PreviousIo | redb::Error::DatabaseClosed => StorageError::Stopped(what()),
         other => StorageError::io(what(), io::Error::other(other)),

@@ -39,7 +39,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Deletes as many rows from the start of a table as fit into a short transaction. Returns whether there were any.
+    /// Deletes as many leading rows from a table as fit in a short transaction. Returns whether there were any.
     fn delete_first_rows(&self, id: GroupId, part: Part) -> Result<bool> {
         let view = self.database.view().map_err(|error| self.fail(error))?;
         let keys = self.read("read the data", move || {

@@ -1,4 +1,4 @@
-//! The file of the database. Writes to it wait if there is no space.
+//! The database file as redb's storage backend. Writes block while the disk is full.
 
 use std::{
     fmt,
@@ -19,7 +19,7 @@ use redb::{BackendError, StorageBackend};
 
 use crate::checksums::{Checksummed, PAGE};
 
-/// Time between two attempts to write while there is no space.
+/// Retry interval for writes while the disk is full.
 const RETRY: Duration = Duration::from_millis(200);
 
 /// File operations that redb needs.
@@ -28,7 +28,7 @@ pub(crate) trait DataFile: Send + Sync {
     fn set_len(&self, len: u64) -> io::Result<()>;
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Writes what must be part of the next sync. Unlike the sync, this may be repeated after an error.
+    /// Writes buffered data that the next sync must cover. Unlike the sync, this may be retried after an error.
     fn write_pending(&self) -> io::Result<()> {
         Ok(())
     }
@@ -70,12 +70,12 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
-/// The file behind one instance of redb.
+/// The file behind one redb instance.
 pub(crate) struct Backing {
     file: Arc<dyn DataFile>,
     has_checksums: bool,
     is_detached: AtomicBool,
-    /// The first damage that a read found. redb answers all later calls with an unspecific error.
+    /// The first damage that a read found. redb fails all later calls with a generic error.
     damage: OnceLock<String>,
 }
 
@@ -84,12 +84,12 @@ impl Backing {
         Arc::new(Backing { file, has_checksums, is_detached: AtomicBool::new(false), damage: OnceLock::new() })
     }
 
-    /// Returns the same file for another instance of redb.
+    /// Returns the same file for another redb instance.
     pub(crate) fn reopened(&self) -> Arc<Backing> {
         Backing::new(self.file.clone(), self.has_checksums)
     }
 
-    /// Returns the file as redb sees it. Each call reads the checksums from the disk anew.
+    /// Returns the file as redb sees it. Each call starts with an empty checksum cache.
     pub(crate) fn pages(&self) -> Arc<dyn DataFile> {
         if self.has_checksums { Arc::new(Checksummed::new(self.file.clone())) } else { self.file.clone() }
     }
@@ -98,7 +98,7 @@ impl Backing {
         self.has_checksums
     }
 
-    /// Makes all further writes fail, including those of redb when it closes. Reads continue.
+    /// Fails all further writes, including those that redb issues when it closes. Reads still work.
     pub(crate) fn detach(&self) {
         self.is_detached.store(true, Ordering::SeqCst);
     }
@@ -116,20 +116,20 @@ impl Backing {
     }
 }
 
-/// Size of the file, and state of a write that waits for space.
+/// Tracks the file size, and any write that is blocked on a full disk.
 #[derive(Default)]
 pub(crate) struct Space {
-    /// Size of the file.
+    /// File size in bytes.
     len: AtomicU64,
     state: Mutex<State>,
     changed: Condvar,
-    /// An incomplete copy of the database, which is given up before a write waits.
+    /// An incomplete database copy, which is discarded to free space before a write blocks.
     spare: Mutex<Option<Arc<Backing>>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Size of the write that waits for space.
+    /// Size of the blocked write.
     missing: Option<u64>,
     /// Whether writes wait for space. They fail while the database is being opened or closed.
     is_waiting: bool,
@@ -140,12 +140,11 @@ impl Space {
         self.state.lock()
     }
 
-    /// Returns the size of the file.
     pub(crate) fn len(&self) -> u64 {
         self.len.load(Ordering::Relaxed)
     }
 
-    /// Returns the size of the write that waits for space, if there is one.
+    /// Returns the blocked write's size, if a write is waiting for space.
     pub(crate) fn missing(&self) -> Option<u64> {
         self.lock().missing
     }
@@ -155,18 +154,18 @@ impl Space {
         self.lock().is_waiting = true;
     }
 
-    /// Ends all waiting. Writes without space fail from now on.
+    /// Wakes blocked writes. From now on, writes fail if the disk is full.
     pub(crate) fn close(&self) {
         self.lock().is_waiting = false;
         self.changed.notify_all();
     }
 
-    /// Sets the file that is emptied when the disk is full.
+    /// Sets the file to truncate when the disk is full.
     pub(crate) fn set_spare(&self, spare: Option<Arc<Backing>>) {
         *self.spare.lock() = spare;
     }
 
-    /// Empties the spare file. Returns whether there was one.
+    /// Truncates the spare file. Returns whether there was one.
     fn free_spare(&self) -> bool {
         let mut spare = self.spare.lock();
         spare.take().is_some_and(|spare| {
@@ -175,8 +174,8 @@ impl Space {
         })
     }
 
-    /// Repeats a write until there is space for it.
-    /// Repeating is safe: redb writes only pages that no committed state refers to, and always whole pages.
+    /// Retries a write until there is space for it. This is safe because redb writes only whole pages that no committed
+    /// state refers to.
     fn wait(&self, bytes: u64, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         loop {
             let result = write();
@@ -199,11 +198,11 @@ impl Space {
     }
 }
 
-/// Implements the storage interface of redb on a file.
+/// Implements redb's storage backend on a file.
 pub(crate) struct Device {
     file: Arc<dyn DataFile>,
     backing: Arc<Backing>,
-    /// Path of the file, for error messages.
+    /// File path, for error messages.
     place: String,
     space: Arc<Space>,
 }
@@ -213,7 +212,7 @@ impl Device {
         Device { file: backing.pages(), backing, place: place.to_owned(), space }
     }
 
-    /// Runs a write, and repeats it until there is space.
+    /// Runs a write, and retries it until there is space.
     fn change(&self, bytes: u64, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         self.backing.check_attached()?;
         self.space.wait(bytes, write).inspect_err(|error| self.note_damage(error))

@@ -12,13 +12,13 @@ use coracle_storage::{Result, StorageError, files};
 
 use crate::device::DataFile;
 
-/// Maximum time to wait for an engine that another owner is closing.
+/// Timeout for an earlier engine to finish closing.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
-/// Time between two attempts to lock a file.
+/// Retry interval for locking a file.
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) trait Disk: Send + Sync {
-    /// Returns the path of the file itself, which differs if `path` is a link, or `None` if there is no file.
+    /// Resolves `path` if it is a symlink, or returns `None` if there is no file.
     fn find(&self, path: &Path) -> Result<Option<PathBuf>>;
     /// Opens and locks a file.
     fn open(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
@@ -34,7 +34,7 @@ pub(crate) trait Disk: Send + Sync {
     fn remove(&self, path: &Path) -> Result<()>;
     /// Deletes a directory and its files if it exists.
     fn remove_directory(&self, directory: &Path) -> Result<()>;
-    /// Returns the free space on the volume of a file.
+    /// Returns the free space on the file's volume.
     fn available_bytes(&self, path: &Path) -> Result<u64>;
     /// Returns the space that a node keeps free on that volume by default.
     fn reserve_bytes(&self, path: &Path) -> Result<u64>;

@@ -29,10 +29,10 @@ use crate::{
     values,
 };
 
-/// Minimum size of a group's buffer.
+/// Minimum buffer size per group.
 const BUFFER_BYTES_MIN: usize = 64 * 1024;
 
-/// The database with its commit and maintenance threads. Dropping it ends them.
+/// The database with its commit and maintenance threads. Dropping it joins the threads.
 pub(crate) struct Engine {
     pub(crate) shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -44,28 +44,28 @@ pub(crate) struct Shared {
     pub(crate) path: PathBuf,
     options: RedbOptions,
     pub(crate) pacing: Pacing,
-    /// Whether buffers may go to the journal, and large values to the value log. Only for a file that older versions
-    /// refuse, because they know neither.
+    /// Whether buffers may go to the journal, and large values to the value log. Older versions support neither, so
+    /// this is set only for a file that they refuse to open.
     pub(crate) has_journal: AtomicBool,
     pub(crate) space: Arc<Space>,
     pub(crate) maintenance: Maintenance,
     groups: Mutex<HashMap<GroupId, Arc<Group>>>,
-    /// Lets only one group be opened at a time.
+    /// Serializes the opening of groups.
     opening: Mutex<()>,
     /// Groups that opened their table since the last commit. Locked after a group, never before.
     readers: Mutex<Vec<Arc<Group>>>,
     /// Groups that may have unmerged changes. They share the write buffer. Locked after a group, never before.
     dirty: Mutex<VecDeque<Arc<Group>>>,
-    /// Whether the number of dirty groups has doubled, so that some may exceed their share of the buffer.
+    /// Set when the number of dirty groups has doubled, so that some may exceed their buffer share.
     is_crowded: AtomicBool,
     /// Maximum size of one group's buffer.
     buffer_bytes: AtomicUsize,
     queue: Mutex<Queue>,
     /// Notified when there is something to commit, and when the engine is being dropped.
     wake: Condvar,
-    /// The first error. Once it is set, the engine accepts no calls.
+    /// The first error. Once it is set, the engine rejects all calls.
     stopped: OnceLock<StorageError>,
-    /// Held while the database file is renamed. Only an engine that has not stopped may start that.
+    /// Held while the database file is renamed. A stopped engine must not start a rename.
     pub(crate) renaming: Mutex<()>,
 }
 
@@ -131,7 +131,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Opens the data of a group.
+    /// Opens a group's data, and reloads its journal.
     pub(crate) fn group(&self, id: GroupId) -> Result<Arc<Group>> {
         self.shared.check()?;
         let _one = self.shared.opening.lock();
@@ -147,7 +147,7 @@ impl Engine {
         let journal = journal.map(|journal| journal::load(database, &journal, applied.unwrap_or_default()));
         let journal = journal.transpose().inspect_err(|error| self.shared.stop(error))?;
         if incoming.is_some() {
-            // A crash interrupted the installation of a snapshot.
+            // A crash interrupted a snapshot installation.
             drop((view, incoming));
             self.shared
                 .transact("delete an incomplete snapshot", |transaction| transaction.clear(id, Part::Incoming))?;
@@ -161,14 +161,14 @@ impl Engine {
             self.shared.mark_dirty(&group, &mut layers);
         }
         self.shared.groups.lock().insert(id, group.clone());
-        // The first step reads all of a small database.
+        // For a small database, the first step reads everything.
         self.shared.continue_warming(&group)?;
         Ok(group)
     }
 }
 
 impl Drop for Engine {
-    /// Commits the buffers that are full. The log contains the changes in the others.
+    /// Commits the frozen buffers. The remaining changes are still in the Raft log.
     fn drop(&mut self) {
         self.shared.close();
         self.shared.queue.lock().is_closing = true;
@@ -213,8 +213,8 @@ impl Shared {
         }
     }
 
-    /// Waits for groups to commit, until `deadline` at the latest. Also returns whether the engine is being dropped, or
-    /// `None` if there is then no more work.
+    /// Waits until `deadline` for groups to commit. Returns them and whether the engine is being dropped, or `None` if
+    /// it is being dropped and no work is left.
     fn next(&self, deadline: Instant) -> Option<(Vec<Arc<Group>>, bool)> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let is_idle = |queue: &mut Queue| queue.groups.is_empty() && !queue.is_closing;
@@ -239,7 +239,7 @@ impl Shared {
         self.groups.lock().remove(&id);
     }
 
-    /// Lists a group that is about to change among the dirty ones. Idle groups cost the commit thread nothing.
+    /// Adds a group to the dirty list before it changes. Idle groups cost the commit thread nothing.
     pub(crate) fn mark_dirty(&self, group: &Arc<Group>, layers: &mut Layers) {
         if !mem::replace(&mut layers.is_dirty, true) {
             let mut dirty = self.dirty.lock();
@@ -252,7 +252,7 @@ impl Shared {
         }
     }
 
-    /// Removes the groups whose changes are all merged from the dirty ones.
+    /// Removes fully merged groups from the dirty list.
     fn prune_dirty(&self) {
         let mut clean = HashSet::new();
         for group in self.dirty_groups() {
@@ -278,7 +278,7 @@ impl Shared {
         self.dirty.lock().iter().cloned().collect()
     }
 
-    /// Returns the next `count` dirty groups, in rotation, or none if there are not that many.
+    /// Returns the next `count` dirty groups in round-robin order, or none if there are fewer.
     pub(crate) fn next_dirty_groups(&self, count: usize) -> Vec<Arc<Group>> {
         let mut dirty = self.dirty.lock();
         if dirty.len() < count {
@@ -288,8 +288,8 @@ impl Shared {
         dirty.iter().rev().take(count).cloned().collect()
     }
 
-    /// Opens a group's committed rows, unless they are open. The caller must stop the engine after an error, once it
-    /// has released the lock of the group.
+    /// Opens a group's committed rows if necessary. After an error, the caller must release the group lock and then
+    /// stop the engine.
     pub(crate) fn open_table(&self, group: &Arc<Group>, layers: &mut Layers) -> Result<()> {
         if !layers.is_table_open {
             // List the group first, so that any commit after the view closes the table again.
@@ -334,7 +334,7 @@ impl Shared {
         self.database.values.close_deleted();
     }
 
-    /// Runs a read operation of redb. An error stops the engine. The caller must not hold the lock of a group.
+    /// Runs a redb read. An error stops the engine. The caller must not hold a group lock.
     pub(crate) fn read<T>(
         &self,
         operation: &str,
@@ -362,8 +362,7 @@ impl Shared {
         self.stopped.get().map_or(Ok(()), |error| Err(later_error(error)))
     }
 
-    /// Stops the engine after an error. A damaged database also gets another name, so that the next start does not use
-    /// it.
+    /// Stops the engine after an error. A damaged database is also renamed, so that the next start does not use it.
     pub(crate) fn stop(&self, error: &StorageError) {
         let renaming = self.renaming.lock();
         if self.stopped.set(later_error(error)).is_ok() {
@@ -381,7 +380,7 @@ impl Shared {
         self.notify_groups();
     }
 
-    /// Moves the database out of the way of a new one, and stops the engine. Does nothing if it was moved before.
+    /// Moves the database aside to make room for a new one, and stops the engine. Does nothing if it was already moved.
     pub(crate) fn set_aside(&self, reason: &str) -> Result<()> {
         let renaming = self.renaming.lock();
         match self.check() {
@@ -422,7 +421,7 @@ impl Shared {
         StorageError::Full { place: self.database.place().to_owned(), needed }
     }
 
-    /// Ends the maintenance, and stops waiting for space. A commit that waits fails.
+    /// Stops maintenance, and stops waiting for space. A commit that is blocked on a full disk fails.
     pub(crate) fn close(&self) {
         self.maintenance.close();
         self.space.close();
@@ -444,7 +443,7 @@ fn later_error(error: &StorageError) -> StorageError {
     }
 }
 
-/// Returns the name that the database at `path` gets when damage is found in it.
+/// Returns the path that the database at `path` is renamed to when damage is found.
 pub(crate) fn damaged_path(path: &Path) -> PathBuf {
     with_suffix(path, ".damaged")
 }

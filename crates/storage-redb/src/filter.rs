@@ -1,12 +1,12 @@
-//! A Bloom filter over the keys of a frozen buffer. Most reads are for other keys, and searching each buffer for them
-//! costs several cache misses.
+//! A Bloom filter over a frozen buffer's keys. Most reads are for other keys, and searching each buffer for them costs
+//! several cache misses.
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of keys for each word of the filter. About one in a hundred other keys then passes.
+/// Keys per filter word, for a false positive rate of about 1 %.
 const KEYS_PER_WORD: usize = 4;
 
-/// Hash of a key, computed once for all filters.
+/// A key's hash, computed once for all filters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyHash(u64);
 
@@ -15,8 +15,8 @@ impl KeyHash {
         KeyHash(xxh3_64(key))
     }
 
-    /// Returns the key's word in a filter with this many, and its bits. They share a word, so that a test is one memory
-    /// access.
+    /// Returns the key's word index in a filter of `words` words, and its bit mask. All bits share a word, so a probe
+    /// is one memory access.
     fn position(self, words: usize) -> (usize, u64) {
         let bits = (0..4).fold(0, |bits, bit| bits | 1 << (self.0 >> (6 * bit) & 63));
         ((((self.0 >> 32) * words as u64) >> 32) as usize, bits)

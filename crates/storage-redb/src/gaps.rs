@@ -1,7 +1,7 @@
 //! Key ranges that are known to be empty, so that scans skip their tombstones.
 //!
-//! A queue is read from its front. Without these ranges, each read would walk over every item that was consumed since
-//! the last merge.
+//! A queue is read from its front. Without these ranges, each read would walk over every item consumed since the last
+//! merge.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -18,7 +18,8 @@ const GAPS_MAX: usize = 1024;
 pub(crate) struct Gaps {
     /// Exclusive end of each gap, by its inclusive start.
     ends: BTreeMap<Bytes, Bytes>,
-    /// Changes whenever the write buffer is replaced. Until then, it holds every row that was put during a scan.
+    /// Incremented whenever the write buffer is replaced. Until then, that buffer holds every row that was put during a
+    /// scan.
     version: u64,
 }
 
@@ -28,7 +29,7 @@ impl Gaps {
         self.version
     }
 
-    /// Forgets the findings of scans in progress, after the write buffer was replaced.
+    /// Invalidates what scans in progress have found, after the write buffer was replaced.
     pub(crate) fn end_version(&mut self) {
         self.version += 1;
     }
@@ -37,7 +38,7 @@ impl Gaps {
         self.ends.clear();
     }
 
-    /// Forgets all gaps, and the findings of scans in progress, after the rows were replaced.
+    /// Forgets all gaps, including those that scans in progress have found, after the rows were replaced.
     pub(crate) fn invalidate(&mut self) {
         self.end_version();
         self.clear();
@@ -45,7 +46,7 @@ impl Gaps {
 
     /// Records that a scan, which began at `version`, found no rows from `start` up to but excluding `end`.
     ///
-    /// Scans run while batches are written, so only a put into that range in `changed` voids their findings.
+    /// Scans run concurrently with writes, so only a put into that range in `changed` invalidates the result.
     pub(crate) fn record(&mut self, version: u64, start: &[u8], end: &[u8], changed: &Changes) {
         if version == self.version
             && start < end
@@ -59,7 +60,7 @@ impl Gaps {
         if self.ends.len() >= GAPS_MAX {
             self.clear();
         }
-        // Copy the keys, because they may share the memory of a whole page.
+        // Copy the keys, because they may keep a whole page in memory.
         let (mut start, mut end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         while let Some((other_start, other_end)) = self.last_from(&end).filter(|(_, other_end)| **other_end >= start) {
             let other_start = other_start.clone();
@@ -91,7 +92,7 @@ impl Gaps {
         }
     }
 
-    /// Moves the bound at which a scan begins past a gap.
+    /// Advances a scan's starting bound past a gap.
     pub(crate) fn skip(&self, range: &mut ScanRange) {
         if self.ends.is_empty() {
             return;

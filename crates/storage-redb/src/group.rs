@@ -1,4 +1,4 @@
-//! The data of one group: changes in memory on top of committed rows.
+//! One group's data: in-memory changes layered over committed rows.
 
 use std::{
     collections::VecDeque,
@@ -13,28 +13,28 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::{changes::Changes, database::Table, gaps::Gaps};
 
-/// Maximum number of full buffers that are not durable yet. Writes wait while there are more changes.
+/// Maximum number of frozen buffers that are not durable yet. Writes block once the active buffer is full too.
 const UNFLUSHED_MAX: usize = 2;
-/// Maximum number of full buffers, including those in the journal. A read searches all of them.
+/// Maximum number of frozen buffers, including journaled ones. A read searches all of them.
 const FROZEN_MAX: usize = 32;
 
-/// Interval at which a thread that waits for a commit checks again whether the disk is full.
+/// Interval at which a thread that waits for a commit rechecks whether the disk is full.
 const WAIT: Duration = Duration::from_millis(200);
 
-/// The data of a group. Its users share it with the commit thread.
+/// A group's data, shared between its handles and the commit thread.
 pub(crate) struct Group {
     pub(crate) id: GroupId,
     layers: Mutex<Layers>,
-    /// Notified when a commit ends, and when the engine stops.
+    /// Notified when a commit completes, and when the engine stops.
     progress: Condvar,
     /// Whether the group is in the commit thread's queue. Only changed under that queue's lock.
     pub(crate) is_queued: AtomicBool,
 }
 
-/// Full buffers, the oldest first, each with the number of its last batch.
+/// Frozen buffers, oldest first, each with its last batch number.
 pub(crate) type Frozen = VecDeque<(Arc<Changes>, u64)>;
 
-/// The layers of a group's data. Newer layers hide older ones.
+/// A group's data, in layers. Newer layers shadow older ones.
 #[derive(Default)]
 pub(crate) struct Layers {
     /// Changes since the last buffer was frozen. Writes go here.
@@ -43,19 +43,19 @@ pub(crate) struct Layers {
     pub(crate) frozen: Frozen,
     /// Number of leading frozen buffers that are durable in the journal.
     pub(crate) journaled: usize,
-    /// Numbers of the journal's chunks.
+    /// Chunk numbers in the journal.
     pub(crate) journal: Range<u64>,
     /// The merge in progress.
     pub(crate) merge: Option<MergeProgress>,
     /// Whether all frozen buffers must be merged, however small they are.
     pub(crate) is_merge_due: bool,
-    /// Number of timer ticks for which changes have waited for a merge.
+    /// Timer ticks that the changes have been waiting for a merge.
     pub(crate) ticks: u32,
     /// Committed rows, or `None` if there are none. Only valid while `is_table_open` is set.
     pub(crate) table: Option<Arc<Table>>,
     /// Whether `table` is up to date. Each commit closes it, and the next read opens it again.
     pub(crate) is_table_open: bool,
-    /// Whether the group is listed among those that may have unmerged changes.
+    /// Whether the group is on the engine's dirty list.
     pub(crate) is_dirty: bool,
     /// First key whose page may not have been read into the cache yet.
     pub(crate) cold_from: Option<Vec<u8>>,
@@ -63,24 +63,24 @@ pub(crate) struct Layers {
     pub(crate) gaps: Gaps,
     /// Number of batches that were written.
     pub(crate) written: u64,
-    /// Number of the last durable batch.
+    /// The last durable batch number.
     pub(crate) committed: u64,
-    /// Applied index of the last durable batch.
+    /// The last durable batch's applied index.
     pub(crate) flushed: Index,
-    /// Rows of a snapshot that are not written to the database yet.
+    /// Snapshot rows that are not written to the database yet.
     pub(crate) incoming: Page,
     /// Whether a snapshot is replacing all data.
     pub(crate) is_replacing: bool,
-    /// Whether `changed` contains puts of an incomplete batch, and so must not be frozen.
+    /// Whether `changed` contains puts from an incomplete batch, and so must not be frozen.
     pub(crate) is_staging: bool,
-    /// Whether a flush waits for the end of that batch.
+    /// Whether to freeze `changed` as soon as the batch is complete and there is room.
     pub(crate) is_freeze_due: bool,
 }
 
 /// Progress of merging the oldest frozen buffers into the committed rows, in key order.
 #[derive(Clone, Debug)]
 pub(crate) struct MergeProgress {
-    /// Number of buffers.
+    /// Number of buffers being merged.
     pub(crate) buffers: usize,
     /// End of their chunks in the journal.
     pub(crate) journal_end: u64,
@@ -103,13 +103,13 @@ impl Group {
         Group { id, layers: Mutex::new(layers), progress: Condvar::new(), is_queued: AtomicBool::new(false) }
     }
 
-    /// Locks the layers and ignores the poison: only the caller's code can panic under this lock, before anything has
-    /// changed.
+    /// Locks the layers. A panic leaves them consistent: only the caller's code can panic under this lock, and only
+    /// before anything has changed.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Layers> {
         self.layers.lock()
     }
 
-    /// Waits until a commit ends, but only for a short time, because a commit that waits for space sends no
+    /// Waits for a commit to complete, with a short timeout, because a commit that is blocked on a full disk sends no
     /// notification.
     pub(crate) fn wait<'a>(&self, mut layers: MutexGuard<'a, Layers>) -> MutexGuard<'a, Layers> {
         self.progress.wait_for(&mut layers, WAIT);
@@ -118,7 +118,7 @@ impl Group {
 
     /// Wakes all waiting threads.
     pub(crate) fn notify(&self) {
-        // Take the lock once: a thread that has checked the state but does not wait yet holds it.
+        // Take the lock briefly: a thread that has checked the state but is not waiting yet still holds it.
         drop(self.lock());
         self.progress.notify_all();
     }
@@ -144,7 +144,7 @@ impl Group {
 }
 
 impl Layers {
-    /// Lets go of the committed rows, which keep redb from reusing the pages of their commit.
+    /// Releases the committed rows, which keep redb from reusing their commit's pages.
     pub(crate) fn close_table(&mut self) {
         (self.table, self.is_table_open) = (None, false);
     }
@@ -191,8 +191,8 @@ impl Layers {
     /// Returns how many more bytes of changes the merge in progress admits.
     ///
     /// The allowance grows with the merge's progress, from a quarter of `buffer_bytes` to one and a half times that
-    /// size. Writes that outpace the merge therefore wait for one of its transactions at a time, rather than for all of
-    /// them.
+    /// size. Writes that outpace the merge therefore wait for one transaction at a time, rather than for the whole
+    /// merge.
     pub(crate) fn merge_allowance(&self, buffer_bytes: usize) -> Option<usize> {
         let merge = self.merge.as_ref()?;
         let quarter = buffer_bytes as u64 / 4;
@@ -201,7 +201,7 @@ impl Layers {
         Some((allowed as usize).saturating_sub(newer))
     }
 
-    /// Returns the memory that some of the frozen buffers take.
+    /// Returns the memory used by the given frozen buffers.
     pub(crate) fn frozen_bytes(&self, buffers: Range<usize>) -> usize {
         self.frozen.range(buffers).map(|(changes, _)| changes.bytes()).sum()
     }

@@ -1,7 +1,8 @@
 //! Handles that outlive a database.
 //!
-//! An engine never recovers from a stop. Setting its database aside starts a new engine, and each group moves over when
-//! it asks to. An intact database with several groups stays in use: only the data of the group that asks is set aside.
+//! A stopped engine never recovers. Setting its database aside starts a new engine, and each group switches over when
+//! it calls `set_aside` itself. An intact database with several groups stays in use, and only the calling group's data
+//! is set aside.
 
 use std::{
     collections::HashMap,
@@ -24,16 +25,16 @@ pub(crate) struct Engines {
     path: PathBuf,
     options: RedbOptions,
     current: Mutex<Arc<Engine>>,
-    /// The data of each open group. Held while a database is set aside.
+    /// Each open group's data. Locked while a database is set aside.
     groups: Mutex<HashMap<GroupId, Weak<RwLock<Attached>>>>,
-    /// Held while the data of a single group is set aside.
+    /// Held while a single group's data is set aside.
     exporting: Mutex<()>,
     is_closed: AtomicBool,
     /// Whether older damaged databases may exist that can be deleted once all groups have data again.
     has_superseded: AtomicBool,
 }
 
-/// The data of a group, and the engine that it belongs to.
+/// A group's data, and the engine that it belongs to.
 struct Attached {
     engine: Arc<Engine>,
     kv: RedbKv,
@@ -78,7 +79,7 @@ impl Engines {
         aside::delete_diverged(&self.path, group)
     }
 
-    /// Returns the engine that follows `old`. Sets the database aside, unless another group has done that.
+    /// Returns the engine that replaces `old`. Sets the database aside, unless another group already has.
     fn successor(&self, old: &Arc<Engine>, reason: &str) -> Result<Arc<Engine>> {
         let current = self.current();
         if !Arc::ptr_eq(&current, old) && current.shared.check().is_ok() {
@@ -95,8 +96,8 @@ impl Engines {
         Ok(new)
     }
 
-    /// Deletes the damaged databases between the first and the newest, if every open group has durable data in an
-    /// intact one.
+    /// Deletes the damaged databases between the first and the newest, once every open group has durable data in an
+    /// intact database.
     fn delete_superseded(&self) {
         if !self.has_superseded.load(Ordering::Relaxed) {
             return;
@@ -115,7 +116,7 @@ impl Engines {
     }
 }
 
-/// The data of a group, in whichever engine the group uses.
+/// A group's data, in whichever engine the group currently uses.
 pub(crate) struct Handle {
     engines: Arc<Engines>,
     group: GroupId,
@@ -128,7 +129,7 @@ impl Handle {
         let current = engines.current();
         let attached = match groups.get(&group).and_then(Weak::upgrade) {
             Some(attached) if Arc::ptr_eq(&read(&attached).engine, &current) => attached,
-            // Handles of an earlier engine keep failing, because their users do not know that the data is gone.
+            // Handles to an earlier engine keep failing, because their owners do not know that the data is gone.
             _ => Arc::new(RwLock::new(Attached::new(current, group)?)),
         };
         groups.insert(group, Arc::downgrade(&attached));
@@ -139,7 +140,7 @@ impl Handle {
         read(&self.attached)
     }
 
-    /// Sets the data of this group aside, and leaves the other groups alone.
+    /// Sets this group's data aside, and leaves the other groups alone.
     fn set_group_aside(&self, reason: &str) -> Result<()> {
         let _one = self.engines.exporting.lock();
         let kv = self.read().kv.clone();
@@ -171,7 +172,7 @@ impl KvStore for Handle {
             }
         }
         let new = Attached::new(self.engines.successor(&old, reason)?, self.group)?;
-        // Calls in progress end soon, because their engine has stopped.
+        // Calls in progress return soon, because their engine has stopped.
         let mut attached = self.attached.write();
         *attached = Attached { generation: attached.generation + 1, ..new };
         groups.insert(self.group, Arc::downgrade(&self.attached));

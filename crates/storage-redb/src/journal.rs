@@ -4,7 +4,7 @@
 //! The journal lets a merge wait for more changes to the same pages, and proceed in small transactions: after a crash,
 //! it simply starts over.
 //!
-//! The key of a chunk is its number (u64, big-endian). The value is a bincode list of changes.
+//! A chunk's key is its number (u64, big-endian), and its value is a bincode list of changes.
 
 use std::ops::Range;
 
@@ -25,11 +25,11 @@ use crate::{
     transaction::Transaction,
 };
 
-/// Maximum size of a chunk with several rows. It fits into a 64 KiB page of redb.
+/// Size limit for a chunk with several rows, chosen to fit in a 64 KiB redb page.
 const CHUNK_BYTES: usize = 63 << 10;
-/// Maximum size of a row's lengths and tag in a chunk.
+/// Maximum overhead per row in a chunk: lengths and tag.
 const ROW_OVERHEAD: usize = 11;
-/// Upper bound for the memory that decoding a chunk may claim.
+/// Allocation limit for decoding a chunk.
 const DECODE_LIMIT: usize = (1 << 30) + (1 << 20);
 
 /// A key, then a tag: 0 for a delete, 1 before a value, and 2 before a pointer.
@@ -71,7 +71,7 @@ pub(crate) fn decode<'a>(key: &[u8], row: &'a [u8]) -> Option<impl Iterator<Item
     Some(chunk.into_iter().map(|entry| entry.0))
 }
 
-/// Appends a buffer from the chunk number `next` on. Returns the number after its last chunk.
+/// Appends a buffer, starting at chunk number `next`. Returns the next unused chunk number.
 pub(crate) fn append(
     transaction: &Transaction<'_>,
     group: GroupId,
@@ -108,7 +108,7 @@ pub(crate) fn remove(
     transaction.change(group, Part::Journal, keys.iter().map(|key| (&key[..], None)))
 }
 
-/// Reads the whole journal into one buffer. Also returns the numbers of its chunks.
+/// Reads the whole journal into one buffer. Also returns its chunk numbers.
 pub(crate) fn load(database: &Database, journal: &Table, applied: Index) -> Result<(Changes, Range<u64>)> {
     let (mut changes, mut chunks) = (Changes::after(applied), None::<Range<u64>>);
     let mut rows = database.read("read the journal", || Ok(journal.iter()?))?;

@@ -24,22 +24,22 @@ use crate::{
     scan::{self, Chunk},
 };
 
-/// Size of the parts in which a snapshot is written to the database.
+/// A snapshot is written to the database in parts of this size.
 const INCOMING_BYTES: usize = 8 << 20;
 
-/// Maximum number of bytes in a buffer for each byte of log entries. Small rows take more memory than their entries.
+/// Maximum buffer bytes per byte of log entries. Small rows take more memory than their entries.
 const BYTES_FACTOR: usize = 3;
 
-/// Time after which a background flush no longer waits for the end of a batch. A state machine that has failed never
-/// completes its batch.
+/// Timeout for a background flush that waits for a staged batch to complete. A failed state machine never completes its
+/// batch.
 const STAGING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of tombstones at the start of a scan above which their range is remembered as a gap.
+/// A scan that skips more than this many leading tombstones records their range as a gap.
 const GAP_ROWS: usize = 32;
 /// Maximum number of tombstones that a scan copies at once.
 const TOMBSTONES_MAX: usize = 4096;
 
-/// The data of a group. Clones share the same data.
+/// A group's data. Clones share the same data.
 #[derive(Clone)]
 pub(crate) struct RedbKv {
     engine: Arc<Engine>,
@@ -60,9 +60,8 @@ impl RedbKv {
         Ok(layers)
     }
 
-    /// Locks the layers for a write. Freezes a full buffer, and waits while the commit thread is too far behind.
-    /// Without space on the disk, it does not wait. The log then refuses to grow, which limits the growth of the
-    /// buffer, too.
+    /// Locks the layers for a write. Freezes a full buffer, and blocks while the commit thread is too far behind. It
+    /// does not block on a full disk: the log then rejects writes, which also bounds the buffer.
     fn writable(&self) -> Result<MutexGuard<'_, Layers>> {
         let shared = &self.engine.shared;
         let mut layers = self.layers()?;
@@ -100,13 +99,13 @@ impl RedbKv {
         self.engine.shared.queue_commit(&self.group);
     }
 
-    /// Commits the batches up to number `target`, and waits until they are durable. A flush in the background also
-    /// waits for space, and a replacement of all data ends it without an error.
+    /// Commits the batches up to number `target`, and waits until they are durable. A background flush also waits for
+    /// disk space, and returns without an error if all data is replaced meanwhile.
     fn commit(&self, target: u64, is_background: bool) -> Result<Index> {
         let shared = &self.engine.shared;
         let (mut layers, mut waiting_since) = (self.layers()?, None);
         while layers.committed < target && !layers.is_replacing {
-            // Changes after these stay in their buffer, because writes need the room while the commit runs.
+            // Later changes stay in the active buffer, because writes need the room while the commit runs.
             if layers.is_unfrozen(target) && layers.has_room() {
                 if !layers.is_staging {
                     self.freeze(&mut layers);
@@ -125,14 +124,14 @@ impl RedbKv {
         Ok(layers.flushed)
     }
 
-    /// Calls `see` with the value of a key.
+    /// Calls `see` with a key's value.
     fn with_value<T>(&self, key: &[u8], see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
         let layers = self.layers()?;
         match layers.find(key) {
             Some(None) => return Ok(see(None)),
             Some(Some(Stored::Inline(value))) => return Ok(see(Some(value))),
             Some(Some(Stored::Pointer(pointer))) => {
-                // The buffers hold the segment while the lock is released.
+                // The buffers keep the segment open while the lock is released.
                 let _frozen = layers.frozen.clone();
                 drop(layers);
                 return self.stop_on_error(self.resolve(key, Some(Stored::Pointer(pointer)), see));
@@ -144,7 +143,7 @@ impl RedbKv {
         self.stop_on_error(self.committed(table.as_deref(), key, see))
     }
 
-    /// Calls `see` with the committed value of a key.
+    /// Calls `see` with a key's committed value.
     fn committed<T>(&self, table: Option<&Table>, key: &[u8], see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
         let Some(table) = table else { return Ok(see(None)) };
         let database = &self.engine.shared.database;
@@ -163,12 +162,13 @@ impl RedbKv {
         }
     }
 
-    /// Stops the engine if a read failed. The caller must not hold the lock of the group.
+    /// Stops the engine if a read failed. The caller must not hold the group lock.
     fn stop_on_error<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| self.engine.shared.fail(error))
     }
 
-    /// Writes the value that `make` computes: as a batch with the index `applied`, or else as part of the next batch.
+    /// Writes the value that `make` computes. With `applied` it forms a batch of its own; otherwise it is staged for
+    /// the next batch.
     fn put(&self, key: &[u8], applied: Option<Index>, make: &mut MakeValue<'_>) -> Result<bool> {
         let mut guard = self.with_table(self.writable()?)?;
         let Layers { changed, frozen, table, gaps, written, is_staging, .. } = &mut *guard;
@@ -214,7 +214,7 @@ impl RedbKv {
         }
     }
 
-    /// Writes a part of a snapshot to the database.
+    /// Writes some snapshot rows to the database.
     fn write_incoming(&self, rows: &Page) -> Result<()> {
         let (shared, id) = (&self.engine.shared, self.group.id);
         let rows = rows.iter().map(|(key, value)| (&key[..], Some(Stored::Inline(value))));
@@ -396,8 +396,8 @@ impl KvStore for RedbKv {
 }
 
 impl Layers {
-    /// Returns the uncommitted value of a key, `Some(None)` if the key was deleted, and `None` if it has not changed
-    /// since the last commit.
+    /// Returns a key's buffered value, `Some(None)` if the key was deleted, and `None` if it has not changed since the
+    /// last merge.
     fn find(&self, key: &[u8]) -> Option<Option<Stored<'_>>> {
         self.changed.get(key).or_else(|| find(&self.frozen, key))
     }

@@ -19,27 +19,27 @@ use crate::{
     reader::{Commit, Position},
 };
 
-/// Interval of the checks while there is nothing to do.
+/// Polling interval while there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Size of the rows that one step of the scrub reads.
+/// Row bytes that one scrub step reads.
 const SCRUB_BYTES: u64 = 1 << 20;
-/// Minimum size that a table counts for in a step. Opening it reads several pages, however few rows it has.
+/// Minimum cost charged per table in a scrub step. Opening a table reads several pages, however few rows it has.
 const SCRUB_TABLE_BYTES: u64 = 32 << 10;
 /// Pause between two steps, which limits the scrub to 8 MiB of rows per second.
 const SCRUB_INTERVAL: Duration = Duration::from_millis(125);
-/// Minimum pause before each pass of the scrub.
+/// Minimum pause before each scrub pass.
 const SCRUB_PAUSE_MIN: Duration = Duration::from_secs(10);
 /// The pause after a scrub pass or a failed job is this many times as long as that work took.
 const PAUSE_FACTOR: u32 = 10;
 /// Minimum pause after a failed rewrite or collection.
 const RETRY_MIN: Duration = Duration::from_secs(5);
-/// Time for which a file must be wasteful before it is shrunk. A queue that refills sooner keeps its space.
+/// A file is shrunk only after it has been wasteful for this long. A queue that refills sooner keeps its space.
 const SHRINK_DELAY: Duration = Duration::from_secs(2);
 /// Files below this size are not shrunk automatically.
 const SHRINK_BYTES_MIN: u64 = 16 << 20;
-/// Free space that an explicit request to defragment tolerates, in addition to a quarter of the data.
+/// Free space that an explicit defragmentation tolerates, on top of 25 % of the data size.
 const DEFRAGMENT_SLACK: u64 = 2 << 20;
-/// Maximum number of passes over the value log for such a request. On a full disk, each makes room for a larger one.
+/// Maximum number of value log passes per defragmentation. On a full disk, each pass makes room for a larger one.
 const DEFRAGMENT_PASSES_MAX: usize = 32;
 /// Files below this size are migrated without regard to the disk reserve.
 const SMALL_BYTES: u64 = 16 << 20;
@@ -63,7 +63,7 @@ impl Maintenance {
         }
     }
 
-    /// Ends the thread, and any rewrite that is not about to complete.
+    /// Stops the thread, and aborts any rewrite that is not about to complete.
     pub(crate) fn close(&self) {
         self.is_closing.store(true, Ordering::SeqCst);
         self.wake();
@@ -92,7 +92,7 @@ struct Backoff {
 }
 
 impl Backoff {
-    /// Runs `job` unless it is too early. Returns its error if the previous attempt did not fail.
+    /// Runs `job` unless it is backing off. Returns only the first error in a series of failures.
     fn run<T>(&mut self, job: impl FnOnce() -> Result<T>) -> Option<StorageError> {
         let begun = Instant::now();
         if self.not_before.is_some_and(|time| begun < time) {
@@ -158,7 +158,7 @@ impl Shared {
         }
     }
 
-    /// Adds page checksums. All nodes do that at once, so it leaves as much space free as the default disk reserve.
+    /// Adds page checksums. All nodes migrate at the same time, so this leaves the default disk reserve free.
     fn migrate(&self) -> Result<()> {
         if self.file_bytes() < SMALL_BYTES {
             return self.rewrite();
@@ -171,8 +171,8 @@ impl Shared {
         self.database.writer().usage.is_wasteful(self.file_bytes(), SHRINK_BYTES_MIN)
     }
 
-    /// Verifies the next rows in the file, their values, and the pages that lead to them. Returns whether that has
-    /// completed a pass. An error stops the engine.
+    /// Verifies the next rows in the file, their values, and the pages that lead to them. Returns whether the pass is
+    /// complete. An error stops the engine.
     pub(crate) fn scrub(&self, position: &mut Position, bytes_max: u64) -> Result<bool> {
         let commit = self.last_commit(&self.database.writer())?;
         let (reader, mut bytes, mut value) = (self.read_file(|| commit.open(false))?, 0, Vec::new());
@@ -190,7 +190,7 @@ impl Shared {
         Ok(false)
     }
 
-    /// Merges the changes of all groups, collects the value log, and rewrites the file unless it is already tight.
+    /// Merges all groups' changes, collects the value log, and rewrites the file unless it is already compact.
     pub(crate) fn defragment(&self) -> Result<()> {
         let dirty = self.dirty_groups();
         // Request all merges first, so that small groups share a commit.
@@ -217,7 +217,7 @@ impl Shared {
         {
             self.check_open()?;
             self.check_space()?;
-            // The request may have been used up by an earlier merge, or have found no room to freeze the changes.
+            // An earlier merge may have consumed the request, or there may have been no room to freeze the changes.
             if layers.is_unfrozen(target) {
                 self.request_merge(group, &mut layers);
             } else if layers.merge.is_none() {
@@ -235,7 +235,7 @@ impl Shared {
         if self.maintenance.is_closing() { Err(StorageError::Stopped("it was closed".into())) } else { Ok(()) }
     }
 
-    /// Returns the last commit, for reading it from the file. An error stops the engine.
+    /// Returns the last commit, to be read directly from the file. An error stops the engine.
     pub(crate) fn last_commit(&self, writer: &Writer) -> Result<Commit> {
         self.database.last_commit(writer, self.maintenance.is_closing.clone()).inspect_err(|error| self.stop(error))
     }

@@ -1,7 +1,7 @@
 //! Writes rows so that runs of new keys fill their pages.
 //!
-//! An ordinary insert splits a full page in half, so ascending keys leave every page half empty, except at the end of
-//! the table. redb's cursor packs them instead, which halves the file and the page cache that a bulk load needs.
+//! An ordinary insert splits a full page in half, so ascending keys leave every page half empty, except at the table's
+//! end. redb's cursor packs them instead, which halves the file size and page cache that a bulk load needs.
 
 use std::{iter::Peekable, ops::Bound};
 
@@ -9,11 +9,12 @@ use redb::CursorError;
 
 use crate::usage::Tally;
 
-/// Number of consecutive new keys after which a cursor is tried. It doubles when they turn out not to be neighbours.
+/// Number of consecutive new keys after which a cursor is tried. The threshold doubles if they turn out not to be
+/// adjacent.
 const STREAK_MIN: usize = 8;
 
 type Table<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
-/// Replaces the buffer's content with the stored form of a key's value.
+/// Encodes a key's value into the buffer, replacing its content.
 pub(crate) type Encode<V> = fn(&[u8], V, &mut Vec<u8>);
 
 /// Sets and deletes rows, and accounts for them. Rows in key order are fastest.
@@ -44,7 +45,7 @@ pub(crate) fn write_rows<'a, V: Copy>(
     Ok(())
 }
 
-/// Inserts rows for as long as they belong between `last` and the table's next key. Returns their number.
+/// Inserts rows as long as they sort between `last` and the table's next key. Returns how many it inserted.
 fn pack_after<'a, V: Copy>(
     table: &mut Table<'_>,
     tally: &mut Tally<'_>,

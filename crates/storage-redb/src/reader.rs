@@ -1,7 +1,7 @@
-//! Reads one commit from the file itself, past the page cache of the open database.
+//! Reads one commit directly from the file, bypassing the open database's page cache.
 //!
-//! This is a second, read-only instance of redb. It follows the trees from a copy of the header, so it never touches a
-//! free page or one that is being written.
+//! This is a second, read-only redb instance. It walks the trees from a copied header, so it never touches a page that
+//! is free or being written.
 
 use std::{
     collections::BTreeSet,
@@ -27,17 +27,17 @@ use crate::{
     usage::row_bytes,
 };
 
-/// Position of the flags in redb's header.
+/// Offset of redb's header flags.
 const FLAGS_AT: usize = 9;
 /// Flag that is set while a writer has the file open.
 const RECOVERY_REQUIRED: u8 = 2;
-/// A reader that has read this much fails when the engine closes. Smaller jobs are completed.
+/// A reader that has read this much is aborted when the engine closes. Smaller jobs run to completion.
 const UNINTERRUPTED_BYTES: u64 = 16 << 20;
 
 /// A key and its encoded row, or `None` to delete the key.
 pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
 
-/// Progress of a walk through all rows, in the order of table names and keys.
+/// Progress through all rows, ordered by table name and key.
 #[derive(Debug, Default)]
 pub(crate) struct Position {
     table: String,
@@ -48,7 +48,7 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// Returns the start of a walk through some tables.
+    /// Starts a walk through the given tables.
     pub(crate) fn over(tables: BTreeSet<String>) -> Position {
         Position { tables: Some(tables), ..Position::default() }
     }
@@ -59,7 +59,7 @@ impl Position {
     }
 }
 
-/// Consecutive rows of a table.
+/// Consecutive rows from one table.
 pub(crate) struct Slice {
     pub(crate) table: String,
     pub(crate) rows: Vec<Change>,
@@ -76,7 +76,7 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
-    /// Takes the last commit. No transaction may have run since `pin` was taken, or run during this call.
+    /// Captures the last commit. No transaction may have run since `pin` was taken, or run during this call.
     pub(crate) fn new(file: Arc<dyn DataFile>, pin: View, is_closing: Arc<AtomicBool>) -> io::Result<Commit> {
         let mut header = [0; HEADER_BYTES];
         read_or_damage(&*file, &mut header, 0)?;
@@ -88,7 +88,7 @@ impl Commit {
     /// not do on reads.
     pub(crate) fn open(self, is_verified: bool) -> Result<Reader, redb::Error> {
         let mut builder = redb::Builder::new();
-        // Beside a writer, redb reads none of its own bookkeeping, whose pages a view does not protect.
+        // In this mode, a read-only redb skips its own bookkeeping pages, which a view does not protect.
         builder.set_concurrency_mode(ConcurrencyMode::SingleWriter);
         let db =
             builder.set_cache_size(0).set_check_integrity_on_open(is_verified).open_read_only_with_backend(self)?;
@@ -96,17 +96,17 @@ impl Commit {
     }
 }
 
-/// The tables of a [`Commit`].
+/// The tables in a [`Commit`].
 pub(crate) struct Reader {
     transaction: ReadTransaction,
     _db: ReadOnlyDatabase,
 }
 
 impl Reader {
-    /// Makes a walk visit the tables of this commit. Otherwise it skips tables that were created after its first step.
+    /// Refreshes a walk's table list from this commit. Otherwise the walk skips tables created after its first step.
     pub(crate) fn list_tables(&self, position: &mut Position) -> Result<(), redb::Error> {
         let names = self.transaction.list_tables()?.map(|table| table.name().to_owned());
-        // Only the tables of groups have a slash in their names.
+        // Only group tables have a slash in their names.
         position.tables = Some(names.filter(|name| name.contains('/')).collect());
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Counts the bytes that each table references in each segment of the [value log](crate::values).
 //!
-//! The counts are committed with the rows, and are exact: a segment that has none is deleted.
+//! The counts are exact, and are committed with the rows. A segment without references is deleted.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -23,9 +23,9 @@ pub(crate) type Counts = BTreeMap<u32, u64>;
 #[derive(Debug, Default)]
 pub(crate) struct References {
     tables: BTreeMap<String, Counts>,
-    /// Saved counts of each table that may have changed since.
+    /// Last saved counts for each table that may have changed since.
     changed: BTreeMap<String, Counts>,
-    /// Sums of the saved counts.
+    /// Saved counts, summed over all tables.
     totals: Counts,
 }
 
@@ -83,7 +83,7 @@ impl References {
         if self.has_any(name) { mem::take(self.table(name)) } else { Counts::new() }
     }
 
-    /// Moves the counts of a table that has replaced an empty one.
+    /// Moves a table's counts when it replaces an empty table.
     pub(crate) fn rename(&mut self, from: &str, to: &str) {
         let counts = self.take(from);
         if !counts.is_empty() {
@@ -91,7 +91,7 @@ impl References {
         }
     }
 
-    /// Returns a table's counts, for changing them.
+    /// Returns a table's counts for modification.
     fn table(&mut self, name: &str) -> &mut Counts {
         let counts = self.tables.entry(name.to_owned()).or_default();
         if !self.changed.contains_key(name) {
@@ -100,12 +100,11 @@ impl References {
         counts
     }
 
-    /// Returns whether a table has pointers.
     pub(crate) fn has_any(&self, name: &str) -> bool {
         self.tables.contains_key(name)
     }
 
-    /// Returns the committed counts of all tables together.
+    /// Returns the committed counts, summed over all tables.
     pub(crate) fn totals(&self) -> &Counts {
         &self.totals
     }
@@ -123,7 +122,7 @@ impl References {
     }
 }
 
-/// Returns the pointers in a row of the table `name`, with their keys. A journal chunk can have many.
+/// Returns the pointers in a row from table `name`, with their keys. A journal chunk can contain many.
 pub(crate) fn pointers<'a>(
     name: &str,
     key: &'a [u8],

@@ -1,4 +1,4 @@
-//! Replaces the database file with a [copy](crate::copy), to return unused space or to add page checksums.
+//! Replaces the database file with a [copy](crate::copy), to reclaim unused space or to add page checksums.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,7 +13,7 @@ use crate::{
     reader::Position,
 };
 
-/// Suffix of the copy's name until it is complete.
+/// File name suffix for an incomplete copy.
 pub(crate) const COPY_SUFFIX: &str = ".copy";
 /// Free space that a copy always leaves for the log and for commits.
 pub(crate) const MARGIN_BYTES: u64 = 2 << 20;
@@ -25,7 +25,7 @@ pub(crate) struct Rewrite<'a> {
     target: PathBuf,
     path: PathBuf,
     backing: Arc<Backing>,
-    /// Estimated size of the copy.
+    /// The copy's estimated size.
     needed: u64,
     /// Free space that the copy leaves.
     margin: u64,
@@ -54,8 +54,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the size of the live data. A file without page checksums is verified in full, so that its damage does
-    /// not get valid checksums.
+    /// Returns the live data size. A file without page checksums is fully verified first, so that existing damage is
+    /// not given valid checksums.
     fn measure(&self) -> Result<u64> {
         let writer = self.database.writer();
         if let Some(live) = writer.usage.live_bytes().filter(|_| self.database.has_checksums()) {
@@ -106,7 +106,8 @@ impl<'a> Rewrite<'a> {
     pub(crate) fn step(&mut self) -> Result<bool> {
         let (shared, asked) = (self.shared, Instant::now());
         let mut writer = shared.database.writer();
-        // Take a share of the time from long commits, or a busy database would never be copied.
+        // Hold the lock for half as long as it took to acquire, or long commits would starve the copy on a busy
+        // database.
         let deadline = Instant::now() + asked.elapsed() / 2;
         shared.check()?;
         let commit = shared.last_commit(&writer)?;
@@ -166,7 +167,7 @@ impl<'a> Rewrite<'a> {
         }
         let renaming = shared.renaming.lock();
         shared.check()?;
-        // If the rename fails, it is unknown which file has the name. Neither may take another commit then.
+        // If the rename fails, it is unknown which file has the name, so neither may accept another commit.
         shared.database.detach();
         let renamed = shared.database.disk.rename(&self.path, &self.target);
         drop(renaming);

@@ -1,6 +1,6 @@
-//! The encoding of rows. A row holds its value, or a pointer into the [value log](crate::values).
+//! Row encoding. A row holds its value, or a pointer into the [value log](crate::values).
 
-/// Size of the CRC-32 of key and value at the end of a row.
+/// Size of a row's trailing CRC-32, which covers the key and the value.
 const CHECKSUM_BYTES: usize = 4;
 const POINTER_BYTES: usize = 20;
 
@@ -12,7 +12,7 @@ pub(crate) enum Stored<'a> {
 }
 
 impl Stored<'_> {
-    /// Returns the size of the value or of the pointer.
+    /// Returns the stored size: the value's if it is inline, and otherwise the pointer's.
     pub(crate) fn len(self) -> usize {
         if let Stored::Inline(value) = self { value.len() } else { POINTER_BYTES }
     }
@@ -21,13 +21,13 @@ impl Stored<'_> {
 /// A key and its changed value, or `None` if the key was deleted.
 pub(crate) type Changed<'a> = (&'a [u8], Option<Stored<'a>>);
 
-/// The location of a value in the value log.
+/// A value's location in the value log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pointer {
     pub(crate) segment: u32,
     pub(crate) offset: u64,
     pub(crate) len: u32,
-    /// Checksum of the key and the value.
+    /// Checksum over the key and the value.
     pub(crate) checksum: u32,
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn encode(key: &[u8], value: Stored<'_>, row: &mut Vec<u8>) {
     row.extend_from_slice(&sum.to_le_bytes());
 }
 
-/// Returns the content of a row, or `None` if the row is damaged.
+/// Verifies and decodes a row. Returns `None` if it is damaged.
 pub(crate) fn decode<'a>(key: &[u8], row: &'a [u8]) -> Option<Stored<'a>> {
     let (value, sum) = row.split_last_chunk::<CHECKSUM_BYTES>()?;
     match u32::from_le_bytes(*sum) ^ checksum(key, value) {
@@ -85,7 +85,7 @@ pub(crate) fn inline<'a>(key: &[u8], row: &'a [u8]) -> Option<&'a [u8]> {
     if let Stored::Inline(value) = decode(key, row)? { Some(value) } else { None }
 }
 
-/// Returns the pointer in a row. Only rows of a pointer's size are decoded.
+/// Returns the pointer in a row, if any. Only pointer-sized rows are decoded.
 pub(crate) fn pointer(key: &[u8], row: &[u8]) -> Option<Pointer> {
     let row = Some(row).filter(|row| row.len() == POINTER_BYTES + CHECKSUM_BYTES)?;
     if let Stored::Pointer(pointer) = decode(key, row)? { Some(pointer) } else { None }

@@ -1,4 +1,4 @@
-//! Scans of the changes in memory and the committed rows.
+//! Range scans that merge in-memory changes with committed rows.
 
 use std::ops::{self, Bound};
 
@@ -13,11 +13,11 @@ use crate::{
     row::{Changed, Stored},
 };
 
-/// Copy of the newest changes in a range. With it, the changes need not stay locked while committed rows are read.
+/// A copy of the newest changes in a range, so that the group need not stay locked while committed rows are read.
 pub(crate) struct Chunk {
     /// The keys and values, one after the other.
     buffer: Vec<u8>,
-    /// Position of each key in `buffer`, and the end of the value that follows it unless the key was deleted.
+    /// Each key's range in `buffer`, and the end offset of its value, or `None` for a tombstone.
     rows: Vec<(ops::Range<usize>, Option<usize>)>,
     /// Whether there are more changes in the range after the copied ones.
     is_cut: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Copies the first changes of a range: at most `count_max` values and `tombstones_max` deletions, and none after
+    /// Copies the first changes in a range: at most `count_max` values and `tombstones_max` deletions, stopping once
     /// `bytes_max` is reached.
     pub(crate) fn copy(
         changes: &Changes,
@@ -61,7 +61,7 @@ impl Chunk {
             .map(|(key, end)| (&self.buffer[key.clone()], end.map(|end| Stored::Inline(&self.buffer[key.end..end]))))
     }
 
-    /// Returns the part of the range whose changes were all copied.
+    /// Returns the subrange whose changes were all copied.
     pub(crate) fn covered(&self, range: &ScanRange) -> ScanRange {
         match self.last() {
             Some(last) if self.is_reverse => ScanRange { from: Bound::Included(last), ..range.clone() },
@@ -70,7 +70,7 @@ impl Chunk {
         }
     }
 
-    /// Returns the part of the range after the copied changes, or `None` if there is none.
+    /// Returns the subrange after the copied changes, or `None` if there is none.
     pub(crate) fn rest(&self, range: &ScanRange) -> Option<ScanRange> {
         let last = Bound::Excluded(self.last()?);
         Some(if self.is_reverse {
@@ -86,7 +86,6 @@ impl Chunk {
     }
 }
 
-/// A row of a layer.
 enum Item<'a> {
     Changed(&'a [u8], Option<Stored<'a>>),
     Committed(Row<'a>, Row<'a>),
@@ -127,7 +126,7 @@ impl<'a> Layer<'a> {
     }
 }
 
-/// Merges the rows of all layers in a range. Newer layers hide older ones.
+/// Merges all layers' rows in a range. Newer layers shadow older ones.
 struct Merge<'a> {
     database: &'a Database,
     /// Layers, the newest first.
@@ -165,8 +164,8 @@ impl<'a> Merge<'a> {
     }
 }
 
-/// Visits the first rows of a range: at most `count_max`, and none after `bytes_max` is reached. Returns the first key.
-/// Adds the number of tombstones before the first row to `skipped`.
+/// Visits the first rows in a range: at most `count_max`, stopping once `bytes_max` is reached. Returns the first key,
+/// and adds the number of tombstones before it to `skipped`.
 pub(crate) fn visit(
     database: &Database,
     (chunk, frozen, table): (&Chunk, &Frozen, Option<&Table>),

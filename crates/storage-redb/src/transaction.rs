@@ -1,4 +1,4 @@
-//! Write transactions. They keep the table sizes, the value log and any copy of the database in step with the rows.
+//! Write transactions, which keep the table sizes, the value log and any database copy in sync with the rows.
 
 use std::{cell::RefCell, mem};
 
@@ -12,10 +12,9 @@ use crate::{
     values::{LARGE_BYTES, Segments, ValueLog},
 };
 
-/// Number of changes that are passed to a copy of the database at once.
+/// Number of changes that are mirrored into a database copy at once.
 const REPEATED_ROWS: usize = 256;
 
-/// A transaction, whose changes are committed together.
 pub(crate) struct Transaction<'a> {
     pub(crate) inner: WriteTransaction,
     pub(crate) writer: RefCell<Writer>,
@@ -75,7 +74,7 @@ impl Transaction<'_> {
         Ok(Some((rows, segments)))
     }
 
-    /// Appends values to the value log again, except those whose rows have changed. Returns `false` if they found no
+    /// Re-appends values to the value log, skipping those whose rows have changed. Returns `false` if there was no
     /// room.
     pub(crate) fn move_values(
         &self,
@@ -100,7 +99,6 @@ impl Transaction<'_> {
         }
     }
 
-    /// Sets the applied index of a group.
     pub(crate) fn set_applied(&self, group: GroupId, applied: Index) -> Result<(), redb::Error> {
         let mut row = Vec::new();
         row::encode(&group.0.to_le_bytes(), Stored::Inline(&applied.0.to_le_bytes()), &mut row);
@@ -108,7 +106,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Deletes all rows of one table of a group.
+    /// Drops one of a group's tables.
     pub(crate) fn clear(&self, group: GroupId, part: Part) -> Result<(), redb::Error> {
         let (name, Writer { usage, copy, .. }) = (part.name(group), &mut *self.writer.borrow_mut());
         self.inner.delete_table(TableDefinition::<&[u8], &[u8]>::new(&name))?;
@@ -119,14 +117,14 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Deletes all tables of a group, and its applied index.
+    /// Deletes a group's tables and its applied index.
     pub(crate) fn delete_group(&self, group: GroupId) -> Result<(), redb::Error> {
         [Part::Rows, Part::Incoming, Part::Journal].into_iter().try_for_each(|part| self.clear(group, part))?;
         self.inner.open_table(GROUPS)?.remove(group.0)?;
         Ok(())
     }
 
-    /// Replaces the rows of a group with the incoming ones.
+    /// Replaces a group's rows with the incoming snapshot rows.
     pub(crate) fn swap(&self, group: GroupId) -> Result<(), redb::Error> {
         let (incoming, rows) = (Part::Incoming.name(group), Part::Rows.name(group));
         self.clear(group, Part::Rows)?;

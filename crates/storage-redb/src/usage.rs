@@ -1,4 +1,4 @@
-//! The size of the live data. Each commit updates it, because redb only finds it by walking the whole file.
+//! Tracks the live data size. Each commit updates it, because redb can only compute it by walking the whole file.
 
 use std::{collections::BTreeMap, mem};
 
@@ -15,8 +15,7 @@ const PEAK: &str = "peak";
 /// Space that redb needs for the lengths of a row's key and value.
 const ROW_OVERHEAD: usize = 8;
 
-/// Sizes of the tables. They only decide when to shrink the file, so it does no harm that older versions do not update
-/// them.
+/// Table sizes. They only decide when to shrink the file, so it is harmless that older versions do not update them.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     /// Whether the sizes were counted since the file was created.
@@ -24,7 +23,7 @@ pub(crate) struct Usage {
     tables: BTreeMap<String, u64>,
     /// Saved size of each table that may have changed since.
     changed: BTreeMap<String, u64>,
-    /// Sums of the saved sizes.
+    /// Saved sizes, summed over all tables.
     totals: Totals,
     /// Largest size that the groups' rows have had in this file.
     peak: u64,
@@ -37,7 +36,7 @@ struct Totals {
     all: u64,
     rows: u64,
     incoming: u64,
-    /// Like `all`, but with at least a page for each table that has rows. With many small groups, that is most of it.
+    /// Like `all`, but counting at least one page per non-empty table. With many small groups, that minimum dominates.
     occupied: u64,
 }
 
@@ -104,7 +103,7 @@ impl Usage {
         Ok(())
     }
 
-    /// Returns the accounts of a table, for changing its rows.
+    /// Returns a tally that accounts for changes to a table's rows.
     pub(crate) fn tally<'a>(&'a mut self, name: &'a str) -> Tally<'a> {
         Tally { bytes: *self.table(name), name, usage: self }
     }
@@ -121,14 +120,13 @@ impl Usage {
         self.references.rename(from, to);
     }
 
-    /// Returns the size of a table, for changing it.
+    /// Returns a table's size for modification.
     fn table(&mut self, name: &str) -> &mut u64 {
         let bytes = self.tables.entry(name.to_owned()).or_default();
         self.changed.entry(name.to_owned()).or_insert(*bytes);
         bytes
     }
 
-    /// Returns the size of a table.
     pub(crate) fn table_bytes(&self, name: &str) -> u64 {
         self.tables.get(name).copied().unwrap_or_default()
     }
@@ -143,12 +141,11 @@ impl Usage {
         self.peak.saturating_sub(self.totals.all)
     }
 
-    /// Returns whether it pays to copy the data out of a file of this size, if that frees at least about `gain_min`
-    /// bytes.
+    /// Returns whether rewriting a file of this size is worthwhile, and would free at least about `gain_min` bytes.
     ///
     /// A file can be several times as large as its data without any deletes: pages are partly filled and copied on
-    /// write, and redb grows the file by doubling. A copy would soon be just as large, so the size alone only counts
-    /// far beyond that.
+    /// write, and redb grows the file by doubling. A copy would soon be just as large, so size alone triggers a rewrite
+    /// only far beyond that.
     pub(crate) fn is_wasteful(&self, file_bytes: u64, gain_min: u64) -> bool {
         let Some(live) = self.live_bytes() else { return false };
         let spare = file_bytes.saturating_sub(gain_min);

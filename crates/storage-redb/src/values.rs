@@ -28,13 +28,13 @@ use crate::{
 
 /// Values of at least this size go to the value log.
 pub(crate) const LARGE_BYTES: usize = 1024;
-/// Size of the writes to a segment.
+/// Write size for segments.
 const WRITE_BYTES: usize = 256 << 10;
-/// A segment may grow to the size of the value log divided by this number, which limits the number of open files.
+/// A segment may grow to 1 / `SEGMENT_DIVISOR` times the value log's size, which limits the number of open files.
 const SEGMENT_DIVISOR: u64 = 32;
-/// Size at which any segment is full. Collecting one must fit into the default disk reserve.
+/// Hard limit on the segment size. Collecting one segment must fit in the default disk reserve.
 const SEGMENT_BYTES_MAX: u64 = 512 << 20;
-/// Maximum size of the value that is kept for the next read.
+/// Largest value that is cached for the next read.
 const RECENT_BYTES_MAX: usize = 256 << 10;
 
 pub(crate) struct Segment {
@@ -49,7 +49,7 @@ impl Segment {
     }
 }
 
-/// Keeps segments readable after they are deleted. Whatever holds pointers also holds their segments.
+/// Keeps segments readable after they are deleted. Anything that holds pointers must also hold their segments.
 pub(crate) type Segments = Arc<[Arc<Segment>]>;
 
 pub(crate) struct ValueLog {
@@ -61,19 +61,19 @@ pub(crate) struct ValueLog {
     open: RwLock<HashMap<u32, Weak<Segment>>>,
     /// Deleted segments that readers may still use.
     deleted: Mutex<Vec<Arc<Segment>>>,
-    /// Total size of the live segments.
+    /// The live segments' total size.
     bytes: AtomicU64,
-    /// Only used by the holder of the database's writer lock.
+    /// Only used under the database's writer lock.
     tail: Mutex<Tail>,
     /// The last value that was looked up. A write often reads its key several times: for a condition, for the key's
-    /// header, and for the history.
+    /// header, and for the MVCC history.
     recent: Mutex<(Option<Pointer>, Vec<u8>)>,
     /// Whether the directory may belong to another database now. Locked while files are created or deleted.
     is_detached: Mutex<bool>,
 }
 
 struct Tail {
-    /// The segment that receives values. Segments from before a restart never do.
+    /// The segment being appended to. Segments from before a restart are never appended to.
     segment: Option<Arc<Segment>>,
     is_unsynced: bool,
     last_number: u32,
@@ -86,7 +86,7 @@ pub(crate) fn directory(database: &Path) -> PathBuf {
 
 /// Renames a database file and its value log durably.
 ///
-/// The value log goes first. After a crash in between, the database is found damaged and set aside.
+/// The value log is renamed first. After a crash in between, the database is found damaged and set aside.
 pub(crate) fn rename_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
     let (old, new) = (directory(from), directory(to));
     if disk.list(&old)?.is_empty() {
@@ -102,7 +102,7 @@ pub(crate) fn rename_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result
 }
 
 impl ValueLog {
-    /// If `database` is a link, the directory is next to its target, unless there already are segments next to the
+    /// If `database` is a symlink, the directory is next to its target, unless there are already segments next to the
     /// link.
     pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path) -> Result<ValueLog> {
         let target = if disk.list(&directory(database))?.is_empty() { disk.find(database)? } else { None };
@@ -152,17 +152,16 @@ impl ValueLog {
         *self.live.lock() = segments.into();
     }
 
-    /// Returns the total size of the segments.
+    /// Returns the live segments' total size.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the live segments.
     pub(crate) fn segments(&self) -> Segments {
         self.live.lock().clone()
     }
 
-    /// Calls `begin_read`, and also returns every segment that the commit it sees can reference.
+    /// Calls `begin_read`, and also returns every segment that the resulting view can reference.
     pub(crate) fn pin<T>(&self, begin_read: impl FnOnce() -> T) -> (T, Segments) {
         let live = self.live.lock();
         (begin_read(), live.clone())
@@ -201,8 +200,8 @@ impl ValueLog {
         pointers(table, key, row).try_for_each(|(key, pointer)| self.read(key, pointer, buffer))
     }
 
-    /// Appends the values of some rows, and returns their pointers and segment. Returns `None` if the disk is full, or
-    /// if the process cannot open another file.
+    /// Appends the rows' values, and returns their pointers and segment. Returns `None` if the disk is full, or the
+    /// process is out of file descriptors.
     pub(crate) fn append(
         &self,
         rows: &[(&[u8], &[u8])],
@@ -272,8 +271,7 @@ impl ValueLog {
         unused.iter().filter(|_| !*is_detached).try_for_each(|segment| self.disk.remove(&self.path(segment.number)))
     }
 
-    /// Closes the deleted segments that nobody reads any more. Freeing their space takes too long to leave it to the
-    /// last reader.
+    /// Closes deleted segments that have no readers left. Freeing their space is too slow to leave to the last reader.
     pub(crate) fn close_deleted(&self) {
         let unused: Vec<_> = self.deleted.lock().extract_if(.., |segment| Arc::strong_count(segment) == 1).collect();
         drop(unused);

@@ -7,11 +7,11 @@ use redb::ReadableTable;
 
 use crate::{database::Part, engine::Shared, group::Group, row};
 
-/// Size of the rows that one step reads. The commit thread does its other work between two steps.
+/// Row bytes that one step reads. The commit thread does its other work between steps.
 const STEP_BYTES: usize = 8 << 20;
 
 impl Shared {
-    /// Reads the next rows of a group, if the database fits into the cache. Queues the group again if more remain.
+    /// Reads a group's next rows, if the database fits in the cache. Requeues the group if more remain.
     pub(crate) fn continue_warming(&self, group: &Arc<Group>) -> Result<()> {
         let Some(from) = group.lock().cold_from.clone().filter(|_| self.is_cached()) else { return Ok(()) };
         let view = self.database.view().map_err(|error| self.fail(error))?;

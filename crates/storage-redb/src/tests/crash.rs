@@ -75,7 +75,7 @@ impl History {
         Ok(())
     }
 
-    /// Checks that a cut has left a prefix of the batches, and nothing that looks like damage.
+    /// Checks that a power cut has left a batch prefix, and nothing that looks like damage.
     fn check(&mut self, cut: &Cut, mode: Mode) -> Outcome {
         let (engine, kv) = SimDisk::new(cut.image.clone()).start(mode, CACHE_BYTES)?;
         let applied = kv.applied()?.unwrap();
@@ -90,7 +90,7 @@ impl History {
     }
 }
 
-/// Starts, writes, rewrites the file beside more writes, and closes.
+/// Starts, writes, rewrites the file during further writes, and closes.
 fn work(disk: &SimDisk, history: &mut History, is_migrating: bool) -> Outcome {
     disk.lock().phase = "recovery";
     let (engine, kv) = disk.start(Mode::Plain, CACHE_BYTES)?;

@@ -23,7 +23,7 @@ use crate::{
     kv::RedbKv,
 };
 
-/// Size of a sector, which a device writes completely or not at all.
+/// Sector size: the unit that a device writes atomically.
 const SECTOR: usize = 512;
 pub(super) const PATH: &str = "/simulated/state.redb";
 
@@ -61,7 +61,7 @@ pub(super) struct State {
     pub(super) cuts: Vec<Cut>,
     /// Applied index that the last flush returned.
     pub(super) flushed: Index,
-    /// The test's present activity.
+    /// The test's current phase.
     pub(super) phase: &'static str,
     pub(super) ignores_syncs: bool,
     /// Number of pages that all files together may occupy.
@@ -90,7 +90,7 @@ enum Operation {
 }
 
 impl Content {
-    /// Returns the durable content with a random part of the unsynced sectors and lengths.
+    /// Returns the durable content plus a random subset of unsynced sectors and length changes.
     fn after_cut(&self, dice: &mut Dice) -> Vec<u8> {
         let (mut content, kept) = (self.durable.clone(), [1, 8, 8, 15][dice.draw(4) as usize]);
         for operation in &self.unsynced {
@@ -117,7 +117,7 @@ fn resize(content: &mut Vec<u8>, len: usize) {
 }
 
 impl State {
-    /// Any subset of the unsynced writes may survive, so cuts before a sync cover those between the writes too.
+    /// Any subset of unsynced writes may survive, so cuts before a sync also cover cuts between writes.
     fn maybe_cut(&mut self) {
         if self.cut_odds.is_some_and(|odds| self.dice.draw(odds) == 0) {
             self.cut();

@@ -100,7 +100,7 @@ fn p07_flipped_bits_in_any_page_never_give_a_wrong_answer() {
     for flip in 0..(FLIPS * test_factor()) as usize {
         let (mut image, pages) = (images[flip % 2].clone(), &written[flip % 2]);
         let page = if flip % 10 < 2 { dice.draw(2) as usize } else { pages[dice.draw(pages.len() as u64) as usize] };
-        // The structure of a page is at its start.
+        // A page's metadata is at its start.
         let end = [16, 512, PAGE as u64][dice.draw(3) as usize];
         let (at, bit) = (page * PAGE + dice.draw(end) as usize, 1 << dice.draw(8));
         let kind = kind(file(&mut image), page);

@@ -120,6 +120,6 @@ fn flushing_groups_one_by_one_takes_few_commits() {
         assert_eq!(kv.flush().unwrap(), Index(1));
     }
     assert!(commits <= 3, "{commits} flushes started a commit");
-    // Each table takes a page, so a copy of the file would be no smaller.
+    // Each table takes a page, so a rewritten file would be no smaller.
     assert!(!shared.database.writer().usage.is_wasteful(shared.file_bytes(), 0));
 }

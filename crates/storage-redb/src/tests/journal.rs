@@ -66,7 +66,7 @@ enum Action {
 
 fn action() -> impl Strategy<Value = Action> {
     let length = || prop_oneof![Just(1_u16), 1..150_u16];
-    // Scans share few bounds, as the reads of a queue do.
+    // Scans share a few bounds, as queue reads do.
     let bound = || (0..4_u16).prop_map(|bound| bound * 100);
     prop_oneof![
         8 => (0..300_u16, length()).prop_map(|(first, count)| Action::Put(first, count)),

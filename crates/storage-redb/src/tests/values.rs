@@ -1,4 +1,4 @@
-//! The value log: space, damage, a full disk, and readers beside the collector.
+//! The value log: space, damage, a full disk, and reads during garbage collection.
 
 use std::{
     fs,
