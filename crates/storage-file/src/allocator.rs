@@ -12,17 +12,17 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{Disk, DiskFile, ZeroFill};
 
-/// Suffix of files that are not part of the log yet. Opening the log deletes them.
+/// Suffix for files that are not in the log yet. Opening the log deletes them.
 pub(crate) const SUFFIX: &str = ".spare";
 const NAME: &str = "next.spare";
 
-/// The spare file, filled with zeros, and its size, or the error from creating it. `None` if there is no spare file.
+/// The zero-filled spare file and its size, or the error from creating it. `None` if there is no spare file.
 pub(crate) type Spare = Option<io::Result<(Arc<dyn DiskFile>, u64)>>;
 
-/// Creates and deletes the files of segments on a thread, so that no write waits for it.
+/// Creates and deletes segment files on a background thread, so that writes do not wait for either.
 pub(crate) struct SegmentAllocator {
     disk: Arc<dyn Disk>,
-    /// Locked while the thread creates a file. A write that needs one then waits instead of creating another.
+    /// Locked while the thread creates a file. A write that needs the file then waits instead of creating another.
     spare: Arc<Mutex<Spare>>,
     /// Segments to delete, if there is no thread.
     removals: Removals,
@@ -49,13 +49,13 @@ impl SegmentAllocator {
         Ok(allocator)
     }
 
-    /// Requests a spare file. Its zeros are paced, because the log is written meanwhile.
+    /// Requests a spare file. Zero-filling is paced, because the log is being written at the same time.
     pub(crate) fn prepare(&self, bytes: u64, zeros: ZeroFill) {
         let zeros = if zeros == ZeroFill::Written { ZeroFill::Paced } else { zeros };
         self.send(Job::Make(bytes, zeros));
     }
 
-    /// Deletes a segment later, after those before it. After a crash it may still exist.
+    /// Queues a segment for deletion, in order. It may still exist after a crash.
     pub(crate) fn remove(&mut self, name: String) {
         if self.worker.is_some() {
             self.send(Job::Remove(name));
@@ -77,9 +77,9 @@ impl SegmentAllocator {
         self.spare.lock()
     }
 
-    /// Returns a file of at least `bytes` zeros, and its size: the spare file, or a new one. Its name is
-    /// [`SegmentAllocator::name`] until the caller renames it. Returns the error if the spare file could not be
-    /// created. A second attempt is not made, because the disk can no longer be trusted (C18).
+    /// Returns a file of at least `bytes` zeros, and its size: the spare file, or else a new one. It is named
+    /// [`SegmentAllocator::name`] until the caller renames it. If creating the spare file failed, returns that error
+    /// without retrying, because the disk can no longer be trusted (C18).
     pub(crate) fn take(&self, held: &mut Spare, bytes: u64, zeros: ZeroFill) -> io::Result<(Arc<dyn DiskFile>, u64)> {
         match held.take().transpose()?.filter(|(_, size)| *size >= bytes) {
             Some(spare) => Ok(spare),
@@ -87,7 +87,7 @@ impl SegmentAllocator {
         }
     }
 
-    /// Returns the name of the file that [`SegmentAllocator::take`] returned.
+    /// Returns the file name that [`SegmentAllocator::take`] uses.
     pub(crate) fn name(&self) -> &'static str {
         NAME
     }

@@ -1,4 +1,4 @@
-//! File access of the log, behind a small trait, so that tests can cut the power between any two calls.
+//! The log's file access, behind a small trait so that tests can cut the power between any two calls.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -15,33 +15,31 @@ use rustix::{
     io::retry_on_intr,
 };
 
-/// Size of a page of the system's cache, which is read completely or not at all. After a failed read, each page is read
-/// separately.
+/// OS page size. A page is read completely or not at all, so a failed read is retried page by page.
 pub(crate) const PAGE_BYTES: usize = 4096;
-/// Maximum number of unreadable pages in a file. A device with more is broken, and each further read may take it
-/// seconds.
+/// Maximum number of unreadable pages per file. A device with more is broken, and each further read may take seconds.
 const UNREADABLE_PAGES_MAX: usize = 256;
-/// Fills the parts of a buffer that cannot be read. It is not zero, so that unreadable sectors do not pass for
-/// unwritten ones, and no valid sector consists of it.
+/// Fill byte for unreadable ranges. It is not zero, so that unreadable sectors do not pass for unwritten ones, and no
+/// valid sector consists of it.
 const UNREADABLE_FILL: u8 = 0xbd;
 
-/// Size of the writes that fill a new file with zeros. Linux may cache the pages of one write as one large folio, and
-/// each later small write or sync walks all of it. With 1 MiB, a durable put took 10 % longer.
+/// Write size for zero-filling a new file. Linux may cache the pages of one write as one large folio, and each later
+/// small write or sync walks all of it. With 1 MiB, a durable put took 10 % longer.
 const ZERO_WRITE_BYTES: usize = 16 * 1024;
-/// Size of the zeros between two syncs of [`ZeroFill::Paced`]. A multiple of [`ZERO_WRITE_BYTES`].
+/// Bytes between two syncs with [`ZeroFill::Paced`]. A multiple of [`ZERO_WRITE_BYTES`].
 const ZERO_SYNC_BYTES: u64 = 1 << 20;
 
-/// Way in which a new file gets its zeros.
+/// Strategy for zero-filling a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ZeroFill {
     /// Write the zeros. Later writes then overwrite allocated blocks and change no file system metadata, for which an
     /// `fdatasync` would have to wait.
     Written,
-    /// Write the zeros, and sync them in parts. A sync of the log on the same disk then waits for one part, and not for
-    /// the whole file.
+    /// Write the zeros, and sync them in parts. A log sync on the same disk then waits for one part, not for the whole
+    /// file.
     Paced,
-    /// Only reserve the space, which the file system returns as zeros. This suits large writes: the change of metadata
-    /// costs little beside them, and writing all bytes twice costs much.
+    /// Only reserve the space, which reads as zeros. This suits large writes, for which the metadata update is cheap
+    /// compared with writing every byte twice.
     Reserved,
 }
 
@@ -50,11 +48,10 @@ pub(crate) trait Disk: Send + Sync {
     /// Returns the names of all files, in any order.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Creates a file of `bytes` zeros with all its space allocated. The content is durable when this returns; the name
-    /// may not be. If it fails, for example without space, no file is left.
+    /// Creates a fully allocated file of `bytes` zeros. The content is durable when this returns, but the name may not
+    /// be. A failure, such as a full disk, leaves no file behind.
     fn allocate(&self, name: &str, bytes: u64, zeros: ZeroFill) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Opens an existing file.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Renames a file. The new name is durable only after [`Disk::sync_names`].
@@ -66,19 +63,17 @@ pub(crate) trait Disk: Send + Sync {
     /// Deletes a file durably. A missing file is not an error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Returns the path of a file, for messages.
+    /// Returns a file's path, for error messages.
     fn path_of(&self, name: &str) -> String;
 }
 
 /// A file whose size never changes.
 pub(crate) trait DiskFile: Send + Sync {
-    /// Returns the file's size.
     fn bytes(&self) -> io::Result<u64>;
 
-    /// Fills the buffer from `offset` on.
+    /// Fills the buffer, starting at `offset`.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Writes all of the bytes at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Makes all earlier writes durable.
@@ -88,7 +83,7 @@ pub(crate) trait DiskFile: Send + Sync {
     fn evict(&self, _offset: u64, _len: u64) {}
 }
 
-/// A directory of the operating system's file system.
+/// A directory on the real file system.
 #[derive(Debug)]
 pub(crate) struct OsDisk {
     path: PathBuf,
@@ -154,7 +149,7 @@ fn create_zeroed(path: &Path, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
     Ok(file)
 }
 
-/// Fills the beginning of a file with zeros. The caller syncs the last ones.
+/// Zero-fills a file's first `bytes` bytes. The caller does the final sync.
 fn write_zeros(file: &dyn DiskFile, bytes: u64, zeros: ZeroFill) -> io::Result<()> {
     let buffer = vec![0; ZERO_WRITE_BYTES];
     let mut offset = 0;
@@ -191,8 +186,7 @@ impl DiskFile for File {
     }
 }
 
-/// Fills the buffer, except for pages that the device cannot read. Returns the ranges of the buffer that are
-/// unreadable.
+/// Fills the buffer, except for pages that the device cannot read. Returns the unreadable buffer ranges.
 pub(crate) fn read_with_gaps(file: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> io::Result<Vec<Range<usize>>> {
     let mut unreadable = Vec::new();
     match file.read_at(buffer, offset) {

@@ -1,4 +1,4 @@
-//! Fuzz targets of the store; not part of the interface.
+//! Fuzz targets for the store. Not a public API.
 
 use std::sync::Arc;
 
@@ -18,16 +18,16 @@ use crate::{
     sim_disk::SimDisk,
 };
 
-/// Segment size of the logs in this file.
+/// Segment size for fuzzed logs.
 const SEGMENT_BYTES: u64 = 8 * 1024;
-/// Maximum size of the data in a fuzzed block. More data find nothing new.
+/// Maximum data size in a fuzzed block. More data finds nothing new.
 const DATA_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of entries that are read from a fuzzed log.
 const READS_MAX: u64 = 32;
 const SALT: u64 = 7;
 
-/// Decodes segment headers, marks, identities, records, or whole segments; the first byte selects one. Everything that
-/// decodes must be the same after encoding and decoding it again.
+/// Decodes segment headers, marks, identities, records or whole segments, as selected by the first byte. Everything
+/// that decodes must survive an encoding round trip.
 ///
 /// # Panics
 /// If it differs.
@@ -69,7 +69,7 @@ fn fuzz_segment(data: &[u8]) {
     assert_eq!(open(&disk).ok().and_then(|log| recovered(&log, *group)), Some(RecoveredLog::default()));
 }
 
-/// Writes a segment of blocks, each from a length and that many bytes of `data`. Returns the groups in it.
+/// Writes a segment whose blocks come from length-prefixed chunks of `data`. Returns the groups in it.
 fn write_segment(disk: &SimDisk, mut data: &[u8]) -> Option<Vec<GroupId>> {
     let (mut bytes, mut groups, mut sequence) = (Vec::new(), Vec::new(), 1);
     while let Some((len, rest)) = data.split_first_chunk::<2>() {
@@ -112,8 +112,7 @@ fn recovered(log: &FileLog, group: GroupId) -> Option<RecoveredLog> {
     }
 }
 
-/// Reads, appends to and compacts the log of a group. Returns its state afterwards, or `None` if it cannot be
-/// recovered.
+/// Reads, appends to and compacts a group's log. Returns its final state, or `None` if it cannot be recovered.
 fn exercise(log: &FileLog, group: GroupId) -> Option<RecoveredLog> {
     let found = recovered(log, group)?;
     let first = found.base.index.next().0;
@@ -199,7 +198,7 @@ fn appended_record(first: u64, term: u64, count: u64) -> Record {
     Record { group: GroupId(1), deletes: false, truncate_from: None, hard_state: None, base: None, outline: None, runs }
 }
 
-/// A disk in memory that holds a log.
+/// An in-memory disk that holds a log.
 #[derive(Clone, Default)]
 pub struct LogDisk(SimDisk);
 
@@ -212,13 +211,13 @@ impl LogDisk {
         Ok(Arc::new(open(&self.0)?))
     }
 
-    /// Starts to record the state of the disk after each call.
+    /// Starts recording the disk state after each call.
     pub fn watch(&self) {
         self.0.begin_history();
     }
 
-    /// Returns the disk after a power cut at one of the recorded calls. Of the sectors that were not synced, only those
-    /// survive for which `survives` returns true.
+    /// Returns the disk after a power cut at a recorded call. An unsynced sector survives only if `survives` returns
+    /// true for it.
     ///
     /// # Panics
     /// If nothing was recorded.
@@ -228,7 +227,7 @@ impl LogDisk {
         LogDisk(history[call % history.len()].cut(survives))
     }
 
-    /// Returns the disk after a power cut now. Only those unsynced sectors survive for which `survives` returns true.
+    /// Returns the disk after a power cut now. An unsynced sector survives only if `survives` returns true for it.
     pub fn cut_now(&self, survives: impl Fn(usize) -> bool) -> LogDisk {
         let state = self.0.lock();
         LogDisk(state.cut(survives))
@@ -239,7 +238,7 @@ impl LogDisk {
         self.0.files().into_iter().collect()
     }
 
-    /// Changes the content of a file.
+    /// Modifies a file's content.
     pub fn edit(&self, name: &str, edit: impl FnOnce(&mut Vec<u8>)) {
         self.0.edit(name, edit);
     }

@@ -1,4 +1,4 @@
-//! The log of one group in memory: all of it except the data of the entries.
+//! One group's in-memory log index: everything except the entry data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,12 +14,10 @@ use crate::{
     segment::{LiveBytes, Segment},
 };
 
-/// Limits for an extent: its maximum number of entries, and the size after which a new one begins. They keep each read
-/// and each relocation small.
+/// Extent limits, in entries and in bytes. They keep each read and each relocation small.
 const EXTENT_ENTRIES_MAX: usize = 64;
 const EXTENT_BYTES: u64 = 64 * 1024;
 
-/// The log of one group.
 #[derive(Debug, Default)]
 pub(crate) struct GroupLog {
     pub(crate) hard_state: HardState,
@@ -27,11 +25,11 @@ pub(crate) struct GroupLog {
     pub(crate) shape: LogShape,
     /// Extents by the index of their first entry. Entries between them are damaged.
     extents: BTreeMap<Index, Extent>,
-    /// Indexes of the retained membership entries.
+    /// Retained membership entries.
     pub(crate) memberships: BTreeSet<Index>,
-    /// Indexes of the entries whose data is damaged.
+    /// Entries whose data is damaged.
     pub(crate) damaged: BTreeSet<Index>,
-    /// Number of changes since the log was opened, by which a reader detects a concurrent write.
+    /// Number of changes since the log was opened, which lets a reader detect a concurrent write.
     pub(crate) changes: u64,
 }
 
@@ -45,8 +43,8 @@ struct Extent {
     sizes: Sizes,
 }
 
-/// Sizes of an extent's entries. If entries are written one by one, each extent has a single entry, and its size needs
-/// no allocation.
+/// An extent's entry sizes. If entries are written one by one, each extent holds a single entry, and needs no
+/// allocation.
 #[derive(Debug)]
 enum Sizes {
     One(u32),
@@ -104,8 +102,7 @@ impl Extent {
 }
 
 impl GroupLog {
-    /// Creates the log from the outline in the first block of a segment. The locations of the entries are still
-    /// unknown.
+    /// Creates the log from the outline in a segment's first block. Entry locations are still unknown.
     pub(crate) fn begin(record: Record) -> GroupLog {
         let base = record.base.unwrap_or_default();
         let outline = record.outline.unwrap_or_default();
@@ -118,7 +115,7 @@ impl GroupLog {
         }
     }
 
-    /// Returns the outline for the first block of a segment.
+    /// Returns the outline for a segment's first block.
     pub(crate) fn outline(&self) -> Outline {
         Outline {
             last_index: self.shape.last_index(),
@@ -127,8 +124,8 @@ impl GroupLog {
         }
     }
 
-    /// Applies a change whose data was written to `segment` at `offset`, and returns the offset after them. The caller
-    /// updates `shape`.
+    /// Applies a change whose data was written to `segment` at `offset`, and returns the offset after that data. The
+    /// caller updates `shape`.
     pub(crate) fn apply(&mut self, change: &RecordRef<'_>, segment: &Arc<Segment>, offset: u64) -> u64 {
         let RecordRef { truncate_from, base, hard_state, .. } = change;
         self.changes += 1;
@@ -183,12 +180,12 @@ impl GroupLog {
         self.damaged = self.damaged.split_off(&next);
     }
 
-    /// Removes the locations of the entries from `first` to `last`.
+    /// Forgets the entry locations from `first` to `last`.
     fn clear(&mut self, first: Index, last: Index) {
         self.cut(first);
         self.cut(last.next());
-        // Remove them one by one: splitting the map and joining it again takes time in proportion to the whole map, for
-        // each relocated run.
+        // Remove them one by one: splitting and rejoining the map would take time linear in its size, for every
+        // relocated run.
         let gone: Vec<Index> = self.extents.range(first..=last).map(|(index, _)| *index).collect();
         for index in &gone {
             self.extents.remove(index);
@@ -201,8 +198,7 @@ impl GroupLog {
         }
     }
 
-    /// Splits the extent that contains the entries before and at `index`, if there is one, so that an extent begins at
-    /// `index`.
+    /// Splits the extent that spans `index`, if there is one, so that an extent begins at `index`.
     fn cut(&mut self, index: Index) {
         let Some((first, extent)) = self.extents.range_mut(..index).next_back() else { return };
         let count = (index.0 - first.0) as usize;
@@ -230,8 +226,7 @@ impl GroupLog {
         offset
     }
 
-    /// Returns the sizes of the next extent's entries, one by one and in total. Adds the indexes of membership entries
-    /// to the log.
+    /// Returns the next extent's entry sizes, individually and in total. Also records its membership entries.
     fn next_sizes(&mut self, first: Index, entries: &mut impl ExactSizeIterator<Item = EntryMeta>) -> (Sizes, u64) {
         let mut sizes = [0; EXTENT_ENTRIES_MAX];
         let (mut count, mut bytes) = (0, 0);
@@ -249,7 +244,7 @@ impl GroupLog {
         (Sizes::new(&sizes[..count]), bytes)
     }
 
-    /// Adds all entries without a known location to the damaged ones. Fails if there are more than `damaged_max`.
+    /// Marks all entries without a known location as damaged. Fails if there are more than `damaged_max`.
     pub(crate) fn mark_gaps(&mut self, damaged_max: usize) -> std::result::Result<(), String> {
         let mut next = self.shape.base().next();
         let end = self.shape.last_index().next();
@@ -265,7 +260,7 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Checks the range of a read. Returns the last index to read, or the final answer if the entries are compacted.
+    /// Checks a read's range. Returns the last index to read, or the final result if the entries are compacted.
     pub(crate) fn check_read(&self, from: Index, to: Index) -> Result<std::result::Result<Index, LogRead>> {
         let (base, last) = (self.shape.base(), self.shape.last_index());
         if from <= base {
@@ -277,8 +272,8 @@ impl GroupLog {
         Ok(Ok(to.min(last)))
     }
 
-    /// Returns the locations of the entries from `from` to `to`. It stops before the first damaged entry, and when
-    /// `bytes_max` is reached, but returns at least one entry if `from` is not damaged.
+    /// Returns the entry locations from `from` to `to`. Stops before the first damaged entry or once `bytes_max` is
+    /// reached, but returns at least one entry unless `from` is damaged.
     pub(crate) fn locations(&self, from: Index, to: Index, bytes_max: usize) -> Vec<EntryLocation> {
         let mut locations: Vec<EntryLocation> = Vec::new();
         if from > to {
@@ -301,8 +296,7 @@ impl GroupLog {
         locations
     }
 
-    /// Returns the first index of the log's tail: the last entries that take at most `bytes_max` bytes and include no
-    /// damaged one.
+    /// Returns where the log's tail starts. The tail is the longest undamaged suffix of at most `bytes_max` bytes.
     pub(crate) fn tail_start(&self, bytes_max: usize) -> Index {
         let mut begin = self.shape.last_index().next();
         let mut left = bytes_max as u64;
@@ -326,7 +320,7 @@ impl GroupLog {
             .map(|(first, _)| *first)
     }
 
-    /// Returns the locations of the entries in the extent that begins at `first`, if it is still in that segment.
+    /// Returns the entry locations in the extent that begins at `first`, if it is still in that segment.
     pub(crate) fn entries_in_extent(&self, number: u64, first: Index) -> Vec<EntryLocation> {
         let extent = self.extents.get(&first).filter(|extent| extent.live.segment().header.number == number);
         extent.map(|extent| extent.locations(first).collect()).unwrap_or_default()

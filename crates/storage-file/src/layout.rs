@@ -1,4 +1,4 @@
-//! Versions of a store's directory, as its identity records them.
+//! Store directory versions, as recorded in the identity.
 
 use std::{path::Path, sync::Arc};
 
@@ -8,16 +8,16 @@ use coracle_storage::{
     files::identity::{self, IdentityFile, check_engine},
 };
 
-/// Name of the engine. It is the same for all versions of the directory.
+/// The engine name, which is the same for all directory versions.
 pub(crate) const ENGINE: &str = "file";
-/// Name in the identity for [`Layout::Database`]. Older programs refuse such a directory: they would look for the
-/// key-value data elsewhere.
+/// Engine name in the identity for [`Layout::Database`]. Older versions refuse such a directory, because they would
+/// look for the key-value data elsewhere.
 const ENGINE_2: &str = "file-2";
-/// Suffix of the name in the identity once the log may contain deletions. Older programs refuse such a directory before
-/// they read the log, which they would report as damaged.
+/// Suffix for the engine name once the log may contain deletions. Older versions then refuse the directory before they
+/// read the log, which they would report as damaged.
 const LOG_2: &str = "-log-2";
 
-/// Layout version of a store directory.
+/// A store directory's layout version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Layout {
@@ -28,7 +28,7 @@ pub enum Layout {
 }
 
 impl Layout {
-    /// Reads the layout version of the directory at `path`, or `None` if it has no identity yet.
+    /// Reads the layout version from the directory at `path`. Returns `None` if it has no identity yet.
     ///
     /// # Errors
     /// Fails if the identity is damaged or was created by another engine.
@@ -51,7 +51,7 @@ impl Layout {
     }
 }
 
-/// The versions that the engine's name in an identity records.
+/// The versions encoded in an identity's engine name.
 #[derive(Clone, Copy)]
 struct Version {
     layout: Layout,
@@ -60,10 +60,10 @@ struct Version {
 }
 
 impl Version {
-    /// Version of a new directory.
+    /// The version for new directories.
     const NEW: Version = Version { layout: Layout::Database, has_deletions: false };
 
-    /// Returns `None` for the identity of another engine or a newer version.
+    /// Returns `None` if the identity is from another engine or a newer version.
     fn of(identity: &Identity) -> Option<Version> {
         let stripped = identity.engine.strip_suffix(LOG_2);
         let layout = match stripped.unwrap_or(&identity.engine) {
@@ -80,7 +80,7 @@ impl Version {
     }
 }
 
-/// Reads the identity, with the engine's name for all versions of the directory.
+/// Reads the identity, with the directory version stripped from the engine name.
 pub(crate) fn read(file: &IdentityFile) -> Result<Option<Identity>> {
     Ok(file.read()?.map(|found| match Version::of(&found) {
         Some(_) => Identity { engine: ENGINE.to_owned(), ..found },
@@ -88,7 +88,7 @@ pub(crate) fn read(file: &IdentityFile) -> Result<Option<Identity>> {
     }))
 }
 
-/// Writes the identity and keeps the version of the directory.
+/// Writes the identity, preserving the directory version.
 pub(crate) fn write(file: &IdentityFile, identity: &Identity) -> Result<()> {
     file.update(|found| Some(found.as_ref().and_then(Version::of).unwrap_or(Version::NEW).record_in(identity.clone())))
 }
@@ -104,7 +104,7 @@ pub(crate) fn allow_deletions(file: &IdentityFile) -> Result<bool> {
     Ok(has_identity)
 }
 
-/// Uses the key-value data of a complete store.
+/// Adapts a complete store for use as a key-value engine.
 pub(crate) struct StoreKvEngine(pub(crate) Arc<dyn Store>);
 
 impl KvEngine for StoreKvEngine {

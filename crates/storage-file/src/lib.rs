@@ -14,10 +14,10 @@
 //! Each [`LogStore::write`] call writes a single block, regardless of how many batches and groups it covers: one write
 //! and one `fdatasync`, into a preallocated, zeroed file.
 //!
-//! Each block stores two copies of its header, which holds the term, the vote and a description of the entries. Every
-//! sector and every entry has a checksum, so a torn write after a power cut can be told apart from corruption. A
-//! damaged entry's index and term remain known, so it can be repaired from peers. Entries that the device cannot read
-//! are treated as damaged.
+//! Each block stores two copies of its header, which holds the term, the vote and the entry metadata. Every sector and
+//! every entry has a checksum, so a torn write after a power cut can be told apart from corruption. A damaged entry's
+//! index and term remain known, so it can be repaired from peers. Entries that the device cannot read are treated as
+//! damaged.
 //!
 //! Key-value data lives in a separate store. If that store is less durable than the log, the data is rebuilt from the
 //! snapshot and the log on every start.
@@ -124,7 +124,7 @@ struct Shared {
     durability: Durability,
 }
 
-/// The log together with the lock of the directory. It may outlive the [`FileStore`].
+/// The log together with the directory lock. It may outlive the [`FileStore`].
 struct LockedLog {
     log: FileLog,
     kv: Arc<dyn KvEngine>,

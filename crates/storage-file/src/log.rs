@@ -30,7 +30,7 @@ const WRITE_BYTES_MAX: usize = 1 << 30;
 /// Options for [`FileLog::open`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogOptions {
-    /// Size of a segment, unless a single block needs more.
+    /// Segment size, unless a single block needs more.
     pub(crate) segment_bytes: u64,
     /// Whether a thread prepares the next segment.
     pub(crate) has_thread: bool,
@@ -38,33 +38,31 @@ pub(crate) struct LogOptions {
     pub(crate) salt: Option<u64>,
 }
 
-/// The logs of all groups.
 pub(crate) struct FileLog {
     place: String,
     /// State of each group's log. It changes only after the write is durable.
     groups: RwLock<Groups>,
-    /// Lets only one write run at a time.
+    /// Serializes writes.
     writer: Mutex<Writer>,
-    /// Message of the error that stopped the log. Once it is set, the log accepts no calls.
+    /// The error that stopped the log. Once it is set, the log rejects all calls.
     stopped: OnceLock<String>,
 }
 
 type Groups = HashMap<GroupId, GroupLog>;
 
-/// A write that was checked, without its batches.
+/// A validated write, without its batches.
 #[derive(Default)]
 struct PlannedWrite {
     /// Shape of each log after the write, if the batches do more than append.
     shapes: HashMap<GroupId, LogShape>,
-    /// Entries of the oldest segment that are written again, before the batches.
+    /// Entries relocated from the oldest segment, which are written before the batches.
     relocated: Vec<(GroupId, EntryBatch)>,
-    /// Size of the entries in the batches.
+    /// Total entry size in the batches.
     bytes: usize,
 }
 
 impl FileLog {
-    /// Opens the log of a directory, and creates it if it does not exist. If `must_exist` is set, a missing log is
-    /// damage.
+    /// Opens the log in a directory, creating it if necessary. With `must_exist`, a missing log counts as damage.
     pub(crate) fn open(disk: Arc<dyn Disk>, options: LogOptions, must_exist: bool) -> Result<FileLog> {
         let place = disk.path_of("");
         let names = disk.list().map_err(|error| StorageError::io(format!("list {place}"), error))?;
@@ -135,7 +133,7 @@ impl FileLog {
         self.writer.lock()
     }
 
-    /// Checks the batches. If they do more than append, computes the shapes of the logs after them.
+    /// Validates the batches. If they do more than append, computes the resulting log shapes.
     fn plan(&self, writer: &mut Writer, batches: &[LogBatch]) -> Result<PlannedWrite> {
         batches.iter().try_for_each(check)?;
         let bytes = batches.iter().map(|batch| RecordRef::from_batch(batch).data_len()).sum();
@@ -200,7 +198,7 @@ impl FileLog {
         Ok(())
     }
 
-    /// Writes and syncs one block. Returns the segment and the offset of the entries' data.
+    /// Writes and syncs one block. Returns the segment and the entry data's offset.
     fn write_block<'a>(
         &self,
         writer: &mut Writer,
@@ -344,7 +342,7 @@ fn check(batch: &LogBatch) -> Result<()> {
     }
 }
 
-/// Creates the change that stores entries again at a new location.
+/// Creates the record that relocates entries.
 fn relocation((group, run): &(GroupId, EntryBatch)) -> RecordRef<'_> {
     RecordRef { replaced: slice::from_ref(run), ..RecordRef::new(*group) }
 }

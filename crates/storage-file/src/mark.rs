@@ -1,7 +1,7 @@
-//! The durable mark: the sequence number of the last block that is known to be on disk, stored outside of the log.
+//! The durable mark: the last block sequence number known to be on disk, stored outside the log.
 //!
-//! Without the mark, a log that lost its last blocks would look like a shorter log (C18). It is written after each sync
-//! of the log, but never synced itself. So it may lag behind by as much as the system caches, and is never ahead.
+//! Without the mark, a log that lost its last blocks would look like a shorter log (C18). The mark is written after
+//! each log sync, but is never synced itself. It can therefore lag by whatever the OS caches, but is never ahead.
 
 use std::sync::Arc;
 
@@ -15,18 +15,16 @@ use crate::{
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 
-/// Name of the file.
 pub(crate) const NAME: &str = "mark";
 const TEMPORARY: &str = "mark.spare";
 const MAGIC: [u8; 4] = *b"CoLM";
 /// Number of slots. They are written in turn, so that one of them is always valid.
 const SLOTS: u64 = 2;
 
-/// The open mark.
 pub(crate) struct Mark {
     file: Arc<dyn DiskFile>,
     place: String,
-    /// Sequence number of the last durable block.
+    /// The last durable block's sequence number.
     durable: u64,
     /// Whether the last write failed. Only the first of several failures is logged.
     is_failing: bool,
@@ -64,7 +62,7 @@ impl Mark {
         Ok(Mark { file, place, durable, is_failing: false })
     }
 
-    /// Returns the sequence number of the last block that is known to be durable; 0 if unknown.
+    /// Returns the last block sequence number known to be durable, or 0 if it is unknown.
     pub(crate) fn durable(&self) -> u64 {
         self.durable
     }

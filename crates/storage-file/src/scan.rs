@@ -30,14 +30,14 @@ pub(crate) struct ScannedLog {
     pub(crate) groups: HashMap<GroupId, GroupLog>,
     /// Segments, the oldest first. Never empty.
     pub(crate) segments: VecDeque<Arc<Segment>>,
-    /// Offset of the next block in the last segment.
+    /// The next block's offset in the last segment.
     pub(crate) position: u64,
-    /// Sequence number of the next block.
+    /// The next block's sequence number.
     pub(crate) sequence: u64,
 }
 
-/// Reads all segments, makes their content durable, and removes the remains of a last block that was written only in
-/// part. The block `durable` and all before it are known to be durable. Returns `None` if there are no segments.
+/// Reads all segments, makes their content durable, and erases a torn last block. Blocks up to and including `durable`
+/// are known to be durable. Returns `None` if there are no segments.
 pub(crate) fn scan(disk: &dyn Disk, names: &[String], durable: u64) -> Result<Option<ScannedLog>> {
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| Segment::number(name)).collect();
     numbers.sort_unstable();
@@ -57,11 +57,11 @@ struct Scanner<'a> {
     disk: &'a dyn Disk,
     durable: u64,
     scanned: ScannedLog,
-    /// Content of the current segment.
+    /// The current segment's content.
     buffer: Vec<u8>,
     /// Ranges of `buffer` that the device cannot read. They are damaged, and never count as unwritten.
     unreadable: Vec<Range<usize>>,
-    /// Offset in `buffer` of the first block that the mark does not confirm as durable.
+    /// Offset in `buffer` where the blocks begin that the mark does not confirm as durable.
     unconfirmed: usize,
 }
 
@@ -124,8 +124,8 @@ impl Scanner<'_> {
             );
         }
         if let Some(last) = scanned.segments.back() {
-            // Write the blocks again. After a failed sync, the system may return data that is not on the disk, and a
-            // new sync would not write them (H35).
+            // Rewrite the blocks. After a failed sync, the page cache may hold data that is not on the disk, and
+            // another sync would not write it (H35).
             for part in readable(unconfirmed..scanned.position as usize, &unreadable) {
                 let written = last.file.write_at(&buffer[part.clone()], part.start as u64);
                 written.map_err(|error| write_error(disk, &place, part.len(), error))?;
@@ -152,7 +152,7 @@ struct SegmentReader<'a, 'b> {
 }
 
 impl SegmentReader<'_, '_> {
-    /// Applies all blocks, and returns the offset of the next one.
+    /// Applies all blocks, and returns the next block's offset.
     fn read(&mut self) -> Result<usize> {
         let salt = self.segment.header.salt;
         let mut position = BLOCKS;
@@ -189,7 +189,7 @@ impl SegmentReader<'_, '_> {
     }
 
     /// Decides whether to keep a block with invalid sectors. If it may have been durable, it is kept and its entries
-    /// are damaged. Otherwise the power was cut while it was written.
+    /// are damaged. Otherwise it is a torn write.
     fn may_be_durable(&self, found: &FoundBlock, position: usize) -> Result<bool> {
         let sequence = self.scan.scanned.sequence;
         let is_last = self.is_last && !block::has_later(self.bytes, position, self.segment.header.salt, sequence);
@@ -202,7 +202,7 @@ impl SegmentReader<'_, '_> {
         Ok(true)
     }
 
-    /// Applies the records of a block to the logs.
+    /// Applies a block's records to the logs.
     fn apply_block(&mut self, found: &FoundBlock, is_outline: bool) -> Result<()> {
         let sequence = self.scan.scanned.sequence;
         let Some(records) = &found.records else {
@@ -248,8 +248,8 @@ impl SegmentReader<'_, '_> {
         Ok(())
     }
 
-    /// Durably zeros the remains of a block that was written only in part, so that they cannot pass for parts of a
-    /// later block. This also makes unreadable sectors there readable again.
+    /// Durably zeros a torn block's remains, so that they cannot be mistaken for sectors in a later block. This also
+    /// makes unreadable sectors there readable again.
     fn zero_remains(&self, position: usize) -> Result<()> {
         let is_left = |at: &usize| !block::is_zero(&self.bytes[*at..*at + SECTOR]);
         let mut sectors = (position..self.bytes.len()).step_by(SECTOR).filter(is_left);
@@ -263,7 +263,7 @@ impl SegmentReader<'_, '_> {
     }
 }
 
-/// Adds the entries to the damaged ones that lie in invalid sectors and do not match their checksums.
+/// Marks entries as damaged if they lie in invalid sectors and do not match their checksums.
 fn mark_damaged(group: &mut GroupLog, record: &Record, bytes: &[u8], mut offset: usize, invalid: &[Range<usize>]) {
     for run in &record.runs {
         for (at, entry) in run.entries.iter().enumerate() {
@@ -278,7 +278,7 @@ fn mark_damaged(group: &mut GroupLog, record: &Record, bytes: &[u8], mut offset:
     }
 }
 
-/// Returns the parts of a range that are readable.
+/// Returns the readable subranges of `range`.
 fn readable(range: Range<usize>, unreadable: &[Range<usize>]) -> Vec<Range<usize>> {
     let mut begin = range.start;
     let mut parts = Vec::new();
@@ -291,7 +291,6 @@ fn readable(range: Range<usize>, unreadable: &[Range<usize>]) -> Vec<Range<usize
     parts
 }
 
-/// Converts the error of a failed write.
 fn write_error(disk: &dyn Disk, place: &str, bytes: usize, error: io::Error) -> StorageError {
     if is_full(&error) {
         return StorageError::Full { place: disk.path_of(""), needed: bytes as u64 };
@@ -299,7 +298,8 @@ fn write_error(disk: &dyn Disk, place: &str, bytes: usize, error: io::Error) -> 
     StorageError::io(format!("write {place}"), error)
 }
 
-/// Returns an error for damage that may include the vote. The node must not go on: it could vote twice in a term.
+/// Returns an error for damage that may include the vote. The node must not continue, because it could vote twice in a
+/// term.
 fn vote_lost<T>(place: &str, what: String) -> Result<T> {
     let way_back = "the node may have lost its vote: remove it with `coracle leave`, then rejoin it as a new node";
     damaged(place, format!("{what}; {way_back}"))

@@ -1,4 +1,4 @@
-//! A segment: a file of the log, with a count of its live bytes.
+//! A log segment file, with a count of its live bytes.
 
 use std::{
     fmt,
@@ -10,7 +10,6 @@ use std::{
 
 use crate::{disk::DiskFile, format::segment::SegmentHeader};
 
-/// An open segment.
 pub(crate) struct Segment {
     pub(crate) header: SegmentHeader,
     pub(crate) file: Arc<dyn DiskFile>,
@@ -27,12 +26,11 @@ impl Segment {
         self.live.load(Ordering::Relaxed)
     }
 
-    /// Returns the name of a segment's file.
     pub(crate) fn name(number: u64) -> String {
         format!("{number:016x}.segment")
     }
 
-    /// Parses the number in a file's name. Returns `None` if the file is no segment.
+    /// Parses the segment number from a file name. Returns `None` if the file is not a segment.
     pub(crate) fn number(name: &str) -> Option<u64> {
         let number = u64::from_str_radix(name.strip_suffix(".segment")?, 16).ok()?;
         (Segment::name(number) == name).then_some(number)
@@ -45,7 +43,7 @@ impl fmt::Debug for Segment {
     }
 }
 
-/// Bytes of a segment that belong to retained entries. The segment counts them as live until this is dropped.
+/// Segment bytes that belong to retained entries. They count as live until this is dropped.
 #[derive(Debug)]
 pub(crate) struct LiveBytes {
     segment: Arc<Segment>,

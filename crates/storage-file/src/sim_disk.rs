@@ -1,4 +1,4 @@
-//! A disk in memory whose power can be cut, for tests and fuzzing.
+//! An in-memory disk that simulates power cuts, for tests and fuzzing.
 
 use std::{
     borrow::Cow,
@@ -14,7 +14,7 @@ use crate::{
     format::SECTOR,
 };
 
-/// A disk in memory that separates durable data from cached data. Clones share the same disk.
+/// An in-memory disk that separates durable data from cached data. Clones share the same disk.
 #[derive(Clone, Default)]
 pub(crate) struct SimDisk {
     shared: Arc<Mutex<DiskState>>,
@@ -30,7 +30,7 @@ pub(crate) struct DiskState {
     next_file: u64,
     /// Number of bytes that can still be allocated.
     pub(crate) space: u64,
-    /// Number of bytes that can still be written, as on a file system that copies on write.
+    /// Number of bytes that can still be written, as on a copy-on-write file system.
     pub(crate) writable: usize,
     /// Whether each further sync, write or deletion fails.
     pub(crate) fails_sync: bool,
@@ -38,9 +38,9 @@ pub(crate) struct DiskState {
     pub(crate) fails_remove: bool,
     pub(crate) syncs: usize,
     pub(crate) writes: usize,
-    /// Way in which each created file got its zeros.
+    /// The zero-fill strategy used for each created file.
     pub(crate) made: Vec<ZeroFill>,
-    /// State of the disk after each call, if that is recorded.
+    /// The disk state after each call, if recording is enabled.
     pub(crate) history: Option<Vec<DiskState>>,
 }
 
@@ -69,9 +69,9 @@ struct FileContent {
     durable: Vec<u8>,
     /// Sectors whose sync failed. Reads return them, but no later sync writes them.
     dropped: Vec<(usize, [u8; SECTOR])>,
-    /// Written sectors that are not synced, in the order of the writes.
+    /// Written sectors that are not synced yet, in write order.
     cached: Vec<(usize, [u8; SECTOR])>,
-    /// Numbers of the pages that cannot be read. A page is readable again once all of it is written.
+    /// Unreadable page numbers. A page becomes readable again once it is fully overwritten.
     unreadable: BTreeSet<usize>,
 }
 
@@ -135,7 +135,7 @@ impl DiskState {
         SimDisk { shared: Arc::new(Mutex::new(self.restarted())) }
     }
 
-    /// Returns the disk after a power cut. Only those unsynced changes survive for which `survives` returns true.
+    /// Returns the disk after a power cut. An unsynced change survives only if `survives` returns true for it.
     pub(crate) fn cut(&self, survives: impl Fn(usize) -> bool) -> SimDisk {
         let mut state = self.restarted();
         let mut number = 0;
@@ -161,7 +161,7 @@ impl SimDisk {
         self.shared.lock()
     }
 
-    /// Starts to record the state of the disk after each call, beginning with the present one.
+    /// Starts recording the disk state after each call, beginning with the current state.
     pub(crate) fn begin_history(&self) {
         let mut state = self.lock();
         state.history = Some(Vec::new());
@@ -181,7 +181,7 @@ impl SimDisk {
         state.names.iter().map(|(name, file)| (name.clone(), state.files[file].visible())).collect()
     }
 
-    /// Changes the durable content of a file.
+    /// Modifies a file's durable content.
     pub(crate) fn edit(&self, name: &str, edit: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.lock();
         let file = state.names[name];
@@ -189,7 +189,7 @@ impl SimDisk {
         edit(&mut state.file(file).durable);
     }
 
-    /// Makes the page with the byte `at` of a file unreadable.
+    /// Makes the page that contains byte `at` unreadable.
     #[cfg(test)]
     pub(crate) fn lose_page(&self, name: &str, at: usize) {
         let mut state = self.lock();
@@ -301,7 +301,7 @@ impl DiskFile for SimFile {
         let (begin, end) = (offset as usize, offset as usize + bytes.len());
         let file = state.file(self.file);
         let is_end = end == file.durable.len();
-        // To write a part of a page, the system reads the rest of it.
+        // A partial page write is a read-modify-write.
         let parts = [(begin, true), (end, !is_end)].into_iter().filter(|(at, counts)| *counts && at % PAGE_BYTES != 0);
         file.check_readable(parts.map(|(at, _)| at / PAGE_BYTES))?;
         let whole = begin.div_ceil(PAGE_BYTES)..if is_end { end.div_ceil(PAGE_BYTES) } else { end / PAGE_BYTES };
@@ -324,7 +324,7 @@ impl DiskFile for SimFile {
         let mut state = self.disk.lock();
         state.syncs += 1;
         if state.fails_sync {
-            // The system discards the pages that it could not write, and does not try again.
+            // The OS discards pages that it failed to write, and does not retry.
             let file = state.file(self.file);
             let lost = std::mem::take(&mut file.cached);
             file.dropped.extend(lost);

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
 
-/// Key-value data of a store that is less durable than the log.
+/// Key-value data in a store that is less durable than the log.
 ///
 /// It reports this through [`KvStore::is_durable`]. The replica then takes a snapshot before it compacts the log, never
 /// compacts the log beyond a snapshot, and starts from the latest one (C7).
 pub(crate) struct VolatileKv {
     kv: Arc<dyn KvStore>,
-    /// Index of the last installed snapshot.
+    /// The last installed snapshot's index.
     installed: AtomicU64,
 }
 

@@ -1,9 +1,8 @@
 //! A block is one write, made of whole sectors.
 //!
-//! It consists of the header, the data of the entries, and a copy of the header. Each sector of a header has a frame
-//! with its own checksum and the sequence number of the block. Either copy of the header can be used, or sectors of
-//! both. The header's body ends with a checksum for each sector of the data. So each of them is known to be valid,
-//! never written, or damaged.
+//! It consists of a header, the entry data, and a second header copy. Each header sector has a frame with its own
+//! checksum and the block's sequence number, so a header can be assembled from either copy, or from both. The header
+//! body ends with a checksum for each data sector. Every sector is therefore known to be valid, unwritten or damaged.
 
 use std::ops::Range;
 
@@ -17,12 +16,12 @@ pub(crate) mod fuzzing;
 
 const MAGIC: [u8; 2] = *b"Cb";
 const VERSION: u8 = 1;
-/// Size of a frame: checksum, magic, version, copy, sequence, part, parts, sectors.
+/// Frame size: checksum, magic, version, copy, sequence, part, parts, sectors.
 const FRAME: usize = 4 + 2 + 1 + 1 + 8 + 4 + 4 + 4;
-/// Number of bytes of the body that each sector of a header holds.
+/// Body bytes per header sector.
 const PAYLOAD: usize = SECTOR - FRAME;
 
-/// Encodes blocks. It reuses its buffers.
+/// Encodes blocks, reusing its buffers.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     body: Vec<u8>,
@@ -35,7 +34,7 @@ pub(crate) struct Encoder {
 const KEPT_MAX: usize = 4 * 1024 * 1024;
 
 impl Encoder {
-    /// Encodes the records of a block and computes its layout. Returns the size of the block in bytes.
+    /// Encodes a block's records and computes its layout. Returns the block size in bytes.
     pub(crate) fn begin<'a>(&mut self, records: impl Iterator<Item = RecordRef<'a>> + Clone) -> u64 {
         self.body.clear();
         record::encode(records.clone(), &mut self.body);
@@ -59,7 +58,7 @@ impl Encoder {
         2 * self.parts + self.data_sectors()
     }
 
-    /// Returns the offset of the entries' data in the block.
+    /// Returns the entry data's offset within the block.
     pub(crate) fn data_offset(&self) -> u64 {
         (self.parts * SECTOR) as u64
     }
@@ -100,7 +99,7 @@ impl Encoder {
         &self.block
     }
 
-    /// Frees the buffers of an unusually large block.
+    /// Frees the buffers after an unusually large block.
     pub(crate) fn trim(&mut self) {
         if self.block.capacity() > KEPT_MAX {
             self.block = Vec::new();
@@ -122,13 +121,13 @@ fn data_checksum(salt: u64, sequence: u64, number: usize, sector: &[u8]) -> u32 
     hasher.finalize()
 }
 
-/// Position of a header's sector within its block.
+/// A header sector's position within its block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Frame {
-    /// Whether the sector belongs to the second copy of the header.
+    /// Whether the sector belongs to the second header copy.
     is_copy: bool,
     sequence: u64,
-    /// Index of the sector within the header.
+    /// Sector index within the header.
     part: u32,
     /// Number of sectors in the header.
     parts: u32,
@@ -150,7 +149,7 @@ impl Frame {
         sector[..4].copy_from_slice(&checksum.to_le_bytes());
     }
 
-    /// Decodes the frame of a header's sector. Returns `None` if the sector is not a valid part of a header.
+    /// Decodes a header sector's frame. Returns `None` if the sector is not a valid header sector.
     fn read(salt: u64, sector: &[u8]) -> Option<Frame> {
         if sector.get(4..6)? != MAGIC {
             return None;
@@ -170,7 +169,7 @@ impl Frame {
         })
     }
 
-    /// Returns the number of sectors of the block before this one.
+    /// Returns this sector's index within the block.
     fn sectors_before(&self) -> usize {
         let header = if self.is_copy { self.sectors - self.parts } else { 0 };
         (header + self.part) as usize
@@ -187,13 +186,13 @@ fn frame_checksum(salt: u64, sector: &[u8]) -> u32 {
 /// A block that was found in a segment, and the state of its sectors.
 #[derive(Debug)]
 pub(crate) struct FoundBlock {
-    /// Size of the block.
+    /// Block size in bytes.
     pub(crate) bytes: usize,
     /// The block's records, or `None` if the header cannot be decoded from its two copies.
     pub(crate) records: Option<Vec<Record>>,
-    /// Range of the entries' data in the segment.
+    /// The entry data's byte range in the segment.
     pub(crate) data: Range<usize>,
-    /// Ranges in the segment of the data's sectors that do not match their checksums.
+    /// Segment ranges whose data sectors do not match their checksums.
     pub(crate) invalid: Vec<Range<usize>>,
     /// Number of sectors that are zero but should not be.
     pub(crate) unwritten: usize,
@@ -207,7 +206,7 @@ impl FoundBlock {
         self.unwritten == 0 && self.damaged == 0
     }
 
-    /// Returns whether the block was written only in part: some sectors are zero, and all others are valid.
+    /// Returns whether the write was torn: some sectors are zero, and all others are valid.
     pub(crate) fn is_torn(&self) -> bool {
         self.unwritten > 0 && self.damaged == 0
     }
@@ -221,13 +220,12 @@ impl FoundBlock {
     }
 }
 
-/// Returns whether all bytes are zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     let (chunks, rest) = bytes.as_chunks::<16>();
     chunks.iter().all(|chunk| *chunk == [0; 16]) && rest.iter().all(|byte| *byte == 0)
 }
 
-/// Finds the block `sequence` at `position` by any valid sector of its headers.
+/// Finds block `sequence` at `position`, using any valid header sector.
 pub(crate) fn find(segment: &[u8], position: usize, salt: u64, sequence: u64) -> Option<FoundBlock> {
     let of_block = |at: usize| {
         let frame = Frame::read(salt, segment.get(at..at + SECTOR)?)?;
@@ -238,13 +236,13 @@ pub(crate) fn find(segment: &[u8], position: usize, salt: u64, sequence: u64) ->
     Some(check_sectors(segment, position, salt, frame))
 }
 
-/// Returns whether a header's sector of a block later than `sequence` lies at `position` or after it.
+/// Returns whether a header sector from a block later than `sequence` lies at or after `position`.
 pub(crate) fn has_later(segment: &[u8], position: usize, salt: u64, sequence: u64) -> bool {
     let sectors = segment[position..].chunks_exact(SECTOR);
     sectors.filter_map(|sector| Frame::read(salt, sector)).any(|frame| frame.sequence > sequence)
 }
 
-/// Checks each sector of the block at `position`. One of its header's sectors has the frame `frame`.
+/// Checks every sector in the block at `position`. `frame` comes from one of its header sectors.
 fn check_sectors(segment: &[u8], position: usize, salt: u64, frame: Frame) -> FoundBlock {
     let (parts, sectors) = (frame.parts as usize, frame.sectors as usize);
     let sector = |number: usize| &segment[position + number * SECTOR..position + (number + 1) * SECTOR];
@@ -269,7 +267,7 @@ fn check_sectors(segment: &[u8], position: usize, salt: u64, frame: Frame) -> Fo
     found
 }
 
-/// Decodes the records in a complete body and compares the data with their checksums.
+/// Decodes the records in a complete body, and verifies the data against its checksums.
 fn check_data(segment: &[u8], salt: u64, sequence: u64, body: &[u8], found: &mut FoundBlock) {
     let mut fields = Fields(body);
     let Some(records) = record::decode(&mut fields) else { return };

@@ -4,11 +4,11 @@ pub(crate) mod block;
 pub(crate) mod record;
 pub(crate) mod segment;
 
-/// Size of a sector, which a disk writes completely or not at all. Each block begins at a multiple of it, so that no
-/// write touches durable data.
+/// Sector size: the unit that a disk writes atomically. Blocks are sector-aligned, so that no write touches durable
+/// data.
 pub(crate) const SECTOR: usize = 512;
 
-/// Decodes little-endian fields from the front of a byte slice. Each method returns `None` if too few bytes are left.
+/// Consumes little-endian fields from a byte slice. Each method returns `None` if too few bytes are left.
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Fields<'a> {

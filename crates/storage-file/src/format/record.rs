@@ -1,4 +1,4 @@
-//! Records of a block: the body of its header, without the data of the entries.
+//! Block records: the header body, which describes the entries but does not contain their data.
 
 use coracle_core::{
     Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, Membership, NodeId, Term,
@@ -10,11 +10,11 @@ use super::Fields;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 
-/// Size of the header before the data of each entry: checksum, kind, length.
+/// Per-entry header size: checksum, kind, length.
 pub(crate) const ENTRY_HEADER: usize = 4 + 1 + 4;
-/// Position of the entry's kind in [`EntryMeta`], above the length.
+/// Bit offset for the entry kind in [`EntryMeta`], above the length.
 const KIND_SHIFT: u32 = 30;
-/// Limit for the length of an entry's data. All entries are shorter.
+/// Exclusive upper bound on an entry's data length.
 pub(crate) const ENTRY_BYTES_END: usize = 1 << KIND_SHIFT;
 
 const TRUNCATE: u8 = 1;
@@ -33,20 +33,20 @@ pub(crate) struct Record {
     pub(crate) truncate_from: Option<Index>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) base: Option<Base>,
-    /// The log without its entries. Only records in the first block of a segment have it; they describe the log instead
-    /// of changing it.
+    /// The log without its entries. Only records in a segment's first block have an outline, and they describe the log
+    /// rather than change it.
     pub(crate) outline: Option<Outline>,
     pub(crate) runs: Vec<RunRecord>,
 }
 
 impl Record {
-    /// Returns the size of the entries in the block's data.
+    /// Returns the space that the entries take in the block's data.
     pub(crate) fn data_len(&self) -> usize {
         self.runs.iter().flat_map(|run| &run.entries).map(EntryMeta::size).sum()
     }
 
-    /// Returns whether a log can have this outline: its terms rise, and all indexes lie between the log start and the
-    /// last index. True if there is no outline.
+    /// Returns whether the outline is valid: its terms increase, and all indexes lie between the log start and the last
+    /// index. True if there is no outline.
     pub(crate) fn has_valid_outline(&self) -> bool {
         let Some(Outline { last_index, terms, memberships }) = &self.outline else { return true };
         let base = self.base.as_ref().map_or(Index::ZERO, |base| base.index);
@@ -98,7 +98,7 @@ impl<'a> RecordRef<'a> {
         }
     }
 
-    /// Returns all runs of entries in the order of the block's data.
+    /// Returns all entry runs, in the order in which the block stores them.
     pub(crate) fn runs(&self) -> impl Iterator<Item = &'a EntryBatch> + Clone + use<'a> {
         self.replaced.iter().chain(self.appended)
     }
@@ -115,7 +115,7 @@ impl<'a> RecordRef<'a> {
         replaced.chain(self.appended.iter().map(|run| (run, false))).map(move |(run, replaces)| meta(run, replaces))
     }
 
-    /// Returns the size of the entries in the block's data.
+    /// Returns the space that the entries take in the block's data.
     pub(crate) fn data_len(&self) -> usize {
         self.runs().flat_map(EntryBatch::entries).map(|entry| EntryMeta::new(entry).size()).sum()
     }
@@ -131,7 +131,7 @@ pub(crate) struct RunMeta<I> {
     pub(crate) entries: I,
 }
 
-/// Terms, last index and membership entries of a log.
+/// A log's terms, last index and membership entries.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Outline {
     pub(crate) last_index: Index,
@@ -160,7 +160,7 @@ impl RunRecord {
     }
 }
 
-/// Kind of an entry (upper two bits) and length of its data.
+/// An entry's kind (upper two bits) and data length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryMeta(u32);
 
@@ -183,7 +183,7 @@ impl EntryMeta {
         self.0 as usize & (ENTRY_BYTES_END - 1)
     }
 
-    /// Returns the size of the entry in the block's data, with its header.
+    /// Returns the entry's stored size, including its header.
     pub(crate) fn size(&self) -> usize {
         ENTRY_HEADER + self.len()
     }
@@ -193,7 +193,7 @@ pub(crate) fn kind_of(kind: u8) -> Option<EntryKind> {
     [EntryKind::Noop, EntryKind::Command, EntryKind::Membership].into_iter().find(|known| *known as u8 == kind)
 }
 
-/// Encodes the records of a block and appends them to `out`.
+/// Encodes a block's records and appends them to `out`.
 pub(crate) fn encode<'a>(records: impl Iterator<Item = RecordRef<'a>> + Clone, out: &mut Vec<u8>) {
     put_count(out, records.clone().count());
     records.for_each(|record| encode_record(&record, out));
@@ -205,7 +205,7 @@ fn encode_record(record: &RecordRef<'_>, out: &mut Vec<u8>) {
     record.run_metas().for_each(|run| encode_run(run, out));
 }
 
-/// Encodes all of a record but its runs of entries.
+/// Encodes everything in a record except its entry runs.
 fn encode_head(record: &RecordRef<'_>, out: &mut Vec<u8>) {
     let RecordRef { group, deletes, truncate_from, hard_state, base, outline, .. } = record;
     put(out, group.0);
@@ -284,7 +284,7 @@ fn decode_record(fields: &mut Fields<'_>) -> Option<Record> {
     Some(Record { group, deletes: has(DELETE), truncate_from, hard_state, base, outline, runs })
 }
 
-/// Decodes an index. Larger ones than `Index::MAX` are invalid, because sums with them would overflow.
+/// Decodes an index. Values above `Index::MAX` are invalid, because adding to them could overflow.
 fn index(fields: &mut Fields<'_>) -> Option<Index> {
     fields.u64().map(Index).filter(|index| *index <= Index::MAX)
 }
@@ -308,8 +308,8 @@ fn decode_base(fields: &mut Fields<'_>) -> Option<Base> {
     Some(Base { index, term, membership_index, membership })
 }
 
-/// Decodes the membership of a log start. Unlike one in the log, it may have no members: a node that has not joined its
-/// cluster yet stores such a membership.
+/// Decodes the membership at a log start. Unlike a membership entry, it may be empty, as it is on a node that has not
+/// joined its cluster yet.
 fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     let known = Membership::decode(bytes.to_vec().into()).ok();
     let empty = || {
@@ -320,7 +320,7 @@ fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     known.or_else(empty)
 }
 
-/// Returns whether the log start can be decoded after it was encoded.
+/// Returns whether the log start survives an encoding round trip.
 pub(crate) fn is_sound(base: &Base) -> bool {
     let membership = base.membership.as_ref();
     membership.is_none_or(|membership| decode_membership(&membership.encode()).as_ref() == Some(membership))
@@ -368,7 +368,7 @@ pub(crate) fn encode_entries(group: GroupId, run: &EntryBatch, out: &mut Vec<u8>
     }
 }
 
-/// Returns the kind of a stored entry, or `None` if its bytes are damaged.
+/// Returns a stored entry's kind, or `None` if its bytes are damaged.
 pub(crate) fn check_entry(group: GroupId, index: Index, term: Term, bytes: &[u8]) -> Option<EntryKind> {
     let mut fields = Fields(bytes);
     let (checksum, kind, len) = (fields.u32()?, fields.u8()?, fields.u32()?);

@@ -1,4 +1,4 @@
-//! The header of a segment, stored twice before the first block.
+//! The segment header, stored twice before the first block.
 
 use super::{Fields, SECTOR};
 
@@ -11,20 +11,18 @@ const VERSION: u8 = 1;
 const COPY: usize = 7 * SECTOR;
 /// Offset of the first block.
 pub(crate) const BLOCKS: usize = 8 * SECTOR;
-/// Size of the fields: checksum, magic, version, number, first sequence number, salt, file size.
+/// Encoded size: checksum, magic, version, number, first sequence number, salt, file size.
 const LEN: usize = 4 + 4 + 1 + 8 * 4;
 
-/// Header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    /// Number of the segment, one more than that of the segment before it.
+    /// Segment number. Consecutive segments have consecutive numbers.
     pub(crate) number: u64,
-    /// Sequence number of the first block.
+    /// The first block's sequence number.
     pub(crate) first_sequence: u64,
-    /// Random number that is part of every checksum in the segment, so that data that a client stored cannot pass for a
-    /// part of the log.
+    /// Random number mixed into every checksum in the segment, so that client data cannot pass for log structure.
     pub(crate) salt: u64,
-    /// Size of the file.
+    /// File size.
     pub(crate) bytes: u64,
 }
 

@@ -17,7 +17,8 @@ const GAP_MAX: u64 = 4096;
 const SPAN_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 impl FileLog {
-    /// Reads consecutive entries up to the first damaged one. Marks that one as damaged and returns its index, too.
+    /// Reads consecutive entries up to the first damaged entry, which it marks as damaged and whose index it also
+    /// returns.
     pub(super) fn read_entries(
         &self,
         group: GroupId,
@@ -86,8 +87,8 @@ impl FileLog {
     }
 }
 
-/// Drops the cached pages of these entries. The rest of a segment stays cached: appends to an uncached page would have
-/// to read it first.
+/// Evicts these entries' pages from the OS cache. Other pages stay cached, because an append to an uncached page would
+/// have to read it first.
 pub(super) fn evict(mut locations: &[EntryLocation]) {
     while let Some(first) = locations.first() {
         let (span, rest) = locations.split_at(span_len(locations));
@@ -97,7 +98,7 @@ pub(super) fn evict(mut locations: &[EntryLocation]) {
     }
 }
 
-/// Returns how many of the locations are close enough together to be read at once.
+/// Returns how many leading locations are close enough together for a single read.
 fn span_len(locations: &[EntryLocation]) -> usize {
     let begin = locations.first().map_or(0, |first| first.offset);
     let is_next = |pair: &[EntryLocation]| {

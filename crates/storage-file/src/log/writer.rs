@@ -26,29 +26,29 @@ use crate::{
     segment::Segment,
 };
 
-/// Size of the entries of the oldest segment after which a write relocates no more of them.
+/// A write stops relocating entries from the oldest segment once it has moved this much.
 const RELOCATED_BYTES: usize = 64 * 1024;
 /// A large write relocates up to its own size divided by this number, so that relocation keeps up with it.
 const RELOCATED_DIVISOR: usize = 8;
-/// Approximate size of the record for a relocated extent, in both headers. For tiny extents, it is most of the cost.
+/// Approximate record size for a relocated extent, counting both headers. It dominates the cost for tiny extents.
 const EXTENT_OVERHEAD: usize = 80;
 /// Unused space per log that is tolerated before any entries are relocated. Without it, the entries of thousands of
 /// idle groups would be copied again every few segments.
 const SLACK_PER_LOG: u64 = 8 * 1024;
-/// A segment is prepared with this many times the size of the outlines, and is never smaller than half of that.
+/// A segment is preallocated at this multiple of the outline size, and is never smaller than half that.
 const OUTLINES_FACTOR: u64 = 8;
-/// Capacity that the map of log ends keeps between writes. Clearing it takes time in proportion to its capacity.
+/// Capacity that the map of log ends keeps between writes. Clearing a map takes time linear in its capacity.
 const ENDS_KEPT: usize = 1024;
-/// Size from which a block is large. After a segment with mostly large blocks, the next one is reserved and not filled
-/// with zeros.
+/// Threshold for a large block. After a segment with mostly large blocks, the next segment is only reserved, not
+/// zero-filled.
 const LARGE_BLOCK: u64 = 64 * 1024;
-/// A segment is mostly unused if less than 1 / `LIVE_DIVISOR` of it is live. The entries of the oldest one are then
-/// relocated.
+/// A segment is mostly unused if less than 1 / `LIVE_DIVISOR` of it is live, in which case the oldest segment's entries
+/// are relocated.
 const LIVE_DIVISOR: u64 = 4;
 /// Minimum number of segments for relocation.
 const SEGMENTS_MIN: usize = 3;
 
-/// Writes blocks. It owns the segments.
+/// Owns the segments, and writes blocks to them.
 pub(super) struct Writer {
     disk: Arc<dyn Disk>,
     options: LogOptions,
@@ -56,20 +56,20 @@ pub(super) struct Writer {
     mark: Mark,
     /// Segments, the oldest first. Blocks are written to the last one. Never empty.
     segments: VecDeque<Arc<Segment>>,
-    /// Offset of the next block in the last segment.
+    /// The next block's offset in the last segment.
     position: u64,
-    /// Number of bytes at `position` that a write without space may have left. They are zeroed before the next write.
+    /// Bytes at `position` that a write to a full disk may have left behind. They are zeroed before the next write.
     leftover: u64,
-    /// Sequence number of the next block.
+    /// The next block's sequence number.
     sequence: u64,
-    /// Number of blocks in the last segment without its first one, and how many of them are large.
+    /// Number of blocks in the last segment, not counting the first, and how many of them are large.
     blocks: (u64, u64),
-    /// Size of the outlines that were written last.
+    /// Size of the most recently written outlines.
     outline_bytes: u64,
     encoder: Encoder,
     /// End of each log while a write is checked. Kept only to reuse its memory.
     ends: HashMap<GroupId, LogEnd>,
-    /// Extents of the oldest segment that are still to be relocated, so that the segment can be deleted.
+    /// Extents that must still be relocated before the oldest segment can be deleted.
     relocating: VecDeque<(GroupId, Index)>,
     /// Whether the oldest segment is being emptied.
     is_emptying: bool,
@@ -171,7 +171,7 @@ impl Writer {
         let write_error = |error| self.write_error(&place, bytes, error);
         let (file, bytes) = taken.map_err(write_error)?;
         let header = SegmentHeader { number, first_sequence: self.sequence, salt, bytes };
-        // The file is not part of the log before it is renamed. If there is no space, it is created again later.
+        // The file joins the log only when it is renamed. If the disk is full, it is created again later.
         file.write_at(&header.encode(), 0).map_err(write_error)?;
         file.sync().map_err(io)?;
         self.disk.rename(self.allocator.name(), &Segment::name(number)).map_err(write_error)?;
@@ -185,8 +185,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Durably zeros the bytes that a write without space left. So a crash during the next write leaves parts of one
-    /// block and zeros, and never parts of two blocks.
+    /// Durably zeros the bytes left by a write to a full disk. A crash during the next write then leaves parts of one
+    /// block and zeros, never parts of two blocks.
     fn clear_leftover(&mut self) -> Result<()> {
         if self.leftover == 0 {
             return Ok(());
@@ -200,7 +200,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Converts the error of a failed write. A write without space is repeated; any other error stops the log.
+    /// Converts a write error. A write to a full disk can be retried; any other error stops the log.
     fn write_error(&self, place: &str, needed: u64, error: io::Error) -> StorageError {
         if is_full(&error) {
             return StorageError::Full { place: self.disk.path_of(""), needed };
@@ -208,14 +208,13 @@ impl Writer {
         StorageError::io(format!("write {place}"), error)
     }
 
-    /// Returns how the next segment gets its zeros. With large blocks, writing all bytes twice costs more than it
-    /// saves.
+    /// Chooses how to zero-fill the next segment. With large blocks, writing every byte twice costs more than it saves.
     fn next_zero_fill(&self) -> ZeroFill {
         let (all, large) = self.blocks;
         if large * 2 > all { ZeroFill::Reserved } else { ZeroFill::Written }
     }
 
-    /// Writes the first block of a segment: the outlines of all logs, so that older segments can be deleted.
+    /// Writes a segment's first block, which holds the outlines of all logs so that older segments can be deleted.
     fn write_outlines(&mut self, groups: &Groups) -> Result<()> {
         let mut encoder = Encoder::default();
         let outlines = outlines(groups);
@@ -229,7 +228,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the block that `encoder` began, and syncs it. Returns the segment and the offset of the entries' data.
+    /// Writes and syncs the block that `encoder` began. Returns the segment and the entry data's offset.
     pub(super) fn write<'a>(
         &mut self,
         encoder: &mut Encoder,
@@ -259,8 +258,8 @@ impl Writer {
         Ok((segment, data))
     }
 
-    /// Deletes the oldest segments while they hold no live entries. The last segment must have its first block, because
-    /// that block replaces what the others say.
+    /// Deletes the oldest segments while they hold no live entries. The last segment must already have its first block,
+    /// which supersedes their metadata.
     pub(super) fn reclaim(&mut self, groups: &Groups) {
         let before = self.segments.len();
         while self.position > BLOCKS as u64 && self.segments.len() > 1 && self.segments[0].live() == 0 {
@@ -268,14 +267,15 @@ impl Writer {
                 self.allocator.remove(Segment::name(oldest.header.number));
             }
         }
-        // Continue with the next segment at once. Emptying only one for each new one would never shorten the log.
+        // Continue with the next segment at once. Emptying only one segment per new segment would never shorten the
+        // log.
         if self.is_emptying && self.segments.len() < before {
             self.plan_relocation(groups, SEGMENTS_MIN);
         }
     }
 
-    /// Decides whether to relocate the entries of the oldest segment: if little of it is live, or little of all
-    /// segments. Segments are deleted in order, so the oldest one keeps all others.
+    /// Decides whether to relocate the oldest segment's entries, which pays off if that segment or the whole log is
+    /// mostly unused. Segments are deleted in order, so the oldest one pins all others.
     fn plan_relocation(&mut self, groups: &Groups, segments_min: usize) {
         self.relocating.clear();
         let is_mostly_unused = |live: u64, bytes: u64| live.saturating_mul(LIVE_DIVISOR) < bytes;
@@ -294,11 +294,10 @@ impl Writer {
 }
 
 impl FileLog {
-    /// Relocates the last few entries of old segments after a compaction, so that these segments and those behind them
-    /// are deleted now.
+    /// Relocates the last few entries from old segments after a compaction, so that these segments and those behind
+    /// them can be deleted now.
     ///
-    /// A rarely written group would otherwise keep all of them until the next segment begins, which on an idle node is
-    /// never.
+    /// A rarely written group would otherwise pin them until the next segment begins, which on an idle node is never.
     pub(super) fn release_segments(&self, writer: &mut Writer) -> Result<()> {
         for _ in SEGMENTS_MIN..=writer.segments.len() {
             if writer.segments[0].live() > RELOCATED_BYTES as u64 || !self.relocate_step(writer, SEGMENTS_MIN)? {
@@ -319,7 +318,7 @@ impl FileLog {
         Ok(())
     }
 
-    /// Relocates some entries of the oldest segment in a block of their own, if that is due. Returns whether it did.
+    /// Relocates some entries from the oldest segment in a separate block, if that is due. Returns whether it did.
     fn relocate_step(&self, writer: &mut Writer, segments_min: usize) -> Result<bool> {
         if writer.relocating.is_empty() {
             writer.plan_relocation(&self.groups(), segments_min);
@@ -330,13 +329,13 @@ impl FileLog {
             return Ok(false);
         }
         match self.commit(writer, &[], planned) {
-            // The caller's own change is durable, so it must not be repeated.
+            // The caller's own change is durable, so it must not be retried.
             Err(StorageError::Full { .. }) => Ok(false),
             committed => committed.map(|()| true),
         }
     }
 
-    /// Adds some entries of the oldest segment to a write, if that segment is being emptied.
+    /// Piggybacks some entries from the oldest segment on a write, if that segment is being emptied.
     pub(super) fn relocate_old_entries(&self, writer: &mut Writer, planned: &mut PlannedWrite) -> Result<()> {
         let number = writer.segments[0].header.number;
         let (mut bytes, bytes_max) = (0, RELOCATED_BYTES.max(planned.bytes / RELOCATED_DIVISOR));
@@ -354,7 +353,6 @@ impl FileLog {
     }
 }
 
-/// Returns the outlines of all logs.
 fn outlines(groups: &Groups) -> Vec<(GroupId, &GroupLog, Outline)> {
     groups.iter().map(|(id, group)| (*id, group, group.outline())).collect()
 }

@@ -2,7 +2,7 @@
 
 use super::{SECTOR, decode, encode};
 
-/// Decodes a slot from the data as they are, and from one with a valid checksum, which a fuzzer cannot guess.
+/// Decodes a slot from the raw input, and again with a valid checksum, which a fuzzer cannot guess.
 ///
 /// # Panics
 /// If a decoded mark differs after encoding and decoding it again.

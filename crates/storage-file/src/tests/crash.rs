@@ -10,7 +10,7 @@ use crate::{log::FileLog, sim_disk::DiskState};
 /// all others, all before it, and all from it on.
 const SUBSETS_MAX: usize = 6;
 
-/// Steps of the workloads. The last one fills a segment.
+/// Workload steps. The last step fills a segment.
 const STEPS: [&[(usize, Act)]; 7] = [
     &[(0, Act::Append(2, 20))],
     &[(0, Act::Append(1, 600)), (1, Act::Append(1, 0)), (2, Act::Vote)],
@@ -131,7 +131,7 @@ fn every_acknowledged_write_survives_every_crash() {
     };
     let two = longer(&workloads);
     let three = longer(&two);
-    // The step has no common factor with the number of steps, so that each of them is the last one of some workloads.
+    // The stride is coprime to the number of steps, so that every step comes last in some workloads.
     workloads.extend(two.into_iter().chain(three).step_by(sparse(31)));
     let tried: usize = workloads.iter().map(|workload| check(workload)).sum();
     assert!(tried > 500, "only {tried} crashes were tried");
@@ -173,8 +173,8 @@ fn deletion_is_atomic_and_survives_every_crash() {
     assert!(most_removed >= 3, "at most {most_removed} segments were removed");
 }
 
-/// On a file system that copies on write, the disk may be full in the middle of a block. If a different block is
-/// written there next, a crash must not leave parts of both.
+/// On a copy-on-write file system, the disk may fill up mid-block. If a different block is written there next, a crash
+/// must not leave parts of both.
 #[test]
 fn c18_crash_after_write_without_space_never_mixes_two_blocks() {
     let mut refusals = 0;

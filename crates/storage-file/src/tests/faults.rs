@@ -125,7 +125,7 @@ fn c18_failed_sync_is_never_retried() {
 fn h35_recovery_rewrites_what_a_failed_sync_left_in_the_cache() {
     let (disk, oracle) = (SimDisk::default(), Oracle::new());
     let log = open(&disk).unwrap();
-    // The first write also writes the first block of the segment.
+    // The first write also writes the segment's first block.
     log.write(&[oracle.batch(GROUPS[1], Act::Vote)]).unwrap();
     let batch = oracle.batch(GROUPS[0], Act::Append(2, 50));
     disk.lock().fails_sync = true;
@@ -184,8 +184,8 @@ fn c18_write_without_space_changes_nothing_and_succeeds_later() {
     expect_same(&open(&disk).unwrap(), &oracle.state(), "opened again");
 }
 
-/// After a write without space, its remains are zeroed before the next write. A failed sync of the zeros stops the log
-/// like any other.
+/// The remains from a write to a full disk are zeroed before the next write. If that sync fails, the log stops as after
+/// any failed sync.
 #[test]
 fn c18_a_sync_that_fails_after_a_write_without_space_stops_the_log() {
     let (disk, oracle) = (SimDisk::default(), Oracle::new());
@@ -226,7 +226,7 @@ fn a_segment_after_mostly_large_writes_is_only_reserved() {
     let options = LogOptions { segment_bytes: 1 << 20, has_thread: false, salt: None };
     let log = FileLog::open(Arc::new(disk.clone()), options, false).unwrap();
     let mut next = 1;
-    // Fills two segments with writes of the given sizes. Returns how the last segment got its zeros.
+    // Fills two segments with writes of the given sizes. Returns the last segment's zero-fill strategy.
     let mut zeros_after = |sizes: &[usize]| {
         let begun = |disk: &SimDisk| disk.list().unwrap().iter().filter(|name| name.ends_with(".segment")).count();
         for wanted in begun(&disk) + 1..begun(&disk) + 3 {

@@ -30,10 +30,10 @@ fn segment_bytes_match_the_documented_format() {
     let sector = |number: usize| trimmed_hex(&segment[number * 512..(number + 1) * 512]);
     let header = "b8110ced436f4c530101000000000000000100000000000000175a0000000000000020";
     assert_eq!((sector(0), sector(7)), (header.into(), header.into()));
-    // The first block of the segment: no group yet, no data.
+    // The segment's first block: no group yet, no data.
     assert_eq!(sector(8), "468662ac436201000100000000000000000000000100000002");
     assert_eq!(sector(9), "6ada68cf436201010100000000000000000000000100000002");
-    // The block of the write: header, data, header.
+    // The written block: header, data, header.
     assert_eq!(
         sector(10),
         "ac11ca6e4362010002000000000000000000000001000000030000000100000001000000000000000203000000000000000107000000000000000100000000000000010000000001000000000000000300000000000000020000000000000003000040c633a0a5"

@@ -1,4 +1,4 @@
-//! Tests of the log on a disk in memory that can lose power, damage data and run full.
+//! Log tests on an in-memory disk that can lose power, damage data and fill up.
 
 mod crash;
 mod damage;
@@ -56,7 +56,7 @@ fn run(first: u64, term: u64, count: u64, bytes: usize) -> EntryBatch {
     EntryBatch::new(Index(first), Term(term), (first..first + count).map(entry).collect::<Vec<_>>())
 }
 
-/// A log in memory that shows the expected state.
+/// An in-memory log that provides the expected state.
 struct Oracle {
     store: MemoryStore,
     log: Arc<dyn LogStore>,
@@ -76,7 +76,7 @@ impl Oracle {
         self.log.recover(group, usize::MAX).expect("a log in memory never fails")
     }
 
-    /// Creates the batch for an act, which depends on the present state of the log.
+    /// Creates the batch for an act, which depends on the log's current state.
     fn batch(&self, group: GroupId, act: Act) -> LogBatch {
         let log = self.group(group);
         let (base, last, term) = (log.base.index.0, log.last_index.0, log.hard_state.term.0 + 1);
@@ -122,7 +122,7 @@ enum Act {
     /// Appends this many entries of about this many bytes.
     Append(u64, usize),
     Vote,
-    /// Truncates this many of the last entries, and appends two new ones.
+    /// Truncates this many trailing entries, and appends two new entries.
     Cut(u64),
     Compact(u64),
     Repair(u64),

@@ -46,7 +46,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// Selects mostly the first group, so that the entries of the others lie in old segments.
+/// Mostly selects the first group, so that the other groups' entries lie in old segments.
 fn group() -> impl Strategy<Value = usize> {
     prop_oneof![8 => Just(0_usize), 1 => Just(1), 1 => Just(2)]
 }

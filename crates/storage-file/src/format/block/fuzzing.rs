@@ -1,4 +1,4 @@
-//! Encodes blocks for fuzzing that the log itself never writes.
+//! Forges blocks for fuzzing that the log itself would never write.
 
 use super::{Encoder, SECTOR};
 

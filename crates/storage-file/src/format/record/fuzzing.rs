@@ -1,9 +1,8 @@
-//! Helpers to fuzz the records of blocks.
+//! Fuzzing helpers for block records.
 
 use super::{ENTRY_HEADER, Fields, Record, RecordRef, decode, encode_head, encode_run, entry_checksum, put_count};
 
-/// Decodes the records at the start of the bytes, and checks that they are the same after encoding and decoding them
-/// again.
+/// Decodes the leading records, and checks that they survive an encoding round trip.
 ///
 /// # Panics
 /// If they differ.
@@ -30,7 +29,7 @@ pub(crate) fn encode(records: &[Record], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends data for the entries of a record: zeros, with valid or with damaged entry headers.
+/// Appends zeroed data for a record's entries, with valid or damaged entry headers.
 pub(crate) fn put_data(record: &Record, is_whole: bool, out: &mut Vec<u8>) {
     for run in &record.runs {
         for (index, entry) in (run.first.0..).zip(&run.entries) {

@@ -1,8 +1,8 @@
-//! Helpers to fuzz the header of a segment.
+//! Fuzzing helpers for the segment header.
 
 use super::{BLOCKS, COPY, SECTOR, SegmentHeader};
 
-/// Decodes the header from the data as they are, and from one with a valid checksum, which a fuzzer cannot guess.
+/// Decodes a header from the raw input, and again with a valid checksum, which a fuzzer cannot guess.
 ///
 /// # Panics
 /// If a decoded header differs after encoding and decoding it again.
