@@ -1,4 +1,4 @@
-//! Access to sled. It converts sled's panics to errors, completes its syncs, and stops after the first failure.
+//! A wrapper around sled that converts its panics to errors, completes its syncs, and stops after the first failure.
 
 use std::{
     fs::{self, File},
@@ -19,27 +19,27 @@ pub(crate) mod fuzzing;
 
 /// Name of sled's database file.
 const DATABASE: &str = "db";
-/// Size of sled's segments. sled stores values of more than a quarter of it in separate files, which it never syncs.
-/// This size is far above that of the largest page.
+/// sled's segment size. sled stores values larger than a quarter segment in separate files, which it never syncs, so
+/// this is far larger than the largest page.
 const SEGMENT_BYTES: usize = 8 * 1024 * 1024;
 /// Interval of sled's periodic flushes. All writes are flushed explicitly, but sled collects garbage only if it flushes
 /// periodically.
 const FLUSH_EVERY_MS: u64 = 1000;
-/// Maximum time to wait for a database that this process is still closing.
+/// Timeout for this process to finish closing an earlier instance.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
 
 /// Function that makes sled's file durable.
 pub(crate) type SyncFile = Box<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// The database that logs and key-value data share. After a failure of one operation, all fail.
+/// The database that logs and key-value data share. Once one operation fails, all later operations fail.
 pub(crate) struct Engine {
     place: String,
     db: sled::Db,
     sync_file: SyncFile,
-    /// Lets only one sync run at a time. Linux reports a failed write-back only once for each descriptor, so the first
-    /// sync that fails must stop the others before they return.
+    /// Serializes syncs. Linux reports a failed writeback only once per descriptor, so the first sync that fails must
+    /// stop the others before they return.
     syncing: Mutex<()>,
-    /// Message of the first error. Once it is set, the engine accepts no calls.
+    /// The first error. Once it is set, the engine rejects all calls.
     stopped: OnceLock<String>,
     /// Dropped last, after the database is closed. Snapshot stores share the lock.
     lock: Arc<File>,
@@ -65,12 +65,11 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Returns the path of the directory, for messages.
+    /// Returns the directory path, for error messages.
     pub(crate) fn place(&self) -> &str {
         &self.place
     }
 
-    /// Returns the lock of the directory.
     pub(crate) fn lock(&self) -> &Arc<File> {
         &self.lock
     }
@@ -85,7 +84,6 @@ impl Engine {
         self.run("delete a tree", || self.db.drop_tree(name)).map(drop)
     }
 
-    /// Returns the names of all trees.
     pub(crate) fn tree_names(&self) -> impl Iterator<Item = sled::IVec> {
         self.db.tree_names().into_iter()
     }
@@ -103,7 +101,7 @@ impl Engine {
     }
 
     /// Makes everything written so far durable. sled's flush alone does not survive a power loss, because it syncs
-    /// neither the size of the file nor the drive's cache.
+    /// neither the file size nor the drive's cache.
     pub(crate) fn sync(&self) -> Result<()> {
         let _one = self.syncing.lock();
         self.run("flush", || self.db.flush())?;
@@ -148,14 +146,14 @@ fn is_unfinished_snapshot(name: &str) -> bool {
     number.is_some_and(|number| number.len() == 16 && number.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// Opens another descriptor of the database file before anything is written. It also reports write-back errors that
+/// Opens a second descriptor for the database file before anything is written. It also reports writeback errors that
 /// sled's own flusher only logs.
 fn open_database_file(path: &Path) -> Result<File> {
     let name = path.join(DATABASE);
     files::private_file().open(&name).map_err(files::io("open", &name))
 }
 
-/// Makes the files private that sled has created by itself. sled has no option for permissions, so the large values
+/// Restricts the permissions on the files that sled created. sled has no option for permissions, so the large values
 /// that it writes to `blobs` later are protected by that directory only.
 fn make_sled_files_private(path: &Path) {
     for file in fs::read_dir(path).into_iter().flatten().flatten() {
@@ -255,7 +253,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Writes before a kill may be only in the system's cache. Opening the store must sync them before they are read.
+    /// Writes before a kill may be only in the page cache. Opening the store must sync them before they are read.
     #[test]
     fn c03_h55_opening_syncs_what_a_killed_process_left_in_the_cache() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Fuzz targets of the store; not part of the interface.
+//! Fuzz targets for the store. Not a public API.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
@@ -10,8 +10,8 @@ use coracle_storage::{files::codec, files::identity};
 
 use crate::{kv, mark::Mark};
 
-/// Decodes records, identities or rows; the first byte selects one. Everything that decodes must be the same after
-/// encoding and decoding it again.
+/// Decodes records, identities or rows, as selected by the first byte. Everything that decodes must survive an encoding
+/// round trip.
 ///
 /// # Panics
 /// If it differs.
@@ -26,7 +26,7 @@ pub fn records(data: &[u8]) {
     }
 }
 
-/// Decodes a record from the data as they are, and from one with a valid checksum, which a fuzzer cannot guess.
+/// Decodes a record from the raw input, and again with a valid checksum, which a fuzzer cannot guess.
 fn record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &[u8], data: &[u8]) {
     for bytes in [data.to_vec(), sealed(name, data)] {
         let Ok(value) = codec::open::<T>(name, &bytes) else { continue };
@@ -37,7 +37,7 @@ fn record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &[u8], data
     }
 }
 
-/// Adds version and checksum to the body of the record `name`.
+/// Adds the version and checksum to the body of record `name`.
 pub(crate) fn sealed(name: &[u8], body: &[u8]) -> Vec<u8> {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(name);
@@ -45,7 +45,7 @@ pub(crate) fn sealed(name: &[u8], body: &[u8]) -> Vec<u8> {
     [&[codec::VERSION], &hasher.finalize().to_le_bytes()[..], body].concat()
 }
 
-/// Encodes the body of a record, without version and checksum.
+/// Encodes a record body, without version and checksum.
 ///
 /// # Panics
 /// If the value cannot be encoded.

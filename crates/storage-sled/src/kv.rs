@@ -22,15 +22,15 @@ use crate::engine::Engine;
 /// Maximum number of rows that are deleted or replaced in one batch.
 const SLICE_ROWS: usize = 1000;
 
-/// Prefix in the names of trees with key-value data, before the group's number.
+/// Name prefix for key-value trees, followed by the group number.
 const TREE: &str = "kv/";
 
-/// Prefix in the names of trees with data that was set aside, before the original name and a number.
+/// Name prefix for trees that were set aside, followed by the original name and a number.
 const ASIDE: &str = "aside/";
 /// Maximum number of times that a group's data is set aside.
 const ASIDE_MAX: usize = 4;
 
-/// Returns the group of a tree, or `None` if the tree has no key-value data.
+/// Returns the group that a tree belongs to, or `None` if it is not a key-value tree.
 pub(crate) fn group_of(tree: &[u8]) -> Option<GroupId> {
     std::str::from_utf8(tree).ok()?.strip_prefix(TREE)?.parse().ok().map(GroupId)
 }
@@ -41,11 +41,10 @@ pub(crate) fn delete(engine: &Engine, group: GroupId) -> Result<()> {
     engine.delete_tree(&format!("{TREE}{group}"))
 }
 
-/// The key-value data of one group.
 pub(crate) struct SledKv {
     tree: sled::Tree,
     place: String,
-    /// Locked for writing while the tree changes, so that a reader finds all parts of a value.
+    /// Write-locked while the tree changes, so that a reader never sees a partial value.
     memory: RwLock<Memory>,
     /// Dropped after the tree, because it unlocks the directory.
     engine: Arc<Engine>,
@@ -59,7 +58,7 @@ struct Memory {
     pending: Pending,
     /// Whether `state` and `pending` are newer than the tree.
     is_dirty: bool,
-    /// ID of the next value that is split into parts. It is 0 if there never was one.
+    /// ID for the next split value, or 0 if no value was ever split.
     next_value: u64,
 }
 
@@ -88,8 +87,7 @@ impl SledKv {
         self.memory.read()
     }
 
-    /// Locks the state for a change. Fails if the data is being replaced and `is_replacing` is not set, or the other
-    /// way round.
+    /// Locks the state for a change. Fails unless `is_replacing` matches whether the data is being replaced.
     fn memory_mut(&self, is_replacing: bool) -> Result<RwLockWriteGuard<'_, Memory>> {
         self.engine.check()?;
         let memory = self.memory.write();
@@ -109,7 +107,7 @@ impl SledKv {
         StorageError::damaged(&*self.place, format!("the value of key {}: {what}", key.escape_ascii()))
     }
 
-    /// Deletes the parts of a key's present value, if it was split.
+    /// Deletes the parts of a key's current value, if it was split.
     fn delete_parts(&self, memory: &Memory, key: &[u8], changes: &mut Batch) -> Result<()> {
         if memory.next_value == 0 {
             return Ok(());
@@ -178,7 +176,7 @@ impl SledKv {
         Ok(())
     }
 
-    /// Returns the rows of the tree in a range, with the user's keys. The range must not be empty.
+    /// Returns the tree's rows in a range, with their user keys. The range must not be empty.
     fn rows(&self, range: &ScanRange) -> impl Iterator<Item = Result<(Bytes, IVec)>> + '_ {
         let from = match &range.from {
             Bound::Unbounded => Bound::Included(rows::KEYS_START.to_vec()),
@@ -350,7 +348,7 @@ impl KvStore for SledKv {
 }
 
 impl Memory {
-    /// Returns the applied index. Fails if the data is being replaced and `expected` is false, or the other way round.
+    /// Returns the applied index. Fails unless `expected` matches whether the data is being replaced.
     fn check_replacing(&self, expected: bool) -> Result<Index> {
         match (self.state.applied, expected) {
             (None, false) => Err(StorageError::Invalid("the data is being replaced".into())),

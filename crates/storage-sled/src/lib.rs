@@ -67,8 +67,8 @@ use crate::{engine::Engine, kv::SledKv, log::SledLog};
 
 const ENGINE: &str = "sled";
 
-/// Maximum size of a row, key and value together. A leaf with 16 such rows and some changes stays far below the size
-/// from which sled uses files that it does not sync.
+/// Maximum row size, key and value together. A leaf with 16 such rows and some changes stays far below the size at
+/// which sled switches to files that it does not sync.
 const ROW_BYTES_MAX: usize = 7 * 1024;
 
 /// Options for [`SledStore::open`].

@@ -1,8 +1,8 @@
 //! The logs, with one tree for each group.
 //!
-//! A tree holds blocks of consecutive entries of one term (`rows`), and three records (`record`): the log start, the
-//! outline, and the state with term, vote, commit hint, last index and number of writes. Each batch is one atomic
-//! change of the tree, and a write of any number of batches is one flush and one sync.
+//! A tree holds blocks of consecutive entries from one term (`rows`), and three records (`record`): the log start, the
+//! outline, and the state with term, vote, commit hint, last index and write count. Each batch changes the tree
+//! atomically, and each write costs one flush and one sync, however many batches it has.
 
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
@@ -32,20 +32,18 @@ use crate::{
 /// leader may be silent.
 const COMPACTED_ROWS_MIN: usize = 8;
 
-/// The logs of all groups.
 pub(crate) struct SledLog {
     groups: Mutex<HashMap<GroupId, Arc<GroupLog>>>,
     marks: Mutex<Marks>,
-    /// Lets only one write run at a time.
+    /// Serializes writes.
     writing: Mutex<()>,
     /// Dropped last, because it unlocks the directory after the marks are written.
     engine: Arc<Engine>,
 }
 
-/// The log of one group.
 struct GroupLog {
     tree: sled::Tree,
-    /// Locked for writing while the tree changes, so that readers wait, but not while it is synced.
+    /// Write-locked while the tree changes, so that readers wait, but not during the sync.
     metadata: RwLock<Metadata>,
 }
 
@@ -54,8 +52,8 @@ struct GroupLog {
 struct Metadata {
     hard_state: HardState,
     shape: LogShape,
-    /// Indexes of the membership entries, in order. `None` if damage hides some of them. Indexes before the log start
-    /// are ignored.
+    /// Membership entry indexes, in order, or `None` if damage hides some of them. Indexes before the log start are
+    /// ignored.
     memberships: Option<Vec<Index>>,
     /// Number of batches that were written.
     generation: u64,
@@ -69,7 +67,7 @@ impl SledLog {
         Ok(SledLog { engine, groups: Mutex::default(), marks, writing: Mutex::new(()) })
     }
 
-    /// Returns the log of a group, and recovers it on first use.
+    /// Returns a group's log, recovering it on first use.
     fn group(&self, id: GroupId) -> Result<Arc<GroupLog>> {
         let mut groups = self.groups.lock();
         if let Some(group) = groups.get(&id) {
@@ -103,7 +101,7 @@ impl SledLog {
         Ok((metadata, recovered))
     }
 
-    /// Returns the shape of the logs after each batch. A group may have several batches.
+    /// Returns the log shape after each batch. A group may have several batches.
     fn shapes(groups: &[Arc<GroupLog>], batches: &[LogBatch]) -> Result<Vec<LogShape>> {
         let mut shapes: Vec<LogShape> = Vec::with_capacity(batches.len());
         let mut latest: BTreeMap<GroupId, usize> = BTreeMap::new();
@@ -235,8 +233,8 @@ impl GroupLog {
         }
         record::put_state(&mut changes, &next.state())?;
         if !next.is_purged {
-            // Delete more rows than were added, so that the remaining ones become fewer. The next write finds the rows
-            // that this batch compacts.
+            // Delete more rows than were added, so that the backlog shrinks. The next write finds the rows that this
+            // batch compacts.
             let is_all = self.delete_compacted(engine, &next.shape, COMPACTED_ROWS_MIN.max(2 * added), &mut changes)?;
             next.is_purged = is_all && batch.base.is_none();
         }
@@ -295,7 +293,7 @@ impl GroupLog {
         Ok(blocks)
     }
 
-    /// Deletes at most `rows_max` rows of blocks that are compacted completely. Returns whether no such rows are left.
+    /// Deletes at most `rows_max` rows from fully compacted blocks. Returns whether no such rows are left.
     fn delete_compacted(
         &self,
         engine: &Engine,
@@ -344,7 +342,7 @@ impl GroupLog {
     }
 }
 
-/// Returns the parts of a run that overlap with none of `others`.
+/// Returns the slices of `run` that do not overlap any of `others`.
 fn subtract(run: EntryBatch, others: &[EntryBatch]) -> Vec<EntryBatch> {
     let mut left = Vec::new();
     let mut rest = Some(run);

@@ -1,7 +1,7 @@
-//! The durable marks: for each log, the last write that is known to be on disk, stored outside of the log.
+//! The durable marks: for each log, the last write that is known to be on disk, stored outside the log.
 //!
-//! Without the mark, a log that sled truncated after damage would look like a shorter log (C18).
-//! The marks are written from time to time and never synced. So they may lag behind, and are never ahead.
+//! Without its mark, a log that sled truncated after damage would look like a shorter log (C18). The marks are written
+//! periodically and never synced, so they can lag but are never ahead.
 
 use std::{
     collections::BTreeMap,
@@ -18,14 +18,14 @@ use serde::{Deserialize, Serialize};
 
 const NAME: &[u8] = b"marks";
 
-/// The last durable write to the log of a group.
+/// The last durable write to a group's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     /// Number of batches that were written. Truncations do not lower it.
     pub(crate) generation: u64,
     /// Last index after them.
     pub(crate) last_index: Index,
-    /// Term of the last entry.
+    /// The last entry's term.
     pub(crate) last_term: Term,
 }
 
@@ -43,7 +43,6 @@ impl Mark {
     }
 }
 
-/// The marks of all groups.
 #[derive(Debug)]
 pub(crate) struct Marks {
     path: PathBuf,
@@ -71,7 +70,6 @@ impl Marks {
         Ok(Marks { path, marks, interval, written_at: Instant::now(), is_dirty: false })
     }
 
-    /// Returns the mark of a group's log.
     pub(crate) fn mark(&self, group: GroupId) -> Option<&Mark> {
         self.marks.get(&group)
     }

@@ -2,8 +2,8 @@
 
 use super::rows::{Row, inline, part_key, split, value_of_part};
 
-/// Decodes a row. If its checksum is valid, it must be the same after encoding it again. The first byte of the data is
-/// the length of the key.
+/// Decodes a row, which must survive an encoding round trip if its checksum is valid. The first input byte is the key
+/// length.
 pub(crate) fn row(data: &[u8]) {
     if let Some(id) = value_of_part(data) {
         assert!(part_key(id, 0).starts_with(&data[..9]));

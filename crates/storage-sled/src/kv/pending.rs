@@ -1,8 +1,8 @@
 //! Changes that are not in the tree yet.
 //!
-//! A sled batch costs several writes to the file and wakes all threads of sled's pool. A batch for each applied entry
-//! is not needed, because the log contains the changes that a crash loses. So changes are collected, and written to the
-//! tree as one batch with the applied index.
+//! A sled batch costs several file writes and wakes all threads in sled's pool. One batch per applied entry is
+//! unnecessary, because the log contains any changes that a crash loses. Changes are therefore buffered, and written to
+//! the tree as one batch with the applied index.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -11,7 +11,7 @@ use coracle_storage::{KvOp, ScanRange};
 
 /// Maximum number of changes. Larger batches would block the log for too long.
 const CHANGES_MAX: usize = 512;
-/// Maximum size of the changed keys and values.
+/// Maximum total size of changed keys and values.
 const BYTES_MAX: usize = 1024 * 1024;
 
 /// Changes that are not in the tree yet.
@@ -24,7 +24,7 @@ pub(super) struct Pending {
 
 impl Pending {
     pub(super) fn add(&mut self, op: &KvOp) {
-        // Copy the bytes. They are a slice of a whole network frame, which would otherwise stay in memory.
+        // Copy the bytes, because they would otherwise keep a whole network frame in memory.
         let (key, value) = match op {
             KvOp::Put(key, value) => (key, Some(Bytes::copy_from_slice(value))),
             KvOp::Delete(key) => (key, None),
@@ -50,7 +50,7 @@ impl Pending {
         *self = Pending::default();
     }
 
-    /// Returns the change of a key, or `None` if the key has not changed.
+    /// Returns a key's pending change, or `None` if the key has not changed.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         self.changes.get(key)
     }
@@ -59,7 +59,7 @@ impl Pending {
         self.changes.iter()
     }
 
-    /// Returns the changes in a range, in the order of the scan. The range must not be empty.
+    /// Returns the changes in a range, in scan order. The range must not be empty.
     pub(super) fn range(&self, range: &ScanRange) -> Box<dyn Iterator<Item = (&Bytes, &Option<Bytes>)> + '_> {
         let bounds: (Bound<&Bytes>, Bound<&Bytes>) = (range.from.as_ref(), range.to.as_ref());
         let changes = self.changes.range::<Bytes, _>(bounds);

@@ -1,11 +1,11 @@
-//! Encoding of keys and values as rows of a tree.
+//! Encodes keys and values as tree rows.
 //!
-//! The first byte of a row's key selects one of three ranges: 0 for the state, 1 for the user's keys, 2 for the parts
-//! of split values. Nothing follows the user's key, so rows have the same order as the user's keys.
+//! A row key's first byte selects one of three ranges: 0 for the state, 1 for user keys, and 2 for the parts of split
+//! values. Nothing follows the user key, so rows sort in user key order.
 //!
-//! A row with a user's key has `version u8, kind u8, CRC-32 u32 LE of key and value`. Then follows the value (kind 0),
-//! or `id u64 LE, length u64 LE` of a split value (kind 1). A part has the key `2, id u64 BE, number u32 BE`, and a
-//! part of the value's bytes as its value.
+//! A user row starts with `version u8, kind u8, CRC-32 u32 LE of key and value`, followed by the value (kind 0), or by
+//! `id u64 LE, length u64 LE` for a split value (kind 1). A part row has the key `2, id u64 BE, number u32 BE`, and
+//! holds a slice of the value.
 
 use coracle_core::Index;
 use coracle_storage::{Result, StorageError, files::codec};
@@ -23,11 +23,11 @@ pub(super) const VALUES_END: &[u8] = &[3];
 const VALUES: u8 = 2;
 
 const PART_KEY_BYTES: usize = 1 + 8 + 4;
-/// Maximum number of bytes in a part of a value.
+/// Maximum part size for a split value.
 pub(super) const PART_BYTES: usize = ROW_BYTES_MAX - PART_KEY_BYTES;
 /// Size of version, kind and checksum.
 const HEADER: usize = 1 + 1 + 4;
-/// Maximum size of a key. sled's index pages have up to 256 keys, and must stay below a quarter of a segment.
+/// Maximum key size. sled's index pages hold up to 256 keys, and must stay below a quarter segment.
 const KEY_BYTES_MAX: usize = 6 * 1024;
 const VALUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -62,12 +62,12 @@ pub(super) fn check_limits(key: &[u8], value: &[u8]) -> Result<()> {
     check("value", value.len(), VALUE_BYTES_MAX)
 }
 
-/// Returns the key of the row for a user's key.
+/// Returns the row key for a user key.
 pub(super) fn key(key: &[u8]) -> Vec<u8> {
     [KEYS_START, key].concat()
 }
 
-/// Returns the key of the row for a part of a value.
+/// Returns the row key for one part of a split value.
 pub(super) fn part_key(id: u64, number: u32) -> [u8; PART_KEY_BYTES] {
     let mut key = [VALUES; PART_KEY_BYTES];
     key[1..9].copy_from_slice(&id.to_be_bytes());
@@ -75,14 +75,14 @@ pub(super) fn part_key(id: u64, number: u32) -> [u8; PART_KEY_BYTES] {
     key
 }
 
-/// Returns the ID of the value to which a part belongs, or `None` if the row is no part.
+/// Returns the value ID from a part's row key, or `None` if the row is not a part.
 pub(super) fn value_of_part(key: &[u8]) -> Option<u64> {
     let (first, rest) = key.split_first()?;
     let id = rest.first_chunk::<8>()?;
     (*first == VALUES).then(|| u64::from_be_bytes(*id))
 }
 
-/// Returns the number of parts of a value with `len` bytes.
+/// Returns how many parts a value of `len` bytes needs.
 pub(super) fn part_count(len: u64) -> u32 {
     u32::try_from(len.div_ceil(PART_BYTES as u64)).unwrap_or(u32::MAX)
 }
@@ -119,7 +119,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Decoded row of a user's key.
+/// A decoded user row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Row<'a> {
     /// The row contains the value.

@@ -1,4 +1,4 @@
-//! Fuzzes the recovery of logs. Damage must be reported, and all other entries must be the written ones.
+//! Fuzzes log recovery. Damage must be reported, and all other entries must match what was written.
 
 use std::{cell::RefCell, collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -64,7 +64,7 @@ fn open(database: &TestDatabase) -> SledLog {
     log
 }
 
-/// The expected state of the log.
+/// The expected log state.
 #[derive(Default)]
 struct Expected {
     base: Base,

@@ -1,4 +1,4 @@
-//! Records of a log: its start, outline and state.
+//! A log's records: its start, outline and state.
 
 use coracle_core::{Base, HardState, Index, Term};
 use coracle_storage::{Result, StorageError, files::codec};
@@ -7,13 +7,13 @@ use sled::Batch;
 
 use crate::engine::Engine;
 
-/// Keys of the two copies of the state, at both ends of the tree (C18).
+/// Keys for the two state copies, at opposite ends of the tree (C18).
 const STATES: [&[u8]; 2] = [b"a", b"z"];
 const BASE: &[u8] = b"b";
 const OUTLINE: &[u8] = b"o";
 /// Maximum number of terms in an outline. The record is written whenever a term begins, so it must stay small.
 const OUTLINE_TERMS_MAX: usize = 1024;
-/// Name for the checksum of the state. Both copies have the same bytes.
+/// Record name for the state's checksum. Both copies have the same bytes.
 const STATE_NAME: &[u8] = b"state";
 
 /// State that is written with every batch.
@@ -21,14 +21,13 @@ const STATE_NAME: &[u8] = b"state";
 pub(super) struct State {
     /// Number of batches that were written.
     pub(super) generation: u64,
-    /// Last index of the log.
     pub(super) last_index: Index,
     /// Term, vote, commit hint.
     pub(super) hard_state: HardState,
 }
 
-/// Terms and memberships of a log, stored apart from its entries. With it, index and term of a damaged entry are known
-/// (C19).
+/// A log's terms and memberships, stored apart from its entries, so that a damaged entry's index and term are still
+/// known (C19).
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Outline {
     /// First index of each term, in order. Terms before the log start are ignored.
@@ -37,7 +36,7 @@ pub(super) struct Outline {
     pub(super) memberships: Option<Vec<Index>>,
 }
 
-/// Stores the outline. One with too many terms is deleted instead. The term of a damaged entry can then only come from
+/// Stores the outline, or deletes it if it has too many terms. A damaged entry's term can then only be inferred from
 /// its neighbours.
 pub(super) fn put_outline(changes: &mut Batch, outline: &Outline) -> Result<()> {
     if outline.terms.len() > OUTLINE_TERMS_MAX {
@@ -57,7 +56,7 @@ pub(super) fn outline(engine: &Engine, tree: &sled::Tree, place: &str) -> Result
     Ok(opened.inspect_err(|what| tracing::warn!(place, what, "ignoring damaged log outline")).ok())
 }
 
-/// Stores both copies of the state.
+/// Stores both state copies.
 pub(super) fn put_state(changes: &mut Batch, state: &State) -> Result<()> {
     let mut record = Vec::new();
     codec::seal(STATE_NAME, state, &mut record)?;
@@ -67,7 +66,7 @@ pub(super) fn put_state(changes: &mut Batch, state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Returns the newest valid copy of the state, or `None` if there is no copy.
+/// Returns the newest valid state copy, or `None` if there is no copy.
 pub(super) fn state(engine: &Engine, tree: &sled::Tree, place: &str) -> Result<Option<State>> {
     let mut copies = Vec::with_capacity(STATES.len());
     for key in STATES {

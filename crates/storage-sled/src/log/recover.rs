@@ -49,7 +49,7 @@ struct ValidRange {
 
 struct LogReader<'a> {
     place: &'a str,
-    /// Index of the last entry that was read.
+    /// The last index that was read.
     last: Index,
     /// The log start, then the valid entries, in order. Entries between two ranges are damaged.
     valid: Vec<ValidRange>,
@@ -202,8 +202,7 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    /// Returns the terms of the valid entries. Damaged entries between two entries of the same term have that term,
-    /// too.
+    /// Returns the valid entries' terms. Damaged entries between two entries from the same term also have that term.
     fn terms_of_entries(&self, base: &Base, gaps: &[(Index, Index)]) -> Result<Vec<(Index, Term)>> {
         for (first, last) in gaps {
             let before = self.valid.iter().rev().find(|range| range.last < *first).map(|range| range.term);

@@ -1,9 +1,9 @@
-//! Encoding of entries as rows of a tree.
+//! Encodes entries as tree rows.
 //!
-//! A block is a [`EntryBatch`] in the core's encoding, with a checksum for each entry. Small entries share a block that
-//! fits into one row. A larger entry has a block of its own, with as many rows as it needs.
+//! A block is an [`EntryBatch`] in the core's encoding, with a checksum for each entry. Small entries share a block
+//! that fits in one row. A larger entry has its own block, with as many rows as it needs.
 //!
-//! The key of a row is `e`, the block's first index (u64 BE), and the row's number within the block (u32 BE).
+//! A row key is `e`, the block's first index (u64 BE), and the row's number within the block (u32 BE).
 
 use bytes::Bytes;
 use coracle_core::{DecodeError, EntryBatch, Index, decode_runs, encode_runs, encoded_len, salvage_run};
@@ -14,7 +14,7 @@ use crate::{ROW_BYTES_MAX, engine::Engine};
 
 const PREFIX: u8 = b'e';
 const KEY_BYTES: usize = 1 + 8 + 4;
-/// Maximum number of bytes of a block in one row.
+/// Maximum block bytes per row.
 const BLOCK_BYTES_MAX: usize = ROW_BYTES_MAX - KEY_BYTES;
 
 pub(super) type Key = [u8; KEY_BYTES];
@@ -31,12 +31,12 @@ pub(super) fn first_key() -> Key {
     key(Index::ZERO, 0)
 }
 
-/// Returns the key of the first row of the block at `first`.
+/// Returns the first row key for the block at `first`.
 pub(super) fn block_key(first: Index) -> Key {
     key(first, 0)
 }
 
-/// Returns whether a key is that of an entry block.
+/// Returns whether a key belongs to an entry block.
 pub(super) fn is_row(key: &[u8]) -> bool {
     key.first() == Some(&PREFIX)
 }
@@ -60,7 +60,7 @@ pub(super) fn append(changes: &mut Batch, runs: &[EntryBatch]) -> usize {
     count
 }
 
-/// Returns the first entries of a run: as many as fit into one row, but at least one.
+/// Returns as many leading entries from a run as fit in one row, but at least one.
 fn block(run: &EntryBatch) -> EntryBatch {
     let mut size = encoded_len(std::slice::from_ref(run)) - run.size();
     let fitting = run.entries().iter().take_while(|entry| {
@@ -71,7 +71,7 @@ fn block(run: &EntryBatch) -> EntryBatch {
     run.slice(run.first(), run.first().plus(count - 1)).unwrap_or_else(|| run.clone())
 }
 
-/// Decodes a block. Returns the index of the first damaged entry if it is damaged.
+/// Decodes a block. If it is damaged, returns the first damaged index.
 pub(super) fn decode(first: Index, block: Bytes) -> std::result::Result<EntryBatch, Index> {
     let runs = decode_runs(block).map_err(|error| match error {
         DecodeError::Checksum { index } => index,
@@ -83,7 +83,7 @@ pub(super) fn decode(first: Index, block: Bytes) -> std::result::Result<EntryBat
     }
 }
 
-/// Returns the valid entries of a block.
+/// Returns the valid entries in a block.
 pub(super) fn valid_entries(first: Index, block: Bytes) -> Vec<EntryBatch> {
     match decode(first, block.clone()) {
         Ok(run) => vec![run],
@@ -91,8 +91,7 @@ pub(super) fn valid_entries(first: Index, block: Bytes) -> Vec<EntryBatch> {
     }
 }
 
-/// Returns the first index of the block that contains `index`. If that block is missing, returns that of the block
-/// before it.
+/// Returns the first index in the block that contains `index`, or in the preceding block if that block is missing.
 pub(super) fn block_start(engine: &Engine, tree: &sled::Tree, index: Index) -> Result<Option<Index>> {
     let found = engine.read("read the log", || tree.get_lt(key(index.next(), 0)))?;
     match found {
@@ -111,11 +110,11 @@ fn parse(engine: &Engine, key: &[u8]) -> Result<(Index, u32)> {
     Ok((Index(u64::from_be_bytes(*first)), u32::from_be_bytes(row)))
 }
 
-/// Iterates over the blocks of a log.
+/// Iterates over a log's blocks.
 pub(super) struct Blocks<'a> {
     engine: &'a Engine,
     rows: sled::Iter,
-    /// First row of the next block, if it was already read.
+    /// The next block's first row, if it was already read.
     ahead: Option<(Index, IVec)>,
 }
 

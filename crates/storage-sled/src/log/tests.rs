@@ -157,7 +157,7 @@ fn c19_damaged_entries_are_reported_and_others_stay_readable() {
     for first in [1, 4, 7] {
         fixture.write(first, &["aaaa", "bbbb", "cccc"]);
     }
-    // Damage the data of the second entry in the second block.
+    // Damage the second entry's data in the second block.
     fixture.flip(&row(4), 25 + 13 + 9);
     let recovered = fixture.recover().unwrap();
     assert_eq!((&recovered.damaged[..], recovered.is_membership_damaged), (&[Index(5)][..], false));
