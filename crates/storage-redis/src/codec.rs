@@ -9,7 +9,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub(crate) const VERSION: u8 = 2;
 /// Size of version and checksum in bytes.
 const HEADER: usize = 1 + 4;
-/// Maximum size of a record in bytes. It limits how much memory a wrong length can reserve.
+/// Maximum record size, which limits how much memory a corrupt length can allocate.
 const RECORD_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 type Config = Configuration<LittleEndian, Fixint, Limit<RECORD_BYTES_MAX>>;
@@ -32,7 +32,7 @@ pub(crate) fn seal(name: &str, value: &impl Serialize) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// Decodes a record that [`seal`] encoded. `Err` is a text that says what is wrong with the bytes.
+/// Decodes a record that [`seal`] encoded. The error describes what is wrong with the bytes.
 pub(crate) fn open<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> std::result::Result<T, String> {
     let Some((header, body)) = bytes.split_at_checked(HEADER) else {
         return Err(format!("record too short: {} bytes, expected at least {HEADER}", bytes.len()));

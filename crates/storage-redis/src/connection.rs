@@ -1,4 +1,4 @@
-//! Connections to the server: login, scripts, and the checks before the first request.
+//! Server connections: authentication, script loading, and the checks before the first request.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -41,7 +41,6 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Sets the response timeout.
     pub(crate) fn set_timeout(&self, timeout: Duration) -> RequestResult<()> {
         for set in [redis::Connection::set_read_timeout, redis::Connection::set_write_timeout] {
             set(&self.inner, Some(timeout)).map_err(|error| classify(&self.place, "connect", &error))?;
@@ -49,7 +48,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Logs in and selects the database. The client library would do the same, but hides the server's errors.
+    /// Authenticates and selects the database. The client library would do the same, but hides the server's errors.
     fn log_in(&mut self, login: &Login) -> RequestResult<()> {
         if let Some(password) = &login.password {
             let mut with_user = redis::cmd("AUTH");
@@ -85,7 +84,7 @@ impl Connection {
         self.inner.req_command(command).and_then(Value::extract_error)
     }
 
-    /// Calls a script. If the server no longer has the scripts, nothing was changed, and they are loaded again.
+    /// Calls a script. If the server no longer has the scripts, the call had no effect, and they are reloaded.
     pub(crate) fn call(&mut self, call: &Call) -> RequestResult<Value> {
         let at = call.script as usize;
         match self.send(&call.command(&self.hashes[at])) {
@@ -106,7 +105,7 @@ impl Connection {
         }
     }
 
-    /// Returns the server's settings, without those that it does not show.
+    /// Returns the settings that the server exposes.
     pub(crate) fn settings(&mut self) -> RequestResult<Settings> {
         let mut found = Vec::new();
         for name in settings::NAMES {
@@ -125,7 +124,7 @@ impl Connection {
         })
     }
 
-    /// Returns whether the store with this token has an open connection, or `None` if the server does not show it.
+    /// Returns whether the store with this token has an open connection, or `None` if the server does not expose that.
     pub(crate) fn has_client(&mut self, token: &str) -> RequestResult<Option<bool>> {
         let Some(Value::BulkString(clients)) = self.optional(redis::cmd("CLIENT").arg("LIST"))? else {
             return Ok(None);
@@ -162,7 +161,7 @@ impl Server {
 
     /// Checks that the server has all acknowledged writes.
     fn check_acknowledged(&self, connection: &mut Connection) -> RequestResult<()> {
-        // This must come before the request: a write that is acknowledged later may be missing in the reply.
+        // Read this before the request: a write that is acknowledged later may be missing from the reply.
         let expected = self.acknowledged();
         let Some(epoch) = self.epoch() else { return Ok(()) };
         let mut commands = Commands::default();
@@ -173,7 +172,7 @@ impl Server {
         let Some(Value::Array(lanes)) = rest.first() else {
             return Err(RequestError::Fatal(self.malformed("the lanes are not a list")));
         };
-        // If the server lost the claim of this store, it gave the same epoch to the next store.
+        // If the server lost this store's claim, it gave the same epoch to the next store.
         if rest.get(1).map(reply::to_text).unwrap_or_default() != self.token {
             return Err(RequestError::Fatal(self.taken_over()));
         }
@@ -188,7 +187,7 @@ impl Server {
         Ok(())
     }
 
-    /// Parses the number of the last write in each lane.
+    /// Parses each lane's last write number.
     pub(crate) fn parse_lanes(&self, values: &[Value]) -> RequestResult<HashMap<String, u64>> {
         let malformed = |what: String| RequestError::Fatal(self.malformed(&what));
         let pairs = reply::pairs(values).map_err(malformed)?;

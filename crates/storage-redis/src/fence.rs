@@ -1,12 +1,12 @@
-//! The fence: the right of one store to use a namespace.
+//! The fence: a store's exclusive lock on a namespace.
 //!
-//! The hash `owner` on the server has an epoch and the token of the store that holds the fence. Every script checks the
-//! epoch. The holder writes a new renewal ten times per takeover time. A holder that ends releases the fence by
-//! deleting its token. Another store takes the fence and raises the epoch. It may do so at once if there is no token,
-//! or if the holder's process has ended on the same machine. Otherwise, it must have seen the same renewal for the
-//! whole takeover time. A holder that has not renewed for half of that time completes no storage request, and its node
-//! sends nothing to its peers, until it has renewed. Missing connections of the holder alone do not show that it has
-//! ended: a restarted proxy closes them, too.
+//! The `owner` hash on the server contains an epoch and the holder's token, and every script checks the epoch. The
+//! holder renews ten times per takeover timeout, and releases the fence on shutdown by deleting its token. Another
+//! store takes the fence by incrementing the epoch. It may do so at once if there is no token, or if the holder's
+//! process has exited on the same machine. Otherwise it must see the same renewal for the whole takeover timeout. A
+//! holder that has not renewed for half that time completes no storage request, and its node sends nothing to its
+//! peers, until it renews. Closed connections alone do not prove that the holder has exited, because a proxy restart
+//! also closes them.
 
 use std::{
     sync::{
@@ -31,15 +31,14 @@ use crate::{
 
 /// Version of keys and scripts. A store refuses a namespace of another version.
 const FORMAT: &str = "1";
-/// Time after which another store stops waiting for a holder that still renews. A shorter wait would refuse the
-/// namespace of a holder that is about to end.
+/// Timeout for a holder that is still renewing to shut down. A shorter wait would reject a namespace whose holder is
+/// about to exit.
 const HOLDER_END_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time that a store waits for the server when it releases the fence.
+/// Timeout for releasing the fence.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which an opening store reads the `owner` hash.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Contents of the `owner` hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Owner {
     epoch: String,
@@ -48,13 +47,13 @@ struct Owner {
     /// Description of acknowledged writes that the server lost; empty if it lost none.
     lost: String,
     renewal: String,
-    /// Not empty if another store has watched the holder since the last renewal.
+    /// Non-empty if another store has watched the holder since the last renewal.
     watched: String,
 }
 
 impl Owner {
-    /// Returns the takeover time in the holder's last renewal, or `None` if the holder runs an earlier version, which
-    /// does not renew.
+    /// Returns the takeover timeout from the holder's last renewal, or `None` if the holder runs an earlier version,
+    /// which does not renew.
     fn takeover(&self) -> Option<Duration> {
         let mut words = self.renewal.split(' ');
         // If an earlier version took the fence after that renewal, the token differs.
@@ -70,17 +69,17 @@ impl Owner {
     }
 }
 
-/// Observations of an opening store about the holder.
+/// An opening store's observations about the holder.
 #[derive(Default)]
 struct Watch {
     /// Time when the namespace was first found in use.
     started: Option<Instant>,
-    /// Last contents of the `owner` hash, and the time since which they have not changed.
+    /// The last `owner` hash that was read, and when it was first seen.
     seen: Option<(Owner, Instant)>,
 }
 
 impl Server {
-    /// Takes the fence. Waits if another store holds it and may be about to end.
+    /// Takes the fence. Waits if another store holds it and may be about to shut down.
     pub(crate) fn open(&self) -> Result<()> {
         let mut watch = Watch::default();
         loop {
@@ -100,7 +99,7 @@ impl Server {
         }
     }
 
-    /// Takes the fence if no store holds it. Returns `false` if one may hold it.
+    /// Takes the fence if it is free. Returns `false` if another store may hold it.
     fn claim(&self, watch: &mut Watch) -> RequestResult<bool> {
         let mut connection = self.connection()?;
         let owner = self.read_owner(&mut connection)?;
@@ -164,15 +163,16 @@ impl Server {
         Ok(owner)
     }
 
-    /// Returns whether the holder was on this machine, and its process has ended.
+    /// Returns whether the holder ran on this machine, and its process has exited.
     fn has_ended_here(&self, connection: &mut Connection, owner: &Owner) -> RequestResult<bool> {
         let is_here = self.open_mark.as_ref().is_some_and(|mark| owner.machine() == Some(&*mark.machine));
-        // Copies of a virtual machine can seem to be the same one. An open connection shows that the holder runs in
-        // another copy.
+        // Cloned virtual machines can look like the same machine. An open connection shows that the holder runs in
+        // another clone.
         Ok(is_here && open_mark::has_ended(&owner.token) && connection.has_client(&owner.token)? == Some(false))
     }
 
-    /// Returns whether this store may take the fence from `owner`: the holder has ended, or has to behave as if it had.
+    /// Returns whether this store may take the fence from `owner`, because the holder has exited or must behave as if
+    /// it had.
     fn may_take_over(&self, connection: &mut Connection, owner: &Owner, watch: &mut Watch) -> RequestResult<bool> {
         let now = Instant::now();
         let is_first = watch.started.is_none();
@@ -215,7 +215,7 @@ impl Server {
         Ok(false)
     }
 
-    /// Returns a renewal that differs from all others.
+    /// Returns a unique renewal.
     fn next_renewal(&self) -> Vec<u8> {
         let (takeover, number) = (self.takeover.as_millis(), self.renewals.fetch_add(1, Ordering::Relaxed));
         let machine = self.open_mark.as_ref().map_or("", |mark| mark.machine.as_str());
@@ -232,7 +232,7 @@ impl Server {
         Ok(())
     }
 
-    /// Releases the fence after this store has stopped. If that fails, the next store waits for the takeover time.
+    /// Releases the fence after this store has stopped. If that fails, the next store waits for the takeover timeout.
     pub(crate) fn release(&self, mut connection: Connection) {
         let Some(epoch) = self.epoch() else { return };
         let (keys, args) = (vec![self.owner_key()], vec![epoch.into(), self.token.clone().into()]);
@@ -243,14 +243,13 @@ impl Server {
     }
 }
 
-/// Thread that renews the hold on the fence. It ends when this value is dropped.
+/// Thread that renews the hold on the fence. It exits when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct RenewalThread {
     _alive: mpsc::Sender<()>,
 }
 
 impl RenewalThread {
-    /// Starts the thread.
     pub(crate) fn start(server: &Arc<Server>) -> Result<RenewalThread> {
         let (alive, ended) = mpsc::channel();
         let interval = (server.takeover / 10).max(Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! Fuzz targets for data from the server; not part of the interface.
+//! Fuzz targets for data from the server. Not a public API.
 
 use std::fmt::Debug;
 
@@ -46,7 +46,7 @@ pub(crate) fn sealed(name: &str, body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns the body of a record, for a corpus.
+/// Returns a record body, for a corpus.
 ///
 /// # Panics
 /// Panics if the value cannot be encoded.

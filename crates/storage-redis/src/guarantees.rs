@@ -1,4 +1,4 @@
-//! Durability guarantees of the server. They are checked at each connection, since settings change.
+//! The server's durability guarantees. They are rechecked on every connection, because settings can change.
 
 use coracle_storage::{Durability, StorageError};
 use redis::Value;
@@ -11,12 +11,12 @@ use crate::{
     settings::Settings,
 };
 
-/// Guarantees of a server at the last connection.
+/// The server's guarantees as of the last connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Guarantees {
     /// Failures that an acknowledged write survives.
     pub(crate) durability: Durability,
-    /// The same according to the settings alone.
+    /// The durability that the settings alone imply.
     by_settings: Durability,
     is_eviction_unknown: bool,
     restart: Restart,
@@ -44,8 +44,8 @@ impl Guarantees {
         (self.durability > Durability::Volatile && self.restart == Restart::Unknown).then_some("restart unknown")
     }
 
-    /// Returns the guarantees of a server with these settings. If they are lower than the settings say, also returns
-    /// the reason.
+    /// Returns the guarantees for a server with these settings, and the reason if they are weaker than the settings
+    /// imply.
     fn next(&self, settings: &Settings, info: &Info) -> (Guarantees, Option<String>) {
         let by_settings = settings.durability();
         // A later change of an unrelated setting does not matter for a restart.
@@ -58,7 +58,7 @@ impl Guarantees {
 }
 
 impl Server {
-    /// Rejects a server whose guarantees are too low, and stores them otherwise.
+    /// Rejects a server whose guarantees are too weak, and records them otherwise.
     pub(crate) fn check_guarantees(&self, connection: &mut Connection) -> RequestResult<()> {
         let settings = connection.settings()?;
         let info = connection.info()?;
@@ -76,8 +76,9 @@ impl Server {
                 return Err(RequestError::Temporary(reason.unwrap_or_default()));
             }
             let expected = if is_open { before.by_settings } else { Durability::PowerLoss };
-            // Earlier versions checked the settings alone. The namespaces that they created still open, with a warning.
-            // This uses `HMGET` because opening needs it anyway: the ACL of a user may list single commands.
+            // Earlier versions checked only the settings, so the namespaces that they created still open, with a
+            // warning. This uses `HMGET` because opening needs it anyway, and a user's ACL may allow only specific
+            // commands.
             let is_new = !is_open
                 && connection.command(redis::cmd("HMGET").arg(self.owner_key()).arg("epoch"))?
                     == Value::Array(vec![Value::Nil]);

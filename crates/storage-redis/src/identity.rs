@@ -1,4 +1,4 @@
-//! Identity of the node that owns the store.
+//! The identity of the node that owns the store.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
 };
 
 const FIELD: &str = "identity";
-/// Number of groups from which new cluster IDs are stored separately. Older versions read only the identity itself.
+/// With at least this many groups, new cluster IDs are stored separately. Older versions read only the identity itself.
 const SEPARATE_GROUPS_MIN: usize = 64;
 
 /// Identity, stored in a hash of its own.
@@ -72,7 +72,7 @@ impl RedisIdentity {
         self.server.write(&self.lane, commands)
     }
 
-    /// Stores an identity. It must belong to the same node as the present one, if there is one (C1).
+    /// Stores an identity. It must belong to the same node as the existing identity, if any (C1).
     pub(crate) fn write(&self, identity: &Identity) -> Result<()> {
         self.check_engine(identity)?;
         let mut has_many_groups = self.has_many_groups.lock();

@@ -1,25 +1,25 @@
-//! State of a server as `INFO` shows it: its version, and whether the store's data survives a restart of the server.
+//! Server state from `INFO`: its version, and whether the store's data survives a server restart.
 
 use std::collections::HashMap;
 
 use coracle_storage::Durability;
 
-/// First version whose server ends if a sync fails under `appendfsync always`. Earlier ones reply `OK`.
+/// First version that exits if a sync fails under `appendfsync always`. Earlier versions reply `OK`.
 const REPORTS_FAILED_SYNCS: (u32, u32) = (6, 2);
 
-/// Fields of `INFO all`. There are none if the server denies the command.
+/// Fields from `INFO all`. Empty if the server denies the command.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Info(HashMap<String, String>);
 
-/// Effect of a restart on a server with `appendonly yes`.
+/// Outcome of restarting a server with `appendonly yes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Restart {
-    /// The server loads its append-only file: the file was on at the start, or the settings were saved.
+    /// The server loads its append-only file, because that was enabled at startup or the settings were saved.
     Loads,
     /// The server loses its data: the first append-only file since `CONFIG SET appendonly yes` is incomplete.
     Incomplete,
-    /// The server may lose its data: settings were changed since the start and not saved. `appendonly` may be one of
-    /// them.
+    /// The server may lose its data: settings were changed since startup and not saved, possibly including
+    /// `appendonly`.
     Unsaved,
     /// Unknown: the server does not show whether its settings are saved.
     Unknown,
@@ -35,7 +35,7 @@ impl Info {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    /// Returns the ID of the server process, or an empty text if it is unknown.
+    /// Returns the server's run ID, or an empty string if it is unknown.
     pub(crate) fn run_id(&self) -> &str {
         self.text("run_id")
     }
@@ -53,7 +53,7 @@ impl Info {
         (parts.next().unwrap_or(0), parts.next().unwrap_or(0)) >= REPORTS_FAILED_SYNCS
     }
 
-    /// Returns the effect of a restart on a server with `appendonly yes`.
+    /// Predicts what a restart would do to a server with `appendonly yes`.
     pub(crate) fn restart(&self) -> Restart {
         let is_rewriting = self.text("aof_rewrite_in_progress") == "1" || self.text("aof_rewrite_scheduled") == "1";
         // `CONFIG SET appendonly yes` always starts a rewrite.
@@ -109,7 +109,7 @@ impl Info {
         (promised, None)
     }
 
-    /// Returns the number of successful calls of a command since the start, or since `CONFIG RESETSTAT`.
+    /// Returns a command's successful calls since startup or `CONFIG RESETSTAT`.
     fn succeeded(&self, command: &str) -> u64 {
         let stats = self.text(&format!("cmdstat_{command}"));
         let count = |name: &str| {

@@ -1,4 +1,4 @@
-//! Key-value data: a sorted set holds the order of the keys, and a hash holds the values.
+//! Key-value data: a sorted set orders the keys, and a hash holds the values.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -14,21 +14,21 @@ use crate::{
     server::{Lane, Server},
 };
 
-/// Applied index of the last batch in decimal. It is absent in new data and during a replacement.
+/// The last batch's applied index, in decimal. It is absent in new data and during a replacement.
 const APPLIED: &str = "applied";
 /// Field that exists only during a replacement of all data.
 const REPLACING: &str = "replacing";
 
-/// Maximum size in bytes of the rows that one request reads or adds. The server does nothing else during a request.
+/// Maximum row bytes that one request reads or adds. A request blocks the server.
 const PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of rows that one request reads or adds.
 const PAGE_ROWS: usize = 4_096;
 
-/// Maximum number of copies of a group's data that are set aside at a time.
+/// Maximum number of set-aside copies per group.
 const ASIDE_MAX: usize = 4;
 
-/// Key-value data of one group. A batch is one script. When `write` returns, it is as durable as the server's settings
-/// say.
+/// One group's key-value data. Each batch is one script call, and is as durable as the server's settings allow when
+/// `write` returns.
 pub(crate) struct RedisKv {
     server: Arc<Server>,
     lane: Lane,
@@ -38,7 +38,7 @@ pub(crate) struct RedisKv {
     state: Mutex<State>,
 }
 
-/// State of the data after the last write.
+/// State after the last write.
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
     applied: Index,
@@ -98,13 +98,13 @@ impl RedisKv {
         commands.push_all("ZADD", &self.order_key, KeyType::SortedSet, order);
     }
 
-    /// Returns the error for a key that exists in only one of the two structures: something else deleted it from the
-    /// other.
+    /// Returns the error for a key that exists in only the sorted set or only the hash, because something else deleted
+    /// it from the other.
     fn inconsistent(&self, key: &[u8], problem: &str) -> StorageError {
         StorageError::damaged(&self.server.place, format!("key \"{}\" {problem}", key.escape_ascii()))
     }
 
-    /// Returns which of the sorted set and the hash exist under `prefix`, by suffix.
+    /// Returns the suffixes of those structures (sorted set, hash) that exist under `prefix`.
     fn existing(&self, prefix: &str) -> Result<Vec<(&'static str, KeyType)>> {
         let parts = [("keys", KeyType::SortedSet), ("values", KeyType::Hash)];
         let mut commands = Commands::default();
@@ -125,7 +125,7 @@ impl RedisKv {
         Err(StorageError::Invalid(what))
     }
 
-    /// Reads one page of a scan. `bounds` are the lower and the upper bound in the server's notation.
+    /// Reads one scan page. `bounds` are the lower and upper bound in Redis notation.
     fn page(&self, range: &ScanRange, bounds: &[Vec<u8>; 2], rows: usize, bytes: usize) -> Result<Page> {
         let (command, [first, last]) = match (range.reverse, bounds) {
             (false, [lower, upper]) => ("ZRANGEBYLEX", [lower, upper]),
@@ -289,7 +289,7 @@ impl State {
     }
 }
 
-/// Returns a bound in the server's notation.
+/// Converts a bound to Redis notation.
 fn bound(bound: &Bound<Bytes>, unbounded: u8) -> Vec<u8> {
     let marked = |mark: u8, key: &Bytes| [&[mark], &key[..]].concat();
     match bound {

@@ -336,17 +336,17 @@ fn client(url: &RedisUrl, tls: &RedisTls) -> Result<redis::Client> {
         .map_err(invalid)
 }
 
-/// Returns settings without a login: connections log in by themselves.
+/// Returns settings without credentials, because connections authenticate themselves.
 fn plain_settings() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
-/// Chooses the cryptography provider, which a process with more than one has to do. An earlier choice stays.
+/// Installs the crypto provider, which is required if a process links more than one. An earlier choice is kept.
 fn choose_tls_provider() {
     let _earlier_choice = rustls::crypto::ring::default_provider().install_default();
 }
 
-/// Returns a random token that identifies one opening of a store.
+/// Returns a random token that identifies this store instance.
 fn token() -> Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)

@@ -22,7 +22,7 @@ use crate::{
 
 /// Maximum number of compacted rows that one write deletes in addition to its own work.
 const PURGE_ROWS_MAX: u64 = 1_000;
-/// Maximum size of the rows in one request in bytes. The server does nothing else during a request.
+/// Maximum row bytes per request. A request blocks the server.
 const PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of rows in one request.
 const PAGE_ROWS: usize = 4_096;
@@ -31,16 +31,15 @@ const PAGE_ROWS: usize = 4_096;
 pub(crate) struct RedisLog {
     server: Arc<Server>,
     lane: Lane,
-    /// Metadata after the last write. Only logs that were used since the store was opened are here.
+    /// Metadata after the last write, for the logs used since the store was opened.
     logs: Mutex<HashMap<GroupId, LogMeta>>,
 }
 
-/// Metadata of a log.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 struct LogMeta {
     hard_state: HardState,
     shape: LogShape,
-    /// Indexes of the membership entries, or `None` if some are unknown.
+    /// Membership entry indexes, or `None` if some are unknown.
     memberships: Option<Vec<Index>>,
     /// All rows up to this index are deleted.
     purged: Index,
@@ -75,7 +74,7 @@ impl RedisLog {
         self.server.write(&self.lane, commands)
     }
 
-    /// Returns the metadata of a log. Reads the log first if it was not used yet.
+    /// Returns a log's metadata, reading the log on first use.
     fn meta(&self, logs: &mut HashMap<GroupId, LogMeta>, group: GroupId) -> Result<LogMeta> {
         if let Some(meta) = logs.get(&group) {
             return Ok(meta.clone());
@@ -180,7 +179,7 @@ impl LogMeta {
         })
     }
 
-    /// Deletes some of the compacted rows.
+    /// Deletes some compacted rows.
     fn purge(&mut self, commands: &mut Commands, keys: &Keys) {
         let to = self.shape.base().min(self.purged.plus(PURGE_ROWS_MAX));
         if to > self.purged {

@@ -1,14 +1,12 @@
-//! Marks open stores on this machine, so that the next store after a crash need not wait for the takeover time.
+//! Marks open stores on this machine, so that the next store after a crash need not wait for the takeover timeout.
 //!
-//! A store binds a socket whose name has its token. The system closes the socket when the process ends, even if SIGKILL
-//! ends it.
+//! A store binds a socket named after its token. The kernel closes the socket when the process exits, even on SIGKILL.
 
 use std::{fs, os::unix::net::UnixDatagram};
 
-/// Mark of an open store.
 #[derive(Debug)]
 pub(crate) struct OpenMark {
-    /// The running kernel and the network namespace, in which the socket's name is visible. Has no spaces.
+    /// Identifies the running kernel and the network namespace in which the socket name is visible. Contains no spaces.
     pub(crate) machine: String,
     _socket: UnixDatagram,
 }
@@ -23,12 +21,12 @@ impl OpenMark {
     }
 }
 
-/// Returns whether the marked store with this token has ended. Only a process on the same machine can tell.
+/// Returns whether the marked store with this token is gone. Only a process on the same machine can tell.
 pub(crate) fn has_ended(token: &str) -> bool {
     bind(token).is_some()
 }
 
-/// Binds the socket of a token. Returns `None` while another one has this name.
+/// Binds a token's socket. Returns `None` while the name is in use.
 #[cfg(target_os = "linux")]
 fn bind(token: &str) -> Option<UnixDatagram> {
     use std::os::{linux::net::SocketAddrExt, unix::net::SocketAddr};

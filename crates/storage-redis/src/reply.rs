@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use redis::Value;
 
-/// Reply of a script.
 #[derive(Debug)]
 pub(crate) struct ScriptReply {
     /// First element.
@@ -12,7 +11,7 @@ pub(crate) struct ScriptReply {
     pub(crate) rest: Vec<Value>,
 }
 
-/// Parses the reply of a script. `Err` describes a value that no script returns.
+/// Parses a script reply. `Err` describes a value that no script returns.
 pub(crate) fn parse(value: Value) -> Result<ScriptReply, String> {
     let Value::Array(mut values) = value else { return Err(to_text(&value)) };
     if values.is_empty() {
@@ -37,7 +36,7 @@ pub(crate) fn to_text(value: &Value) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
-/// Returns the bytes of a string value, or `None` for a nil value.
+/// Returns a string value's bytes, or `None` for nil.
 pub(crate) fn bytes(value: Value) -> Result<Option<Bytes>, String> {
     match value {
         Value::BulkString(bytes) => Ok(Some(bytes.into())),

@@ -1,21 +1,21 @@
-//! Errors of a Redis server, sorted by how the store reacts to them.
+//! Redis errors, classified by how the store reacts to them.
 
 use coracle_storage::StorageError;
 use redis::RedisError;
 
-/// Reason why a request got no result.
+/// The reason a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestError {
-    /// The connection failed. The server may have carried out the request.
+    /// The connection failed. The server may have executed the request.
     #[error("{0}")]
     Disconnected(String),
-    /// The server did not carry out the request, but may do so later.
+    /// The server did not execute the request, but a retry may succeed.
     #[error("{0}")]
     Temporary(String),
-    /// The server did not carry out the request, and will not until its configuration or the URL is changed.
+    /// The server did not execute the request, and will not until its configuration or the URL is changed.
     #[error("{0}")]
     Misconfigured(String),
-    /// Waiting does not help, or the server may have carried out a part of the request.
+    /// Retrying does not help, or the server may have partially executed the request.
     #[error(transparent)]
     Fatal(StorageError),
 }
@@ -46,7 +46,7 @@ const CONFIGURATION_TEXTS: [(&str, &str); 5] = [
     ("unknown command", "a command that the store needs is disabled"),
 ];
 
-/// Sorts an error of the client library. `operation` is the operation that failed.
+/// Classifies a client library error. `operation` names the operation that failed.
 pub(crate) fn classify(place: &str, operation: &str, error: &RedisError) -> RequestError {
     let text = without_arguments(&error.to_string());
     if error.is_io_error() || error.is_connection_dropped() || error.is_timeout() {
@@ -63,7 +63,7 @@ pub(crate) fn classify(place: &str, operation: &str, error: &RedisError) -> Requ
     if has_code("READONLY") {
         return misconfigured("the server is a read-only replica");
     }
-    // Any other error of a command in a script may come after changes by the script.
+    // Any other command error inside a script may come after the script has made changes.
     if !detail.contains("@user_script") {
         let by_code = CONFIGURATION.iter().find(|(known, _)| code == *known);
         let known = by_code.or_else(|| CONFIGURATION_TEXTS.iter().find(|(known, _)| detail.contains(known)));
@@ -74,7 +74,7 @@ pub(crate) fn classify(place: &str, operation: &str, error: &RedisError) -> Requ
     RequestError::Fatal(StorageError::io(format!("{operation} at {place}"), std::io::Error::other(text)))
 }
 
-/// Removes the arguments that Redis repeats in "unknown command" errors: they may hold a password or data.
+/// Removes the arguments that Redis echoes in "unknown command" errors, because they may contain a password or data.
 fn without_arguments(text: &str) -> String {
     text.split(", with args beginning with").next().unwrap_or_default().to_owned()
 }

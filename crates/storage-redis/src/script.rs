@@ -1,12 +1,12 @@
-//! Lua scripts that the server runs atomically, and the calls of them.
+//! Lua scripts that the server runs atomically, and builders for calling them.
 //!
-//! The holder's scripts first check the fence: if another store has raised the epoch, they change nothing.
-//! A write makes all its checks before its first change, so any status except `done` means that nothing was changed.
-//! The number of a write in its lane shows whether a repeated write was already applied.
+//! The holder's scripts first check the fence, and change nothing if another store has incremented the epoch. A write
+//! runs all its checks before its first change, so any status except `done` means that nothing changed. A write's
+//! number in its lane shows whether a retried write was already applied.
 
 use redis::Cmd;
 
-/// Status of a script's reply, its first element.
+/// Status in a script reply's first element.
 pub(crate) const DONE: &str = "done";
 pub(crate) const FENCED: &str = "fenced";
 pub(crate) const SEQUENCE: &str = "sequence";
@@ -14,8 +14,8 @@ pub(crate) const SEQUENCE: &str = "sequence";
 /// Maximum number of arguments of one command in a script. Lua's stack holds about 8,000.
 pub(crate) const ARGS_MAX: usize = 4_000;
 
-/// Takes the fence, unless its holder has changed since the caller read it. Returns the epoch, and the number of the
-/// last write in each lane. A recorded loss of writes is deleted: a caller that claims the fence accepts it.
+/// Takes the fence, unless its holder has changed since the caller read it. Returns the epoch and each lane's last
+/// write number. Clears any recorded write loss, which the caller accepts by claiming the fence.
 ///
 /// KEYS: owner, lanes, two keys for trial writes. ARGV: token, format, first renewal; then epoch, loss and renewal as
 /// the caller read them.
@@ -42,7 +42,7 @@ return answer
 /// Renews the hold on the fence. The server does not write renewals to its append-only file, and so does not sync for
 /// them. They have no meaning after a restart. A server that is out of memory accepts `HSET` only after another change.
 ///
-/// A server that refuses writes at present (`MISCONF`, `NOREPLICAS`) still shows that the epoch matches. That is enough
+/// A server that currently refuses writes (`MISCONF`, `NOREPLICAS`) still shows that the epoch matches. That is enough
 /// while no other store watches the holder. A watching store could not see such a renewal, and would take the fence too
 /// early.
 ///
@@ -84,8 +84,8 @@ redis.call('HDEL', KEYS[1], 'token')
 return {'done'}
 ";
 
-/// Records that the server lost acknowledged writes, since the next process cannot know it.
-/// If the namespace is empty, nothing is recorded: a node that opens it is a new one.
+/// Records that the server lost acknowledged writes, which the next process could not otherwise know. Nothing is
+/// recorded in an empty namespace, because a node that opens it is a new node.
 ///
 /// KEYS: owner. ARGV: epoch, description of the lost writes.
 const RECORD_LOSS: &str = r"
@@ -95,7 +95,7 @@ redis.call('HSETNX', KEYS[1], 'lost', ARGV[2])
 return {'done'}
 ";
 
-/// Runs commands that only read.
+/// Runs read-only commands.
 ///
 /// KEYS: owner, lanes, data. ARGV: epoch; then for each command: name, number of its key, number of arguments,
 /// arguments.
@@ -113,9 +113,9 @@ return answer
 
 /// Runs checks, then commands that write. A write that was already applied returns `done` without any change.
 ///
-/// KEYS: owner, lanes, data. ARGV: epoch, lane, number of the previous write, number of this write, type of each data
-/// key, number of checks; for each check: key, field, value; for each command: name, number of its key, number of
-/// arguments, arguments.
+/// KEYS: owner, lanes, data. ARGV: epoch, lane, previous write number, this write number, type of each data key, number
+/// of checks; for each check: key, field, value; for each command: name, number of its key, number of arguments,
+/// arguments.
 const WRITE: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end
@@ -145,7 +145,7 @@ end
 return {'done'}
 ";
 
-/// Reads the rows of a log that fit the limits, but at least one. A missing row is returned as an empty one.
+/// Reads as many log rows as fit the limits, but at least one. A missing row is returned as empty.
 ///
 /// KEYS: owner, state, rows. ARGV: epoch, first index, last index, maximum bytes, maximum rows, number of bytes in each
 /// row that do not count. Returns the last compacted index, the last index, and the rows.
@@ -168,8 +168,8 @@ end
 return answer
 ";
 
-/// Reads keys in order with their values, up to a limit in rows and one in bytes, but at least one.
-/// Values are read one by one, since the values of a whole page of keys may be far larger than the limit.
+/// Reads keys in order with their values, up to a row limit and a byte limit, but at least one. Values are read one by
+/// one, because a whole page of values may far exceed the byte limit.
 ///
 /// KEYS: owner, keys, values. ARGV: epoch, command, its two bounds, maximum rows, maximum bytes.
 const SCAN: &str = r"
@@ -192,7 +192,6 @@ while true do
 end
 ";
 
-/// The scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Script {
     Claim,
@@ -235,7 +234,6 @@ impl Script {
     }
 }
 
-/// A call of a script.
 pub(crate) struct Call {
     pub(crate) script: Script,
     pub(crate) keys: Vec<String>,
@@ -254,7 +252,7 @@ impl Call {
     }
 }
 
-/// Type of the value of a data key.
+/// A data key's Redis type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyType {
     Hash,
@@ -278,11 +276,11 @@ pub(crate) struct Commands {
     commands: Vec<Vec<u8>>,
 }
 
-/// Number of the first data key: the keys of owner and lanes come before it, and Lua counts from 1.
+/// The first data key's position in KEYS: it follows owner and lanes, and Lua counts from 1.
 const FIRST_DATA_KEY: usize = 3;
 
 impl Commands {
-    /// Returns the number of a data key as an argument, and adds the key if it is new.
+    /// Returns a data key's position in KEYS as an argument, and adds the key if it is new.
     fn key(&mut self, key: &str, kind: KeyType) -> Vec<u8> {
         let at = self.keys.iter().rposition(|(other, _)| other == key).unwrap_or_else(|| {
             self.keys.push((key.to_owned(), kind));
@@ -291,7 +289,7 @@ impl Commands {
         (at + FIRST_DATA_KEY).to_string().into_bytes()
     }
 
-    /// Requires that a field of a hash has this value. An empty value means that the field must be absent.
+    /// Requires a hash field to have this value. An empty value means that the field must be absent.
     pub(crate) fn check(&mut self, key: &str, field: &str, value: &str) {
         let key = self.key(key, KeyType::Hash);
         self.checks.extend([key, field.into(), value.into()]);
@@ -318,7 +316,7 @@ impl Commands {
         }
     }
 
-    /// Sets a field of a hash.
+    /// Sets a hash field.
     pub(crate) fn set(&mut self, key: &str, field: &str, value: impl Into<Vec<u8>>) {
         self.push("HSET", key, KeyType::Hash, [field.into(), value.into()]);
     }
@@ -339,7 +337,7 @@ impl Commands {
         before.chain(self.keys.iter().map(|(key, _)| key.clone())).collect()
     }
 
-    /// Creates the call for commands that only read.
+    /// Builds the call for read-only commands.
     pub(crate) fn read(self, owner: &str, lanes: &str, epoch: &str) -> Call {
         let keys = self.keys(owner, lanes);
         let args = [epoch.into()].into_iter().chain(self.commands).collect();

@@ -1,4 +1,4 @@
-//! Requests to the server: retries, numbered writes, and the end of the store.
+//! Requests to the server: retries, numbered writes, and shutdown.
 
 use std::{
     collections::HashMap,
@@ -26,11 +26,11 @@ use crate::{
     url::{Login, RedisUrl},
 };
 
-/// Shortest and longest pause before a request is repeated.
+/// Minimum and maximum retry backoff.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 /// Maximum number of idle connections that are kept.
 const IDLE_MAX: usize = 16;
-/// Start of the name of each connection; the store's token follows. Other processes use it to see whether the holder is
+/// Connection name prefix, followed by the store's token. Other processes use it to see whether the holder is
 /// connected.
 pub(crate) const CLIENT_NAME_PREFIX: &str = "coracle:";
 
@@ -40,9 +40,9 @@ pub(crate) struct Server {
     pub(crate) options: RedisOptions,
     pub(crate) client: redis::Client,
     pub(crate) login: Login,
-    /// Random token that identifies this store. Each opening has a new one.
+    /// Random token that identifies this store instance.
     pub(crate) token: String,
-    /// Mark of this store on its machine, if the system supports it.
+    /// This store's open mark, if the OS supports it.
     pub(crate) open_mark: Option<OpenMark>,
     prefix: String,
     epoch: Mutex<Option<String>>,
@@ -57,7 +57,7 @@ pub(crate) struct Server {
     has_stopped: AtomicBool,
     pub(crate) renewal_thread: OnceLock<RenewalThread>,
     idle: Mutex<Vec<Connection>>,
-    /// Number of the last acknowledged write in each lane. The server must have all of them.
+    /// Each lane's last acknowledged write number. The server must have all these writes.
     acknowledged: Mutex<HashMap<String, u64>>,
     state: Mutex<State>,
     changed: Condvar,
@@ -78,8 +78,7 @@ enum StopReason {
     Stopped(String),
 }
 
-/// A sequence of numbered writes. Each has the number after the previous one, so that the server detects repeated and
-/// missing writes.
+/// A sequence of consecutively numbered writes, which lets the server detect duplicate and missing writes.
 #[derive(Debug)]
 pub(crate) struct Lane {
     name: String,
@@ -125,7 +124,7 @@ impl Server {
         }
     }
 
-    /// Returns the full name of a key in the namespace.
+    /// Prefixes a key name with the namespace.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
@@ -151,8 +150,8 @@ impl Server {
         self.acknowledged.lock().clone()
     }
 
-    /// Allows requests after the fence was taken. `lanes` has the number of the last write in each lane, and `claimed`
-    /// is the time when the claim was sent.
+    /// Allows requests after the fence was taken. `lanes` holds each lane's last write number, and `claimed` is when
+    /// the claim was sent.
     pub(crate) fn activate(&self, epoch: String, lanes: HashMap<String, u64>, claimed: Instant) {
         *self.acknowledged.lock() = lanes;
         self.extend_hold(claimed);
@@ -170,12 +169,12 @@ impl Server {
         millis(self.created.elapsed()) >= self.held_until.load(Ordering::Acquire)
     }
 
-    /// Returns whether this store surely holds the fence.
+    /// Returns whether this store definitely holds the fence.
     pub(crate) fn may_answer(&self) -> bool {
         !self.has_stopped.load(Ordering::Acquire) && !self.has_hold_expired()
     }
 
-    /// Ends all waiting requests and refuses new ones.
+    /// Fails all waiting requests and rejects new ones.
     pub(crate) fn close(&self) {
         self.stop(StopReason::Stopped("the store was closed".to_owned()));
     }
@@ -212,13 +211,13 @@ impl Server {
         }
     }
 
-    /// Runs commands that only read, in one request.
+    /// Runs read-only commands in one request.
     pub(crate) fn read(&self, commands: Commands) -> Result<Vec<Value>> {
         let call = commands.read(&self.owner_key(), &self.lanes_key(), &self.current_epoch()?);
         self.call(&call)
     }
 
-    /// Calls a script that only reads. The owner's key and the epoch are added before `keys` and `args`.
+    /// Calls a read-only script. The owner key and the epoch are prepended to `keys` and `args`.
     pub(crate) fn query(
         &self,
         script: script::Script,
@@ -230,7 +229,7 @@ impl Server {
         self.call(&Call { script, keys, args })
     }
 
-    /// Runs commands as the next write of a lane. They were applied exactly once if this returns `Ok`.
+    /// Runs commands as a lane's next write. They were applied exactly once if this returns `Ok`.
     pub(crate) fn write(&self, lane: &Lane, commands: Commands) -> Result<()> {
         let _writing = lane.writing.lock();
         let number = self.acknowledged.lock().get(&lane.name).copied().unwrap_or(0) + 1;
@@ -244,7 +243,7 @@ impl Server {
         self.epoch().ok_or_else(|| StorageError::Stopped("the store is not open".into()))
     }
 
-    /// Sends a call until it gets a reply or the store stops. A repeated write has the same number.
+    /// Retries a call until it receives a reply or the store stops. A retried write keeps its number.
     fn call(&self, call: &Call) -> Result<Vec<Value>> {
         self.retry(None, || {
             let mut connection = self.connection()?;
@@ -268,9 +267,9 @@ impl Server {
         Ok(values)
     }
 
-    /// Repeats a request while the server is absent, loads its data, or refuses the request without changing anything.
-    /// Such a server is treated like a slow disk (C18).
-    /// Without `until`, only a closed store ends the retries.
+    /// Retries a request while the server is unreachable, loading its data, or rejecting the request without side
+    /// effects. Such a server is treated like a slow disk (C18). Without `until`, retries continue until the store is
+    /// closed.
     pub(crate) fn retry<T>(&self, until: Option<Instant>, mut attempt: impl FnMut() -> RequestResult<T>) -> Result<T> {
         let mut pause = Duration::ZERO;
         let mut waiting_since = None;
@@ -303,7 +302,7 @@ impl Server {
                 let source = io::Error::new(io::ErrorKind::TimedOut, reason);
                 return Err(StorageError::io(format!("open {}", self.place), source));
             }
-            // The first attempt may have used a stale connection: repeat it at once and without a warning.
+            // The first attempt may have used a stale connection, so retry immediately and without a warning.
             if pause > Duration::ZERO && waiting_since.is_none() {
                 waiting_since = Some(Instant::now());
                 tracing::warn!(place = self.place, reason, "waiting for the Redis server");
@@ -320,7 +319,7 @@ impl Server {
         self.changed.wait_while_for(&mut state, is_open, pause);
     }
 
-    /// Returns an idle connection, or a new one after its checks.
+    /// Returns an idle connection, or opens and checks a new one.
     pub(crate) fn connection(&self) -> RequestResult<Connection> {
         let idle = self.idle.lock().pop();
         idle.map_or_else(|| self.connect(), Ok)
@@ -334,7 +333,7 @@ impl Server {
         }
     }
 
-    /// Returns the values in the reply of a script, or the error that its status stands for.
+    /// Returns the values in a script reply, or the error that its status indicates.
     pub(crate) fn check_reply(&self, reply: Value) -> RequestResult<Vec<Value>> {
         self.check_status(reply::parse(reply).map_err(|what| RequestError::Fatal(self.malformed(&what)))?)
     }
@@ -357,8 +356,8 @@ impl Server {
         }))
     }
 
-    /// Returns the error for a fence with another epoch. A higher epoch means that another store took the fence, a
-    /// lower one that the server lost data.
+    /// Returns the error for an epoch mismatch. A higher epoch means that another store took the fence, and a lower
+    /// epoch that the server lost data.
     fn fenced(&self, found: &str) -> StorageError {
         if found.is_empty() {
             return self.lost("the namespace is empty".into());

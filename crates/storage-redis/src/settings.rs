@@ -1,14 +1,14 @@
-//! Settings of a server, and the durability that follows from them.
+//! Server settings, and the durability that they imply.
 
 use std::{collections::HashMap, fmt};
 
 use coracle_storage::Durability;
 
-/// Names of the settings that are read at each connection.
+/// The settings that are read on every connection.
 pub(crate) const NAMES: [&str; 6] =
     ["appendonly", "appendfsync", "no-appendfsync-on-rewrite", "maxmemory", "maxmemory-policy", "save"];
 
-/// Settings of a server, without those that it does not show.
+/// The settings that the server exposes.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Settings(HashMap<String, String>);
 

@@ -1,4 +1,4 @@
-//! Snapshots: each has a hash of pieces, and a catalog lists them.
+//! Snapshots. Each is stored as a hash of pieces, and listed in a catalog.
 
 use std::sync::Arc;
 
@@ -22,17 +22,17 @@ pub(crate) mod fuzzing;
 /// Size of each piece except the last one, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 const FIELD: &str = "catalog";
-/// Size of the checksum before the data of a piece, in bytes.
+/// Size of each piece's checksum prefix.
 const PIECE_HEADER: usize = 4;
 
-/// List of a group's snapshots. Pieces that are not in it belong to no snapshot.
+/// Lists a group's snapshots. Pieces that it does not list belong to no snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct Catalog {
-    /// Number of the newest hash of pieces.
+    /// The newest piece hash's ID.
     next: u64,
     complete: Vec<Complete>,
     partial: Option<Partial>,
-    /// Numbers of the hashes of unfinished snapshots of this node's own state.
+    /// Piece hash IDs for unfinished, locally created snapshots.
     unfinished: Vec<u64>,
 }
 
@@ -40,7 +40,7 @@ struct Catalog {
 /// A complete snapshot.
 struct Complete {
     meta: SnapshotMeta,
-    /// Number of the hash that holds the pieces.
+    /// Identifies the hash that holds the pieces.
     pieces_id: u64,
 }
 
@@ -62,12 +62,12 @@ struct Shared {
     lane: Lane,
     key: String,
     catalog: Mutex<Catalog>,
-    /// Hashes of snapshots that were abandoned. They are deleted with the next change of the catalog.
+    /// Piece hashes for abandoned snapshots. They are deleted with the next catalog change.
     abandoned: Mutex<Vec<u64>>,
 }
 
 impl RedisSnapshots {
-    /// Opens the snapshots of a group, and deletes unfinished ones of this node's own state.
+    /// Opens a group's snapshots, and deletes unfinished snapshots that were created locally.
     pub(crate) fn open(server: Arc<Server>, group: GroupId) -> Result<RedisSnapshots> {
         let (key, catalog) = read_catalog(&server, group)?;
         let shared = Shared {
@@ -84,12 +84,12 @@ impl RedisSnapshots {
         Ok(RedisSnapshots { shared: Arc::new(shared) })
     }
 
-    /// Returns whether a group has a list of snapshots, which its first snapshot creates.
+    /// Returns whether a group has a catalog, which its first snapshot creates.
     pub(crate) fn has_catalog(server: &Server, group: GroupId) -> Result<bool> {
         Ok(read_catalog(server, group)?.1.is_some())
     }
 
-    /// Adds the commands that delete all of a group's snapshots, complete or not.
+    /// Adds the commands that delete all the group's snapshots, complete or not.
     pub(crate) fn push_deletion(server: &Server, group: GroupId, commands: &mut Commands) -> Result<()> {
         let (key, catalog) = read_catalog(server, group)?;
         let Catalog { complete, partial, unfinished, .. } = catalog.unwrap_or_default();
@@ -187,7 +187,7 @@ impl Shared {
     }
 }
 
-/// Returns the key of a group's list of snapshots, and the list if there is one.
+/// Returns a group's catalog key, and the catalog if it exists.
 fn read_catalog(server: &Server, group: GroupId) -> Result<(String, Option<Catalog>)> {
     let key = server.key(&format!("snapshots:{group}"));
     let mut commands = Commands::default();
@@ -295,7 +295,8 @@ impl Catalog {
         self.next
     }
 
-    /// Adds a complete snapshot. Of the others only the newest stays: it may be in transfer to a peer (C8).
+    /// Adds a complete snapshot. Only the previous snapshot is kept too, because it may still be in transfer to a peer
+    /// (C8).
     fn add(&mut self, complete: Complete) {
         self.complete.retain(|other| other.meta.content != complete.meta.content);
         let newest = self.complete.drain(..).max_by_key(|other| position(&other.meta));
@@ -320,7 +321,7 @@ fn position(meta: &SnapshotMeta) -> impl Ord + use<> {
 struct Writer {
     store: Arc<Shared>,
     pieces_id: u64,
-    /// Content ID of a received snapshot; `None` for a snapshot of this node's own state.
+    /// Content ID for a received snapshot, or `None` for a locally created snapshot.
     content: Option<u64>,
     /// Number of pieces on the server.
     count: u64,
@@ -402,8 +403,8 @@ impl SnapshotWriter for Writer {
 }
 
 impl Drop for Writer {
-    /// A received snapshot stays and can be resumed. One of this node's own state is deleted with the next change, or
-    /// at the next opening: a drop must not wait for a server.
+    /// A received snapshot is kept, and can be resumed. A locally created snapshot is deleted on the next change or the
+    /// next open, because `drop` must not wait for the server.
     fn drop(&mut self) {
         if self.content.is_none() && !self.is_done {
             self.store.abandoned.lock().push(self.pieces_id);

@@ -20,7 +20,7 @@ use crate::RedisTls;
 const PORT: u16 = 6379;
 /// Maximum namespace length in bytes. The namespace is part of every key.
 const NAMESPACE_BYTES_MAX: usize = 64;
-/// Maximum size of a password file in bytes.
+/// Maximum password file size in bytes.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// The URL of a Redis server and this node's namespace on it.
@@ -82,7 +82,6 @@ pub(crate) struct Certificates {
     identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// Address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Address {
     Tcp { host: String, port: u16, is_tls: bool },
@@ -99,7 +98,6 @@ pub struct RedisUrlError {
     pub reason: String,
 }
 
-/// Returns the error for an invalid URL.
 fn invalid<T>(reason: impl Into<String>) -> Result<T, RedisUrlError> {
     Err(RedisUrlError { reason: reason.into() })
 }
@@ -211,7 +209,7 @@ impl FromStr for RedisUrl {
             url.certificates = certificates(&mut options)?;
         }
         if query.contains("password=") && !options.0.is_empty() && scheme == "redis+unix" {
-            // The name of the unknown option may be the rest of the password.
+            // The unknown option's name may be the tail of a password.
             return invalid("unknown option; write & in a password as %26");
         }
         options.expect_empty()?;

@@ -33,8 +33,8 @@ pub fn row_bytes(index: Index, term: Term, entry: &Entry) -> Vec<u8> {
     row::encode(GroupId(1), index, term, entry)
 }
 
-/// Parses the fields of a log's hash. Each field is a length of one byte, then its bytes. The length 255 stands for an
-/// absent field. Records get a valid checksum.
+/// Parses a log's hash fields. Each field has a one-byte length prefix, where 255 means absent. Records are given a
+/// valid checksum.
 ///
 /// # Panics
 /// Panics if the parsed metadata contradicts itself, or if a parsed record changes when it is written and read again.
@@ -54,7 +54,7 @@ pub fn log_fields(data: &[u8]) {
     assert!(read.base.index <= read.last_index && read.purged <= read.base.index, "{read:?}");
 }
 
-/// Returns the value of a field. The first three fields are numbers, the others are records.
+/// Returns a field's value. The first three fields are numbers, and the others are records.
 fn field(name: &str, body: &[u8]) -> Vec<u8> {
     if FIELDS[..3].contains(&name) {
         return body.to_vec();

@@ -1,4 +1,4 @@
-//! Metadata of a log as fields of a hash.
+//! A log's metadata, stored as hash fields.
 
 use coracle_core::{Base, HardState, Index, Term};
 use coracle_storage::{Result, StorageError};
@@ -23,14 +23,14 @@ const START: &str = "start";
 const STATES: [&str; 2] = ["state", "state-copy"];
 /// Encoded [`Outline`].
 const OUTLINE: &str = "outline";
-/// Maximum number of terms in an outline. A log with more terms has none, since the outline is written again whenever a
-/// term starts.
+/// Maximum number of terms in an outline. A log with more terms has no outline, because it is rewritten whenever a term
+/// starts.
 const OUTLINE_TERMS_MAX: usize = 16_384;
 
 /// All fields in the order in which they are read.
 pub(super) const FIELDS: [&str; 7] = [LAST, BASE, PURGED, START, STATES[0], STATES[1], OUTLINE];
 
-/// Record name of both copies of the state. Their bytes are equal.
+/// Record name for both state copies, whose bytes are equal.
 const STATE_NAME: &str = "state";
 
 /// Term, vote and commit hint, with the last index at that time.
@@ -40,7 +40,7 @@ struct State {
     hard_state: HardState,
 }
 
-/// Terms and membership indexes of a log. They are known even if the rows of some entries are damaged (C19).
+/// A log's terms and membership indexes, which remain known even if some rows are damaged (C19).
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Outline {
     /// First index of each term, in ascending order.
@@ -49,7 +49,7 @@ pub(super) struct Outline {
     pub(super) memberships: Option<Vec<Index>>,
 }
 
-/// Metadata of a log as it is stored.
+/// A log's metadata as it is stored.
 #[derive(Debug)]
 pub(super) struct StoredMeta {
     pub(super) last_index: Index,
@@ -127,7 +127,7 @@ pub(super) fn parse(values: Vec<Value>, place: &str) -> Result<Option<StoredMeta
     }))
 }
 
-/// Returns the first intact copy of the state.
+/// Returns the first intact state copy.
 fn intact_state(place: &str, copies: [Option<&[u8]>; 2]) -> Result<State> {
     let open = |copy: Option<&[u8]>| copy.map_or(Err("it is missing".into()), |copy| codec::open(STATE_NAME, copy));
     match copies.map(open) {

@@ -21,7 +21,7 @@ use crate::{
 /// Maximum number of damaged entries. A log with more of them cannot be opened.
 const DAMAGED_MAX: usize = 1 << 16;
 
-/// Some rows of a log, with its last compacted index and its last index at that moment.
+/// A page of log rows, with the log's last compacted index and last index when it was read.
 pub(super) struct Page {
     group: GroupId,
     pub(super) base: Index,
@@ -30,7 +30,7 @@ pub(super) struct Page {
 }
 
 impl Page {
-    /// Returns the entries up to the first damaged one, and the index of that. `first` is the index of the first row.
+    /// Returns the entries up to the first damaged entry, and that entry's index. `first` is the first row's index.
     pub(super) fn runs(&self, first: Index) -> (Vec<EntryBatch>, Option<Index>) {
         let mut entries = Vec::with_capacity(self.rows.len());
         let mut damaged = None;
@@ -111,7 +111,7 @@ pub(super) fn scan(server: &Server, group: GroupId, tail_bytes_max: usize) -> Re
     reader.finish(stored, &place)
 }
 
-/// Collects the rows of a log.
+/// Collects a log's rows during recovery.
 #[derive(Default)]
 struct RowReader {
     /// First index of each term, without damaged rows.

@@ -1,7 +1,7 @@
 //! Encoding of one entry as a row.
 //!
-//! The layout is `version u8, CRC-32 u32, index u64, term u64, kind u8, data`, little-endian.
-//! The checksum covers the group and all bytes after it, so that a row in another one's place is detected.
+//! The layout is `version u8, CRC-32 u32, index u64, term u64, kind u8, data`, little-endian. The checksum covers the
+//! group and all bytes after it, so that a misplaced row is detected.
 
 use bytes::Bytes;
 use coracle_core::{Entry, EntryKind, GroupId, Index, Term};
