@@ -7,10 +7,9 @@ use coracle_core::Index;
 use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Maximum capacity in bytes that the buffer for new values keeps after an update.
+/// Maximum capacity that the value buffer keeps after an update.
 const VALUE_BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// Key-value data of one group.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryKvStore {
     data: RwLock<Data>,
@@ -20,7 +19,7 @@ pub(crate) struct MemoryKvStore {
 struct Data {
     rows: Rows,
     applied: Index,
-    /// Whether all data is being replaced. Then `rows` holds a part of the new data.
+    /// Whether all data is being replaced, in which case `rows` holds the new data received so far.
     is_replacing: bool,
     /// Buffer in which an update computes its value.
     value_buffer: Vec<u8>,
@@ -147,7 +146,6 @@ impl Data {
     }
 }
 
-/// Checks the size of a row.
 fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
     let (bytes, max) = (key.len() + value.len(), Rows::ROW_BYTES_MAX);
     if bytes <= max {

@@ -6,13 +6,11 @@ use coracle_core::{Base, EntryBatch, EntryKind, GroupId, HardState, Index, LogRe
 use coracle_storage::{Bounded, LogBatch, LogShape, LogStore, RecoveredLog, Result, StorageError};
 use parking_lot::RwLock;
 
-/// Logs of all groups.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryLog {
     groups: RwLock<BTreeMap<GroupId, GroupLog>>,
 }
 
-/// Log of one group.
 #[derive(Clone, Debug, Default)]
 struct GroupLog {
     hard_state: HardState,
@@ -76,7 +74,7 @@ impl LogStore for MemoryLog {
 }
 
 impl GroupLog {
-    /// Applies a valid batch. `shape` is the shape of the log after it.
+    /// Applies a valid batch. `shape` is the resulting log shape.
     fn write(&mut self, batch: &LogBatch, shape: LogShape) {
         if let Some(from) = batch.truncate_from {
             self.truncate(from);
@@ -94,7 +92,7 @@ impl GroupLog {
         debug_assert_eq!(self.runs.back().map_or(self.base.index, EntryBatch::last), self.shape.last_index());
     }
 
-    /// Applies a valid batch that only appends. The shape was updated before.
+    /// Applies a valid append-only batch. The caller has already updated the shape.
     fn append(&mut self, batch: &LogBatch) {
         self.runs.extend(batch.entries.iter().cloned());
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);

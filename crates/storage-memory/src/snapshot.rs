@@ -16,7 +16,7 @@ pub(crate) struct MemorySnapshots {
 #[derive(Debug, Default)]
 struct Contents {
     complete: Vec<(SnapshotMeta, Bytes)>,
-    /// Content ID and received data of a partial snapshot that has no writer at present.
+    /// Content ID and received data for a partial snapshot that currently has no writer.
     partial: Option<(u64, Vec<u8>)>,
 }
 
@@ -61,7 +61,7 @@ impl SnapshotStore for MemorySnapshots {
 
 struct Writer {
     store: MemorySnapshots,
-    /// Content ID of a received snapshot; `None` for a snapshot of this node's own state.
+    /// Content ID for a received snapshot, or `None` for a locally created snapshot.
     content: Option<u64>,
     data: Vec<u8>,
 }
@@ -89,7 +89,7 @@ impl SnapshotWriter for Writer {
         }
         let mut contents = self.store.contents.lock();
         contents.complete.retain(|(other, _)| other.content != meta.content);
-        // The newest of the older snapshots stays: it may be in transfer to a peer (C8).
+        // Keep the previous snapshot, because it may still be in transfer to a peer (C8).
         let newest =
             contents.complete.drain(..).max_by_key(|(meta, _)| (meta.last_included_index, meta.last_included_term));
         contents.complete.extend(newest);
