@@ -1,4 +1,4 @@
-//! `coracle config`: prints a file with all options of `coracle serve`.
+//! `coracle config`: prints a config file with all `coracle serve` options.
 
 use clap::{Arg, ArgAction};
 use serde_json::{Value as Json, json};
@@ -26,7 +26,7 @@ pub(crate) fn run(cluster: &ClusterArgs) -> Outcome {
     out::bytes(file(&options).as_bytes())
 }
 
-/// Returns the content of a file with these options.
+/// Renders a config file with these options.
 fn file(options: &[Arg]) -> String {
     let mut text = HEAD.to_owned();
     for option in options {
@@ -42,7 +42,7 @@ fn file(options: &[Arg]) -> String {
     text
 }
 
-/// Returns the default of an option. TOML has the same notation for it as JSON.
+/// Returns an option's default value, which is written the same way in TOML and JSON.
 fn default(option: &Arg) -> Json {
     let mut values = option.get_default_values().iter().map(|value| value.to_string_lossy());
     match option.get_action() {

@@ -1,4 +1,4 @@
-//! `coracle completions` and `coracle man`: the commands and options for shells and manual readers.
+//! `coracle completions` and `coracle man`: shell completions and man pages.
 
 use std::{fs, io, path::PathBuf};
 
@@ -57,7 +57,7 @@ pub(crate) fn pages(cluster: &ClusterArgs, args: &ManArgs) -> Outcome {
     out::result(cluster, json!({ "files": pages }), format_args!("wrote {} pages to {folder}", pages.len()))
 }
 
-/// Returns the names of the pages in the directory.
+/// Lists the pages in the output directory.
 fn list_pages(args: &ManArgs) -> io::Result<Vec<String>> {
     let mut pages = Vec::new();
     for entry in fs::read_dir(&args.directory)? {

@@ -66,7 +66,7 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Parses the command line of this process. `coracle serve` also has options from the environment and from a file.
+    /// Parses this process's command line. `coracle serve` also takes options from the environment and a config file.
     pub(crate) fn from_env() -> Result<Cli, Error> {
         let args: Vec<_> = env::args_os().collect();
         Cli::read(&args, &|name| env::var_os(name))

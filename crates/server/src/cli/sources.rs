@@ -1,6 +1,6 @@
-//! Options of `coracle serve` from environment variables and from a file.
+//! `coracle serve` options from environment variables and the config file.
 //!
-//! They become arguments of the command line, so that there is one definition of all options.
+//! They are converted to command-line arguments, so that every option is defined only once.
 
 use std::{ffi::OsString, fs, io, path::Path};
 
@@ -16,10 +16,10 @@ use crate::{
     serve::written::{CONFIG, Setting, Written, keys},
 };
 
-/// Function that returns the value of an environment variable.
+/// Looks up an environment variable.
 pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
-/// Returns the options of `coracle serve` that a file can have.
+/// Returns the `coracle serve` options that a config file may set.
 pub(super) fn options_in_files() -> Vec<Arg> {
     let mut options = options();
     options.retain(|option| option.get_id() != CONFIG);
@@ -31,7 +31,8 @@ fn options() -> Vec<Arg> {
     definition.find_subcommand("serve").into_iter().flat_map(Command::get_arguments).cloned().collect()
 }
 
-/// Removes anything that may be a login from an error about `args`, because errors also reach logs. The reason stays.
+/// Redacts anything that may be a credential from an error about `args`, because errors also reach logs. Keeps the
+/// reason.
 pub(super) fn hide_login(mut error: Error, args: &[OsString]) -> Error {
     if let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue)
         && (value.starts_with("redis") || value.contains('@') || value.contains("password="))
@@ -47,9 +48,9 @@ pub(super) fn hide_login(mut error: Error, args: &[OsString]) -> Error {
 /// Options from all sources.
 pub(super) struct Sources {
     pub(super) written: Written,
-    /// Settings that the command line does not have, with the place where they are.
+    /// Settings that are not on the command line, each with its source.
     others: Vec<(Setting, String)>,
-    /// Name of the file with further options.
+    /// The config file's name.
     file: Option<OsString>,
 }
 
@@ -71,7 +72,7 @@ impl Sources {
         Ok(sources)
     }
 
-    /// Adds the settings that no earlier source has.
+    /// Adds the settings that no earlier source has set.
     fn add(&mut self, mut settings: Vec<(Setting, String)>) {
         let earlier = || self.written.0.iter().chain(self.others.iter().map(|(setting, _)| setting));
         let has_way = earlier().any(|setting| setting.is_way() && !setting.args.is_empty());
@@ -85,7 +86,7 @@ impl Sources {
         others.chain(&self.written.0).flat_map(|setting| setting.args.iter().cloned())
     }
 
-    /// Names the environment variable or file that an error's option came from, and hides logins in `args`.
+    /// Names the environment variable or file that an error's option came from, and redacts credentials in `args`.
     pub(super) fn explain(&self, error: Error, args: &[OsString]) -> Error {
         let arguments = |kind| match error.get(kind) {
             Some(ContextValue::String(argument)) => vec![argument.clone()],
@@ -171,7 +172,7 @@ fn values(value: Value) -> Result<Vec<OsString>, &'static str> {
     })
 }
 
-/// Creates an error without the usage of the command line, which does not help to correct a file or a variable.
+/// Creates an error without the usage text, which does not help to fix a file or a variable.
 fn invalid(text: String) -> Error {
     Error::raw(ErrorKind::InvalidValue, format!("{}\n", text.trim_end()))
 }
@@ -186,7 +187,7 @@ mod tests {
     };
     use crate::serve::{log::LogFormat, written::WAYS};
 
-    /// Parses a command line after `coracle serve`, with environment variables and the content of a file.
+    /// Parses `coracle serve` arguments together with environment variables and a config file's content.
     fn read(line: &str, variables: &[(&str, &str)], file: &str) -> Result<ServeArgs, Error> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("coracle.toml");

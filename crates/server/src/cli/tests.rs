@@ -1,4 +1,4 @@
-//! Tests of the command line's parser.
+//! Tests for the command-line parser.
 
 use std::time::Duration;
 

@@ -40,7 +40,7 @@ pub(super) fn parse(args: &[OsString]) -> Result<ArgMatches, Error> {
     parsed.or_else(|error| command.clone().try_get_matches_from(literal).map_err(|_| error))
 }
 
-/// Makes an empty environment variable count as absent. Files with variables often have empty ones.
+/// Treats empty environment variables as unset. Environment files often contain them.
 fn ignore_empty_variables(command: Command) -> Command {
     let ignore = |arg: Arg| {
         let is_empty = arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
@@ -49,13 +49,12 @@ fn ignore_empty_variables(command: Command) -> Command {
     command.mut_args(ignore).mut_subcommands(ignore_empty_variables)
 }
 
-/// Returns the index of the command's name.
+/// Returns the subcommand's index in `args`.
 pub(super) fn command_at(args: &[OsString]) -> Option<usize> {
     positional(&Cli::command(), args, 1)
 }
 
-/// Returns the index of the first argument from `at` on that is neither an option nor an option's value. Returns `None`
-/// if `--` comes before it.
+/// Returns the first positional argument's index, starting at `at`. Returns `None` if `--` comes before it.
 fn positional(command: &Command, args: &[OsString], mut at: usize) -> Option<usize> {
     loop {
         let arg = args.get(at)?.as_encoded_bytes();

@@ -59,7 +59,7 @@ pub(crate) struct BenchArgs {
 
 /// Quantiles in the report, with their names.
 const QUANTILES: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];
-/// Number of characters of the longest bar.
+/// Width of the longest bar, in characters.
 const BAR_WIDTH: u64 = 40;
 
 /// Settings that all clients share.
@@ -85,7 +85,7 @@ impl Latencies {
 pub(crate) async fn run(cluster: &ClusterArgs, args: BenchArgs) -> Outcome {
     let prefix = format!("bench/{}/", demo::run_id());
     let level = connect::level(cluster)?;
-    // The first write shows early whether the cluster is available.
+    // An initial write fails fast if the cluster is unavailable.
     level.put(format!("{prefix}0"), "").await?;
     let start = Instant::now();
     let end = start + args.duration;
@@ -114,7 +114,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: BenchArgs) -> Outcome {
     }
 }
 
-/// Runs all clients until the end of the measurement, or until the process is asked to stop.
+/// Runs all clients until the time is up, or the process is asked to stop.
 async fn measure(cluster: &ClusterArgs, load: &Arc<Load>) -> Outcome<Latencies> {
     let mut shutdown = ShutdownRequest::watch(false)?;
     let mut clients = JoinSet::new();
@@ -127,7 +127,7 @@ async fn measure(cluster: &ClusterArgs, load: &Arc<Load>) -> Outcome<Latencies> 
         let client = tokio::select! {
             client = clients.join_next() => client,
             _ = shutdown.wait() => {
-                // The clients complete their requests, so that no key appears after the removal.
+                // The clients complete their requests, so that no key appears after the cleanup.
                 load.is_interrupted.store(true, Ordering::Relaxed);
                 continue;
             }
@@ -170,8 +170,7 @@ fn value(rng: &mut Rng, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// Returns the number of requests up to each power of two of microseconds, from the first to the last one with
-/// requests.
+/// Returns the request counts in power-of-two microsecond buckets, from the first non-empty bucket to the last.
 fn buckets(latencies: &Histogram<u64>) -> Vec<(u64, u64)> {
     let mut buckets = Vec::new();
     let (mut below, mut up_to) = (0, 1);

@@ -1,7 +1,7 @@
 //! Reads text files in the encodings in which people save them: UTF-8 and UTF-16, with or without a byte-order mark,
 //! and Windows-1252.
 //!
-//! A text whose encoding is not clear is rejected with the option that names it.
+//! A text with an ambiguous encoding is rejected, and the error names the option that sets it.
 
 use std::io::{self, BufRead, Chain, Cursor, Read};
 
@@ -10,18 +10,18 @@ use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE, W
 
 use crate::common::exit::{Code, Failure, Outcome};
 
-/// Number of bytes at the beginning of a text that show its encoding.
+/// Number of leading bytes used to detect the encoding.
 const HEAD_BYTES: usize = 1 << 20;
 /// Number of bytes that are read at once.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Room for the result of the decoder. It is small, because each invalid byte needs new room.
+/// Decoder output buffer size. It is small, because each invalid byte needs a new buffer.
 const DECODED_BYTES: usize = 4096;
-/// Beginnings of files that are not text, with the reasons.
+/// Magic bytes for files that are not text, with the reason to report.
 const NOT_TEXT: [(&[u8], &str); 2] = [
     (b"PK\x03\x04", "this is a ZIP archive or a workbook, not text; save a workbook as CSV first"),
     (b"\x1f\x8b", "the file is compressed; decompress it with `gzip -dc FILE`"),
 ];
-/// A text without a mark has at most one zero byte among this number of bytes, unless it is UTF-16.
+/// A text without a byte-order mark has at most one zero byte per this many bytes, unless it is UTF-16.
 const BYTES_PER_ZERO: usize = 20;
 /// Replaces each sequence that is invalid in its encoding. This byte is never part of a UTF-8 text.
 const INVALID: u8 = 0xff;
@@ -32,15 +32,14 @@ pub(crate) struct TextReader<R> {
     /// `None` for UTF-8, which needs no conversion.
     decoder: Option<Decoder>,
     text: Vec<u8>,
-    /// Position of the next byte in `text`.
+    /// Read position in `text`.
     next: usize,
     is_complete: bool,
     bytes_read: u64,
 }
 
 impl<R: Read> TextReader<R> {
-    /// Reads the beginning of a text, and determines its encoding unless the user has given it. `name` is for error
-    /// messages.
+    /// Reads the first bytes, and detects the encoding unless the user has specified it. `name` is for error messages.
     pub(crate) fn new(mut input: R, name: &str, given: Option<&'static Encoding>) -> Outcome<TextReader<R>> {
         let mut head = Vec::new();
         let read = input.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head);
@@ -61,7 +60,7 @@ impl<R: Read> TextReader<R> {
         Ok(TextReader { input, decoder, text: Vec::new(), next: 0, is_complete: false, bytes_read: 0 })
     }
 
-    /// Returns the number of bytes of the input that were decoded so far.
+    /// Returns the number of input bytes decoded so far.
     pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read
     }
@@ -135,12 +134,12 @@ pub(crate) fn read_text(input: impl Read, name: &str, given: Option<&'static Enc
     })
 }
 
-/// Returns whether a text begins with the byte-order mark of UTF-32. That of UTF-16 is a part of it.
+/// Returns whether a text begins with a UTF-32 byte-order mark, which contains the UTF-16 mark.
 fn is_utf32(head: &[u8]) -> bool {
     head.starts_with(&[0xff, 0xfe, 0, 0]) || head.starts_with(&[0, 0, 0xfe, 0xff])
 }
 
-/// Determines the encoding of a text without a byte-order mark, or returns the reason why it is not clear.
+/// Detects the encoding when there is no byte-order mark, or returns why it is ambiguous.
 fn detect(head: &[u8], is_whole: bool) -> Result<&'static Encoding, String> {
     if is_utf32(head) {
         return Err("UTF-32 is not supported; save the file as UTF-8".to_owned());
@@ -177,8 +176,7 @@ fn detect(head: &[u8], is_whole: bool) -> Result<&'static Encoding, String> {
     ))
 }
 
-/// Returns the kind of UTF-16 in which at least half of the characters have a zero byte, as those of Western languages
-/// have.
+/// Returns the UTF-16 byte order in which at least half the characters have a zero byte, as in Western languages.
 fn utf16_by_zeros(head: &[u8]) -> Option<&'static Encoding> {
     let zeros = |first: usize| head.iter().skip(first).step_by(2).filter(|byte| **byte == 0).count();
     let (even, odd, half) = (zeros(0), zeros(1), head.len().div_ceil(4).max(1));

@@ -42,7 +42,7 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
 /// Returns the reason why a member that is up fails a linearizable read. Clients avoid a node that is down.
 async fn read_problem(client: &Client, endpoint: &str) -> Option<String> {
     client.space_usage(endpoint).await.ok()?;
-    // The first attempt may have met an election.
+    // The first attempt may have coincided with an election.
     client.check_reads(endpoint).await.err()?;
     let error = client.check_reads(endpoint).await.err()?;
     Some(format!("{endpoint} cannot serve reads: {error}"))

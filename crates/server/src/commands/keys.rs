@@ -116,7 +116,7 @@ pub(crate) struct GetArgs {
     pub(crate) reads: ReadArgs,
 }
 
-/// `coracle get`: prints the value of a key.
+/// `coracle get`: prints a key's value.
 pub(crate) async fn get(cluster: &ClusterArgs, args: GetArgs) -> Outcome {
     let key = args.notation.bytes(&args.key)?;
     let read = connect::client(cluster)?.get_many(args.reads.at(), vec![key.clone()]).await?;
@@ -133,7 +133,7 @@ pub(crate) async fn get(cluster: &ClusterArgs, args: GetArgs) -> Outcome {
     }
 }
 
-/// Prints the exact bytes of a value to a file or a pipe, and a readable line to a terminal.
+/// Prints a value byte for byte to a file or a pipe, and as a readable line to a terminal.
 fn print(value: &[u8]) -> Outcome {
     if io::stdout().is_terminal() { out::line(text::line(value)) } else { out::bytes(value) }
 }
@@ -193,7 +193,7 @@ pub(crate) async fn incr(cluster: &ClusterArgs, args: IncrArgs) -> Outcome {
     let key = args.notation.bytes(&args.key)?;
     let incremented = connect::with_level(cluster, async |level| {
         level.increment(&key, args.by).await.map_err(|error| match error {
-            // The cluster's error has only the beginning of the key, in ASCII.
+            // The cluster's error contains only a key prefix, in ASCII.
             Error::NotAnInteger { .. } => Error::NotAnInteger { key: text::line(&key) },
             error => error,
         })
@@ -261,7 +261,7 @@ pub(crate) async fn clear(cluster: &ClusterArgs, args: ClearArgs) -> Outcome {
     if args.reverse {
         ranges.reverse();
     }
-    // With a limit, no Redis collection must lose its elements while its key remains.
+    // With a limit, a Redis collection must not lose its elements while its key remains.
     if args.all {
         ranges.extend(reserved());
     }
@@ -277,7 +277,7 @@ pub(crate) async fn clear(cluster: &ClusterArgs, args: ClearArgs) -> Outcome {
     out::result(cluster, json!({ "removed": removed }), removed)
 }
 
-/// Removes the keys in `ranges`, atomically unless there is a limit. Returns their number.
+/// Deletes the keys in `ranges`, atomically unless there is a limit. Returns how many it deleted.
 async fn clear_ranges(level: &Level, ranges: Vec<KeyRange>, limit: Option<u32>, reverse: bool) -> Result<u64, Error> {
     let Some(limit) = limit else {
         let then = ranges.into_iter().map(Step::clear).collect();

@@ -1,4 +1,4 @@
-//! Latencies of the requests that `coracle bench` and `coracle demo` send.
+//! Request latencies for `coracle bench` and `coracle demo`.
 
 use std::time::Instant;
 

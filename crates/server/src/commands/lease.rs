@@ -22,7 +22,7 @@ use crate::common::{
     text,
 };
 
-/// Leases are renewed after this part of the shortest time to live, so that two attempts may fail.
+/// Renewals per shortest TTL, so that two attempts may fail.
 const RENEWALS: u32 = 3;
 
 #[derive(Debug, Subcommand)]
@@ -166,7 +166,7 @@ fn failure(error: Error) -> Failure {
     )
 }
 
-/// Returns a duration in the notation of the options.
+/// Formats a duration in command-line notation.
 fn millis(duration: Duration) -> String {
     format!("{}ms", duration.as_millis())
 }

@@ -1,5 +1,5 @@
-//! Client and maintenance commands. Each module holds the options and the code of one command, or of a few related
-//! ones.
+//! Client and maintenance commands. Each module holds the options and the code for one command, or a few related
+//! commands.
 
 pub(crate) mod bench;
 #[cfg(feature = "tls")]

@@ -78,14 +78,14 @@ pub(crate) struct RangeArgs {
 }
 
 impl RangeArgs {
-    /// Returns the range. Without options, it has all keys.
+    /// Returns the range, which covers all keys by default.
     pub(crate) fn range(&self) -> Outcome<KeyRange> {
         let [prefix, from, to] = self.texts()?;
         Ok(key_range(prefix, from, to))
     }
 
-    /// Returns the range of a command that removes its keys. An option must select them, and must not be empty: an
-    /// empty text often comes from a variable of a shell that is not set.
+    /// Returns the range for a command that deletes keys. An option must select them, and must not be empty, because an
+    /// empty string often comes from an unset shell variable.
     pub(crate) fn range_to_remove(&self) -> Outcome<KeyRange> {
         let texts = self.texts()?;
         let problem = if texts.iter().flatten().any(|text| text.is_empty()) {
@@ -99,7 +99,7 @@ impl RangeArgs {
         Err(Failure::new(Code::Usage, problem).hint("To delete every key, use --all."))
     }
 
-    /// Returns the prefix, the first key and the end, as far as there are options for them.
+    /// Returns the prefix, the start key and the end key, for those options that are set.
     fn texts(&self) -> Outcome<[Option<Bytes>; 3]> {
         let [prefix, from, to] = [&self.prefix, &self.from, &self.to]
             .map(|text| text.as_ref().map(|text| self.notation.bytes(text)).transpose());
@@ -107,7 +107,7 @@ impl RangeArgs {
     }
 }
 
-/// Returns the range of a prefix, or from one key up to another.
+/// Returns the range for a prefix, or from one key up to another.
 pub(crate) fn key_range<K: AsRef<[u8]>>(prefix: Option<K>, from: Option<K>, to: Option<K>) -> KeyRange {
     let all = KeyRange::all();
     match prefix {

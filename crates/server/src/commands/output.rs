@@ -1,4 +1,4 @@
-//! Files that get their name when they are complete.
+//! Output files that are renamed into place once they are complete.
 
 use std::{
     ffi::OsStr,
@@ -13,10 +13,10 @@ use crate::common::{
     out,
 };
 
-/// Destination of a dump or a backup.
+/// Destination for a dump or a backup.
 pub(crate) enum Output {
     Standard,
-    /// A file under another name until it is complete.
+    /// A file that has a temporary name until it is complete.
     File {
         file: File,
         part: PathBuf,
@@ -70,7 +70,7 @@ impl Output {
         }
     }
 
-    /// Gives a complete file its name.
+    /// Renames a complete file into place.
     pub(crate) fn publish(self) -> Outcome {
         let Output::File { file, part, path } = self else { return Ok(()) };
         file.sync_all().and_then(|()| rename(&part, &path)).map_err(|error| {
@@ -81,7 +81,8 @@ impl Output {
     }
 }
 
-/// Checks that a file can get this name. A directory cannot be replaced, and a device such as /dev/null must not be.
+/// Checks that a file can be written at this path. A directory cannot be replaced, and a device such as /dev/null must
+/// not be.
 pub(crate) fn check_destination(path: &Path) -> Outcome {
     let reason = match fs::metadata(path) {
         Ok(existing) if existing.is_dir() => "it is a directory".to_owned(),
@@ -94,7 +95,7 @@ pub(crate) fn check_destination(path: &Path) -> Outcome {
     Err(Failure::new(Code::Io, format!("could not write {}: {reason}", path.display())))
 }
 
-/// Creates a directory and those around it, as far as they do not exist.
+/// Creates a directory and any missing parents.
 pub(crate) fn create_directory(path: &Path) -> Outcome {
     fs::create_dir_all(path).map_err(|error| {
         let failed = format!("could not create directory {}", path.display());
@@ -105,7 +106,7 @@ pub(crate) fn create_directory(path: &Path) -> Outcome {
     })
 }
 
-/// Renames a file, so that the new name survives a power loss.
+/// Renames a file durably.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     // Some file systems cannot sync folders.
@@ -113,12 +114,12 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the path of a file until it is complete.
+/// Returns the temporary path for an incomplete file.
 pub(crate) fn part_of(path: &Path) -> PathBuf {
     with_suffix(&through_links(path), ".part")
 }
 
-/// Returns the file that a symbolic link names, which need not exist. A rename would replace the link itself.
+/// Resolves symlinks to their target, which need not exist. A rename would replace the link itself.
 fn through_links(path: &Path) -> PathBuf {
     /// Linux's limit, which also ends a cycle.
     const LINKS_MAX: usize = 40;
@@ -132,7 +133,7 @@ pub(crate) fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Returns the path with these characters at its end.
+/// Appends a suffix to the path.
 pub(crate) fn with_suffix(path: &Path, suffix: impl AsRef<OsStr>) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);

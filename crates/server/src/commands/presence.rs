@@ -137,7 +137,7 @@ fn print(database: &ClusterArgs, event: &Event) -> Outcome {
     out::result(database, as_json(event), line(event))
 }
 
-/// Returns the name of an event, its node, and its reason.
+/// Returns an event's name, node and reason.
 fn parts(event: &Event) -> (&'static str, Option<&Node>, Option<&str>) {
     match event {
         Event::Up(node) => ("up", Some(node), None),

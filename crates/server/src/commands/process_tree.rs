@@ -1,6 +1,6 @@
 //! Runs a command, and signals it together with its descendants.
 //!
-//! A separate process group would be simpler, but it could not share the terminal with the rest of the shell's job.
+//! A separate process group would be simpler, but it could not share the terminal with the rest of the shell job.
 
 use std::{
     io,

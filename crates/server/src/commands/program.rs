@@ -7,7 +7,7 @@ use std::{
 
 use crate::common::exit::{Failure, Outcome};
 
-/// Returns the command for a program and its arguments, unless there are no words. No shell interprets them.
+/// Builds a command from a program and its arguments, or returns `None` if `words` is empty. No shell is involved.
 pub(super) fn command(words: &[OsString]) -> Option<Command> {
     let (program, arguments) = words.split_first()?;
     let mut command = Command::new(program);

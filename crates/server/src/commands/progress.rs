@@ -1,4 +1,4 @@
-//! Progress bars, which only a terminal shows.
+//! Progress bars, which are shown only on a terminal.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 

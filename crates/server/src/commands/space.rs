@@ -1,4 +1,4 @@
-//! Commands for the space that the data takes: `coracle quota` and `coracle defrag`.
+//! Disk space commands: `coracle quota` and `coracle defrag`.
 
 use std::time::Duration;
 
@@ -93,7 +93,7 @@ pub(crate) struct DefragArgs {
     all: bool,
 }
 
-/// `coracle defrag`: defragments one node after the other. A failure does not skip the remaining nodes.
+/// `coracle defrag`: defragments one node at a time. A failure does not skip the remaining nodes.
 pub(crate) async fn defrag(cluster: &ClusterArgs, args: DefragArgs) -> Outcome {
     let client = connect::client(cluster)?;
     let endpoints = match args.all {

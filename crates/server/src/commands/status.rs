@@ -206,7 +206,7 @@ fn missing_leader(views: &[NodeView]) -> Vec<&'static str> {
     full.into_iter().chain(missing).collect()
 }
 
-/// Returns the row of a node without a status, with the name that the other nodes remember.
+/// Returns the row for a node without a status, using the name that the other nodes remember.
 fn unreachable_row(view: &NodeView, views: &[NodeView], details: &[Details]) -> [String; HEAD.len()] {
     let remembered = views.iter().zip(details).find_map(|(other, details)| {
         let member = other.status.as_ref().ok()?.members.iter().find(|it| it.client_address == view.endpoint)?;

@@ -1,4 +1,4 @@
-//! `coracle top`: shows the nodes, their logs and their work in a terminal.
+//! `coracle top`: a live view of roles, log positions and throughput.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -33,14 +33,14 @@ use crate::common::{
     text,
 };
 
-/// Time between two requests to the nodes. The rates need at least a second.
+/// Polling interval. Computing rates needs at least a second.
 const INTERVAL: Duration = Duration::from_millis(1010);
-/// Number of characters that show the end of each log.
+/// Width of each log's tail display, in characters.
 const LOG_WIDTH: u64 = 16;
 const EVENTS_MAX: usize = 8;
-/// Number of digits of an ID that the table shows.
+/// Number of ID digits in the table.
 const ID_DIGITS: usize = 4;
-/// Number of characters of a name that the table shows.
+/// Maximum name width in the table.
 const NAME_WIDTH: usize = 20;
 /// The columns that a narrow terminal omits, in that order.
 const OPTIONAL: [&str; 11] =
@@ -50,7 +50,7 @@ const OPTIONAL: [&str; 11] =
 static QUIT: Notify = Notify::const_new();
 
 pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
-    // Messages of another client would disturb the screen.
+    // The regular client's messages would garble the screen.
     let client = connect::connect(&cluster.endpoints, connect::options(cluster, cluster.timeout())?)?;
     let mut view = View::default();
     view.update(&client).await?;
@@ -65,7 +65,7 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
         }
         if let Some(screen) = &mut screen {
             let width = terminal::window_size().ok().map(|size| usize::from(size.columns)).filter(|width| *width > 0);
-            // Clearing the rest of a full line would erase its last character.
+            // Clearing to the end of a full line would erase its last character.
             screen.draw(&view.text(width.map_or(usize::MAX, |width| width - 1))).map_err(out::failure)?;
             continue;
         }
@@ -121,7 +121,6 @@ impl Drop for Screen {
     }
 }
 
-/// Latest state of the cluster.
 #[derive(Default)]
 struct View {
     meter: RateMeter,
@@ -170,8 +169,7 @@ impl View {
         self.nodes.values().filter_map(|(measured, ..)| measured.status.as_ref())
     }
 
-    /// Returns the status of the leader with the highest term. An isolated leader may not have noticed that there is
-    /// another one.
+    /// Returns the status from the leader with the highest term. An isolated leader may not have noticed its successor.
     fn leader(&self) -> Option<&pb::StatusResponse> {
         self.statuses().filter(|status| role(status) == "leader").max_by_key(|status| status.term)
     }
@@ -253,7 +251,7 @@ fn fit(mut rows: Vec<Vec<String>>, width: usize) -> String {
     text::columns(&rows)
 }
 
-/// Returns the measurements of a node, or the status alone if it has a version without them.
+/// Returns a node's metrics, or only its status if its version has no metrics.
 async fn measure(client: &Client, address: &str) -> Result<(pb::Measurements, pb::NodeDetails), Error> {
     if let (Ok(measured), details) = tokio::join!(client.measure(address), client.inspect(address)) {
         return Ok((measured, details.unwrap_or_default()));
@@ -272,7 +270,7 @@ fn short_id(node: u64) -> String {
     id
 }
 
-/// Returns the row of a node. `end` is the last index of the longest log.
+/// Returns a node's table row. `end` is the highest last index among all logs.
 fn row(name: String, measured: &pb::Measurements, rates: &Rates, end: u64) -> [String; 14] {
     let status = measured.status.clone().unwrap_or_default();
     let millis = |millis: Option<f64>| millis.map_or_else(|| "-".to_owned(), |millis| format!("{millis:.1} ms"));
@@ -295,7 +293,7 @@ fn row(name: String, measured: &pb::Measurements, rates: &Rates, end: u64) -> [S
     ]
 }
 
-/// Shows the last entries of a log, with a character for each.
+/// Renders a log's last entries, one character each.
 fn log(status: &pb::StatusResponse, end: u64) -> String {
     let entries = end.saturating_sub(LOG_WIDTH) + 1..=end;
     let symbol = |entry: u64| match entry {

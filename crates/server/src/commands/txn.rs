@@ -60,7 +60,7 @@ pub(crate) struct TxnArgs {
     pub(crate) transaction: String,
 }
 
-/// Maximum size of the input. The largest transaction fits, even if all its bytes are escaped.
+/// Maximum input size. The largest transaction fits, even if all its bytes are escaped.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: TxnArgs) -> Outcome {
@@ -272,7 +272,7 @@ enum InputStep {
     Txn(Input),
 }
 
-/// Time to live, in the notation of `coracle put --ttl`.
+/// A TTL, in the notation of `coracle put --ttl`.
 struct Ttl(Duration);
 
 impl<'de> Deserialize<'de> for Ttl {

@@ -1,4 +1,4 @@
-//! `coracle user`: manages the users of a cluster.
+//! `coracle user`: manages a cluster's users.
 
 mod token_file;
 
@@ -228,8 +228,8 @@ async fn find(client: &Client, name: &str) -> Outcome {
     Err(failure.hint("Run `coracle user list` to list the users."))
 }
 
-/// Changes the user through the node that accepts the token, which is the one with the token's directory. Only nodes of
-/// the cluster `own` are asked.
+/// Changes the user through the node that accepts the token, which is the node whose directory holds it. Only nodes in
+/// cluster `own` are asked.
 async fn recover(
     cluster: &ClusterArgs,
     own: Option<ClusterId>,
@@ -267,7 +267,7 @@ async fn recover(
         .hint("--endpoints must include the client address of the node that owns this directory. If the node runs with --api-tls, also pass --tls-ca."))
 }
 
-/// Returns the failure of a change. The general one has the next step for changes of members.
+/// Converts a failed user change. The generic conversion would add a hint about membership changes.
 fn failure(error: ClusterError) -> Failure {
     let failure = Failure::from(error);
     if failure.code == Code::Unknown {
@@ -301,11 +301,11 @@ impl Change {
         Ok(Change { request, file })
     }
 
-    /// Prints the new token alone, so that it can go to a file, or gives its file the name. Without a token, prints the
-    /// result.
+    /// Prints only the new token, so that it can be redirected to a file, or renames the token file into place. Without
+    /// a token, prints the result.
     ///
-    /// After an unknown outcome, the user gets the token as well: the cluster may have accepted it, and nothing can
-    /// show it again.
+    /// The user also receives the token after an unknown outcome: the cluster may have accepted it, and it cannot be
+    /// shown again.
     fn finish(self, cluster: &ClusterArgs, changed: Outcome, result: &str) -> Outcome {
         let Change { request: pb::SetUserRequest { name, token, .. }, file } = self;
         let is_unknown = changed.as_ref().is_err_and(|failure| failure.code == Code::Unknown);

@@ -1,4 +1,4 @@
-//! `coracle watch`: prints the changes of keys as they are committed.
+//! `coracle watch`: prints key changes as they are committed.
 
 use std::{ffi::OsString, io::Write, process::Stdio};
 

@@ -77,12 +77,12 @@ impl ClusterArgs {
         self.timeout_or(Duration::from_secs(10))
     }
 
-    /// Returns the timeout of an operation, or `default` if the user has set none.
+    /// Returns the operation timeout, or `default` if the user has not set one.
     pub(crate) fn timeout_or(&self, default: Duration) -> Duration {
         self.timeout.unwrap_or(default)
     }
 
-    /// Reads the credentials of the user, if there are some.
+    /// Reads the user's credentials, if any.
     pub(crate) fn credentials(&self) -> Outcome<Option<Credentials>> {
         let Some(file) = &self.credentials else { return Ok(None) };
         let text = input::line(file).map_err(|failure| {
@@ -120,7 +120,7 @@ impl ClientTlsArgs {
 
     /// Reads the files. Returns `None` for connections without TLS.
     pub(crate) fn load(&self) -> Outcome<Option<ClientTls>> {
-        // The variables of `serve` must not apply here: many nodes have certificates, but no TLS for clients.
+        // The `serve` variables must not apply here, because many nodes have certificates but no client TLS.
         let read = |option: &Option<PathBuf>, variable: &str| {
             let variable = || std::env::var_os(variable).filter(|file| !file.is_empty()).map(PathBuf::from);
             let file = option.clone().or_else(variable);
@@ -138,14 +138,13 @@ impl ClientTlsArgs {
     }
 }
 
-/// Time that the store's handle waits beyond the deadline of its client.
+/// Time that the `Level` handle waits beyond its client's deadline.
 const GRACE: Duration = Duration::from_millis(20);
 
-/// Maximum pause of the client between two attempts. It gives up this much before its deadline at the earliest, when no
-/// further pause fits.
+/// The client's maximum retry backoff. It can give up this long before its deadline, when no further pause fits.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// Returns a client of the cluster. It connects on the first request.
+/// Creates a cluster client, which connects on the first request.
 pub(crate) fn client(cluster: &ClusterArgs) -> Outcome<Client> {
     client_within(cluster, cluster.timeout())
 }
@@ -166,13 +165,13 @@ pub(crate) fn client_within(cluster: &ClusterArgs, deadline: Duration) -> Outcom
     Ok(client)
 }
 
-/// Time without output after which a command in a terminal tells why it waits.
+/// Time without output after which a command in a terminal explains what it is waiting for.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// Whether a client of this process tells why it waits.
+/// Whether a client in this process already explains its waits.
 static IS_WAIT_EXPLAINED: AtomicBool = AtomicBool::new(false);
 
-/// Returns why no node can serve a request, as far as their states show it.
+/// Returns why no node can serve a request, if their statuses show it.
 fn reason_to_wait(nodes: &[NodeView]) -> Option<String> {
     let is_other_reason = |node: &NodeView| match &node.status {
         Ok(status) => status.leader_id.is_some(),
@@ -186,22 +185,22 @@ fn reason_to_wait(nodes: &[NodeView]) -> Option<String> {
     Some(format!("no node at {} {}", endpoints.join(", "), if is_there { "has a leader" } else { "is responding" }))
 }
 
-/// Returns the options of a client, with the user's credentials.
+/// Returns the client options, including the user's credentials.
 pub(crate) fn options(cluster: &ClusterArgs, deadline: Duration) -> Outcome<ClientOptions> {
     let mut options = anonymous_options(cluster, deadline)?;
     options.credentials = cluster.credentials()?;
     Ok(options)
 }
 
-/// Returns the options of a client that compares the survivors of a quorum loss. It waits longer for each status than
-/// usual, because a slow node that counts as lost may hold the newest writes.
+/// Returns the client options for comparing survivors after quorum loss. The status timeout is longer than usual,
+/// because a slow node that counts as lost may hold the newest writes.
 pub(crate) fn survey_options(cluster: &ClusterArgs) -> Outcome<ClientOptions> {
     let mut options = options(cluster, cluster.timeout())?;
     options.status = cluster.timeout_or(Duration::from_secs(5));
     Ok(options)
 }
 
-/// Returns the options of a client without the user's credentials, whose file is not read.
+/// Returns the client options without reading the user's credentials.
 pub(crate) fn anonymous_options(cluster: &ClusterArgs, deadline: Duration) -> Outcome<ClientOptions> {
     let mut options = ClientOptions::default().with_deadline(deadline);
     options.status = options.status.min(deadline);
@@ -214,7 +213,7 @@ pub(crate) fn anonymous_options(cluster: &ClusterArgs, deadline: Duration) -> Ou
     Ok(options)
 }
 
-/// Returns a client of the cluster with these nodes.
+/// Creates a client for these endpoints.
 pub(crate) fn connect(endpoints: &[String], options: ClientOptions) -> Outcome<Client> {
     Client::connect_lazy(endpoints, options).map_err(|error| match error {
         ConnectError::NoEndpoints | ConnectError::Address { .. } => {
@@ -225,13 +224,13 @@ pub(crate) fn connect(endpoints: &[String], options: ClientOptions) -> Outcome<C
     })
 }
 
-/// Returns the store of the cluster. It has a session of its own for writes, so that each write takes effect once, even
-/// after retries.
+/// Returns a `Level` handle for the cluster. It has its own session, so that each write takes effect once, even after
+/// retries.
 pub(crate) fn level(cluster: &ClusterArgs) -> Outcome<Level> {
     Ok(level_on(client(cluster)?, cluster.timeout()))
 }
 
-/// Returns the store, whose operations may take up to `deadline`.
+/// Returns a `Level` handle whose operations may take up to `deadline`.
 pub(crate) fn level_on(client: Client, deadline: Duration) -> Level {
     let options = HandleOptions {
         // The client alone retries, and its deadline comes first: only the client knows whether an unanswered request
@@ -244,7 +243,7 @@ pub(crate) fn level_on(client: Client, deadline: Duration) -> Level {
     Level::with_options(Arc::new(client), options)
 }
 
-/// Calls `work` with the store of the cluster, and then closes its session.
+/// Calls `work` with a `Level` handle, and then closes its session.
 pub(crate) async fn with_level<T, E>(
     cluster: &ClusterArgs,
     work: impl AsyncFnOnce(&Level) -> Result<T, E>,
@@ -258,14 +257,14 @@ where
     Ok(done?)
 }
 
-/// Closes the session of a short-lived command. Otherwise the cluster would keep the session until it expires.
+/// Closes a short-lived command's session, which the cluster would otherwise keep until it expires.
 pub(crate) async fn close(level: Level) {
     if let Err(error) = level.close().await {
         tracing::debug!(%error, "could not close the session");
     }
 }
 
-/// Returns the error for a response to another kind of request.
+/// Returns the error for a response that does not match its request.
 pub(crate) fn mismatched() -> Error {
     Error::Protocol("unexpected response type".to_owned())
 }

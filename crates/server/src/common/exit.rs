@@ -14,7 +14,7 @@ use super::out;
 /// Summary of [`Code`] for the help.
 pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success, 1 not found, 2 usage error, 3 condition failed, 65 damaged data or rejected lines,\n69 unavailable, 70 internal error, 74 I/O error, 75 outcome unknown, 77 refused, 78 configuration error.";
 
-/// Exit code of a command, as in `sysexits.h` where that has a number for the case.
+/// A command's exit code, following `sysexits.h` where that covers the case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Code {
@@ -22,9 +22,9 @@ pub(crate) enum Code {
     NotFound = 1,
     /// The command line is invalid.
     Usage = 2,
-    /// A condition of a write does not hold.
+    /// A write's condition does not hold.
     NotHeld = 3,
-    /// Data is damaged, or lines of a file were rejected.
+    /// Data is damaged, or input lines were rejected.
     Damaged = 65,
     /// No node, leader or majority is available.
     Unavailable = 69,
@@ -40,7 +40,7 @@ pub(crate) enum Code {
     Configuration = 78,
 }
 
-/// Error of a command, with its exit code.
+/// A command's error, with its exit code.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: Code,
@@ -51,7 +51,6 @@ pub(crate) struct Failure {
     pub(crate) commands: Vec<String>,
 }
 
-/// Result of a command.
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
 impl Failure {
@@ -60,7 +59,7 @@ impl Failure {
         Failure { code, message: message.into(), hint: None, commands: Vec::new() }
     }
 
-    /// Creates a failure from an error of the operating system.
+    /// Creates a failure from an I/O error.
     pub(crate) fn io(message: impl fmt::Display, error: &std::io::Error) -> Failure {
         Failure::new(Code::Io, format!("{message}: {error}"))
     }
@@ -72,7 +71,7 @@ impl Failure {
         self
     }
 
-    /// Adds the next step for the user, with commands that work as they are.
+    /// Adds the next step for the user, with commands that can be run as printed.
     pub(crate) fn steps(self, text: &str, commands: impl IntoIterator<Item = String>) -> Failure {
         let commands: Vec<String> = commands.into_iter().collect();
         let lines: String = commands.iter().map(|command| format!("\n  {command}")).collect();
@@ -183,7 +182,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Returns the exit code for an error of the store.
+/// Returns the exit code for a store error.
 pub(crate) fn code(error: &Error) -> Code {
     match error {
         Error::LimitExceeded { .. }

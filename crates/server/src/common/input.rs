@@ -13,14 +13,14 @@ use encoding_rs::{Encoding, UTF_8};
 
 use super::exit::{Code, Failure, Outcome};
 
-/// Maximum number of bytes of a key or a value to read: one more than the largest value has. The cluster rejects such a
-/// value, so that reading on would only take memory.
+/// Read limit for a key or a value: one byte more than the largest value. The cluster rejects such a value, so reading
+/// further would only waste memory.
 pub(crate) const VALUE_BYTES_MAX: u64 = (8 << 20) + 1;
 
-/// Maximum number of bytes of a password or a token.
+/// Maximum password or token length in bytes.
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// Whether an argument has taken standard input, which is then at its end.
+/// Whether an argument has already consumed standard input.
 static IS_TAKEN: AtomicBool = AtomicBool::new(false);
 
 /// Reads standard input up to its end, or to `bytes_max`.
@@ -53,7 +53,7 @@ pub(crate) fn open(path: &Path) -> Outcome<File> {
     File::open(path).map_err(|error| Failure::io(format_args!("could not open {}", path.display()), &error))
 }
 
-/// Returns the text of a file, or `None` if there is no such file.
+/// Returns a file's text, or `None` if it does not exist.
 pub(crate) fn text_if_exists(path: &Path) -> Outcome<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -83,10 +83,10 @@ impl Input {
     }
 }
 
-/// Reads the text of a file, such as a password, without the line break at its end.
+/// Reads a file that contains one line, such as a password, without its trailing newline.
 pub(crate) fn line(path: &Path) -> Outcome<String> {
     let bytes = if path == Path::new("-") { standard_input(LINE_BYTES_MAX) } else { file(path, LINE_BYTES_MAX) }?;
-    // Windows programs begin a text with a mark of its encoding, which is not a part of the password.
+    // Windows programs add a byte-order mark, which does not belong to the password.
     let (text, _, is_damaged) = UTF_8.decode(&bytes);
     let text = text.trim_end_matches(['\r', '\n']);
     if is_damaged || text.is_empty() || text.contains('\n') {

@@ -18,13 +18,13 @@ pub(crate) fn line(text: impl Display) -> Outcome {
     bytes((printable(text) + "\n").as_bytes())
 }
 
-/// Prints the result of a command: as text, or as JSON if the user wants that.
+/// Prints a command's result as text, or as JSON if requested.
 pub(crate) fn result(cluster: &ClusterArgs, json: Json, text: impl Display) -> Outcome {
     if cluster.json { line(json) } else { line(text) }
 }
 
-/// Prints a message to standard error. It is lost if its reader, such as `head`, has ended: `eprintln` would panic
-/// then, and the command would not complete its work.
+/// Prints a message to standard error, and drops it if the reader, such as `head`, has exited. `eprintln` would panic
+/// instead, and the command would not finish its work.
 pub(crate) fn message(text: impl Display) {
     let _ = io::stderr().write_all((printable(text) + "\n").as_bytes());
 }

@@ -20,7 +20,7 @@ const REDIS_PORT: u16 = 9690;
 const HTTP_PORT: u16 = 9790;
 /// Maximum duration. No timer needs a longer one, and sums of such durations stay within the clock's range.
 const LONGEST: (Duration, &str) = (DAY, "one day");
-/// Maximum time to live of a key or a lease.
+/// Maximum TTL for a key or a lease.
 const LONGEST_TTL: (Duration, &str) = (Duration::from_secs(10 * 365 * 86_400), "ten years");
 
 /// Parses a duration such as `100ms`, `1.5s` or `2m`.
@@ -40,7 +40,7 @@ pub(crate) fn interval(text: &str) -> Result<Interval, String> {
     ttl(text).map(|interval| Interval(Some(interval))).map_err(|error| format!("{error}; \"off\" disables it"))
 }
 
-/// Parses a time to live such as `30s`, `12h` or `7d`.
+/// Parses a TTL such as `30s`, `12h` or `7d`.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     duration_up_to(LONGEST_TTL, text)
 }
@@ -113,7 +113,7 @@ pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses the name of a cluster. It is a part of lines that other programs read.
+/// Parses a cluster name, which appears in lines that other programs parse.
 pub(crate) fn cluster_name(text: &str) -> Result<String, String> {
     if text.contains(['\n', '\r']) {
         return Err("a cluster name cannot contain line breaks".to_owned());
@@ -134,7 +134,6 @@ pub(crate) fn member(text: &str) -> Result<String, String> {
     node_name(text).map_err(|_| "expected a node name, ID or ID prefix, as shown by `coracle members`".to_owned())
 }
 
-/// Range of durations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DurationRange {
     pub(crate) min: Duration,
@@ -185,18 +184,18 @@ pub(crate) fn socket(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// Parses the name of a text encoding, such as `windows-1252`.
+/// Parses an encoding name, such as `windows-1252`.
 pub(crate) fn encoding(text: &str) -> Result<&'static Encoding, String> {
     Encoding::for_label_no_replacement(text.as_bytes())
         .ok_or_else(|| format!("unknown encoding \"{text}\"; expected a name such as utf-8, utf-16le or windows-1252"))
 }
 
-/// Parses an address to listen on for Redis clients, such as `127.0.0.1` or `127.0.0.1:9690`.
+/// Parses the Redis listen address, such as `127.0.0.1` or `127.0.0.1:9690`.
 pub(crate) fn redis_socket(text: &str) -> Result<SocketAddr, String> {
     socket_or_ip(text, REDIS_PORT)
 }
 
-/// Parses an address to listen on for HTTP, such as `127.0.0.1` or `127.0.0.1:9790`.
+/// Parses the HTTP listen address, such as `127.0.0.1` or `127.0.0.1:9790`.
 pub(crate) fn http_socket(text: &str) -> Result<SocketAddr, String> {
     socket_or_ip(text, HTTP_PORT)
 }
@@ -230,7 +229,7 @@ pub(crate) fn endpoint_or_url(text: &str) -> Result<String, String> {
     endpoint(text.trim_end_matches('/'))
 }
 
-/// Start of an endpoint that requires TLS.
+/// Prefix for endpoints that require TLS.
 pub(crate) const HTTPS: &str = "https://";
 
 /// Parses a host name or IP address, and a port.

@@ -1,4 +1,4 @@
-//! Commands of the shell that messages suggest.
+//! Shell commands that error messages suggest.
 
 use std::{
     fs::{self, File},
@@ -8,7 +8,7 @@ use std::{
 
 use super::mounts::is_mount_point;
 
-/// Returns an argument as a shell reads it.
+/// Quotes an argument for the shell.
 pub(crate) fn quote(argument: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_./:,=@%+".contains(character);
     if !argument.is_empty() && argument.chars().all(is_plain) {
@@ -32,7 +32,7 @@ pub(crate) fn rename(directory: &str, suffix: &str) -> String {
 pub(crate) fn holder(directory: &Path) -> Option<u32> {
     let lock = File::open(directory.join("lock")).ok()?;
     if lock.try_lock_shared().is_ok() {
-        // The file stays after the end of its process, whose number another one may have by now.
+        // The file outlives its process, whose PID may have been reused.
         return None;
     }
     let text = io::read_to_string(lock).ok()?;
@@ -40,7 +40,7 @@ pub(crate) fn holder(directory: &Path) -> Option<u32> {
     let (process, name) = (fields.next()?.parse().ok()?, fields.nth(1)?);
     match fs::read_to_string(format!("/proc/{process}/comm")) {
         Ok(running) => name.starts_with(running.trim_end()).then_some(process),
-        // Other systems than Linux have no such file.
+        // Only Linux has this file.
         Err(_) => (!Path::new("/proc/self").exists()).then_some(process),
     }
 }

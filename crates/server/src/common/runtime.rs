@@ -1,4 +1,4 @@
-//! The async runtime of the process.
+//! The process's async runtime.
 
 use std::{future::pending, io, thread};
 
@@ -13,10 +13,10 @@ use tokio::runtime::Builder;
 /// Returns an error if the operating system refuses a thread or a file descriptor.
 pub(crate) fn block_on<T>(threads: Option<usize>, command: impl Future<Output = T>) -> io::Result<T> {
     if threads == Some(1) {
-        // This scheduler has no work to share, and takes less time for each wake-up.
+        // This scheduler does no work stealing, so each wake-up is cheaper.
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        // The command may block, for example on its output. The node's timers and connections must continue then.
+        // The command may block, for example on its output, but the node's timers and connections must keep running.
         thread::Builder::new().name("coracle-node".to_owned()).spawn(move || runtime.block_on(pending::<()>()))?;
         return Ok(handle.block_on(command));
     }

@@ -12,7 +12,7 @@ use tokio::{
 
 use super::exit::{Failure, Outcome};
 
-/// Sources of a request to shut down: signals, and the end of standard input.
+/// Shutdown triggers: signals, and EOF on standard input.
 pub(crate) struct ShutdownRequest {
     terminate: Signal,
     interrupt: Signal,
@@ -33,7 +33,7 @@ impl ShutdownRequest {
     pub(crate) async fn wait(&mut self) -> &'static str {
         let input = async {
             match &mut self.input {
-                // The thread drops its sender in any case, so that an error is the end of the input too.
+                // The thread always drops its sender, so a read error also counts as EOF.
                 Some(closed) => {
                     let _ = closed.await;
                 }
@@ -48,8 +48,7 @@ impl ShutdownRequest {
     }
 }
 
-/// Watches standard input on a thread of its own. Nothing waits for that thread to end, since its read cannot be
-/// cancelled.
+/// Watches standard input on a dedicated thread. The thread is never joined, because its read cannot be cancelled.
 pub(crate) fn watch_input() -> Outcome<oneshot::Receiver<()>> {
     let (closing, closed) = oneshot::channel();
     let thread = thread::Builder::new().name("stdin".to_owned()).spawn(move || {

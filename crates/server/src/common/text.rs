@@ -4,12 +4,11 @@ use coracle_service::internal::text::put_escapes;
 pub(crate) use coracle_service::internal::text::{bytes, json, line, printable, printable_field};
 use unicode_width::UnicodeWidthStr;
 
-/// Characters at which spreadsheets begin a formula, in half and full width.
+/// Characters that start a spreadsheet formula, in half and full width.
 const FORMULA_STARTS: &str = "=+-@＝＋－＠";
 
-/// Returns the notation of these bytes for a cell of a CSV file, in a single line and with quotes if necessary. It also
-/// escapes spaces at both ends, which some programs remove, and the beginning of a formula, so that a spreadsheet shows
-/// the text instead of a result.
+/// Formats bytes as a single-line CSV cell, quoted if necessary. Also escapes leading and trailing spaces, which some
+/// programs trim, and a leading formula character, so that a spreadsheet shows the text instead of evaluating it.
 pub(crate) fn cell(bytes: &[u8]) -> String {
     let mut text = line(bytes);
     let is_number = text.strip_prefix('-').is_some_and(|digits| digits.parse::<u64>().is_ok());

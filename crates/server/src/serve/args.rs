@@ -19,7 +19,7 @@ use crate::{
     serve::{log::LogFormat, written::Written},
 };
 
-/// Directory of the data of a node without --storage.
+/// The data directory when --storage is not set.
 pub(super) const DEFAULT_DIRECTORY: &str = "./coracle-data";
 
 const SERVE_EXAMPLES: &str = "\
@@ -214,19 +214,18 @@ pub(crate) struct TlsArgs {
 }
 
 impl ServeArgs {
-    /// Returns the options of the node's store.
     pub(super) fn store_options(&self) -> StoreOptions {
         let mut options = StoreOptions::default().allow_weaker_durability(self.allow_weaker_durability);
         options.memory_budget = self.memory_budget.or_else(|| Some(coracle::machine_memory()? / 8));
         options
     }
 
-    /// Returns the location of the node's data.
+    /// Returns where the node's data is stored.
     pub(super) fn place(&self) -> String {
         self.storage.as_ref().map_or_else(|| DEFAULT_DIRECTORY.to_owned(), ToString::to_string)
     }
 
-    /// Returns the directory of the node's data, if it has one.
+    /// Returns the node's data directory, if it has one.
     pub(super) fn directory(&self) -> Option<&Path> {
         match &self.storage {
             None => Some(Path::new(DEFAULT_DIRECTORY)),
@@ -238,7 +237,7 @@ impl ServeArgs {
 
 #[cfg(test)]
 impl ServeArgs {
-    /// Parses a command line of `coracle serve`. The environment has no options.
+    /// Parses a `coracle serve` command line, ignoring the environment.
     pub(crate) fn from_line(line: &str) -> ServeArgs {
         let words: Vec<std::ffi::OsString> = line.split_whitespace().map(Into::into).collect();
         match Cli::read(&words, &|_| None) {

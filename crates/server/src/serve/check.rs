@@ -58,7 +58,7 @@ fn storage(args: &ServeArgs) -> Outcome {
 
 /// Shuts a restored node down if its peers belong to another cluster, because clients would write to both.
 pub(super) async fn restored_once(args: &ServeArgs, node: &Node) -> Outcome {
-    // The last member of a cluster that has shrunk looks like a restored node, and its peers' addresses may be reused.
+    // A shrunken cluster's last member looks like a restored node, and its peers' addresses may be reused.
     if args.directory().is_some_and(|directory| !is_restored(directory)) {
         return Ok(());
     }
@@ -73,7 +73,7 @@ pub(super) async fn restored_once(args: &ServeArgs, node: &Node) -> Outcome {
     Err(Failure::new(Code::Configuration, message).steps(&text, commands))
 }
 
-/// Returns the addresses to listen on for peers. They use TLS and gRPC if the node's addresses do.
+/// Returns the peer listen addresses. They use TLS and gRPC if the node's addresses do.
 pub(crate) fn binds(args: &ServeArgs) -> Outcome<Vec<Address>> {
     let kind = |address: &Address| (address.is_tls(), matches!(address.route(), Route::Grpc { .. }));
     let Some((first, others)) = args.addresses.split_first() else { return Ok(Vec::new()) };
@@ -94,8 +94,8 @@ pub(crate) fn binds(args: &ServeArgs) -> Outcome<Vec<Address>> {
     Ok(args.bind.iter().map(bind).collect())
 }
 
-/// Returns the number of entries that a compaction keeps. It is less than the number that starts a compaction;
-/// otherwise compactions would never end.
+/// Returns the number of entries that a compaction keeps. It must be below the compaction threshold, or the log would
+/// be compacted endlessly.
 pub(crate) fn log_entries_kept(args: &ServeArgs) -> Outcome<u64> {
     let (max, kept) = (args.log_entries_max, args.log_entries_kept.unwrap_or(args.log_entries_max / 10));
     if kept < max {

@@ -26,7 +26,7 @@ pub(crate) fn from_start_error(error: BuildError, args: &ServeArgs) -> Failure {
     Failure::new(start_code(&error), message(&error)).steps(&text, commands)
 }
 
-/// Returns the message of an error. It names options of the command line instead of those of the library.
+/// Returns an error's message, naming command-line options instead of library options.
 fn message(error: &BuildError) -> String {
     match error {
         BuildError::Start(StartError::Configuration(Configuration::Replica(ConfigError::ElectionTimeout {
@@ -48,7 +48,7 @@ fn message(error: &BuildError) -> String {
     }
 }
 
-/// Returns the failure to listen for clients at the address in an option.
+/// Returns the failure for a client port that cannot be bound.
 pub(super) fn from_listen_error(
     error: &io::Error,
     args: &ServeArgs,
@@ -80,7 +80,7 @@ fn lost_writes_code() -> Code {
     if notify::is_managed() { Code::Refused } else { Code::Damaged }
 }
 
-/// Rejects the start of a node that has lost acknowledged writes, because it must not vote again.
+/// Refuses to start a node that has lost acknowledged writes, because it must not vote again.
 pub(super) fn check_lost_writes(directory: &Path) -> Outcome {
     let Some(earlier) = lost_writes::recorded(directory)? else { return Ok(()) };
     let text = format!("this node must not restart, as recorded in {}", directory.join(lost_writes::FILE).display());

@@ -30,7 +30,7 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Filter of this process's log.
+/// This process's log filter.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// Starts the log, with the node's name in every line.
@@ -45,7 +45,7 @@ pub(crate) fn start(text: &str, format: LogFormat, name: &str) -> Result<(), Str
     let (filter, handle) = reload::Layer::new(filter);
     // A process starts its log once.
     let _ = FILTER.set(handle);
-    // The node must not stop when the reader of its log does. The default is to report such an error on standard error,
+    // The node must keep running if its log reader exits. By default, such an error is reported on standard error,
     // which would panic.
     let log = fmt::layer().log_internal_errors(false);
     let log = match format {
@@ -65,7 +65,7 @@ pub(crate) fn start(text: &str, format: LogFormat, name: &str) -> Result<(), Str
     Ok(())
 }
 
-/// Starts a line of a text log as syslog does.
+/// Prefixes each text log line as syslog does.
 struct TimeAndName(String);
 
 impl FormatTime for TimeAndName {
@@ -75,7 +75,7 @@ impl FormatTime for TimeAndName {
     }
 }
 
-/// Formats the fields of a text log, which may contain text from clients and peers.
+/// Formats text log fields, which may contain text from clients and peers.
 struct EscapedFields;
 
 impl FormatFields<'_> for EscapedFields {
@@ -86,7 +86,7 @@ impl FormatFields<'_> for EscapedFields {
     }
 }
 
-/// Writer of a JSON log. Each write is a whole line.
+/// Writes a JSON log. Each write is a whole line.
 struct JsonLines {
     /// The last field and the closing brace. The formatter has no option for a constant field.
     end: String,
@@ -103,7 +103,7 @@ impl Write for JsonLines {
     }
 }
 
-/// Replaces the filter of the log until the process restarts.
+/// Replaces the log filter until the process restarts.
 ///
 /// # Errors
 /// Returns the reason why the filter is invalid.
@@ -120,8 +120,8 @@ pub(crate) fn set_level(text: &str) -> Result<(), String> {
 
 /// Parses a filter: a level for everything, or levels for targets, separated by commas.
 ///
-/// Filters by span are rejected; otherwise they would be read as the name of a target. `EnvFilter` would support them,
-/// but needs regular expressions.
+/// Span filters are rejected, because they would otherwise be parsed as target names. `EnvFilter` supports them, but
+/// needs regular expressions.
 fn parse(text: &str) -> Result<Targets, String> {
     let invalid = |reason: String| {
         format!(
@@ -135,7 +135,7 @@ fn parse(text: &str) -> Result<Targets, String> {
     parts.join(",").parse().map_err(|error: ParseError| invalid(error.to_string()))
 }
 
-/// Returns the first part of a filter that selects nothing of Coracle, or an empty text for an empty filter. The log
+/// Returns the first filter directive that matches no Coracle target, or an empty string for an empty filter. The log
 /// would stay empty.
 fn mistyped(text: &str) -> Option<&str> {
     let is_unknown =

@@ -1,4 +1,4 @@
-//! Finds mistyped addresses of a node that starts or waits for its cluster.
+//! Detects mistyped addresses while a node starts or waits for its cluster.
 
 use std::time::Duration;
 
@@ -75,7 +75,7 @@ fn in_peers(args: &ServeArgs, missing: &[String]) -> Option<Steps> {
     Some((text, vec![with_option(args, "peers", &right.join(","))]))
 }
 
-/// Returns the address that has most characters in common with `own` at its beginning and end.
+/// Returns the address that shares the longest prefix and suffix with `own`.
 fn most_similar<'a>(addresses: &'a [String], own: &str) -> Option<&'a str> {
     let common = |address: &String| {
         let beginning = address.chars().zip(own.chars()).take_while(|(theirs, ours)| theirs == ours).count();

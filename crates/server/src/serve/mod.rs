@@ -1,4 +1,4 @@
-//! `coracle serve`: runs a node and its ports for clients until a request to shut down.
+//! `coracle serve`: runs a node and its client ports until shutdown.
 
 pub(crate) mod args;
 mod check;
@@ -97,8 +97,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
 
 /// Returns the number of threads for clients and peers.
 ///
-/// By default, half of the cores are left to the disk, the network and the state machine. Another thread would have to
-/// be woken for each piece of work, which costs more than it saves.
+/// By default, half the cores are left to the disk, the network and the state machine. An extra thread would have to be
+/// woken for each piece of work, which costs more than it saves.
 pub(crate) fn threads(args: &ServeArgs) -> usize {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     args.threads.map_or((cores / 2).max(1), usize::from)
@@ -165,7 +165,7 @@ fn failed(error: coracle_service::Error, args: &ServeArgs) -> Failure {
     failure::from_listen_error(&source, args, option, clients, address)
 }
 
-/// Announces the node, and finds the others of its cluster by mDNS, if the options demand it.
+/// Announces the node and discovers its peers over mDNS, if the options ask for it.
 fn start_discovery(args: &ServeArgs) -> Outcome<Option<Discovery>> {
     if !args.discover {
         return Ok(None);
@@ -240,8 +240,8 @@ async fn start(
     building.await
 }
 
-/// Returns the address at which clients reach this node. For a node that listens on all interfaces, this is the host of
-/// its address for peers.
+/// Returns the address at which clients reach this node. A node that listens on all interfaces uses the host from its
+/// peer address.
 fn client_address(args: &ServeArgs, api: SocketAddr) -> String {
     if let Some(advertised) = &args.advertise_api {
         return advertised.clone();
@@ -275,7 +275,7 @@ fn not_ready_reason(args: &ServeArgs) -> &'static str {
     }
 }
 
-/// Names of the ports that need an option, with their addresses if they are open.
+/// The optional ports' names, with their addresses if they are enabled.
 type OptionalPorts = [(&'static str, Option<SocketAddr>); 2];
 
 /// Returns the line that tells the parent process that the node is ready, and its addresses.
@@ -311,8 +311,7 @@ fn ready_json(node: &Node, api: SocketAddr, optional: OptionalPorts) -> Json {
     })
 }
 
-/// Warns about a durability that --allow-weaker-durability has accepted, if acknowledged writes do not survive a power
-/// loss.
+/// Warns if --allow-weaker-durability has accepted a store whose acknowledged writes do not survive a power loss.
 fn warn_of_durability(args: &ServeArgs, status: &NodeStatus) {
     let durability = status.durability;
     if args.allow_weaker_durability && durability < Durability::PowerLoss {
@@ -344,7 +343,7 @@ fn warn_of_peers(args: &ServeArgs, node: &Node) {
     }
 }
 
-/// Waits for a request to shut down, or until the node or its API ends on its own.
+/// Waits for a shutdown request, or until the node or its API stops on its own.
 async fn wait_for_end(node: &Node, args: &ServeArgs, shutdown: &mut ShutdownRequest, server: &mut Server) -> Outcome {
     tokio::select! {
         source = shutdown.wait() => {

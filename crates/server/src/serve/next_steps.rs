@@ -1,4 +1,4 @@
-//! Next steps after a node has failed: an explanation, and commands that work as they are.
+//! Next steps after a node has failed: an explanation, and commands that can be run as printed.
 
 use std::{
     io,
@@ -60,7 +60,7 @@ fn options() -> Steps {
     ("For the available options, see:".to_owned(), vec!["coracle serve --help".to_owned()])
 }
 
-/// Returns the absolute path of a directory. Logs are often read in another directory than that of the node's process.
+/// Returns a directory's absolute path, because logs are often read from another working directory.
 pub(super) fn absolute(directory: &Path) -> String {
     let path = path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
     path.display().to_string()
@@ -112,8 +112,8 @@ fn is_not_writable_directory(error: &io::Error) -> bool {
     matches!(error.kind(), AlreadyExists | NotADirectory | PermissionDenied | ReadOnlyFilesystem)
 }
 
-/// Returns the next steps if the process cannot write to the node's directory. An existing one may have the node's
-/// data, so that the node must not start with another.
+/// Returns the next steps if the data directory is not writable. An existing directory may hold the node's data, so the
+/// node must not start with a different one.
 fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
     let existing = args.directory().filter(|directory| !matches!(directory.try_exists(), Ok(false)));
     match (existing, error.kind()) {
@@ -138,7 +138,7 @@ fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
     }
 }
 
-/// Returns the name of an unused directory beside that of the node.
+/// Returns an unused directory name next to the node's.
 fn other_directory(args: &ServeArgs) -> String {
     let directory = args.directory().unwrap_or(Path::new(DEFAULT_DIRECTORY)).display().to_string();
     format!("{}-new", directory.trim_end_matches('/'))
@@ -168,7 +168,7 @@ fn others(args: &ServeArgs) -> Option<String> {
     (!others.is_empty()).then(|| others.join(","))
 }
 
-/// Returns the commands that replace a member, whose data is unusable, by this node with an empty directory.
+/// Returns the commands that replace a member whose data is unusable with this node on an empty directory.
 fn replace(args: &ServeArgs, member: NodeId, endpoints: Option<&str>, join: &str) -> Vec<String> {
     let endpoints = endpoints.map(|endpoints| format!(" --endpoints {endpoints}")).unwrap_or_default();
     let mut commands = vec![format!("coracle leave {member}{endpoints}")];
@@ -396,12 +396,12 @@ pub(super) mod tests {
     use super::*;
     use crate::{cli::Cli, serve::failure::from_listen_error};
 
-    /// Returns the options of a node with these further arguments.
+    /// Returns the `serve` options for a node with these extra arguments.
     pub(in super::super) fn args(rest: &str) -> ServeArgs {
         ServeArgs::from_line(&format!("coracle serve /ip4/10.0.0.1/tcp/9490 --insecure {rest}"))
     }
 
-    /// Checks that the commands of Coracle are valid, and returns all of them.
+    /// Checks that the suggested `coracle` commands parse, and returns all commands.
     #[track_caller]
     pub(in super::super) fn check((text, commands): Steps) -> String {
         assert!(text.ends_with(':') && !commands.is_empty(), "{text}: {commands:?}");

@@ -18,13 +18,13 @@ use tokio::time;
 
 use crate::common::exit::Failure;
 
-/// Maximum time to wait for a busy manager. Without READY=1, a service would never start.
+/// Send timeout for a busy service manager. Without READY=1, the service would never start.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a node without a leader counts as started. The other nodes may be waiting for it.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
-/// Time between two checks whether a node has caught up.
+/// Polling interval while a node catches up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(1);
-/// File with the control groups of this process on Linux.
+/// Lists this process's cgroups on Linux.
 const CGROUPS: &str = "/proc/self/cgroup";
 
 /// Connection to the service manager, if one has started this process.
@@ -75,8 +75,8 @@ impl ServiceManager {
         self.report("READY=1");
     }
 
-    /// Resets the manager's watchdog until the process ends. The runtime does not run this task if all of its threads
-    /// are blocked.
+    /// Resets the manager's watchdog until the process exits. The runtime does not run this task if all its threads are
+    /// blocked.
     async fn reset_watchdog(self, interval: Duration) {
         let mut ticks = time::interval(interval);
         loop {
@@ -89,12 +89,12 @@ impl ServiceManager {
 fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.connect_addr(&address(name)?)?;
-    // A manager that does not read must not block a thread of the runtime for long.
+    // A manager that does not read must not block a runtime thread for long.
     socket.set_write_timeout(Some(SEND_TIMEOUT))?;
     Ok(socket)
 }
 
-/// Returns the address of a socket. On Linux, names that begin with @ are no files.
+/// Returns a socket address. On Linux, names that begin with @ are abstract sockets.
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = name.as_encoded_bytes().strip_prefix(b"@") {
@@ -119,7 +119,7 @@ pub(crate) fn explain_service(failure: Failure) -> Failure {
     }
 }
 
-/// Returns the name of the service in a list of a process's control groups.
+/// Extracts the service name from a process's cgroup list.
 fn service(groups: &str) -> Option<&str> {
     groups.lines().filter_map(|group| group.rsplit('/').next()).find(|name| name.ends_with(".service"))
 }

@@ -1,4 +1,4 @@
-//! Limit of open files of this process, and the number of clients that fits below it.
+//! The open file limit, and the number of clients that it allows.
 
 use coracle_service::internal::open_files::{self, CLIENTS_MAX, CLIENTS_MIN};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -13,7 +13,7 @@ const CLIENTS_WARNING: usize = 512;
 
 const HOW_TO_RAISE: &str = "Check and raise the limit with `ulimit -Hn`. For a service, set LimitNOFILE= in systemd or --ulimit nofile= in Docker.";
 
-/// Raises the soft limit of open files to the hard one. If the system rejects this, the soft limit does not change.
+/// Raises the soft limit on open files to the hard limit. If the OS rejects this, the soft limit does not change.
 pub(crate) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.unwrap_or(SOFT_LIMIT_MAX);
@@ -23,11 +23,10 @@ pub(crate) fn raise_limit() {
     }
 }
 
-/// Returns the maximum number of connections at each port for clients, for a node with these numbers of peer addresses
-/// and of such ports.
+/// Returns the connection limit per client port, given the number of peer addresses and client ports.
 ///
 /// # Errors
-/// Returns an error if the limit of open files leaves room for fewer than [`CLIENTS_MIN`] connections.
+/// Returns an error if the open file limit leaves room for fewer than [`CLIENTS_MIN`] connections.
 pub(crate) fn clients_max(addresses: usize, ports: usize) -> Outcome<usize> {
     let Some(limit) = open_files::limit() else { return Ok(CLIENTS_MAX) };
     let clients_max = clients_below(limit, addresses, ports)?;

@@ -1,4 +1,4 @@
-//! Loads the certificates of the node.
+//! Loads the node's certificates.
 
 use coracle::{
     Builder,
@@ -14,7 +14,7 @@ use crate::{
     serve::args::ServeArgs,
 };
 
-/// Adds the certificates that the options name to the node, and to the ports for clients if these use TLS.
+/// Adds the configured certificates to the node, and to the client ports if they use TLS.
 pub(super) fn load(
     args: &ServeArgs,
     builder: Builder,

@@ -11,14 +11,15 @@ use coracle::StorageUrl;
 
 use crate::common::quote::quote;
 
-/// ID of the argument without a name.
+/// The positional argument's ID.
 const ADDRESSES: &str = "addresses";
-/// ID of the option with the file's name.
+/// The config file option's ID.
 pub(crate) const CONFIG: &str = "config";
-/// IDs of the options for the way into a cluster. They exclude each other, so that only those of one source apply.
+/// IDs for the options that select how to bootstrap or join. They conflict with each other, so only one source's values
+/// apply.
 pub(crate) const WAYS: [&str; 6] = ["peers", "join", "learner", "standby", "discover", "bootstrap_expect"];
 
-/// Returns the name of an option in a file.
+/// Returns an option's key in the config file.
 pub(crate) fn key(option: &Arg) -> &str {
     option.get_long().unwrap_or(ADDRESSES)
 }
@@ -28,11 +29,11 @@ pub(crate) fn keys(option: &Arg) -> impl Iterator<Item = &str> {
     iter::once(key(option)).chain(option.get_all_aliases().unwrap_or_default())
 }
 
-/// An option with its value, as arguments of the command line.
+/// An option with its value, as command-line arguments.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Setting {
     pub(crate) id: String,
-    /// The arguments for the definition. A switch that is off and an empty list have none.
+    /// The arguments to pass to clap. A disabled switch and an empty list have none.
     pub(crate) args: Vec<OsString>,
     /// The arguments on the command line; empty for the other sources.
     typed: Vec<OsString>,
@@ -112,8 +113,8 @@ impl Written {
         Written(settings)
     }
 
-    /// Returns the arguments for a switch with a value or an empty list. The definition has neither: they only override
-    /// the other sources.
+    /// Returns the arguments for a switch with a value, or for an empty list. The clap definition accepts neither; they
+    /// only override the other sources.
     fn overriding(option: &Arg, value: &str) -> Option<Vec<OsString>> {
         let is_overriding = match option.get_action() {
             ArgAction::Append => value.is_empty(),
@@ -123,7 +124,7 @@ impl Written {
         Some(setting.map(|setting| setting.args).unwrap_or_default())
     }
 
-    /// Returns the name of the file with further options.
+    /// Returns the config file's name.
     pub(crate) fn config(&self) -> Option<OsString> {
         let config = self.0.iter().rfind(|setting| setting.id == CONFIG)?;
         match &config.args[..] {
@@ -133,8 +134,8 @@ impl Written {
         }
     }
 
-    /// Returns a command that starts the node with other options: without the ones with these IDs, and with `added`.
-    /// It has no password of a storage server, because errors also reach logs.
+    /// Returns a command that starts the node without the options in `without`, and with `added`. It omits any storage
+    /// password, because errors also reach logs.
     pub(crate) fn command(&self, without: &[&str], added: &[&str]) -> String {
         let kept = self.0.iter().filter(|setting| !without.contains(&&setting.id[..]));
         let kept = kept.flat_map(|setting| &setting.typed).map(|arg| quote(&without_login(&arg.to_string_lossy())));
@@ -143,7 +144,7 @@ impl Written {
     }
 }
 
-/// Returns an argument without the login in the URL of a storage server.
+/// Strips the credentials from a storage URL in an argument.
 fn without_login(argument: &str) -> String {
     let value = argument.strip_prefix("--storage=").unwrap_or(argument);
     let option = &argument[..argument.len() - value.len()];

@@ -1,4 +1,4 @@
-//! Creates or loads the CA of a cluster.
+//! Creates or loads a cluster's CA.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,25 +13,24 @@ use crate::common::{
     input,
 };
 
-/// Name of the CA's files without their extensions.
+/// Base name for the CA's files.
 pub(super) const FILE_NAME: &str = "ca";
 pub(super) const CERTIFICATE: &str = "ca.pem";
 pub(super) const KEY: &str = "ca.key";
-/// Minimum validity. The replacement of a CA affects all nodes, and so is more work than that of one node's
-/// certificate.
+/// Minimum validity. Replacing a CA affects all nodes, so it is more work than replacing one node's certificate.
 const DAYS: u32 = 3650;
 const DAY: Duration = Duration::from_secs(86_400);
 
 pub(super) struct Ca {
     pub(super) issuer: Issuer<'static, KeyPair>,
-    /// Current path of the certificate. A new certificate has a temporary one.
+    /// The certificate's current path, which is temporary for a new certificate.
     pub(super) file: PathBuf,
     pub(super) is_new: bool,
 }
 
 impl Ca {
-    /// Loads the CA in this directory, or creates one if there is none. An existing CA is never replaced: nodes with
-    /// certificates of different CAs reject each other.
+    /// Loads the CA in this directory, or creates one if there is none. An existing CA is never replaced, because nodes
+    /// with certificates from different CAs reject each other.
     pub(super) fn load_or_create(folder: &Path, days: u32, staged: &mut StagedFiles) -> Outcome<Ca> {
         let certificate = input::text_if_exists(&folder.join(CERTIFICATE))?;
         let key = input::text_if_exists(&folder.join(KEY))?;
@@ -57,7 +56,7 @@ impl Ca {
         let create = || {
             let key = KeyPair::generate()?;
             let mut params = CertificateParams::default();
-            // Each CA has a unique name. Otherwise a certificate of another CA would look like a forged one of this CA.
+            // Each CA has a unique name. Otherwise another CA's certificate would look like a forgery.
             let number = hex::encode(key.public_key_raw().rchunks(4).next().unwrap_or_default());
             params.distinguished_name.push(DnType::CommonName, format!("Coracle CA {number}"));
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -74,7 +73,7 @@ impl Ca {
     }
 }
 
-/// Makes a certificate valid for this number of days, and for a short time before now.
+/// Makes a certificate valid for this many days, backdated slightly.
 pub(super) fn set_validity(params: &mut CertificateParams, days: u32) {
     let now = SystemTime::now();
     params.not_before = (now - DAY * CLOCK_TOLERANCE_DAYS).into();

@@ -1,4 +1,4 @@
-//! Writes several files, which get their names together.
+//! Writes several files under temporary names, and then renames them together.
 
 use std::path::{Path, PathBuf};
 
@@ -7,17 +7,17 @@ use crate::{
     common::exit::Outcome,
 };
 
-/// Files with temporary names. They are deleted when this is dropped before they are published.
+/// Files with temporary names. Dropping this deletes them, unless they were published.
 #[derive(Default)]
 pub(super) struct StagedFiles(Vec<Output>);
 
 impl StagedFiles {
-    /// Writes a file that everybody may read. Returns its temporary path.
+    /// Writes a world-readable file. Returns its temporary path.
     pub(super) fn write(&mut self, file: &Path, text: &str) -> Outcome<PathBuf> {
         self.put(file, text, 0o644)
     }
 
-    /// Writes a file that only its owner may read, at any time. Returns its temporary path.
+    /// Writes a file that is never readable by anyone but its owner. Returns its temporary path.
     pub(super) fn write_secret(&mut self, file: &Path, text: &str) -> Outcome<PathBuf> {
         self.put(file, text, 0o600)
     }

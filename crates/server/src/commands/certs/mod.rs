@@ -65,13 +65,12 @@ pub(crate) struct CertsArgs {
 pub(crate) struct Hosts(Vec<String>);
 
 impl Hosts {
-    /// Returns the name of the certificate's files without an extension. Some systems do not allow colons in file
-    /// names.
+    /// Returns the base name for the certificate's files. Some systems do not allow colons in file names.
     fn file_name(&self) -> String {
         self.0.first().map(|host| host.replace(':', "-")).unwrap_or_default()
     }
 
-    /// Returns an address for a node with this certificate, as an example.
+    /// Returns an example address for a node with this certificate.
     fn address(&self) -> String {
         let address = self.0.first().and_then(|host| Address::tcp(host, 9490).ok());
         address.map(|address| address.over_tls().to_string()).unwrap_or_default()
@@ -92,7 +91,7 @@ fn parse_hosts(text: &str) -> Result<Hosts, String> {
     text.split(',').map(host).collect::<Result<_, _>>().map(Hosts)
 }
 
-/// Parses the name of a user, which is also the name of its files.
+/// Parses a user name, which is also used as a file name.
 fn parse_user(name: &str) -> Result<String, String> {
     let is_allowed = |character: char| character.is_alphanumeric() || "-_.@".contains(character);
     if name.starts_with(['.', '-']) || name.is_empty() || !name.chars().all(is_allowed) {
@@ -103,7 +102,7 @@ fn parse_user(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// Time before now at which certificates become valid, since the clocks of nodes differ.
+/// Certificates are backdated by this much, to tolerate clock skew between nodes.
 const CLOCK_TOLERANCE_DAYS: u32 = 1;
 
 pub(crate) fn run(cluster: &ClusterArgs, args: &CertsArgs) -> Outcome {
@@ -116,7 +115,6 @@ pub(crate) fn run(cluster: &ClusterArgs, args: &CertsArgs) -> Outcome {
     out::result(cluster, as_json(args, ca.is_new), summary(args, ca.is_new))
 }
 
-/// Subject of a certificate.
 #[derive(Clone, Copy)]
 enum Subject<'a> {
     Node(&'a Hosts),
@@ -138,7 +136,7 @@ impl Subject<'_> {
         }
     }
 
-    /// Returns the names and the purposes in the certificate. Nodes reject the certificate of a user from other nodes.
+    /// Returns the certificate's names and key usages. Nodes reject a user certificate from a peer.
     fn params(&self) -> Result<CertificateParams, rcgen::Error> {
         let (hosts, purposes) = match self {
             Subject::Node(hosts) => {

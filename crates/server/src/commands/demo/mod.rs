@@ -1,8 +1,8 @@
 //! `coracle demo words`: counts words with one replicated increment per word, and compares the result with a local
 //! count.
 //!
-//! The comparison shows that each acknowledged increment took effect exactly once, even if nodes stop and restart in
-//! the meantime.
+//! A match shows that each acknowledged increment took effect exactly once, even if nodes stop and restart in the
+//! meantime.
 
 mod report;
 mod watch;
@@ -56,7 +56,7 @@ pub(crate) struct WordsArgs {
     pub(crate) exit_with_stdin: bool,
 }
 
-/// Interval between reports of the progress.
+/// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(150);
 /// Maximum number of attempts to read the counts. An attempt fails if the node that responds stops.
 const READS_MAX: usize = 10;
@@ -68,8 +68,7 @@ pub(crate) async fn words(cluster: &ClusterArgs, args: WordsArgs) -> Outcome {
     let closed = watch_input()?;
     tokio::select! {
         outcome = count_and_compare(cluster, &args) => outcome,
-        // The process that started the demo has ended, so that the result would have no reader. The counts remain in
-        // the cluster.
+        // The parent process has exited, so nobody would read the result. The counts remain in the cluster.
         _ = closed => Err(Failure::new(Code::Io, "standard input closed before the demo finished")),
     }
 }
@@ -94,7 +93,7 @@ async fn count_and_compare(cluster: &ClusterArgs, args: &WordsArgs) -> Outcome {
     if report.is_equal() { Ok(()) } else { Err(Failure::silent(Code::NotFound)) }
 }
 
-/// Returns a unique ID for this run, so that its keys are not those of another run.
+/// Returns a unique ID for this run, so that its keys do not collide with another run's.
 pub(crate) fn run_id() -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("{:x}-{:x}", since.as_micros(), process::id())
@@ -131,7 +130,7 @@ async fn count(client: &Client, cluster: &ClusterArgs, args: &WordsArgs, work: &
     ended.map(|()| measured)
 }
 
-/// Reads the counts from the cluster, by word. Starts again if the node that responds stops.
+/// Reads the word counts from the cluster. Starts over if the responding node stops.
 async fn read_counts(cluster: &ClusterArgs, prefix: &str) -> Outcome<BTreeMap<String, String>> {
     let level = connect::level(cluster)?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -1,4 +1,4 @@
-//! Output of the demo: JSON lines for programs, or a progress bar and a summary for people.
+//! The demo's output: JSON lines for scripts, or a progress bar and a summary for people.
 
 use std::time::{Duration, Instant};
 

@@ -12,12 +12,11 @@ use tokio::{
 
 use crate::common::node_state::{id, role};
 
-/// Interval between requests to a node.
+/// Polling interval per node.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum time for a response. A node that takes longer counts as down.
+/// Response timeout. A node that takes longer counts as down.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Latest state of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct NodeState {
     pub(crate) endpoint: String,

@@ -12,16 +12,16 @@ use crate::{
     },
 };
 
-/// Text that is used if the user names no file.
+/// The default input text.
 const TEXT: &str = include_str!("text.txt");
 /// Number of repetitions of this text, so that a run takes several seconds.
 const TEXT_REPEATED: usize = 40;
-/// Maximum number of bytes of a word. Longer words are shortened, so that any text has valid keys.
+/// Maximum word length in bytes. Longer words are truncated, so that any text yields valid keys.
 const WORD_BYTES_MAX: usize = 256;
-/// Maximum number of bytes of all texts together.
+/// Maximum total input size.
 const INPUT_BYTES_MAX: u64 = 256 << 20;
 
-/// Returns the words of the files, or of the built-in text if there are no files.
+/// Returns the words in the files, or in the built-in text if there are no files.
 pub(crate) fn read(files: &[PathBuf], encoding: Option<&'static Encoding>) -> Outcome<Vec<String>> {
     if files.is_empty() {
         return Ok(words(&TEXT.repeat(TEXT_REPEATED)));

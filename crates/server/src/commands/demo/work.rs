@@ -1,4 +1,4 @@
-//! Increments of the demo, distributed over its clients.
+//! The demo's increments, distributed over its clients.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -12,7 +12,7 @@ use tokio::time;
 
 use crate::{commands::latency, common::exit::Outcome};
 
-/// Maximum time without an acknowledged increment of any client. After that the demo fails.
+/// The demo fails if no client's increment is acknowledged for this long.
 pub(crate) const GAP_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -92,7 +92,7 @@ impl Work {
         Ok(measured)
     }
 
-    /// Increments the count of a word. Retries attempts that had no effect until there was no acknowledgement for
+    /// Increments a word's count. Retries attempts that had no effect, until nothing has been acknowledged for
     /// [`GAP_MAX`].
     async fn increment(&self, level: &Level, word: &str) -> Result<(), Error> {
         let key = format!("{}{word}", self.prefix);

@@ -14,14 +14,14 @@ pub(super) enum AbortReason {
     Stalled(u64),
     /// This node cannot keep up with the write load.
     TooSlow(u64),
-    /// No majority of the new voters responded.
+    /// A majority of the new voters could not be reached.
     NoMajority,
     /// The leader that aborted the change no longer leads, or sends a reason that this version does not know.
     Unknown,
 }
 
 impl AbortReason {
-    /// Returns the reason for which the last change of `node` was aborted, as far as the leader still has it.
+    /// Returns why the last change to `node` was aborted, if the leader still remembers.
     pub(super) fn find(members: &pb::MembersResponse, node: u64) -> AbortReason {
         let last = members.called_off.iter().rev().find(|it| it.nodes.contains(&node));
         match last.map(|it| (it.reason.as_str(), it.blamed)) {

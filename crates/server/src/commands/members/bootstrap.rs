@@ -1,4 +1,4 @@
-//! `coracle bootstrap`: shows the nodes for which a new cluster waits, and continues without absent ones.
+//! `coracle bootstrap`: shows which nodes a new cluster is waiting for, and continues without absent nodes.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(crate) struct BootstrapArgs {
     pub(crate) without: Vec<Address>,
 }
 
-/// Interval between requests for the status of the nodes.
+/// Status polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Explanation for an operator who sees missing nodes.
@@ -76,8 +76,8 @@ pub(crate) async fn bootstrap(cluster: &ClusterArgs, args: BootstrapArgs) -> Out
     }
 }
 
-/// Returns the nodes that wait for others. Fails if one of the nodes already belongs to a cluster, because a second one
-/// would begin beside it.
+/// Returns the nodes that are waiting for others. Fails if a node already belongs to a cluster, because bootstrapping
+/// would create a second cluster.
 async fn find_waiting(client: &Client) -> Outcome<Vec<Waiting>> {
     let mut waiting = Vec::new();
     for NodeView { endpoint, is_waiting, status } in client.statuses().await {
@@ -106,14 +106,15 @@ fn describe(waiting: &[Waiting]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Returns an object for each node that waits, with the missing ones.
+/// Returns an object for each waiting node, listing its missing peers.
 fn as_json(waiting: &[Waiting]) -> Json {
     let missing = |missing: &pb::MissingNode| json!({ "address": missing.address, "reason": missing.reason });
     let node = |node: &Waiting| json!({ "endpoint": node.endpoint, "missing": node.missing.iter().map(missing).collect::<Vec<_>>() });
     waiting.iter().map(node).collect()
 }
 
-/// Returns the endpoints to call, each with the address of an absent node. Fails if nothing waits for one of these.
+/// Returns the endpoints to call, each with an absent node's address. Fails if no node is waiting for one of those
+/// addresses.
 fn calls<'a>(waiting: &'a [Waiting], absent: &'a [String]) -> Outcome<Vec<(&'a str, &'a str)>> {
     let mut calls = Vec::new();
     for address in absent {
@@ -128,7 +129,7 @@ fn calls<'a>(waiting: &'a [Waiting], absent: &'a [String]) -> Outcome<Vec<(&'a s
     Ok(calls)
 }
 
-/// Waits until all of the nodes belong to a cluster.
+/// Waits until all the nodes belong to a cluster.
 async fn wait_for_cluster(client: &Client, waiting: &[Waiting]) {
     loop {
         let next = Instant::now() + POLL_INTERVAL;

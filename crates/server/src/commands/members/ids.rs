@@ -18,7 +18,7 @@ pub(crate) async fn find(client: &Client, wanted: &str) -> Outcome<u64> {
     find_in(client, &client.members().await?.members, wanted).await
 }
 
-/// Returns the one of `members` with this name or ID prefix.
+/// Finds the member in `members` with this name or ID prefix.
 pub(crate) async fn find_in(client: &Client, members: &[pb::Member], wanted: &str) -> Outcome<u64> {
     // A whole ID always works, whatever the names are.
     match members.iter().find(|member| id(member.node_id).eq_ignore_ascii_case(wanted)) {
@@ -48,8 +48,8 @@ fn select(members: &[pb::Member], names: &Names, wanted: &str) -> Outcome<u64> {
     };
     let found: Vec<u64> = members.iter().map(|member| member.node_id).filter(matches).collect();
     let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    // Beside `db2`, `db1` is more likely the name of a member that has left than the start of another one's ID.
-    // Longer names are unlikely to match by chance.
+    // Next to `db2`, `db1` is more likely a former member's name than another member's ID prefix. Longer names are
+    // unlikely to match by chance.
     let looks_like_name = wanted.len() <= 3 && names.values().any(|name| name.len() == wanted.len() && is_hex(name));
     match found[..] {
         [node] if looks_like_name && !names.get(&node).is_some_and(|name| name.eq_ignore_ascii_case(wanted)) => {

@@ -105,7 +105,7 @@ async fn request_join(client: &Client, args: &JoinArgs, deadline: Instant, progr
     }
 }
 
-/// End of the change.
+/// The membership change's outcome.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     /// The node is a member. It is a voter or will be one, or it is a learner.
@@ -116,7 +116,7 @@ enum End {
     Removed,
 }
 
-/// Latest progress of the node.
+/// The node's latest progress.
 #[derive(Debug, PartialEq, Eq)]
 enum Seen {
     Nothing,
@@ -131,7 +131,7 @@ enum Seen {
 async fn watch(client: &Client, node: u64, learner: bool, seen: &mut Seen, progress: &ProgressBar) -> End {
     loop {
         let next = Instant::now() + POLL_INTERVAL;
-        // During a change of leadership there is no response.
+        // There is no response during a leader change.
         if let Ok(members) = client.members().await
             && is_from_leader(&members)
             && let Some(end) = end_of_change(&members, node, learner, seen)
@@ -146,7 +146,7 @@ async fn watch(client: &Client, node: u64, learner: bool, seen: &mut Seen, progr
     }
 }
 
-/// Returns the end of the change, if the response shows one. Updates `seen`.
+/// Returns the outcome, if the response shows one. Updates `seen`.
 fn end_of_change(members: &pb::MembersResponse, node: u64, learner: bool, seen: &mut Seen) -> Option<End> {
     let Some(member) = members.members.iter().find(|member| member.node_id == node) else {
         return (*seen != Seen::Nothing).then_some(End::Removed);

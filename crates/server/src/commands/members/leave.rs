@@ -33,7 +33,7 @@ pub(crate) struct LeaveArgs {
 
 /// Default timeout. It is longer than the time after which a leader aborts a change without progress.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-/// Interval between requests for the list of members.
+/// Polling interval for the member list.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn leave(cluster: &ClusterArgs, args: LeaveArgs) -> Outcome {
@@ -51,7 +51,7 @@ pub(crate) async fn leave(cluster: &ClusterArgs, args: LeaveArgs) -> Outcome {
     }
 }
 
-/// Adds a hint to a failure if the node is the last voter. Such a removal would end the cluster, and is always
+/// Adds a hint to a failure if the node is the last voter. Removing it would destroy the cluster, so that is always
 /// rejected.
 fn with_hint(failure: Failure, node: u64, members: &[pb::Member]) -> Failure {
     let is_last = !members.iter().any(|member| member.node_id != node && member.role() == Some(pb::MemberRole::Voter));
@@ -76,7 +76,7 @@ fn timed_out(node: u64, time_max: Duration) -> Failure {
     )
 }
 
-/// End of the change.
+/// The membership change's outcome.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     Removed,
@@ -84,12 +84,12 @@ enum End {
     Aborted(AbortReason),
 }
 
-/// Observations from the responses of leaders.
+/// Observations from leaders' responses.
 #[derive(Debug, Default)]
 struct Seen {
     /// Last term in which the node was retiring.
     retiring: Option<u64>,
-    /// Term and last log index of the first response without the node.
+    /// Term and last log index in the first response without the node.
     absent: Option<(u64, u64)>,
 }
 
@@ -109,7 +109,7 @@ async fn watch(client: &Client, node: u64) -> End {
     }
 }
 
-/// Returns the end of the change, if the response shows one. Updates `seen`.
+/// Returns the outcome, if the response shows one. Updates `seen`.
 ///
 /// A new membership takes effect before it is committed. Until then the cluster may still need the removed node, which
 /// must not be stopped.

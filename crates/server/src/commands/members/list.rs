@@ -18,7 +18,7 @@ use crate::common::{
     out, text,
 };
 
-/// Names of the columns. The last one is left out if no member has metadata.
+/// Column headers. The last column is omitted if no member has metadata.
 const HEAD: [&str; 12] = [
     "ID",
     "ROLE",
@@ -36,7 +36,7 @@ const HEAD: [&str; 12] = [
 
 /// Durability of acknowledged writes, for each member that responds at its client address.
 type Durabilities = BTreeMap<u64, String>;
-/// Metadata of the members that have some.
+/// Metadata by member ID, for the members that have any.
 type Metadata = BTreeMap<u64, Bytes>;
 
 pub(crate) async fn members(cluster: &ClusterArgs) -> Outcome {
@@ -49,13 +49,13 @@ pub(crate) async fn members(cluster: &ClusterArgs) -> Outcome {
 }
 
 async fn metadata(client: &Client) -> Metadata {
-    // A node of an earlier version returns an error.
+    // An older node returns an error.
     let members = client.metadata().await.unwrap_or_default();
     members.into_iter().map(|member| (member.node_id, member.metadata)).collect()
 }
 
-/// Asks all members at once. Each member knows only its own store, and the settings of a Redis server may have changed
-/// since it was opened.
+/// Queries all members concurrently. Each member knows only its own store, and a Redis server's settings may have
+/// changed since the store was opened.
 async fn durabilities(client: &Client, members: &pb::MembersResponse) -> Durabilities {
     let requests = members.members.iter().filter(|member| !member.client_address.is_empty()).map(|member| async move {
         let status = client.status(&member.client_address).await.ok()?;
@@ -66,7 +66,7 @@ async fn durabilities(client: &Client, members: &pb::MembersResponse) -> Durabil
     join_all(requests).await.into_iter().flatten().collect()
 }
 
-/// Returns whether the response comes from the leader. Only the leader knows the progress of the other members.
+/// Returns whether the response comes from the leader. Only the leader knows the other members' progress.
 pub(super) fn is_from_leader(members: &pb::MembersResponse) -> bool {
     members.leader_id == Some(members.node_id)
 }

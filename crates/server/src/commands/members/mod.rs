@@ -1,5 +1,5 @@
-//! Commands for the members of a cluster: `coracle bootstrap`, `members`, `join`, `leave`, `transfer`, `weaken`,
-//! `snapshot` and `log-level`.
+//! Membership commands: `coracle bootstrap`, `members`, `join`, `leave`, `transfer`, `weaken`, `snapshot` and
+//! `log-level`.
 
 mod aborted;
 mod bootstrap;

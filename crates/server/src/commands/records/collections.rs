@@ -27,7 +27,7 @@ const PART_BYTES: usize = 2 << 20;
 const BATCH_ROWS: usize = 1000;
 /// Number of rows removed per transaction from a collection that is too large to replace in one.
 const PURGE_ROWS: u32 = 10_000;
-/// Length of the key with which the cluster's format is probed, which is well below the default limit.
+/// Maximum key length for probing the cluster's format, well below the default key size limit.
 const PROBE_BYTES_MAX: usize = 2048;
 
 /// Copies the collections of a [`Spool`] in key order.
@@ -35,11 +35,11 @@ pub(crate) struct CollectionWriter<'a> {
     level: &'a Level,
     spool: &'a Spool,
     prefix: &'a [u8],
-    /// The log time to which the deadlines of hash fields in the input refer.
+    /// The log time that hash field deadlines in the input are relative to.
     input_time: Duration,
     /// The cluster, once it is known to have the versioned layout, which is final.
     destination: Option<Destination>,
-    /// Key in the input of the last collection that was handled.
+    /// The last handled collection's input key.
     last: Option<Bytes>,
     /// Number of markers without elements, and the first such key.
     empty: Option<(u64, Bytes)>,
@@ -48,10 +48,10 @@ pub(crate) struct CollectionWriter<'a> {
 /// Result of one batch.
 #[derive(Default)]
 pub(crate) struct Written {
-    /// Key in the input of the batch's last collection.
+    /// Input key for the batch's last collection.
     pub(crate) last: Bytes,
     pub(crate) stored: u64,
-    /// Line numbers and failures of the collections that could not be stored.
+    /// Line numbers and failures for collections that could not be stored.
     pub(crate) rejected: Vec<(u64, Failure)>,
 }
 
@@ -64,7 +64,7 @@ struct Transfer {
     line: u64,
     /// Rows that were read but not written yet.
     rows: Vec<(Bytes, Bytes)>,
-    /// Ranges of the rows that were not read yet, the next one last. None of them is empty.
+    /// Unread row ranges, in reverse order. None of them is empty.
     rest: Vec<KeyRange>,
     /// The reason why the collection cannot be stored.
     failure: Option<Failure>,
@@ -166,13 +166,13 @@ impl<'a> CollectionWriter<'a> {
     /// Finds out which layout the cluster requires. An older cluster may switch at any time.
     async fn probe(&mut self, key: &Bytes) -> Outcome<Destination> {
         let key = with_prefix(key, self.prefix);
-        // A key that is too long is rejected later, along with its line. Its start needs the same role.
+        // A key that is too long is rejected later, along with its line. Its prefix needs the same role.
         let destination = Destination::probe(self.level, &key[..key.len().min(PROBE_BYTES_MAX)]).await?;
         self.destination = Some(destination).filter(|destination| destination.is_versioned);
         Ok(destination)
     }
 
-    /// Prepares the transfer of a collection. Returns `None` if it has no elements and needs some.
+    /// Prepares a collection's transfer. Returns `None` if it has no elements but needs some.
     fn open(&self, Marker { collection, ttl, line }: Marker, destination: Destination) -> Outcome<Option<Transfer>> {
         let summary = collection.summary_key().map(|key| self.spool.rows(&KeyRange::key(key), 1, 0)).transpose()?;
         let (_, summary) = summary.and_then(|mut rows| rows.pop()).unwrap_or_default();
@@ -209,7 +209,7 @@ impl<'a> CollectionWriter<'a> {
         Ok(())
     }
 
-    /// Reads the next rows of a collection. Returns their size.
+    /// Reads a collection's next rows. Returns their size.
     fn read_part(&self, transfer: &mut Transfer) -> Outcome<usize> {
         let mut bytes = 0;
         while transfer.rows.len() < PART_ROWS

@@ -1,4 +1,4 @@
-//! Reads the rows of a CSV file.
+//! A CSV row reader.
 //!
 //! The `csv` crate is not used because it never rejects malformed input: a stray quote would silently merge rows.
 
@@ -7,7 +7,7 @@ use std::{
     mem,
 };
 
-/// Maximum size of a row. The largest key and value fit, even if all their bytes are escaped.
+/// Maximum row size. The largest key and value fit, even if all their bytes are escaped.
 const ROW_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -18,12 +18,12 @@ pub(super) struct Cell {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Row {
-    /// Number of the row's first line in the file, from 1.
+    /// The row's first line number, starting at 1.
     pub(super) line: u64,
-    /// Number of its last line. A cell in quotes may have several lines.
+    /// The row's last line number. A quoted cell may span several lines.
     pub(super) last_line: u64,
     pub(super) cells: Vec<Cell>,
-    /// Reason why the row is invalid. The cells are incomplete then.
+    /// The reason the row is invalid, in which case the cells are incomplete.
     pub(super) fault: Option<&'static str>,
 }
 
@@ -34,14 +34,14 @@ impl Row {
     }
 }
 
-/// Rows of a file, whose lines may end as on any system.
+/// Reads rows from a file with any style of line ending.
 pub(super) struct Rows<R> {
     input: R,
     separator: u8,
-    /// Whether spaces at the beginning of a cell are left out, so that a quote may follow them.
+    /// Whether a cell's leading spaces are skipped, so that a quote may follow them.
     is_trimmed: bool,
     row_bytes_max: usize,
-    /// Number of the current line.
+    /// Current line number.
     line: u64,
     previous: u8,
 }
@@ -133,7 +133,7 @@ impl<R: BufRead> Rows<R> {
     fn next_byte(&mut self) -> io::Result<Option<u8>> {
         let Some(byte) = self.peek()? else { return Ok(None) };
         self.input.consume(1);
-        // A carriage return and a line feed end one line together.
+        // CRLF counts as one line ending.
         if byte == b'\r' || (byte == b'\n' && self.previous != b'\r') {
             self.line += 1;
         }
@@ -146,7 +146,7 @@ impl<R: BufRead> Rows<R> {
 mod tests {
     use super::*;
 
-    /// Line of a row, and its cells or its fault.
+    /// A row's line number, and its cells or its fault.
     type Found = (u64, Result<Vec<String>, &'static str>);
 
     fn rows(text: &str, separator: u8) -> Vec<Found> {

@@ -60,30 +60,30 @@ pub(crate) struct DumpArgs {
     pub(crate) resume: Option<PathBuf>,
 }
 
-/// Time for which the cluster keeps the data after an interruption.
+/// Time that the revision stays pinned after an interruption.
 const HOLD: Duration = Duration::from_secs(600);
-/// Time between two requests that keep the data meanwhile, also while the output is blocked.
+/// Interval between pin renewals, which continue while the output is blocked.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of records, and about the maximum size, that are written at once.
 const CHUNK_RECORDS: usize = 1000;
 const CHUNK_BYTES: usize = 1 << 20;
 /// Number of Redis collections whose first page is requested concurrently.
 const COLLECTIONS_AHEAD: usize = 16;
-/// Permissions of a new file: only its owner may read the data.
+/// Mode for a new file: only its owner may read the data.
 const MODE: u32 = 0o600;
-/// Beginning of a CSV file: the mark by which spreadsheets recognize UTF-8, and the column names.
+/// CSV header: a byte-order mark, by which spreadsheets recognize UTF-8, and the column names.
 pub(super) const CSV_HEAD: &str = "\u{feff}key,value,ttl_ms\n";
 
-/// Progress of a dump that can be continued.
+/// Saved progress for resuming a dump.
 #[derive(Debug, Default, Deserialize, Serialize)]
 struct Progress {
-    /// Format and range, which all attempts need in common.
+    /// Format and range, which must be the same for all attempts.
     options: String,
     revision: u64,
     /// Last key in the file.
     last_key: Option<String>,
     keys: u64,
-    /// Size of the file with all keys up to the last one.
+    /// File size up to and including the last key.
     bytes: u64,
 }
 
@@ -139,17 +139,16 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))
 }
 
-/// View of the cluster's data at one revision. It is kept until this is released, and for a while after an
+/// The cluster's data at one revision, which stays pinned until this is released, and for a while after an
 /// interruption.
 struct View {
     snapshot: Snapshot,
-    /// Task that renews the pin of the revision on all nodes. `None` if the cluster has format 1, in which only one
-    /// node keeps the revision.
+    /// Task that renews the pin on all nodes. `None` in cluster format 1, where only one node keeps the revision.
     renewals: Option<JoinHandle<()>>,
 }
 
 impl View {
-    /// Pins the newest revision, or opens the one of an interrupted dump.
+    /// Pins the newest revision, or reopens an interrupted dump's revision.
     async fn open(level: &Level, recorded: Option<&Progress>, state: &StateFile) -> Outcome<View> {
         match pin(level.kv(), recorded.map(|progress| Revision(progress.revision))).await {
             Ok(revision) => {
@@ -163,7 +162,7 @@ impl View {
                 let text = format!("cannot resume the interrupted dump: {error}");
                 Err(Failure::new(Code::NotFound, text).hint("Delete the --resume file to start over."))
             }
-            // A pin changes no data, so that another attempt does no harm.
+            // A pin changes no data, so a retry is harmless.
             Err(Error::Unknown(reason) | Error::Unavailable(reason)) => Err(Failure::from(Error::Unavailable(reason))
                 .note("Without a quorum, you can still export one node's data with `coracle scan --json --consistency stale`.")),
             Err(error) => Err(error.into()),
@@ -171,7 +170,7 @@ impl View {
     }
 
     async fn release(self, level: &Level) {
-        // After an error, the revision is kept until its time has passed.
+        // After an error, the revision stays pinned until the pin expires.
         let _ = match self.renewals {
             Some(renewals) => {
                 renewals.abort();
@@ -182,10 +181,10 @@ impl View {
     }
 }
 
-/// Pins the newest revision on all nodes, or renews the pin of this one.
+/// Pins the newest revision on all nodes, or renews the pin on `revision`.
 ///
-/// [`Level::pin`] would open a session, which users without the right to write cannot do. A repeated request does no
-/// harm: a second pin ends by itself.
+/// [`Level::pin`] would open a session, which requires write permission. A retry is harmless, because a second pin
+/// simply expires.
 async fn pin(kv: &Arc<dyn Kv>, revision: Option<Revision>) -> Result<Revision, Error> {
     let update = WriteRequest::Pin { hold: HOLD, revision };
     let mut pinned = kv.update(update.clone(), None).await;
@@ -198,11 +197,11 @@ async fn pin(kv: &Arc<dyn Kv>, revision: Option<Revision>) -> Result<Revision, E
     }
 }
 
-/// Keeps the revision while the dump runs.
+/// Keeps the revision pinned while the dump runs.
 async fn renew(kv: Arc<dyn Kv>, revision: Revision) {
     loop {
         sleep(RENEWAL_INTERVAL).await;
-        // The next read reports an error that lasts.
+        // The next read reports any persistent error.
         let _ = pin(&kv, Some(revision)).await;
     }
 }
@@ -284,7 +283,7 @@ impl Dump {
     }
 }
 
-/// First row of a range, and the scan that yields the others.
+/// A range's first row, and the scan that yields the rest.
 type Rows = (Option<Result<(Bytes, Bytes), Error>>, Scan);
 
 /// Fetches the first page of each range of rows if the record is a Redis collection.
@@ -298,7 +297,7 @@ async fn open_rows(snapshot: &Snapshot, record: Record) -> (Record, Option<(Coll
     (record, Some((collection, scans)))
 }
 
-/// Turns the display into a bar if the cluster counts the keys. It does not count very many.
+/// Switches to a progress bar if the cluster can count the keys, which it refuses for very large ranges.
 async fn show_total(bar: &ProgressBar, level: &Level, snapshot: &Snapshot, range: &KeyRange) {
     let at = ReadAt::Revision(snapshot.revision());
     if let Ok(read) = level.kv().lookup(at, ReadRequest::Count(range.clone())).await
@@ -310,7 +309,7 @@ async fn show_total(bar: &ProgressBar, level: &Level, snapshot: &Snapshot, range
     }
 }
 
-/// Adds the remaining times to live. Leaves out the keys that have expired since the revision.
+/// Adds the remaining TTLs, and omits keys that have expired since the revision.
 async fn with_ttls(snapshot: &Snapshot, entries: Vec<(Bytes, Bytes)>) -> Outcome<Vec<Record>> {
     let times = match snapshot.times_to_live(entries.iter().map(|(key, _)| key)).await {
         // In format 1, no key expires.
@@ -324,10 +323,10 @@ async fn with_ttls(snapshot: &Snapshot, entries: Vec<(Bytes, Bytes)>) -> Outcome
     Ok(entries.into_iter().zip(times).filter_map(record).collect())
 }
 
-/// Returns the line of a record, with its end.
+/// Formats a record as a line, including the line ending.
 pub(super) fn line(format: Format, record: &Record) -> String {
     let Record { key, value, ttl } = record;
-    // A time to live has at least a millisecond.
+    // A TTL is at least one millisecond.
     let ttl = ttl.map(|ttl| ttl.as_millis().max(1));
     match (format, ttl) {
         (Format::Ndjson, None) => format!("{}\n", json!({ "key": text::json(key), "value": text::json(value) })),

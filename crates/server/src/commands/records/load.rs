@@ -1,4 +1,4 @@
-//! `coracle load`: stores the keys and values of a file.
+//! `coracle load`: imports keys and values from a file.
 
 use std::{
     collections::HashSet,
@@ -71,12 +71,12 @@ pub(crate) struct LoadArgs {
 /// Maximum number of records, and about the maximum size, of one write.
 const BATCH_RECORDS: usize = 1000;
 const BATCH_BYTES: usize = 1 << 20;
-/// Maximum number of rejected lines that are named. Further ones are only counted.
+/// Maximum number of rejected lines to report individually. The rest are only counted.
 const REJECTIONS_SHOWN: usize = 100;
-/// Maximum number of keys that are remembered to find repetitions.
+/// Maximum number of keys to remember for duplicate detection.
 const REMEMBERED_KEYS_MAX: usize = 10_000_000;
 
-/// Counts the lines whose key an earlier line had.
+/// Counts lines that duplicate an earlier line's key.
 #[derive(Default)]
 struct Repeats {
     hasher: RandomState,
@@ -96,13 +96,13 @@ impl Repeats {
     }
 }
 
-/// Progress of a load that can be continued.
+/// Saved progress for resuming a load.
 #[derive(Debug, Default, Deserialize, Serialize)]
 struct Progress {
-    /// Number of the last line that is stored, and its key.
+    /// The last stored line's number and key.
     line: u64,
     key: String,
-    /// Key of the last Redis collection that is stored.
+    /// The last stored Redis collection's key.
     collection: Option<String>,
     stored: u64,
     rejected: u64,
@@ -256,7 +256,7 @@ impl Load {
         }
     }
 
-    /// Stores records. If one of them exceeds a limit, rejects that one only.
+    /// Stores records. A record that exceeds a limit is rejected without affecting the others.
     async fn store(&mut self, records: Vec<(u64, Record)>) -> Outcome {
         let Some((line, last)) = records.last() else { return Ok(()) };
         let (line, key) = (*line, text::json(&last.key));

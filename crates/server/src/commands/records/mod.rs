@@ -30,11 +30,11 @@ pub(crate) enum Format {
     Csv,
 }
 
-/// Key with its value, as a file has them.
+/// A key and its value, as they appear in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
-    /// Remaining time to live; `None` for a key that does not expire.
+    /// Remaining TTL, or `None` for a key that does not expire.
     pub(crate) ttl: Option<Duration>,
 }

@@ -43,13 +43,13 @@ pub(crate) struct CsvArgs {
 /// Columns with the keys and the values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Columns {
-    /// Names in a row of the file, in lower case.
+    /// Column names from the header row, in lower case.
     Named { key: String, value: String },
     /// Positions, from 0.
     Numbered { key: usize, value: usize },
 }
 
-/// Parses the columns of keys and values: two names such as `id,email`, or two numbers from 1 such as `1,2`.
+/// Parses the key and value columns: two names such as `id,email`, or two 1-based numbers such as `1,2`.
 pub(super) fn parse_columns(text: &str) -> Result<Columns, String> {
     let wrong = || "expected two different column names such as id,email, or two column numbers such as 1,2".to_owned();
     let (key, value) = text.split_once(',').ok_or_else(wrong)?;
@@ -64,7 +64,7 @@ pub(super) fn parse_columns(text: &str) -> Result<Columns, String> {
     }
 }
 
-/// Parses the character between the columns of a CSV file.
+/// Parses a CSV column separator.
 pub(super) fn parse_separator(text: &str) -> Result<u8, String> {
     match text.as_bytes() {
         b"tab" | b"\\t" => Ok(b'\t'),
@@ -73,16 +73,16 @@ pub(super) fn parse_separator(text: &str) -> Result<u8, String> {
     }
 }
 
-/// Maximum length of a line of NDJSON: the longest key and value, with an escape for each byte.
+/// Maximum NDJSON line length: the longest key and value, with every byte escaped.
 const LINE_BYTES_MAX: usize = 16 << 20;
-/// Number of rows in which the column names are searched.
+/// Number of leading rows to search for the header.
 const ROWS_SEARCHED: u64 = 50;
-/// Name of the optional column with the time to live.
+/// Name for the optional TTL column.
 const TTL: &str = "ttl_ms";
 /// Separators that a file may have.
 const SEPARATORS: &[u8] = b",;\t|";
 
-/// Line of a file, with its number and the record, or the reason for its rejection.
+/// A numbered input line, with its record or the reason it was rejected.
 pub(super) struct Line {
     pub(super) number: u64,
     pub(super) record: Result<Record, String>,
@@ -90,11 +90,11 @@ pub(super) struct Line {
 
 pub(super) struct Records<R> {
     source: Source<R>,
-    /// Whether \xNN stands for these characters.
+    /// Whether \xNN is literal text rather than an escape.
     is_literal: bool,
-    /// Names of the key and value columns, if the file has a header row.
+    /// The key and value column names, if the file has a header row.
     header: Option<[String; 2]>,
-    /// Doubts about the file's meaning, each with the first line that raised it.
+    /// Warnings about ambiguous input, each with the first line that raised it.
     pub(super) warnings: BTreeMap<String, u64>,
 }
 
@@ -111,7 +111,7 @@ enum Source<R> {
 }
 
 impl<R: Read> Records<R> {
-    /// Determines the format of a text, and its columns. `name` is for messages.
+    /// Detects a text's format and columns. `name` is for error messages.
     pub(super) fn open(mut text: TextReader<R>, name: &str, args: &LoadArgs) -> Outcome<Records<R>> {
         let failed = |error| Failure::io(format_args!("could not read {name}"), &error);
         let wrong = |reason: String| Failure::new(Code::Usage, format!("{name}: {reason}"));
@@ -158,7 +158,7 @@ impl<R: Read> Records<R> {
         Ok(Records { source, is_literal: args.literal, header, warnings })
     }
 
-    /// Returns the number of bytes of the file that were read.
+    /// Returns the number of bytes read from the file.
     pub(super) fn bytes_read(&self) -> u64 {
         match &self.source {
             Source::Ndjson { text, .. } => text.bytes_read(),
@@ -166,7 +166,7 @@ impl<R: Read> Records<R> {
         }
     }
 
-    /// Returns the next line that is not blank, or `None` at the end of the file.
+    /// Returns the next non-blank line, or `None` at EOF.
     pub(super) fn next(&mut self) -> io::Result<Option<Line>> {
         let line = match &mut self.source {
             Source::Ndjson { text, line } => next_object(text, line)?,
@@ -225,7 +225,7 @@ fn has_doubtful_escape(text: &str) -> bool {
     bytes.any(|byte| is_absolute_path || byte.is_ascii_alphanumeric() || (is_relative_path && !byte.is_ascii()))
 }
 
-/// Texts of a line.
+/// A line's raw fields.
 #[derive(Debug, Deserialize, PartialEq, Eq)]
 struct Fields {
     #[serde(deserialize_with = "string_or_number")]
@@ -234,7 +234,7 @@ struct Fields {
     value: String,
     #[serde(default, deserialize_with = "json_millis")]
     ttl_ms: Option<u64>,
-    /// Name of a field that seems to hold a TTL in an unknown unit, if there is no `ttl_ms`.
+    /// A field that seems to hold a TTL in an unknown unit, if there is no `ttl_ms`.
     #[serde(skip)]
     ignored_ttl: Option<String>,
 }
@@ -298,7 +298,7 @@ fn millis(text: &str) -> Result<u64, String> {
     number.ok_or_else(|| format!("invalid {TTL} {}: expected milliseconds as plain digits, such as 5000", quoted(text)))
 }
 
-/// Returns the start of a text from the file, escaped for a message.
+/// Truncates and escapes a text from the file, for an error message.
 fn quoted(text: &str) -> String {
     format!("{:?}", format!("{text:.40}"))
 }
@@ -312,7 +312,7 @@ impl Fields {
 
 type Parsed = Option<(u64, Result<Fields, String>)>;
 
-/// Reads the next line of NDJSON that is not blank. `number` is that of the line before.
+/// Reads the next non-blank NDJSON line. `number` is the previous line's number.
 fn next_object(text: &mut impl BufRead, number: &mut u64) -> io::Result<Parsed> {
     let mut line = Vec::new();
     loop {
@@ -336,13 +336,13 @@ fn next_object(text: &mut impl BufRead, number: &mut u64) -> io::Result<Parsed> 
     }
 }
 
-/// Positions of the columns in a CSV file.
+/// Column positions in a CSV file.
 #[derive(Debug, PartialEq, Eq)]
 struct Layout {
     separator: u8,
     /// Number of rows above the data: a title, and the column names.
     rows_above: u64,
-    /// Number of columns, if the file has their names.
+    /// Number of columns, if the file has a header row.
     columns: Option<usize>,
     key: usize,
     value: usize,
@@ -352,7 +352,7 @@ struct Layout {
 }
 
 impl Layout {
-    /// Finds the columns at the beginning of a file, or returns the reason why they are not clear.
+    /// Locates the columns from the file's first bytes, or returns why they are ambiguous.
     fn find(head: &[u8], args: &CsvArgs) -> Result<Layout, String> {
         // Some spreadsheets write and read the separator in a first line of its own.
         let declared = head.strip_prefix(b"sep=").and_then(|rest| rest.first().copied());
@@ -397,7 +397,7 @@ impl Layout {
         }
     }
 
-    /// Finds a row with the names of the columns.
+    /// Finds the header row.
     fn named(head: &[u8], separator: u8, key: &str, value: &str) -> Result<Option<Layout>, String> {
         let mut rows = Rows::new(head, separator, true);
         for rows_above in 1..=ROWS_SEARCHED {
@@ -409,8 +409,8 @@ impl Layout {
                 return match [key, value].into_iter().find(|at| is_repeated(*at)) {
                     Some(at) => Err(format!("duplicate column \"{}\"", names[at])),
                     None => {
-                        // People and programs also write this name as words. Without its column, the keys would never
-                        // expire.
+                        // This name is also written with spaces or hyphens. If the column were missed, the keys would
+                        // never expire.
                         let ttl = names.iter().position(|name| name.replace([' ', '-'], "_") == TTL);
                         let mut other_ttls: Vec<(usize, String)> = names.iter().cloned().enumerate().collect();
                         other_ttls.retain(|(at, name)| ![key, value].contains(at) && is_ttl_name(name));
@@ -436,7 +436,7 @@ impl Layout {
         is_filled(self.key) && is_filled(self.value)
     }
 
-    /// Returns the texts of a row, or the reason for its rejection.
+    /// Returns a row's fields, or the reason it was rejected.
     fn fields(&self, row: Row, is_trimmed: bool) -> Result<Fields, String> {
         if let Some(fault) = row.fault {
             let Row { line, last_line, .. } = row;
@@ -470,7 +470,7 @@ impl Layout {
         let ignored = self.other_ttls.iter().find(|(at, _)| ttl_ms.is_none() && cell(Some(*at)).is_some());
         let ignored_ttl = ignored.map(|(_, name)| name.clone());
         let key = field(self.key, "key")?;
-        // Spreadsheets have such rows for units and sums. They would replace each other.
+        // Spreadsheets have such rows for units and totals. They would overwrite each other.
         if key.is_empty() && !row.cells[self.key].is_quoted {
             return Err("the key is empty; write \"\" if that is intended".to_owned());
         }
@@ -478,7 +478,7 @@ impl Layout {
     }
 }
 
-/// Returns the text of a cell for comparisons: in lower case, and without spaces at its ends.
+/// Normalizes a cell for matching column names: trimmed and in lower case.
 fn column_name(cell: &Cell) -> String {
     String::from_utf8_lossy(&cell.bytes).trim().to_lowercase()
 }

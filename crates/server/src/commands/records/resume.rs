@@ -1,4 +1,4 @@
-//! File with the progress of a command, from which a repeated command continues.
+//! A progress file, from which an interrupted command resumes.
 
 use std::{fs, io::ErrorKind, path::PathBuf};
 
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// The file of `--resume`, if the user has named one.
+/// The `--resume` file, if the user has named one.
 pub(super) struct StateFile(pub(super) Option<PathBuf>);
 
 impl StateFile {
@@ -36,7 +36,7 @@ impl StateFile {
         written.map_err(|error| Failure::io(format_args!("could not write {}", path.display()), &error))
     }
 
-    /// Deletes the file after the end of the command.
+    /// Deletes the file once the command has finished.
     pub(super) fn remove(&self) -> Outcome {
         let Some(path) = &self.0 else { return Ok(()) };
         match fs::remove_file(path) {

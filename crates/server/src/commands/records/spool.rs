@@ -1,7 +1,8 @@
 //! Temporary storage for the Redis collections in a dump or backup.
 //!
-//! Backups and older dumps list a collection's elements far from its key, and include leftovers of deleted
-//! collections. Only the end of the input shows which rows form a collection, so they wait in a temporary database.
+//! Backups and older dumps list a collection's elements far from its key, and include leftovers from deleted
+//! collections. Which rows form a collection is known only after the last line, so they are spooled to a temporary
+//! database.
 
 use std::{env, io, ops::Bound, time::Duration};
 
@@ -24,7 +25,7 @@ const ELEMENTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("elemen
 /// Memory above which the database spills to its file.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// Collections that wait for the end of the input. The database is created when the first one appears.
+/// Collections that are held until the input is fully read. The database is created on first use.
 #[derive(Default)]
 pub(crate) struct Spool(Option<Tables>);
 

@@ -1,4 +1,4 @@
-//! Tests of the file formats: the same records in files as people, spreadsheets and other programs save them.
+//! File format tests: the same records, as people, spreadsheets and other programs save them.
 
 use clap::Parser;
 use encoding_rs::WINDOWS_1252;
@@ -44,14 +44,14 @@ fn read_with(file: &[u8], args: &LoadArgs) -> Outcome<Lines> {
     Ok(lines)
 }
 
-/// Returns the keys and values of a file without rejected lines.
+/// Returns the keys and values from a file without rejected lines.
 fn pairs(file: &[u8], options: &str) -> Vec<(String, String)> {
     let text = |bytes: Bytes| String::from_utf8(bytes.into()).unwrap();
     let lines = read(file, options).unwrap().into_iter();
     lines.map(|(_, record)| record.unwrap()).map(|record| (text(record.key), text(record.value))).collect()
 }
 
-/// Returns the numbers of the rejected lines, and all reasons.
+/// Returns the rejected line numbers, and all reasons.
 fn rejections(file: &str, options: &str) -> (Vec<u64>, String) {
     let lines = read(file.as_bytes(), options).unwrap().into_iter();
     let rejected = lines.filter_map(|(number, record)| Some((number, record.err()?)));

@@ -1,4 +1,4 @@
-//! `coracle backup`: writes all data of a cluster to a file, or checks such a file.
+//! `coracle backup`: writes all cluster data to a file, or verifies such a file.
 
 use std::{
     io::{self, IsTerminal, Read},
@@ -63,7 +63,7 @@ pub(crate) struct BackupArgs {
     pub(crate) loss: LossArgs,
 }
 
-/// Permissions of a new file. It has the hashes of passwords.
+/// Mode for a new file, which contains password hashes.
 const MODE: u32 = 0o600;
 /// Number of pieces that may wait for the disk.
 const PIECES_WAITING: usize = 4;
@@ -106,7 +106,7 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     out::result(cluster, json, format_args!("wrote {}: {text}", file.display()))
 }
 
-/// Copies the data of a running cluster.
+/// Backs up a running cluster.
 async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Outcome<Summary> {
     let client = match is_stale {
         true => connect::connect(&cluster.endpoints, connect::survey_options(cluster)?)?,
@@ -137,7 +137,7 @@ async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Out
     written
 }
 
-/// Returns the endpoint of the node that has applied the most entries.
+/// Returns the endpoint whose node has applied the most entries.
 async fn most_recent(client: &Client) -> Outcome<String> {
     let (mut nodes, mut failure) = (Vec::new(), Failure::new(Code::Unavailable, "no reachable node has any data"));
     for view in client.statuses().await {
@@ -156,7 +156,7 @@ async fn most_recent(client: &Client) -> Outcome<String> {
     Ok(endpoint.clone())
 }
 
-/// Pieces of a backup that arrive from a node.
+/// Backup chunks that arrive from a node.
 struct Pieces(mpsc::Receiver<Bytes>);
 
 impl SnapshotSource for Pieces {
@@ -175,7 +175,7 @@ fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<Summary> {
     Ok((as_json(&summary), describe(&summary)))
 }
 
-/// Writes a backup, and checks it meanwhile.
+/// Writes a backup, verifying it on the fly.
 fn write(from: &mut dyn Read, to: Output) -> Outcome<Summary> {
     let mut writer = Writer { from, to, failure: None };
     let checked = check("the data", &mut writer, None);
@@ -189,7 +189,7 @@ fn write(from: &mut dyn Read, to: Output) -> Outcome<Summary> {
     }
 }
 
-/// Reader that writes all that it reads.
+/// A reader that copies everything it reads to a writer.
 struct Writer<'a> {
     from: &'a mut dyn Read,
     to: Output,

@@ -11,7 +11,7 @@ use crate::common::{
     node_state::id,
 };
 
-/// Number of bytes that tell whose backup this is.
+/// Number of leading bytes that identify a backup's state machine.
 const HEAD_BYTES: u64 = 1024;
 
 /// A result, as JSON and as text.
@@ -25,7 +25,7 @@ pub(super) fn detect<R: Read>(name: &str, mut from: R) -> Outcome<(bool, impl Re
     Ok((coracle::is_custom_backup(&head), Cursor::new(head).chain(from)))
 }
 
-/// A reader that can start again, as long as it has not gone far beyond a backup's header.
+/// A reader that can be rewound, as long as it has not gone far beyond a backup's header.
 ///
 /// A restore marks its destination before it reads anything, so it cannot [`detect`] the kind of backup first.
 pub(super) struct Rewindable<R> {
@@ -61,7 +61,7 @@ pub(super) fn check(name: &str, from: impl Read) -> Outcome<Summary> {
     Ok((json, format!("{machine} at index {index}")))
 }
 
-/// Creates the first node of a new cluster.
+/// Creates a new cluster's first node.
 pub(super) fn restore(name: &str, from: impl Read, storage: &StorageUrl, cluster: &str) -> Outcome<Summary> {
     let mut recovery = Recovery::open(storage, &StoreOptions::default())?.cluster(cluster);
     let restored = recovery.restore(1, from).map_err(|error| failure(name, error))?;

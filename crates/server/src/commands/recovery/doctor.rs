@@ -1,4 +1,4 @@
-//! `coracle doctor`: checks the data of a stopped node.
+//! `coracle doctor`: checks a stopped node's data.
 
 use std::path::{Path, PathBuf};
 
@@ -40,9 +40,9 @@ pub(crate) struct DoctorArgs {
     pub(crate) directory: PathBuf,
 }
 
-/// Group of a node in a process of its own.
+/// The group that a standalone node uses.
 const GROUP: GroupId = GroupId(1);
-/// Minimum free space: a node creates files of 16 MiB for its log, and needs some of them for a snapshot.
+/// Minimum free space: a node creates 16 MiB log segments, and needs several of them for a snapshot.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
 const UNREADABLE: &str = "\
@@ -118,7 +118,6 @@ impl Known<'_> {
         self.node.membership().map(|membership| &membership.nodes[..]).unwrap_or_default()
     }
 
-    /// Returns the addresses of the other members.
     fn others(&self) -> Vec<&str> {
         let others = self.members().iter().filter(|member| member.id != self.node.identity().node);
         others.filter_map(|member| member.addresses.first()).map(String::as_str).collect()
@@ -139,7 +138,7 @@ impl Known<'_> {
         format!("coracle serve {} --storage {storage} --cluster {cluster}{insecure}{further}", addresses.join(" "))
     }
 
-    /// Returns the commands that replace the node by a new one.
+    /// Returns the commands that replace the node with a new one.
     fn replace(&self) -> Vec<String> {
         let join = format!(" --join {}", self.others().join(","));
         let leave = format!("coracle leave {}", self.node.identity().node);

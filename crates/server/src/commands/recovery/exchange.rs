@@ -1,4 +1,4 @@
-//! Exchanges the data of a node for that of a new cluster.
+//! Swaps a node's data directory for a new cluster's.
 
 use std::{
     fs, io,
@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// Returns the names of the old data, and of the new data if the exchange takes several steps.
+/// Returns the paths for the old data, and for the new data if the swap takes several steps.
 pub(super) fn names(path: &Path) -> (PathBuf, PathBuf) {
     if is_mount_point(path) || path.join(mount_point::NEW).exists() {
         return (path.join(mount_point::OLD), path.join(mount_point::NEW));
@@ -37,7 +37,7 @@ pub(super) fn names(path: &Path) -> (PathBuf, PathBuf) {
     (with_suffix(path, ".old"), with_suffix(path, ".new"))
 }
 
-/// Creates the data of the new cluster, and exchanges it for that of the node, which then has the name `old`.
+/// Creates the new cluster's data and swaps it with the node's data, which ends up at `old`.
 pub(super) fn replace(
     mut node: StoppedNode,
     url: &StorageUrl,
@@ -47,8 +47,8 @@ pub(super) fn replace(
     revision: Option<Revision>,
 ) -> Outcome<RestoredCluster> {
     let is_inside = new.starts_with(path);
-    // With the name `old` for the new data, the exchange is the last step. An interruption leaves either all of the old
-    // or all of the new data at `path`.
+    // The new data is created at `old`, so the swap is the last step. An interruption leaves either all the old or all
+    // the new data at `path`.
     let target = if is_inside { new } else { old };
     let storage = match url {
         StorageUrl::Sled { .. } => StorageUrl::Sled { path: target.to_owned() },
@@ -59,7 +59,8 @@ pub(super) fn replace(
     let created = node
         .backup()
         .and_then(|mut backup| coracle::restore_at(&storage, &StoreOptions::default(), &name, &mut backup, revision));
-    // The lock is free when the store has completed its writes. Then it keeps other processes from starting in between.
+    // The lock is released once the store has completed its writes. Taking it then keeps other processes from starting
+    // in between.
     drop(node);
     let restored = created?;
     origin::record(target, former).map_err(RecoveryError::from)?;
@@ -83,7 +84,7 @@ pub(super) fn replace(
     Ok(restored)
 }
 
-/// Exchanges the names of two directories in one step.
+/// Swaps two directories atomically.
 #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
@@ -111,8 +112,7 @@ fn swap_inside(path: &Path) -> Outcome {
     give_to_owner(path, path).map_err(failed)
 }
 
-/// Gives the new data its place after an interrupted exchange. Returns the IDs of the new cluster and its node, and the
-/// contents.
+/// Moves the new data into place after an interrupted swap. Returns the new cluster ID, the node ID and the contents.
 pub(super) fn finish(path: &Path) -> Outcome<(ClusterId, NodeId, BackupSummary)> {
     let (_, new) = names(path);
     if new.starts_with(path) {

@@ -1,4 +1,4 @@
-//! `coracle import etcd`: copies a running etcd into the directory of a new cluster.
+//! `coracle import etcd`: copies a running etcd into a new cluster's data directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,9 +30,9 @@ use crate::{
     },
 };
 
-/// Number of keys per request. etcd counts the rest of the range for each one.
+/// Keys per request. etcd counts the remaining range on every request.
 const PAGE_KEYS: i64 = 2000;
-/// Time within which etcd must answer each request, unless `--timeout` is set.
+/// Timeout for each etcd request, unless `--timeout` is set.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const HELP: &str = "\
@@ -133,7 +133,7 @@ async fn open(args: &ClusterArgs, address: &str) -> Outcome<(Client, pb::RangeRe
     Ok((client, first))
 }
 
-/// Writes the revision of the first page to a temporary backup.
+/// Writes all keys at the first page's revision to a temporary backup.
 async fn copy(client: &Client, mut response: pb::RangeResponse) -> Outcome<NamedTempFile> {
     let cannot_write = |error| Failure::io("cannot write a temporary file", &error);
     let revision = response.header.map_or(0, |header| header.revision);
@@ -162,7 +162,7 @@ async fn copy(client: &Client, mut response: pb::RangeResponse) -> Outcome<Named
     for id in leases {
         let request = pb::LeaseTimeToLiveRequest { id: id.0.cast_signed(), keys: false };
         let lease: pb::LeaseTimeToLiveResponse = client.call("lease/timetolive", request).await.map_err(failed)?;
-        // A lease that has expired since the copied revision takes its keys with it a second after the start.
+        // A lease that has expired since the copied revision expires again, with its keys, a second after startup.
         ttls.insert(id, Duration::from_secs(lease.granted_ttl.max(1).unsigned_abs()));
     }
     bar.finish_and_clear();

@@ -1,4 +1,4 @@
-//! Remains of `coracle restore` and `coracle recover` after an interruption.
+//! Detects leftovers from an interrupted `coracle restore` or `coracle recover`.
 
 use std::{
     fs,
@@ -16,8 +16,8 @@ use crate::{
     },
 };
 
-/// Rejects the start of a new node in a directory whose data an interrupted command was writing. The node would begin
-/// with an empty cluster.
+/// Refuses to start a new node in a directory that an interrupted command was writing to. The node would bootstrap an
+/// empty cluster.
 pub(crate) fn check_start(directory: &Path) -> Outcome {
     if let Some(path) = half_recovered(directory) {
         let place = path.display().to_string();
@@ -53,7 +53,7 @@ pub(super) fn check_not_split(directory: &Path) -> Outcome {
         .hint(format!("Move the contents of {part} back to {place}, then remove the empty directory.")))
 }
 
-/// Returns the path of a node's directory if `coracle recover` was interrupted while moving the new data into place.
+/// Returns a node's directory if `coracle recover` was interrupted while moving the new data into place.
 pub(super) fn half_recovered(directory: &Path) -> Option<PathBuf> {
     if directory.join(mount_point::NEW).exists() {
         return fs::canonicalize(directory).ok();
@@ -66,7 +66,7 @@ fn is_half_recovered(path: &Path) -> bool {
     old.exists() && new.exists()
 }
 
-/// Returns the absolute path of a directory that is missing, or has no node's data.
+/// Returns the absolute path if the directory is missing, or contains no node data.
 fn without_node(directory: &Path) -> Option<PathBuf> {
     let missing = || Some(fs::canonicalize(parent(directory)).ok()?.join(directory.file_name()?));
     let path = fs::canonicalize(directory).ok().or_else(missing)?;

@@ -1,4 +1,4 @@
-//! `coracle restore --prefix`: loads the keys of a backup into a running cluster.
+//! `coracle restore --prefix`: loads a backup's keys into a running cluster.
 
 use std::{mem, time::Duration};
 
@@ -89,10 +89,10 @@ struct Batch {
     bytes: usize,
 }
 
-/// Reads the keys of a backup, and sends them in batches. Returns the Redis collections and the backup's log time.
+/// Reads a backup's keys, and sends them in batches. Returns the Redis collections and the backup's log time.
 fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<Batch>) -> Outcome<(Spool, Duration)> {
-    // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines
-    // refer.
+    // The first pass verifies the whole backup before anything is stored. It also finds the log time that the deadlines
+    // are relative to.
     let summary = Source::open(backup, loss)?.read(|_| Ok(()))?;
     let send = |batch: Batch| -> Result<()> {
         batches
@@ -132,7 +132,7 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
     Ok((spool, Duration::from_millis(summary.time.as_millis())))
 }
 
-/// Returns the time for which a key was to remain at the time of the backup. Returns `None` for a permanent key.
+/// Returns a key's remaining TTL when the backup was taken, or `None` if the key does not expire.
 fn time_to_live(key: &BackupKey, backup: &BackupSummary) -> Option<Duration> {
     let deadline = match key.expiry {
         BackupExpiry::Never => return None,

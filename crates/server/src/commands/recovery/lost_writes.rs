@@ -1,4 +1,4 @@
-//! Marks the directory of a node that has lost acknowledged writes.
+//! Marks the data directory when a node has lost acknowledged writes.
 //!
 //! Only the leader that received the acknowledgements detects the loss. A node that its supervisor restarts could
 //! otherwise vote for a candidate that lacks them too.

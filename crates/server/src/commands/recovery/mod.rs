@@ -109,13 +109,13 @@ impl LossArgs {
     }
 }
 
-/// Runs work that blocks its thread.
+/// Runs blocking work on another thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Outcome<T> + Send + 'static) -> Outcome<T> {
     let done = task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(Failure::new(Code::Internal, error.to_string())))
 }
 
-/// Opens the data of a stopped node. Files that this creates belong to the owner of the directory, so that the node can
+/// Opens a stopped node's data. Any files that this creates are given to the directory's owner, so that the node can
 /// use them.
 fn open(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
     let opened = StoppedNode::open(url, &StoreOptions::default());
@@ -138,8 +138,8 @@ fn warn_of_other_groups(node: &StoppedNode) {
     }
 }
 
-/// Gives the contents of a directory that belong to root to the owner of `existing`. An administrator often runs these
-/// commands, and a user with fewer rights the node.
+/// Changes the owner of root-owned files in a directory to match `existing`. These commands often run under sudo, while
+/// the node runs unprivileged.
 fn give_to_owner(new: &Path, existing: &Path) -> io::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Replaces the contents of a data directory that is a mount point, and therefore cannot be renamed.
+//! Replaces a data directory's contents when it is a mount point, and therefore cannot be renamed.
 //!
 //! 1. The new cluster's data is written to the subdirectory [`NEW`]. No node starts while that exists.
 //! 2. The old files move to a subdirectory, which is renamed to [`OLD`] once it has all of them.

@@ -1,4 +1,4 @@
-//! `coracle recover`: creates a new cluster from a node's data after the loss of a majority.
+//! `coracle recover`: creates a new cluster from a node's data after quorum loss.
 
 use std::{
     collections::BTreeMap,
@@ -62,7 +62,7 @@ pub(crate) struct RecoverArgs {
     pub(crate) loss: LossArgs,
 }
 
-/// Time after which no member names a leader that was lost before this command.
+/// Time after which no member still reports a leader that was lost before this command.
 const LOST_LEADER_TIME: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_millis(250);
 const PLACE: &str =
@@ -108,7 +108,7 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     }
     if !args.yes {
         confirm()?;
-        // A majority may have come back before the answer.
+        // A majority may have come back while the prompt was waiting.
         check_others(cluster, &options, &survey).await?;
     }
     let peers = survey.members.node(survey.own).and_then(|own| own.addresses.first().cloned());
@@ -118,13 +118,13 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     report(cluster, restored.cluster, restored.node, &restored.backup, restored.revision, &kept, peers.as_deref())
 }
 
-/// Last entry of another node that runs.
+/// The last log entry on another surviving node.
 struct Remaining {
     term: Term,
     index: Index,
 }
 
-/// Facts about this node, as far as the decision needs them.
+/// The facts about this node that the decision needs.
 struct Survey {
     own: NodeId,
     end: (Term, Index),
@@ -133,8 +133,8 @@ struct Survey {
     members: Membership,
 }
 
-/// Checks that the cluster cannot continue, and that no other node is a better source. Returns the ends of the other
-/// members' logs.
+/// Checks that the cluster cannot continue, and that no other node is a better source. Returns the other members' last
+/// log positions.
 async fn check_others(
     cluster: &ClusterArgs,
     options: &ClientOptions,
@@ -152,7 +152,7 @@ async fn check_others(
     }
 }
 
-/// Asks the other members for the ends of their logs.
+/// Asks the other members for their last log positions.
 async fn ask_others(
     cluster: &ClusterArgs,
     options: &ClientOptions,
@@ -194,8 +194,8 @@ async fn ask_others(
 }
 
 impl Survey {
-    /// Checks that the node at a member's address does not belong to another cluster by now. A recovery of each
-    /// remaining node would create as many clusters.
+    /// Checks that the node at a member's address has not moved to another cluster. Recovering every survivor would
+    /// create one cluster each.
     fn check_address(&self, endpoint: &str, other: ClusterId) -> Outcome {
         if self.members.nodes.iter().all(|node| node.client_address != endpoint) {
             return Ok(());

@@ -111,7 +111,7 @@ fn create(
         StorageUrl::File { path, .. } | StorageUrl::Sled { path } => Some(path.as_path()),
         _ => None,
     };
-    // An existing directory keeps its owner. A new one gets that of the directory around it.
+    // An existing directory keeps its owner. A new directory inherits its parent's owner.
     let existing = directory.and_then(|path| path.ancestors().find(|path| path.exists())).unwrap_or(Path::new("."));
     let bar = progress::of_file(source.input.bytes);
     let mut reader = Rewindable::new(bar.wrap_read(&mut source.input.reader));

@@ -1,4 +1,4 @@
-//! Places of backups: files, standard input, and the data of stopped nodes.
+//! Backup sources: files, standard input, and stopped nodes' data.
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -27,7 +27,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Opens a file, `-` for standard input, or the data of a stopped node, which is a directory or a storage URL.
+    /// Opens a file, `-` for standard input, or a stopped node's data, given as a directory or a storage URL.
     pub(super) fn open(place: &str, loss: LossArgs) -> Outcome<Source> {
         let path = Path::new(place);
         match place.parse::<StorageUrl>() {

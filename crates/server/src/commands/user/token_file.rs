@@ -1,4 +1,4 @@
-//! File for a new token of a user.
+//! A file for a user's new token.
 
 use std::{
     fs::{self, OpenOptions},
@@ -18,8 +18,8 @@ use crate::{
 /// New token in a file with a temporary name. An earlier token at `path` stays there until the cluster has accepted the
 /// new one.
 ///
-/// The temporary file also stays if the process ends before the response of the cluster, because its token may be the
-/// only valid one.
+/// The temporary file is also kept if the process exits before the cluster responds, because its token may be the only
+/// valid one.
 pub(super) struct TokenFile {
     pub(super) path: PathBuf,
     pub(super) new: PathBuf,
@@ -53,7 +53,7 @@ impl TokenFile {
         }
     }
 
-    /// Gives the file its name after the cluster has accepted the token.
+    /// Renames the file into place after the cluster has accepted the token.
     pub(super) fn publish(&self) -> Outcome {
         rename(&self.new, &self.path).map_err(|error| {
             let failure = Failure::io(format_args!("could not write {}", self.path.display()), &error);

@@ -1,4 +1,4 @@
-//! The check and repair of Redis collections.
+//! Checks and repairs Redis collections.
 
 use coracle::level::{Error, Level};
 use coracle_redis::check::{self, Name, Problem, Repair};

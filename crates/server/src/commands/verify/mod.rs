@@ -95,7 +95,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
     ))
 }
 
-/// Adds each node's newest comparison to the JSON output of `coracle status`, and any alarm to its text.
+/// Adds each node's latest replica comparison to the JSON output of `coracle status`, and any alarm to its text.
 pub(super) async fn add_to_status(
     client: &Client,
     views: &[NodeView],
