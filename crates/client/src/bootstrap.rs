@@ -32,7 +32,7 @@ impl Client {
         self.ask_once(bootstrap.leave_out(request)).await.map(drop)
     }
 
-    /// Waits for the answer to a request to one node.
+    /// Awaits one node's response, without retrying.
     pub(crate) async fn ask_once<T>(
         &self,
         request: impl Future<Output = RpcResult<Response<T>>>,
@@ -40,7 +40,7 @@ impl Client {
         self.ask_within(self.inner.options.status, request).await
     }
 
-    /// Waits at most this long for the answer to a request to one node.
+    /// Awaits one node's response, with a timeout.
     pub(crate) async fn ask_within<T>(
         &self,
         time_max: Duration,

@@ -222,7 +222,7 @@ pub(crate) fn is_denied(error: &Error) -> bool {
     matches!(error, Error::Unauthenticated(_) | Error::PermissionDenied(_))
 }
 
-/// Converts the failure of a read.
+/// Converts a failed read to an error.
 pub(crate) fn read_error(failure: Failure) -> Error {
     match failure {
         Failure::Error(error) => error,

@@ -37,7 +37,6 @@ pub enum ClusterError {
     Call(#[from] Error),
 }
 
-/// Result of an operation on the cluster.
 type Result<T> = std::result::Result<T, ClusterError>;
 
 impl Client {
@@ -47,7 +46,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Call`] if no node responds.
     pub async fn members(&self) -> Result<pb::MembersResponse> {
-        // An error is ignored here, because the request reports the same one.
+        // Ignore any error here, because the request reports it again.
         let _ = self.inner.discover().await;
         let members = self.operate(RequestKind::Read, Target::Leader, |node| async move {
             node.cluster().members(pb::MembersRequest {}).await
@@ -90,7 +89,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Refused`] if the node is not a member or cannot be removed safely. Otherwise as for a write.
     pub async fn leave(&self, node_id: u64) -> Result<()> {
-        // Whether an earlier attempt may have removed the member. Then a missing member is a success.
+        // Whether an earlier attempt may have removed the member, in which case a missing member means success.
         let may_be_removed = AtomicBool::new(false);
         let left = self.operate(RequestKind::Idempotent, Target::Leader, |node| leave(node, node_id, &may_be_removed));
         left.await.map(drop)
@@ -101,7 +100,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Refused`] if no voter takes over. Otherwise as for a write.
     pub async fn transfer(&self, to: Option<u64>) -> Result<u64> {
-        // Without a target, a repeated request would take leadership from the new leader.
+        // Without a target, a retry would take leadership away from the new leader.
         let kind = if to.is_some() { RequestKind::Idempotent } else { RequestKind::NonIdempotent };
         let transferred = self.operate(kind, Target::Leader, |node| async move {
             node.cluster().transfer(pb::TransferRequest { node_id: to }).await
@@ -132,8 +131,8 @@ impl Client {
         let target = match node_id {
             Some(node_id) => Target::Node(self.member_endpoint(node_id).await?),
             None => {
-                // Otherwise the first request could make a follower take the snapshot. The request reports an error of
-                // the search.
+                // Otherwise the first request could make a follower take the snapshot. The request reports any
+                // discovery error.
                 let _ = self.inner.discover().await;
                 Target::Leader
             }

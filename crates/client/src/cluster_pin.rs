@@ -1,8 +1,7 @@
-//! Pinning of a client to one cluster. Also adds the client's credentials to each request.
+//! Pins a client to one cluster, and adds its credentials to each request.
 //!
 //! A node that restarts on an empty directory may bootstrap a new cluster at an address that clients use. The new
-//! cluster has other data and other sessions, and could mistake a client's repeated write for the write of another
-//! client.
+//! cluster has different data and sessions, and could mistake one client's retried write for another client's write.
 
 use std::sync::{Arc, OnceLock};
 
@@ -23,11 +22,10 @@ pub const CLUSTER_ID_HEADER: &str = "coracle-cluster-id";
 /// tonic client that omits it as version 0.1.0.
 pub const ANSWER_BYTES_HEADER: &str = "coracle-answer-bytes-max";
 
-/// Key of the gRPC metadata with the client's credentials.
+/// The gRPC metadata key for the client's credentials.
 const AUTHORIZATION_HEADER: &str = "authorization";
 
-/// Metadata of all requests of a client: the ID of its cluster, the size of the answers that it accepts, and its
-/// credentials.
+/// Metadata that a client attaches to every request: its cluster ID, its response size limit and its credentials.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterPin {
     /// The first discovery sets the ID, and it never changes afterwards.
@@ -37,7 +35,7 @@ pub(crate) struct ClusterPin {
 }
 
 impl ClusterPin {
-    /// Returns the metadata of a client that does not know its cluster yet.
+    /// Creates the metadata for a client that does not know its cluster yet.
     pub(crate) fn new(answer_bytes_max: usize, authorization: Option<MetadataValue<Ascii>>) -> ClusterPin {
         ClusterPin { id: Arc::default(), answer_bytes_max: Some(answer_bytes_max.into()), authorization }
     }

@@ -25,7 +25,7 @@ pub enum Credentials {
 }
 
 impl Credentials {
-    /// Returns the value of the metadata `authorization`.
+    /// Returns the `authorization` metadata value.
     pub(crate) fn to_metadata(&self) -> Result<MetadataValue<Ascii>, ConnectError> {
         let text = match self {
             Credentials::Password { user, password } => {
@@ -34,7 +34,7 @@ impl Credentials {
             Credentials::Token(token) => format!("Bearer {token}"),
         };
         let mut value: MetadataValue<Ascii> = text.parse().map_err(|_| ConnectError::Token)?;
-        // A sensitive value is not kept in the tables that compress the headers of later requests.
+        // Sensitive values stay out of HTTP/2's header compression tables.
         value.set_sensitive(true);
         Ok(value)
     }

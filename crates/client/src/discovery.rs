@@ -1,4 +1,4 @@
-//! Discovery of the cluster and its leader, from the status of all nodes.
+//! Discovers the cluster and its leader by querying every node's status.
 
 use std::{
     cmp::Reverse,
@@ -22,10 +22,9 @@ use crate::{
     routing::{DURATION_MAX, Inner, RpcResult, SILENCE},
 };
 
-/// Maximum number of nodes that a client discovers in addition to those that the user gave.
+/// Maximum number of discovered nodes, in addition to the configured endpoints.
 pub(crate) const DISCOVERED_MAX: usize = 64;
 
-/// Status of a node.
 pub(crate) struct NodeStatus {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) status: StatusResponse,
@@ -37,7 +36,6 @@ impl NodeStatus {
     }
 }
 
-/// Failure of a status request.
 struct StatusFailure {
     endpoint: Arc<Endpoint>,
     failure: Failure,
@@ -49,9 +47,9 @@ struct StatusFailure {
 pub(crate) struct DiscoveryError {
     /// Node that caused the error.
     pub(crate) endpoint: Arc<Endpoint>,
-    /// Failure of a request that was not sent for this reason.
+    /// The failure to report for a request that therefore could not be sent.
     pub(crate) failure: Failure,
-    /// Error for the program if the endpoints are wrong, so that another search would be useless.
+    /// The error for the application if the endpoints are wrong, so that retrying discovery is pointless.
     pub(crate) permanent: Option<ConnectError>,
 }
 
@@ -63,8 +61,7 @@ impl DiscoveryError {
 }
 
 impl Inner {
-    /// Requests the status of all nodes, and sends further requests to the leader. The leader may be a node that the
-    /// user did not give.
+    /// Queries every node's status, and routes further requests to the leader, which need not be a configured endpoint.
     pub(crate) async fn discover(self: &Arc<Self>) -> Result<(), DiscoveryError> {
         let nodes = self.query_nodes(Instant::now() + DURATION_MAX).await?;
         if newest_leader(&nodes).is_none() {
@@ -73,8 +70,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Finds out to which cluster the client belongs, if that is unknown. Takes at most half of the time until the
-    /// deadline.
+    /// Determines the client's cluster, if it is still unknown. Takes at most half the time until the deadline.
     pub(crate) async fn ensure_cluster(self: &Arc<Self>, deadline: Instant) -> Result<(), DiscoveryError> {
         if self.cluster.is_set() {
             self.follow_members();
@@ -84,14 +80,14 @@ impl Inner {
         self.query_nodes(now + deadline.saturating_duration_since(now) / 2).await.map(drop)
     }
 
-    /// Returns the status of the cluster's nodes, in the order of their responses.
+    /// Returns the statuses from the cluster's nodes, in response order.
     ///
-    /// The search ends when a majority has responded and the newest term among them has a leader, which becomes the
-    /// preferred node. One response is not enough, because a deposed leader may be the first to respond. In a majority,
-    /// some node has the term of the new leader. If the other nodes do not respond, the search ends after a short time,
-    /// as soon as the cluster is known or the responses show it.
+    /// Discovery finishes once a majority has responded and the newest term among them has a leader, which becomes the
+    /// preferred node. One response is not enough, because a deposed leader may respond first, whereas any majority
+    /// includes a node in the new leader's term. If the other nodes do not respond, discovery finishes after a short
+    /// wait, as soon as the cluster is known or evident from the responses.
     ///
-    /// The first call pins the client to the cluster of most nodes, or of most nodes that respond.
+    /// The first call pins the client to the cluster that most nodes, or most responding nodes, belong to.
     async fn query_nodes(self: &Arc<Self>, mut until: Instant) -> Result<Vec<NodeStatus>, DiscoveryError> {
         let endpoints = self.known();
         let mut requests = JoinSet::new();
@@ -127,7 +123,7 @@ impl Inner {
             match clusters(&nodes)[..] {
                 [] => return Err(no_cluster(&endpoints, failures, self.options.rejects_wrong_endpoints)),
                 [(_, first), (_, second), ..] if first == second => {
-                    // A program can wait for a further node, which decides between the clusters.
+                    // An application can wait for another node to break the tie between the clusters.
                     let waits = !self.options.rejects_wrong_endpoints;
                     let responses = if waits { nodes.len() } else { nodes.len() + failures.len() };
                     return Err(mixed_clusters(&nodes, responses == count));
@@ -165,12 +161,12 @@ impl Inner {
     }
 }
 
-/// Returns the error if no node reported a cluster. The error is permanent only if all endpoints are wrong, and the
-/// options reject this: any other one may belong to a node that is starting.
+/// Returns the error for when no node reported a cluster. It is permanent only if all endpoints are wrong and the
+/// options reject that, because any other endpoint may belong to a node that is starting.
 fn no_cluster(endpoints: &[Arc<Endpoint>], failures: Vec<StatusFailure>, rejects_wrong: bool) -> DiscoveryError {
     let is_permanent =
         rejects_wrong && failures.len() == endpoints.len() && failures.iter().all(|failed| failed.is_permanent);
-    // The rejection of the credentials explains more than a node that is down. Otherwise this is the last failure.
+    // Rejected credentials explain more than a node that is down. Otherwise, report the last failure.
     let explains_most = |failed: &StatusFailure| matches!(&failed.failure, Failure::Error(error) if is_denied(error));
     let Some(StatusFailure { endpoint, failure, .. }) = failures.into_iter().max_by_key(explains_most) else {
         let failure = Failure::NotSent("request timed out".to_owned());
@@ -190,7 +186,7 @@ fn no_cluster(endpoints: &[Arc<Endpoint>], failures: Vec<StatusFailure>, rejects
     DiscoveryError { endpoint, failure, permanent: None }
 }
 
-/// Returns the error if no cluster has the most nodes.
+/// Returns the error for a tie between clusters.
 fn mixed_clusters(nodes: &[NodeStatus], is_permanent: bool) -> DiscoveryError {
     let describe = |node: &NodeStatus| Some(format!("{} to {:016x}", node.endpoint.address, node.status.cluster_id?));
     let mut descriptions: Vec<String> = nodes.iter().filter_map(describe).collect();
@@ -203,7 +199,7 @@ fn mixed_clusters(nodes: &[NodeStatus], is_permanent: bool) -> DiscoveryError {
     DiscoveryError { endpoint, failure: Failure::NotSent(error.to_string()), permanent: None }
 }
 
-/// Returns the clusters that nodes report, with their numbers of nodes. The largest comes first.
+/// Returns the reported clusters with their node counts, largest first.
 fn clusters(nodes: &[NodeStatus]) -> Vec<(u64, usize)> {
     let mut clusters: Vec<(u64, usize)> = Vec::new();
     for id in nodes.iter().filter_map(|node| node.status.cluster_id) {
@@ -216,8 +212,8 @@ fn clusters(nodes: &[NodeStatus]) -> Vec<(u64, usize)> {
     clusters
 }
 
-/// Returns whether all nodes that responded belong to one cluster, and most endpoints to the same one. An endpoint that
-/// does not respond belongs to the cluster that lists it as a member.
+/// Returns whether all responding nodes belong to one cluster, and most endpoints do too. An endpoint that does not
+/// respond belongs to the cluster that lists it as a member.
 fn is_cluster_of_most(nodes: &[NodeStatus], endpoints: &[Arc<Endpoint>]) -> bool {
     let is_member = |endpoint: &&Arc<Endpoint>| {
         let is_listed = |node: &NodeStatus| {
@@ -233,7 +229,7 @@ fn newest_term(nodes: &[NodeStatus]) -> u64 {
     nodes.iter().map(|node| node.status.term).max().unwrap_or(0)
 }
 
-/// Returns the leader of the newest term. The leader of an older term is partitioned, and cannot commit anything.
+/// Returns the leader in the newest term. A leader in an older term is partitioned, and cannot commit anything.
 fn newest_leader(nodes: &[NodeStatus]) -> Option<&NodeStatus> {
     let term = newest_term(nodes);
     nodes.iter().find(|node| node.is_leader() && node.status.term == term)
@@ -251,7 +247,6 @@ async fn node_status(endpoint: Arc<Endpoint>, timeout: Duration) -> Result<NodeS
     }
 }
 
-/// Requests the status of one node.
 pub(crate) async fn status(endpoint: &Endpoint, timeout: Duration) -> RpcResult<StatusResponse> {
     let late = |_| Err(Status::deadline_exceeded(format!("no response within {} ms", timeout.as_millis())));
     let mut cluster = endpoint.cluster();

@@ -35,15 +35,15 @@ use crate::{
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Channel that adds the ID of the expected cluster to requests, once it is known.
+/// A channel that adds the expected cluster ID to requests, once it is known.
 pub(crate) type ClusterChannel = InterceptedService<Channel, ClusterPin>;
 
-/// Address of a node, and a single connection to it for all calls but watches. The connection opens with the first
-/// request, and again after a failure.
+/// A node's address, and a single connection to it for all calls except watches. It connects on the first request, and
+/// reconnects after a failure.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: String,
-    /// ID of the node that last reported its status at this address, or 0.
+    /// The node ID that was last reported at this address, or 0.
     pub(crate) node_id: AtomicU64,
     channel: ClusterChannel,
     pipeline: Arc<Pipeline>,
@@ -127,7 +127,7 @@ impl Endpoint {
                 None => wire::request_from_wire(request.clone())?,
             },
         };
-        // Boxed, so that the state of a unary request does not enlarge the future of every call.
+        // Boxed, so that the unary request's state does not enlarge every call's future.
         Box::pin(self.unary_call(call)).await
     }
 

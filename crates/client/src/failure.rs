@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use crate::{routing::RequestKind, status};
 
-/// Failure of a request to one node.
+/// A failed request to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// The node returned an error.
@@ -68,7 +68,6 @@ impl Failure {
         }
     }
 
-    /// Returns the failure as text.
     pub(crate) fn reason(&self) -> String {
         match self {
             Failure::Error(error) => error.to_string(),
@@ -88,12 +87,12 @@ fn never_connected(status: &Status) -> bool {
     false
 }
 
-/// Error of HTTP/2 for a server with another protocol, such as a node at its address for peers.
+/// The HTTP/2 error for a server that speaks another protocol, such as a node's peer port.
 const OTHER_PROTOCOL: &str = "connection error detected: frame with invalid size";
 const NOT_GRPC: &str = "the server does not speak gRPC; check that this is a Coracle node's client address";
 
-/// Returns the reason if the endpoint is no client address of a node, or the client does not accept the node's
-/// certificate. Every other request to this endpoint would fail, too.
+/// Returns the reason if the endpoint is not a node's client address, or the client rejects the node's certificate.
+/// Every other request to this endpoint would fail too.
 pub(crate) fn misconfiguration(status: &Status) -> Option<String> {
     #[cfg(feature = "tls")]
     {
@@ -136,7 +135,7 @@ fn tls_misconfiguration(error: &(dyn std::error::Error + 'static)) -> Option<Str
     Some(reason.to_owned())
 }
 
-/// Returns the text of the innermost cause, which is the most specific one.
+/// Returns the innermost cause's message, which is the most specific.
 fn innermost_cause(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = status.source();
@@ -183,7 +182,7 @@ mod tests {
             assert!(reason.contains(part), "{reason}");
             assert_eq!(Failure::from_status(&status), Failure::NotSent(reason));
         }
-        // These may pass: an expired certificate is replaced soon, and a node may have an error of its own.
+        // These may be transient: an expired certificate is replaced soon, and a node may have an error of its own.
         for error in [
             Error::InvalidCertificate(CertificateError::Expired),
             Error::AlertReceived(AlertDescription::InternalError),

@@ -150,7 +150,7 @@ impl Client {
         }
     }
 
-    /// Checks the size of a request or response against the client's limit.
+    /// Checks a request or response size against the client's limit.
     fn check_size(&self, bytes: usize) -> Result<()> {
         let max = self.inner.options.message_bytes_max;
         if bytes <= max {

@@ -1,4 +1,4 @@
-//! Snapshots of a client, and the nodes that pin their revisions.
+//! A client's snapshots, and the nodes that pin their revisions.
 
 use std::{
     collections::HashMap,
@@ -10,7 +10,7 @@ use coracle_level::{Error, Result, Revision};
 
 use crate::{endpoint::Endpoint, routing::DURATION_MAX};
 
-/// Maximum number of snapshots that a client has at a time.
+/// Maximum number of open snapshots per client.
 const LEASES_MAX: usize = 10_000;
 
 /// Snapshots that were taken and not released.
@@ -20,7 +20,7 @@ pub(crate) struct SnapshotLeases {
     len: usize,
 }
 
-/// Pin of a revision on one node. Each read at the revision renews it.
+/// A revision pinned on one node. Each read at the revision renews the pin.
 #[derive(Debug)]
 struct SnapshotLease {
     endpoint: Arc<Endpoint>,
@@ -29,7 +29,7 @@ struct SnapshotLease {
 }
 
 impl SnapshotLeases {
-    /// Checks before a snapshot is taken that there is room for another.
+    /// Checks that there is room for another snapshot, before it is taken.
     pub(crate) fn check_room(&mut self, now: Instant) -> Result<()> {
         if self.len >= LEASES_MAX {
             self.remove_expired(now);
@@ -55,7 +55,7 @@ impl SnapshotLeases {
         Some(Arc::clone(&lease.endpoint))
     }
 
-    /// Removes one lease of a revision. Returns the node to release it on.
+    /// Removes one lease on a revision. Returns the node to release it on.
     pub(crate) fn remove(&mut self, revision: Revision) -> Option<Arc<Endpoint>> {
         let leases = self.by_revision.get_mut(&revision)?;
         let lease = leases.pop();

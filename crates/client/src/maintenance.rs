@@ -1,4 +1,4 @@
-//! Backups and other maintenance of a cluster.
+//! Backups and other cluster maintenance.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -16,10 +16,10 @@ use crate::{
     routing::{RequestKind, RpcResult, Target},
 };
 
-/// Time that a node needs without a leader to find out whether the client is an admin, with some reserve.
+/// Time that a leaderless node needs to check whether the client is an admin, plus a margin.
 const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A streaming backup of the cluster at one revision. [`read_backup`](coracle_level::machine::read_backup) parses its
+/// A streaming cluster backup at one revision. [`read_backup`](coracle_level::machine::read_backup) parses its
 /// contents.
 pub struct Backup {
     node: Arc<Endpoint>,
@@ -103,7 +103,7 @@ impl Client {
         self.ask_as_admin(maintenance.set_log_level(request)).await.map(drop)
     }
 
-    /// Waits for the answer to an admin's request to one node, which may have no leader.
+    /// Awaits the response to an admin request from one node, which may have no leader.
     async fn ask_as_admin<T>(
         &self,
         request: impl Future<Output = RpcResult<Response<T>>>,

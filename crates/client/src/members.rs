@@ -50,7 +50,8 @@ impl Members {
         self.list.lock()
     }
 
-    /// Keeps the list of the most up-to-date node. Returns whether that node has a leader, so that its list is current.
+    /// Keeps the member list from the most up-to-date node. Returns whether that node has a leader, so that its list is
+    /// current.
     pub(crate) fn note(&self, nodes: &[NodeStatus]) -> bool {
         let statuses = nodes.iter().map(|node| &node.status).filter(|status| !status.members.is_empty());
         let newest = statuses.max_by_key(|status| (is_serving(status), status.term, status.commit_index));
@@ -86,7 +87,7 @@ impl Inner {
         }
     }
 
-    /// Returns the statuses of the endpoints at which a node of this client's cluster responds.
+    /// Returns the statuses from those endpoints where a node in this client's cluster responds.
     async fn probe(&self, endpoints: Vec<Arc<Endpoint>>) -> Vec<NodeStatus> {
         let mut requests = JoinSet::new();
         for endpoint in endpoints {
@@ -133,7 +134,7 @@ impl Inner {
         let list = self.members.list().clone();
         let is_former = |endpoint: &Arc<Endpoint>| {
             let id = endpoint.node_id.load(Ordering::Relaxed);
-            // A given address may be a load balancer or a port forward, which no member advertises.
+            // A configured address may be a load balancer or a port forward, which no member advertises.
             let is_listed = if self.is_given(endpoint) {
                 id == 0 || list.iter().any(|(member, _)| *member == id)
             } else {
@@ -147,7 +148,7 @@ impl Inner {
     }
 }
 
-/// Refresh task of a client. If it ends with its runtime, the next request starts another one.
+/// A client's refresh task. If it is dropped with its runtime, the next request starts another.
 struct Task(Weak<Inner>);
 
 impl Drop for Task {
@@ -161,7 +162,7 @@ impl Drop for Task {
 /// Refreshes the members until the client is dropped. In a stable cluster, only the nodes in use are asked.
 async fn run(task: Task, failed: Arc<Notify>, interval: Duration) {
     let new_backoff = || Backoff::new(interval, interval * RETRY_INTERVALS_MAX);
-    // The list of the last refresh, and the time to retry its unreachable addresses.
+    // The member list from the last refresh, and when to retry its unreachable addresses.
     let (mut list, mut retry_at, mut backoff) = (MemberList::new(), None, new_backoff());
     let pause = PAUSE_MIN.min(interval);
     loop {

@@ -1,4 +1,4 @@
-//! Measurements of nodes.
+//! Node metrics and diagnostics.
 
 use coracle_level::{Error, Result};
 use tokio::time;

@@ -32,28 +32,28 @@ use crate::{
     status,
 };
 
-/// Maximum size of a call on the stream. Larger ones would delay the others, so they become single requests.
+/// Maximum call size on the stream. Larger calls would delay the others, so they become unary requests.
 const CALL_BYTES_MAX: usize = 64 << 10;
-/// Maximum overhead of a call in a message: tags, lengths and number.
+/// Maximum overhead per call in a message: tags, lengths and number.
 const CALL_OVERHEAD: usize = 32;
 /// Maximum number of calls in a message.
 const CALLS_MAX: usize = 1024;
-/// Maximum number of calls in the queue. Further ones become single requests.
+/// Maximum number of queued calls. Further calls become unary requests.
 const QUEUE_CALLS_MAX: usize = 16 * CALLS_MAX;
-/// Maximum size of the calls in the queue.
+/// Maximum total size of queued calls.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of a message, unless the client's options have a lower limit.
+/// Maximum message size, unless the client's options set a lower limit.
 const MESSAGE_BYTES: usize = 128 << 10;
-/// Maximum size of a message of answers. Nodes send smaller ones.
-/// The client's own limit applies to each answer, so that an answer above it does not break the stream for the others.
+/// Maximum response message size. Nodes send smaller messages. The client's own limit applies to each answer, so that
+/// an oversized answer does not break the stream for the others.
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
-/// Time without new attempts after a node has rejected a stream as unsupported.
+/// Time to wait before trying again after a node has rejected a stream as unsupported.
 pub(crate) const UNSUPPORTED_FOR: Duration = Duration::from_secs(60);
 
-/// Sends small calls to one node on a shared stream. The stream opens with the first call, and again after it broke.
+/// Sends small calls to one node on a shared stream, which opens on the first call and reopens after it breaks.
 pub(crate) struct Pipeline {
     service: KeyValueStoreClient<ClusterChannel>,
-    /// Maximum size of a message, from the client's options.
+    /// Maximum message size, from the client's options.
     message_bytes_max: usize,
     state: Mutex<State>,
 }
@@ -131,15 +131,15 @@ impl Drop for Pipeline {
     }
 }
 
-/// Reason for the end of a stream.
+/// The reason a stream closed.
 enum CloseReason {
-    /// The node does not support streams of calls.
+    /// The node does not support call pipelining.
     Unsupported,
     /// The stream ended with this status.
     Status(Status),
 }
 
-/// Task that delivers the answers of a stream. Ends all pending calls when it is dropped, also with its runtime.
+/// Task that delivers a stream's answers. Dropping it, even with its runtime, fails all pending calls.
 struct Reader {
     stream: Arc<CallStream>,
     reason: CloseReason,
@@ -171,9 +171,9 @@ async fn read_answers(
     }
 }
 
-/// Returns whether the node rejected a request because its version does not have the call. The request had no effect.
+/// Returns whether the node rejected a request because its version lacks the call. The request had no effect.
 pub(crate) fn is_unsupported(status: &Status) -> bool {
-    // tonic uses the same code for a response that it cannot read. Such a status lacks the headers of a response.
+    // tonic uses the same code for a response that it cannot decode, but such a status has no response headers.
     let was_received = status.metadata().contains_key("content-type");
     status.code() == Code::Unimplemented && status.details().is_empty() && was_received
 }
@@ -181,7 +181,7 @@ pub(crate) fn is_unsupported(status: &Status) -> bool {
 /// Answer to a call on a stream. `None` means that the node did not receive the call, or ignored it.
 type CallResult = AttemptResult<Option<Response>>;
 
-/// Calls on one stream, from its opening to its end.
+/// The calls on one stream, over its lifetime.
 struct CallStream {
     /// Whether the stream accepts no further calls.
     is_closed: AtomicBool,
@@ -189,22 +189,21 @@ struct CallStream {
 }
 
 struct Calls {
-    /// Calls not sent yet, in the order of their numbers.
+    /// Unsent calls, ordered by number.
     queue: VecDeque<QueuedCall>,
-    /// Total size of the queue.
+    /// Total size of queued calls.
     queue_bytes: usize,
-    /// Callers that wait for an answer, by call number, including those of queued calls.
+    /// Callers that are waiting for an answer, by call number. Includes queued calls.
     pending: HashMap<u64, oneshot::Sender<CallResult>>,
     last_number: u64,
-    /// Task that sends the messages, while the queue is empty.
+    /// The sending task's waker, while the queue is empty.
     sender: Option<Waker>,
 }
 
-/// Call that is not sent yet.
 struct QueuedCall {
     number: u64,
     call: Request,
-    /// Maximum size of the call in a message.
+    /// Upper bound on the call's encoded size.
     len: usize,
 }
 
@@ -263,7 +262,7 @@ impl CallStream {
         }
     }
 
-    /// Ends all pending calls after the stream has ended.
+    /// Completes all pending calls after the stream has closed.
     ///
     /// Queued calls had no effect. The others had no effect only if the node rejected the stream, or ended it with an
     /// error of its own. Before such an error, a node answers all calls that it has executed.
@@ -287,7 +286,7 @@ impl CallStream {
     }
 }
 
-/// Converts the status of a stream to the failure of its calls. Some codes would mean for a single call that it had no
+/// Converts a stream's status to a failure for its calls. On a unary call, some codes would imply that it had no
 /// effect.
 fn unknown_outcome(status: &Status) -> Failure {
     match status.code() {
@@ -296,11 +295,11 @@ fn unknown_outcome(status: &Status) -> Failure {
     }
 }
 
-/// Call that waits for its answer. Dropping it cancels the call, and removes it from the queue.
+/// A call that is waiting for its answer. Dropping it cancels the call, and removes it from the queue.
 struct PendingCall {
     stream: Arc<CallStream>,
     number: u64,
-    /// `None` once the call has ended.
+    /// `None` once the call has completed.
     result: Option<oneshot::Receiver<CallResult>>,
 }
 
@@ -330,7 +329,6 @@ impl Drop for PendingCall {
 /// Stream of request messages, built from the queue.
 struct Requests {
     stream: Arc<CallStream>,
-    /// Maximum size of a message.
     bytes_max: usize,
     /// Pause before the next message, see [`Requests::poll_pause`].
     pause: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
@@ -383,7 +381,7 @@ impl Stream for Requests {
     }
 }
 
-/// Removes the calls of the next message from the queue. Returns `None` if the queue is empty.
+/// Dequeues the calls for the next message. Returns `None` if the queue is empty.
 fn take_message(calls: &mut Calls, bytes_max: usize) -> Option<pb::PipelineRequest> {
     let (mut bytes, mut count) = (0, 0);
     for next in calls.queue.iter().take(CALLS_MAX) {

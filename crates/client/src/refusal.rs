@@ -82,7 +82,7 @@ mod tests {
             assert_eq!(Refusal::from_status(&refusal.to_status()), Some(refusal.clone()));
             let standard = status::to_standard(&refusal.to_status()).unwrap();
             assert_eq!(Refusal::from_status(&standard), Some(refusal.clone()));
-            // The general decoder of errors keeps the name and the reason.
+            // The generic error decoder keeps the name and the reason.
             let other = status::to_error(&refusal.to_status());
             assert_eq!(other, Some(Error::Protocol(format!("{name}: because"))));
         }

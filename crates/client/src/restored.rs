@@ -10,8 +10,8 @@ use crate::{discovery::status, routing::Inner};
 /// Lowest revision at which a restored cluster starts by default.
 const RESTORED_START_MIN: u64 = 1_000_000_000;
 
-/// Awaits the opening of a watch after revision `after`. If a restored cluster has taken the place of the client's
-/// own, returns [`Error::Compacted`] instead of [`Error::Unavailable`], on which the watch would retry forever.
+/// Waits for a watch after revision `after` to open. If a restored cluster has replaced the client's own, returns
+/// [`Error::Compacted`] instead of [`Error::Unavailable`], on which the watch would retry forever.
 pub(crate) async fn check<T>(
     client: Arc<Inner>,
     after: Option<u64>,

@@ -1,4 +1,4 @@
-//! Routing of calls: the choice of a node for each attempt, and retries until the deadline.
+//! Call routing: picks a node for each attempt, and retries until the deadline.
 
 use std::{
     future::{Future, poll_fn},
@@ -26,16 +26,15 @@ use crate::{
 /// Minimum time between two searches for the leader while another node forwards the requests.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Time without a response after which a call begins to search for another leader.
+/// Time without a response after which a call starts looking for another leader.
 pub(crate) const SILENCE: Duration = Duration::from_millis(400);
 
-/// Maximum of all durations, in place of an unlimited one. Clocks cannot represent every point in the future.
+/// Cap that stands in for an unlimited duration, because clocks cannot represent every future instant.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(86_400 * 365);
 
-/// Result of a gRPC request.
 pub(crate) type RpcResult<T> = std::result::Result<T, Status>;
 
-/// Result of an attempt at a call, at one node.
+/// The result of one attempt at one node.
 pub(crate) type AttemptResult<T> = std::result::Result<T, Failure>;
 
 /// Effect of sending a request twice.
@@ -43,16 +42,15 @@ pub(crate) type AttemptResult<T> = std::result::Result<T, Failure>;
 pub(crate) enum RequestKind {
     /// The request changes nothing, so its outcome is never unknown.
     Read,
-    /// As [`RequestKind::Read`], but the response can take long. Another attempt would begin the same work again, so it
-    /// follows only after a failure.
+    /// Like [`RequestKind::Read`], but the response can be slow. Another attempt would restart the same work, so it is
+    /// made only after a failure.
     SlowRead,
-    /// The request has the same effect twice as once.
+    /// Sending the request twice has the same effect as sending it once.
     Idempotent,
     /// The request has an effect each time.
     NonIdempotent,
 }
 
-/// Node for a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
     /// The leader, or any node while the leader is unknown. That node forwards the request.
@@ -63,11 +61,11 @@ pub(crate) enum Target {
     Node(Arc<Endpoint>),
 }
 
-/// State that the clones of a client share.
+/// State shared by a client's clones.
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
     pub(crate) cluster: ClusterPin,
-    /// Endpoints that the user gave. They are never forgotten: a name or a load balancer may lead to another node
+    /// The configured endpoints. They are never forgotten, because a name or a load balancer may lead to another node
     /// later.
     pub(crate) given: Vec<Arc<Endpoint>>,
     pub(crate) members: Members,
@@ -75,7 +73,7 @@ pub(crate) struct Inner {
     pub(crate) are_watches_cut_off: AtomicBool,
     nodes: Mutex<Nodes>,
     leases: Mutex<SnapshotLeases>,
-    /// Locked while a background search for the leader runs, so that there is one at a time.
+    /// Held during a background leader search, so that only one runs at a time.
     search: tokio::sync::Mutex<()>,
 }
 
@@ -83,18 +81,18 @@ pub(crate) struct Inner {
 struct Nodes {
     /// Never empty.
     all: Vec<Arc<Endpoint>>,
-    /// Position of the node for requests to the leader.
+    /// Index in `all` for requests to the leader.
     preferred: usize,
-    /// Position of the node for stale reads, at first random, so that clients spread over the nodes.
+    /// Index in `all` for stale reads. It starts out random, so that clients spread over the nodes.
     reader: usize,
-    /// Whether the preferred node is the leader, as far as is known.
+    /// Whether the preferred node is believed to be the leader.
     is_leader: bool,
-    /// Start of the last background search.
+    /// Start time of the last background search.
     searched_at: Option<Instant>,
 }
 
 impl Inner {
-    /// Returns the state of a new client. `all` must not be empty.
+    /// Creates the state for a new client. `all` must not be empty.
     pub(crate) fn new(options: ClientOptions, cluster: ClusterPin, all: Vec<Arc<Endpoint>>) -> Inner {
         let reader = getrandom::u32().unwrap_or(0) as usize % all.len();
         Inner {
@@ -122,7 +120,7 @@ impl Inner {
         self.nodes().all.len()
     }
 
-    /// Returns all known nodes, beginning with those that the user gave.
+    /// Returns all known nodes, starting with the configured endpoints.
     pub(crate) fn known(&self) -> Vec<Arc<Endpoint>> {
         let nodes = self.nodes();
         self.given.iter().chain(nodes.all.iter().filter(|endpoint| !self.is_given(endpoint))).cloned().collect()
@@ -171,7 +169,7 @@ impl Inner {
         nodes.is_leader = true;
     }
 
-    /// Sends further requests to one of these nodes, which have responded. They forward the requests for the leader.
+    /// Routes further requests to one of these responding nodes, which forwards them to the leader.
     pub(crate) fn prefer_one_of(&self, responding: &[&Arc<Endpoint>]) {
         let mut nodes = self.nodes();
         let responds = |endpoint: &Arc<Endpoint>| responding.iter().any(|other| Arc::ptr_eq(other, endpoint));
@@ -225,7 +223,7 @@ impl Inner {
         });
     }
 
-    /// Selects other nodes for further requests, after `failed` did not serve one.
+    /// Routes further requests away from `failed`.
     pub(crate) fn avoid(&self, failed: &Arc<Endpoint>) {
         let mut nodes = self.nodes();
         let count = nodes.all.len();
@@ -280,8 +278,8 @@ impl Inner {
         }
     }
 
-    /// Waits for the response of one node. Gives up early if the request can be repeated, may go to another node, and
-    /// another node is the leader.
+    /// Waits for one node's response. Gives up early if the request can be retried, may go to another node, and another
+    /// node is the leader.
     async fn attempt<T>(
         self: &Arc<Self>,
         kind: RequestKind,
@@ -290,7 +288,7 @@ impl Inner {
         endpoint: &Arc<Endpoint>,
         request: impl Future<Output = AttemptResult<T>>,
     ) -> AttemptResult<T> {
-        // Giving up early on a request that cannot be repeated would only make its outcome unknown.
+        // Giving up early on a request that cannot be retried would only make its outcome unknown.
         let may_give_up = matches!(kind, RequestKind::Read | RequestKind::Idempotent);
         let end = Instant::now().checked_add(self.options.attempt).filter(|_| may_give_up);
         let until = end.map_or(deadline, |end| end.min(deadline));
@@ -303,7 +301,7 @@ impl Inner {
                 Err(_) if may_give_up && may_move && self.has_other_leader(endpoint) => {
                     return Err(Failure::NoResponse("no response, and another node has become leader".to_owned()));
                 }
-                // A hung leader keeps its connections open. Only the status of the other nodes shows its successor.
+                // A hung leader keeps its connections open. Only the other nodes' statuses reveal its successor.
                 Err(_) => self.search_leader(),
             }
         }
@@ -311,7 +309,7 @@ impl Inner {
 
     /// Waits for a read that may take long, as long as its node answers small reads at the same consistency.
     ///
-    /// A retry would only start the same work again, but a node that hangs must still be given up.
+    /// A retry would only restart the same work, but a hung node must still be abandoned.
     pub(crate) async fn while_responsive<T>(
         self: &Arc<Self>,
         endpoint: &Arc<Endpoint>,
@@ -345,7 +343,7 @@ impl Inner {
         nodes.is_leader && !Arc::ptr_eq(&nodes.all[nodes.preferred], endpoint)
     }
 
-    /// Returns the error of a call whose last attempt ended with `failure`. `timed_out` is set if only the deadline
+    /// Returns the error for a call whose last attempt failed with `failure`. `timed_out` is set if only the deadline
     /// prevented another attempt.
     fn final_error(&self, endpoint: &Endpoint, failure: Failure, history: History, timed_out: bool) -> Error {
         let History { may_have_taken_effect, no_space } = history;
@@ -382,16 +380,16 @@ impl Inner {
     }
 }
 
-/// Returns the pauses between the attempts at a call.
+/// Returns the backoff between a call's attempts.
 pub(crate) fn backoff() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(250))
 }
 
-/// Results of the earlier attempts at a call that matter for its final error.
+/// Earlier attempts' results that matter for a call's final error.
 #[derive(Default)]
 struct History {
     may_have_taken_effect: bool,
-    /// Last failure of a node without disk space, with its address.
+    /// The last out-of-space failure, with the node's address.
     no_space: Option<String>,
 }
 

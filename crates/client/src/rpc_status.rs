@@ -1,4 +1,4 @@
-//! Standard form of the details of a status: a `google.rpc.Status`, with Coracle's error as one of its details.
+//! Standard gRPC error details: a `google.rpc.Status` with Coracle's error as one of its details.
 //!
 //! Libraries for other languages reject details of any other form. Version 0.1.0 used the error itself.
 
@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::pb;
 
-/// Type of [`pb::Error`] in the list of details.
+/// Type URL for [`pb::Error`] in the details list.
 const ERROR_TYPE: &str = "type.googleapis.com/coracle.v1.Error";
 
 /// The message `google.rpc.Status`.
@@ -31,7 +31,7 @@ struct Any {
     value: Bytes,
 }
 
-/// Encodes the code and the message of a status, with an encoded [`pb::Error`] as the only detail.
+/// Encodes a status's code and message, with an encoded [`pb::Error`] as the only detail.
 pub(crate) fn encode(status: &Status, error: Bytes) -> Bytes {
     let details = vec![Any { type_url: ERROR_TYPE.to_owned(), value: error }];
     // Some libraries reject a status whose code or message differs from the one in its details.
@@ -39,7 +39,7 @@ pub(crate) fn encode(status: &Status, error: Bytes) -> Bytes {
     rpc_status.encode_to_vec().into()
 }
 
-/// Returns the error in the details of a status, in either form. Returns `None` if there is none.
+/// Extracts the error from status details in either form. Returns `None` if there is none.
 pub(crate) fn decode(details: &[u8]) -> Option<pb::Error> {
     // The forms cannot be confused: the first field is a number in one and a text in the other.
     match RpcStatus::decode(details) {

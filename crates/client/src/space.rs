@@ -74,7 +74,7 @@ impl Client {
     }
 }
 
-/// Names the cause if a node does not have the service.
+/// Explains the failure if a node lacks the service.
 fn explain(status: Status) -> Status {
     if !is_unsupported(&status) {
         return status;

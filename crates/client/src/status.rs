@@ -11,9 +11,9 @@ use crate::{
     rpc_status,
 };
 
-/// Maximum length of a text in an error. Status and details are sent in headers, whose size is limited.
+/// Maximum string length in an error. The status and its details travel in headers, whose size is limited.
 const TEXT_BYTES_MAX: usize = 1024;
-/// Maximum length of the status's own message, which becomes longer by its escapes.
+/// Maximum length for the status message itself, which escaping makes longer.
 const MESSAGE_BYTES_MAX: usize = 256;
 
 /// Returns an error's stable code, such as `LEVEL_NOT_LEADER`. The codes are the same in every language.
@@ -52,7 +52,7 @@ pub fn with_code(code: Code, error: &Error) -> Status {
     from_wire_with_code(code, &to_wire(error))
 }
 
-/// Converts the message of an error to a status with this code.
+/// Converts a protobuf error to a status with this code.
 pub(crate) fn from_wire_with_code(code: Code, error: &pb::Error) -> Status {
     let message = format!("{}: {}", error.code, clip(error.message.clone(), MESSAGE_BYTES_MAX));
     Status::with_details(code, message, error.encode_to_vec().into())
@@ -199,12 +199,12 @@ fn detail(error: &Error) -> Option<Detail> {
     })
 }
 
-/// Cuts a text to the maximum length in an error.
+/// Truncates a string to the maximum length in an error.
 pub(crate) fn clip_text(text: &str) -> String {
     clip(text.to_owned(), TEXT_BYTES_MAX)
 }
 
-/// Cuts a text to `bytes_max` at the boundary of a character, and marks the cut.
+/// Truncates a string to `bytes_max` on a character boundary, and marks the cut.
 fn clip(mut text: String, bytes_max: usize) -> String {
     if text.len() > bytes_max {
         let end = (0..=bytes_max).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Certificates for connections over TLS.
+//! TLS certificates.
 
 use std::{error::Error, fmt};
 
@@ -29,7 +29,7 @@ impl ClientTls {
         self
     }
 
-    /// Makes the connections to an endpoint use TLS.
+    /// Enables TLS on an endpoint.
     pub(crate) fn secure(&self, endpoint: Endpoint) -> Result<Endpoint, ConnectError> {
         const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
         let invalid = |reason: String| ConnectError::Certificates { reason };

@@ -1,4 +1,4 @@
-//! Administration of the cluster's users.
+//! User management.
 
 use crate::{
     Client, ClusterError,

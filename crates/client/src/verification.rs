@@ -1,4 +1,4 @@
-//! Comparing the replicas of a cluster.
+//! Replica comparison: checks that all replicas hold the same data.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
     routing::{RequestKind, Target},
 };
 
-/// Time between two requests for the verdict.
+/// Polling interval for the verdict.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Client {
@@ -27,7 +27,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Call`], as for a read, and with [`Error::Unsupported`] before cluster format 5.
     pub async fn verify(&self, trust_majority: bool) -> std::result::Result<pb::Comparison, ClusterError> {
-        // Another attempt joins the first one's comparison, or starts an equivalent one.
+        // A retry joins the first attempt's replica comparison, or starts an equivalent one.
         let started = self.inner.call(RequestKind::SlowRead, Target::Leader, |node| async move {
             match node.verification().start(pb::StartComparisonRequest { trust_majority }).await {
                 Ok(started) => Ok(started.into_inner().revision),
@@ -49,7 +49,7 @@ impl Client {
         }
     }
 
-    /// Returns the latest comparison that the node at `endpoint` has applied, without retrying.
+    /// Returns the latest replica comparison that the node at `endpoint` has applied, without retrying.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the node does not respond. Older nodes return another error.

@@ -1,4 +1,4 @@
-//! Watches of the client.
+//! Client-side watches.
 
 use std::{
     future::{Future, poll_fn},
@@ -27,7 +27,7 @@ use crate::{
 /// Changes from one node, which is chosen when the stream is first polled.
 pub(crate) struct Watch {
     client: Arc<Inner>,
-    /// Request that continues after the last revision.
+    /// The request that resumes after the last revision.
     request: pb::WatchRequest,
     state: State,
 }
@@ -87,17 +87,16 @@ impl Stream for Watch {
     }
 }
 
-/// Messages of a watch.
+/// The source of a watch's messages.
 pub(crate) enum Messages {
-    /// From the stream of all watches of the node.
+    /// The stream shared by all watches on the node.
     Shared(SharedWatch),
-    /// From a stream of its own, for older nodes and large requests.
+    /// A dedicated stream, for older nodes and large requests.
     Single(Box<WatchStream>),
 }
 
 impl Messages {
-    /// Returns the entries of the next message. Returns `None` if the program was too slow, so that the watch has to be
-    /// opened again.
+    /// Returns the next message's entries, or `None` if the consumer was too slow and the watch must be reopened.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<RpcResult<Option<Vec<pb::Changes>>>> {
         match self {
             Messages::Shared(watch) => watch.poll_next(cx),
@@ -115,14 +114,14 @@ struct OpenWatch {
     /// Dropped before the node, which closes the shared stream once it has no watches.
     messages: Messages,
     node: Arc<Endpoint>,
-    /// Entries of the last message.
+    /// Entries from the last message.
     entries: vec::IntoIter<pb::Changes>,
-    /// Changes of an entry whose other parts are missing.
+    /// Changes from an entry whose remaining parts have not arrived yet.
     partial: Vec<Change>,
 }
 
 impl OpenWatch {
-    /// Receives the next entries. Returns `false` if the watch has to be opened again.
+    /// Receives the next entries. Returns `false` if the watch must be reopened.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<RpcResult<bool>> {
         let entries = ready!(self.messages.poll_next(cx))?;
         let goes_on = entries.is_some();
@@ -130,7 +129,7 @@ impl OpenWatch {
         Poll::Ready(Ok(goes_on))
     }
 
-    /// Returns the next changes. Returns `None` if the watch has to be opened again.
+    /// Returns the next changes, or `None` if the watch must be reopened.
     fn poll_changes(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Changes>>> {
         loop {
             for entry in self.entries.by_ref() {
@@ -167,14 +166,14 @@ impl OpenWatch {
 
 /// Opens a watch at one node after another until one has all changes that the request needs.
 async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch> {
-    // A node has only the changes since its start. Others may run for longer.
+    // A node only has the changes since it started, and others may have been running longer.
     let compacted = Mutex::new(Vec::new());
     let opened = client.call(RequestKind::Read, Target::Any, |node| {
         let (client, request, compacted) = (&client, request.clone(), &compacted);
         async move {
             let messages = node.watch(request).await?;
             let mut watch = OpenWatch { messages, node, entries: Vec::new().into_iter(), partial: Vec::new() };
-            // The first message comes at once, or the reason why there is none.
+            // The first message, or an error, arrives immediately.
             let first = poll_fn(|cx| watch.poll_message(cx)).await;
             first.map_err(|status| note_compacted(status.into(), &watch.node, client.node_count(), compacted))?;
             Ok(watch)
@@ -195,8 +194,8 @@ async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch
     opened
 }
 
-/// Records a node that does not have the changes any more. Returns a failure that leads to an attempt at another node,
-/// unless all known nodes were tried.
+/// Records a node that has compacted the changes. Returns a failure that triggers a retry on another node, unless all
+/// known nodes were tried.
 fn note_compacted(failure: Failure, node: &Endpoint, known: usize, compacted: &Mutex<Vec<(String, Error)>>) -> Failure {
     let Failure::Error(error @ Error::Compacted { .. }) = &failure else { return failure };
     let mut compacted = compacted.lock();

@@ -1,7 +1,7 @@
 //! Connections for watches that need their own stream: large requests, and nodes older than version 0.1.2.
 //!
-//! Each watch keeps a stream of HTTP/2 open, and a node permits a limited number on a connection. Other calls would
-//! wait for a free one.
+//! Each watch keeps an HTTP/2 stream open, and a node limits the streams per connection. Other calls would have to wait
+//! for a free stream.
 
 use std::{
     fmt,
@@ -23,11 +23,11 @@ use crate::{
 
 /// Maximum number of watches on a connection. Nodes permit 1,024 streams.
 const WATCHES_MAX: u32 = 1000;
-/// Maximum number of bytes that a node sends before the program reads the watch.
-/// The connection has room for all its watches, so that an unread one does not stop the others.
+/// Flow control window: the bytes that a node may send before the application reads the watch. The connection window
+/// covers all its watches, so that an unread watch does not block the others.
 const WINDOW_BYTES: u32 = 256 << 10;
 
-/// Connections to one node. Each opens with its first watch, and again after a failure.
+/// Connections to one node. Each connects on its first watch, and reconnects after a failure.
 pub(crate) struct WatchConnections {
     endpoint: Endpoint,
     cluster: ClusterPin,
@@ -41,7 +41,6 @@ struct WatchConnection {
     place: Arc<()>,
 }
 
-/// Messages of a watch.
 pub(crate) struct WatchStream {
     responses: Streaming<pb::WatchResponse>,
     _place: Arc<()>,

@@ -1,7 +1,7 @@
-//! One gRPC stream for all watches of a node.
+//! One gRPC stream for all watches on a node.
 //!
-//! A task reads the stream, and never waits for a watch. A watch whose program is too slow is closed, and opened again
-//! once the program has caught up.
+//! A task reads the stream, and never waits for a watch. A watch whose consumer is too slow is closed, and reopened
+//! once the consumer has caught up.
 
 #[cfg(test)]
 mod tests;
@@ -31,21 +31,21 @@ use crate::{
     status,
 };
 
-/// Maximum size of a request for a watch on the stream. A larger one could exceed a limit of the node, which would end
+/// Maximum watch request size on the shared stream. A larger request could exceed the node's limit, which would close
 /// all watches.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Maximum size of a message of requests.
+/// Maximum size for a message that batches requests.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
-/// Maximum overhead of a request in a message: tags, lengths and number.
+/// Maximum overhead per request in a message: tags, lengths and number.
 const REQUEST_OVERHEAD: usize = 32;
-/// Size of the changes that a watch may have in its queue before it counts as too slow.
+/// Bytes that a watch may queue before it counts as too slow.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
-/// Approximate overhead of a change in memory.
+/// Approximate memory overhead per change.
 const CHANGE_OVERHEAD: usize = 128;
-/// Maximum length of a key or value that is copied out of its message.
+/// Keys and values up to this length are copied out of their message.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
-/// Opens watches of one node. Their stream opens with the first one, and again after it broke.
+/// Opens watches on one node. Their shared stream opens with the first watch, and reopens after it breaks.
 pub(crate) struct SharedWatches {
     store: StoreClient<ClusterChannel>,
     state: Mutex<State>,
@@ -115,17 +115,17 @@ impl Drop for SharedWatches {
     }
 }
 
-/// Reason for the end of a watch.
+/// The reason a watch closed.
 #[derive(Clone)]
 enum End {
     Failed(Status),
-    /// The program was too slow.
+    /// The consumer was too slow.
     Paused,
-    /// The node does not support streams of many watches.
+    /// The node does not support shared watch streams.
     Unsupported,
 }
 
-/// Reader of a stream. Watches may belong to other runtimes, so they also end if this is dropped with its runtime.
+/// Reads a stream. Watches may belong to other runtimes, so they also close if this is dropped with its runtime.
 struct Reader(Arc<WatchSet>);
 
 impl Reader {
@@ -142,7 +142,7 @@ impl Reader {
                 Ok(None) => return End::Failed(Status::unavailable("the node closed the watch stream")),
                 Err(status) => return End::Failed(status),
             }
-            // The watches take their changes meanwhile, so that only those of slow programs fill their queues.
+            // Let the watches drain their changes, so that only slow consumers fill their queues.
             task::yield_now().await;
         }
     }
@@ -154,7 +154,7 @@ impl Drop for Reader {
     }
 }
 
-/// Watches on one stream, from its opening to its end.
+/// The watches on one stream, over its lifetime.
 #[derive(Default)]
 struct WatchSet {
     watches: Mutex<Watches>,
@@ -162,20 +162,20 @@ struct WatchSet {
 
 #[derive(Default)]
 struct Watches {
-    /// Watches of the program by number, including those that are not sent yet.
+    /// The application's watches by number, including unsent ones.
     open: HashMap<u64, Received>,
     last_number: u64,
-    /// Requests that are not sent yet, in the order of their numbers.
+    /// Unsent requests, ordered by number.
     to_open: VecDeque<pb::NumberedWatch>,
-    /// Numbers of watches that the node has and the program does not need any more.
+    /// Watches that are still open on the node, but that the application no longer needs.
     to_close: Vec<u64>,
-    /// Task that sends the requests, while there are none.
+    /// The sending task's waker, while there are no requests.
     sender: Option<Waker>,
     /// Whether the stream accepts no further watches.
     is_closed: bool,
 }
 
-/// Changes that a watch has received and its program has not taken.
+/// Changes that a watch has received, but its consumer has not taken yet.
 #[derive(Default)]
 struct Received {
     entries: Vec<pb::Changes>,
@@ -214,7 +214,7 @@ impl WatchSet {
         let Watches { open, to_close, sender, .. } = &mut *watches;
         for pb::WatchEvent { watches: numbers, event } in message.events {
             for number in numbers {
-                // The program may have dropped the watch.
+                // The application may have dropped the watch.
                 let Some(watch) = open.get_mut(&number).filter(|watch| watch.end.is_none()) else { continue };
                 match &event {
                     Some(Event::Changes(changes)) if !watch.is_full() => watch.push(changes.clone()),
@@ -245,7 +245,7 @@ impl WatchSet {
         sender.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends all watches that have not ended before.
+    /// Closes all watches that are still open.
     fn finish(&self, end: &End) {
         self.close();
         let mut woken = Vec::new();
@@ -277,15 +277,15 @@ impl Watches {
 }
 
 impl Received {
-    /// Returns whether the watch has to be closed. It can continue after a whole entry, so a large entry alone is never
-    /// too much.
+    /// Returns whether the watch must be closed. It can only resume after a whole entry, so one large entry never
+    /// counts as too much.
     fn is_full(&self) -> bool {
         self.has_whole_entry && self.bytes >= QUEUE_BYTES_MAX
     }
 
     fn push(&mut self, mut entry: pb::Changes) {
         if !self.entries.is_empty() {
-            // The program may be slow.
+            // The consumer may be slow.
             entry.changes.iter_mut().for_each(copy_change);
         }
         self.bytes += CHANGE_OVERHEAD + entry.changes.iter().map(size).sum::<usize>();
@@ -320,7 +320,7 @@ pub(crate) struct SharedWatch {
 }
 
 impl SharedWatch {
-    /// Waits for the first event or the end of the watch. Returns whether the node supports the stream.
+    /// Waits for the first event, or for the watch to close. Returns whether the node supports the stream.
     fn poll_supported(&self, cx: &Context<'_>) -> Poll<bool> {
         let mut watches = self.set.lock();
         match watches.open.get_mut(&self.number) {
@@ -332,8 +332,8 @@ impl SharedWatch {
         }
     }
 
-    /// Returns the next entries. Returns `None` if the program was too slow: the watch then has to be opened again,
-    /// after the last revision.
+    /// Returns the next entries, or `None` if the consumer was too slow and the watch must be reopened after the last
+    /// revision.
     pub(crate) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<RpcResult<Option<Vec<pb::Changes>>>> {
         let mut watches = self.set.lock();
         let Some(watch) = watches.open.get_mut(&self.number) else { return Poll::Ready(Ok(None)) };

@@ -67,7 +67,7 @@ pub fn read_at_from_wire(at: Option<pb::ReadAt>) -> Result<ReadAt> {
         Ok(Consistency::Revision) => ReadAt::Revision(Revision(revision)),
         Err(_) => return Err(Error::Protocol(format!("unknown consistency {consistency}, expected 0 to 5"))),
     };
-    // The read would otherwise show another state than its client expects.
+    // The read would otherwise return a different state than the client expects.
     let contradiction = if revision != 0 && !matches!(at, ReadAt::Revision(_)) {
         "`revision` requires CONSISTENCY_REVISION"
     } else if max_age_ms != 0 && !matches!(at, ReadAt::Bounded(_)) {
@@ -172,7 +172,7 @@ pub(crate) fn range_from_wire(range: Option<pb::KeyRange>) -> KeyRange {
     KeyRange { from: bound_from_wire(from), to: bound_from_wire(to) }
 }
 
-/// Rounds a time to live up to milliseconds, so that nothing ends early. A time below 1 ms becomes 0, which is as
+/// Rounds a TTL up to milliseconds, so that nothing expires early. A TTL below 1 ms becomes 0, which is equally
 /// invalid.
 pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
     let whole = whole_ms(ttl);

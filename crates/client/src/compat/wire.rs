@@ -1,4 +1,4 @@
-//! Conversions for the messages of the deprecated `Kv` and `Store` services.
+//! Conversions for the deprecated `Kv` and `Store` services' messages.
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "only reachable through hidden re-exports")]
 
 use std::time::Duration;

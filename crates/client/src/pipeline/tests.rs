@@ -1,4 +1,4 @@
-//! Tests of the queue of a stream.
+//! Tests for a stream's call queue.
 
 use super::*;
 
@@ -6,7 +6,7 @@ fn push(stream: &Arc<CallStream>, len: usize) -> Option<PendingCall> {
     stream.push(Request::Transact(pb::TransactRequest::default()), len)
 }
 
-/// Returns the numbers of the queued calls, and their total size.
+/// Returns the queued call numbers, and the calls' total size.
 fn queued(stream: &CallStream) -> (Vec<u64>, usize) {
     let calls = stream.lock();
     (calls.queue.iter().map(|queued| queued.number).collect(), calls.queue_bytes)
@@ -16,7 +16,7 @@ fn queued(stream: &CallStream) -> (Vec<u64>, usize) {
 fn cancelled_calls_leave_the_queue() {
     let stream = Arc::new(CallStream::new());
     let mut pending: Vec<_> = (0..6).map(|_| push(&stream, 100)).collect();
-    // A call can be cancelled in the middle of the queue, and also after others were sent.
+    // A call can be cancelled mid-queue, and also after others were sent.
     pending.remove(4);
     assert_eq!(queued(&stream), (vec![1, 2, 3, 4, 6], 500));
     let sent = take_message(&mut stream.lock(), 250).expect("the queue has calls");

@@ -1,4 +1,4 @@
-//! Tests of the queues of a shared stream.
+//! Tests for a shared stream's queues.
 
 use super::*;
 
@@ -6,7 +6,7 @@ fn add(set: &Arc<WatchSet>) -> SharedWatch {
     set.add(pb::WatchRequest::default()).expect("the stream is open")
 }
 
-/// Returns the numbers of the watches that the next message opens and closes.
+/// Returns the watch numbers that the next message opens and closes.
 fn sent(set: &WatchSet) -> Option<(Vec<u64>, Vec<u64>)> {
     let message = set.lock().take_message()?;
     Some((message.open.into_iter().map(|watch| watch.number).collect(), message.close))
@@ -21,7 +21,7 @@ fn deliver(set: &WatchSet, watches: &[u64], revision: u64, len: usize, is_partia
     set.deliver(pb::WatchManyResponse { events: vec![event] });
 }
 
-/// Returns the revisions that a watch has received. Returns `None` if it has to be opened again.
+/// Returns the revisions that a watch has received, or `None` if it must be reopened.
 fn received(watch: &mut SharedWatch) -> Option<Vec<u64>> {
     match watch.poll_next(&Context::from_waker(Waker::noop())) {
         Poll::Ready(entries) => Some(entries.unwrap()?.into_iter().map(|entry| entry.revision).collect()),

@@ -1,4 +1,4 @@
-//! Conversions for the MVCC history, range queries and comparisons.
+//! Conversions for the MVCC history, range queries and conditions.
 
 use std::time::Duration;
 
