@@ -18,7 +18,11 @@ use coracle_core::{GroupId, Index};
 use coracle_storage::{FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use crate::{RedbOptions, aside, database::Mode, engine::Engine, kv::RedbKv};
+use crate::{
+    RedbOptions,
+    database::Mode,
+    engine::{Engine, aside, kv::RedbKv},
+};
 
 /// The successive engines at one path.
 pub(crate) struct Engines {

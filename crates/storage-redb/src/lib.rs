@@ -37,36 +37,15 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod aside;
-mod changes;
-mod checksums;
-mod collect;
-mod commit;
-mod copy;
+mod buffer;
 mod database;
-mod delete;
-mod device;
-mod disk;
 mod engine;
-mod filter;
-mod gaps;
-mod group;
+mod file;
 mod handle;
-mod journal;
-mod kv;
-mod maintenance;
-mod pack;
-mod reader;
-mod references;
-mod rewrite;
 mod row;
-mod scan;
 #[cfg(test)]
 mod tests;
-mod transaction;
-mod usage;
-mod values;
-mod warm;
+mod value_log;
 
 use std::{
     fmt,
@@ -150,7 +129,7 @@ impl RedbEngine {
     /// # Errors
     /// Fails if the data cannot be renamed, or if too much has already been set aside.
     pub fn set_aside(path: &Path, damaged: &Path, reason: &str) -> Result<()> {
-        aside::keep_damaged(path, damaged, reason)
+        engine::aside::keep_damaged(path, damaged, reason)
     }
 }
 

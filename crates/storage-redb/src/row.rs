@@ -1,4 +1,4 @@
-//! Row encoding. A row holds its value, or a pointer into the [value log](crate::values).
+//! Row encoding. A row holds its value, or a pointer into the [value log](crate::value_log).
 
 /// Size of a row's trailing CRC-32, which covers the key and the value.
 const CHECKSUM_BYTES: usize = 4;

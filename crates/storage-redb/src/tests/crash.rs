@@ -16,7 +16,10 @@ use super::{
     disk::{Cut, Dice, Image, SimDisk},
     test_factor,
 };
-use crate::{database::Mode, kv::RedbKv, reader::Position, rewrite::Rewrite};
+use crate::{
+    database::{Mode, reader::Position},
+    engine::{kv::RedbKv, rewrite::Rewrite},
+};
 
 const SEEDS: u64 = 5;
 /// Number of consecutive power cuts for each file.

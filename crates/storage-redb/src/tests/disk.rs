@@ -14,13 +14,9 @@ use parking_lot::{Mutex, MutexGuard};
 use super::GROUP;
 use crate::{
     RedbOptions,
-    checksums::PAGE,
-    commit::Pacing,
     database::{Database, Mode},
-    device::DataFile,
-    disk::Disk,
-    engine::Engine,
-    kv::RedbKv,
+    engine::{Engine, commit::Pacing, kv::RedbKv},
+    file::{checksums::PAGE, device::DataFile, disk::Disk},
 };
 
 /// Sector size: the unit that a device writes atomically.

@@ -16,7 +16,12 @@ use super::{
     disk::{Dice, Image, PATH, SimDisk},
     put, test_factor,
 };
-use crate::{changes::Changes, checksums::PAGE, database::Mode, engine::Engine, journal, kv::RedbKv, reader::Position};
+use crate::{
+    buffer::changes::Changes,
+    database::{Mode, journal, reader::Position},
+    engine::{Engine, kv::RedbKv},
+    file::checksums::PAGE,
+};
 
 const FLIPS: u64 = 2400;
 const APPLIED: Index = Index(2);

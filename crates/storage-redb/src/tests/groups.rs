@@ -12,11 +12,8 @@ use super::{
 };
 use crate::{
     RedbOptions,
-    database::{Mode, Part},
-    engine::Engine,
-    kv::RedbKv,
-    reader::Position,
-    rewrite::Rewrite,
+    database::{Mode, Part, reader::Position},
+    engine::{Engine, kv::RedbKv, rewrite::Rewrite},
 };
 
 const OTHER: GroupId = GroupId(2);

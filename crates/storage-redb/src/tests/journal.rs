@@ -10,12 +10,9 @@ use proptest::{prelude::*, test_runner::RngSeed};
 use super::{GROUP, TIME_MAX, put};
 use crate::{
     RedbOptions,
-    commit::Pacing,
     database::{Database, Mode, Part},
-    disk::FileSystem,
-    engine::Engine,
-    group::Group,
-    kv::RedbKv,
+    engine::{Engine, commit::Pacing, group::Group, kv::RedbKv},
+    file::disk::FileSystem,
 };
 
 struct Store {

@@ -12,7 +12,7 @@ use coracle_storage::{KvEngine, KvOp, KvStore, ScanRange, StorageError};
 use coracle_wait::wait_until;
 
 use super::{GROUP, disk::SimDisk, new_engine, put};
-use crate::{RedbEngine, RedbOptions, checksums::PAGE, database::Mode, rewrite::Rewrite};
+use crate::{RedbEngine, RedbOptions, database::Mode, engine::rewrite::Rewrite, file::checksums::PAGE};
 
 const VALUE_BYTES: usize = 60_000;
 

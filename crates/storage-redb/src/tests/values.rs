@@ -22,15 +22,11 @@ use super::{
 };
 use crate::{
     RedbEngine, RedbOptions,
-    checksums::PAGE,
-    database::{FORMAT_WITH_VALUE_LOG, METADATA, Mode},
-    journal,
-    kv::RedbKv,
-    reader::Position,
-    rewrite::MARGIN_BYTES,
+    database::{FORMAT_WITH_VALUE_LOG, METADATA, Mode, journal, reader::Position, transaction::Transaction},
+    engine::{kv::RedbKv, rewrite::MARGIN_BYTES},
+    file::checksums::PAGE,
     row::{self, Stored},
-    transaction::Transaction,
-    values,
+    value_log,
 };
 
 const VALUE_BYTES: usize = 3000;
@@ -63,7 +59,7 @@ fn first_bytes(kv: &dyn KvStore) -> Vec<u8> {
 fn segments(image: &Image) -> Image {
     image
         .iter()
-        .filter(|(name, _)| name.starts_with(values::directory(Path::new(PATH))))
+        .filter(|(name, _)| name.starts_with(value_log::directory(Path::new(PATH))))
         .map(|(name, bytes)| (name.clone(), bytes.clone()))
         .collect()
 }
@@ -78,7 +74,7 @@ fn only_a_file_with_page_checksums_uses_the_value_log() {
         let disk = SimDisk::default();
         let (engine, kv) = disk.start(mode, CACHE_BYTES).unwrap();
         fill(&kv, 0..10, 1);
-        write(&kv, [put("small", vec![1; values::LARGE_BYTES - 1])].into_iter());
+        write(&kv, [put("small", vec![1; value_log::LARGE_BYTES - 1])].into_iter());
         assert_eq!(segment_bytes(&disk), expected);
         drop((engine, kv));
         let (_engine, kv) = disk.start(Mode::Plain, CACHE_BYTES).unwrap();
@@ -107,11 +103,11 @@ fn collection_of_many_small_groups_comes_to_rest() {
     let disk = SimDisk::default();
     let (engine, _kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
     let groups: Vec<_> = (2..42).map(|id| RedbKv::new(engine.clone(), engine.group(GroupId(id)).unwrap())).collect();
-    groups.iter().for_each(|kv| write(kv, [put("a", vec![1; values::LARGE_BYTES])].into_iter()));
+    groups.iter().for_each(|kv| write(kv, [put("a", vec![1; value_log::LARGE_BYTES])].into_iter()));
     assert!(engine.shared.collect(false).unwrap());
     assert!(!engine.shared.collect(true).unwrap());
-    assert!(segment_bytes(&disk) <= 44 * values::LARGE_BYTES, "{}", segment_bytes(&disk));
-    assert!(groups.iter().all(|kv| kv.get(b"a").unwrap().unwrap() == vec![1; values::LARGE_BYTES]));
+    assert!(segment_bytes(&disk) <= 44 * value_log::LARGE_BYTES, "{}", segment_bytes(&disk));
+    assert!(groups.iter().all(|kv| kv.get(b"a").unwrap().unwrap() == vec![1; value_log::LARGE_BYTES]));
 }
 
 #[test]
@@ -331,7 +327,7 @@ fn new_database_keeps_a_value_log_whose_file_was_moved_away() {
 fn crash_while_a_database_is_marked_as_damaged_keeps_it_with_its_values() {
     let (_directory, path, engine) = filled_engine();
     drop(engine);
-    fs::rename(values::directory(&path), values::directory(&RedbEngine::damaged_path(&path))).unwrap();
+    fs::rename(value_log::directory(&path), value_log::directory(&RedbEngine::damaged_path(&path))).unwrap();
     assert!(RedbEngine::open(&path, RedbOptions::default()).unwrap_err().is_damage());
     RedbEngine::set_aside(&path, &path, "damaged").unwrap();
     assert_eq!(read(&path.with_extension("aside")), [1; 5]);
@@ -358,8 +354,8 @@ fn readers_never_close_a_deleted_segment() {
 fn crash_between_the_renames_deletes_no_values() {
     let (_directory, path, engine) = filled_engine();
     drop(engine);
-    let moved = values::directory(&path.with_extension("diverged.1"));
-    fs::rename(values::directory(&path), &moved).unwrap();
+    let moved = value_log::directory(&path.with_extension("diverged.1"));
+    fs::rename(value_log::directory(&path), &moved).unwrap();
     assert!(RedbEngine::open(&path, RedbOptions::default()).unwrap_err().is_damage());
     RedbEngine::set_aside(&path, &path, "damaged").unwrap();
     let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
@@ -377,7 +373,7 @@ fn linked_database_finds_its_values_next_to_the_link_or_the_file() {
     fs::rename(&path, &target).unwrap();
     std::os::unix::fs::symlink(&target, &path).unwrap();
     assert_eq!(read(&path), [1; 5]);
-    fs::rename(values::directory(&path), values::directory(&target)).unwrap();
+    fs::rename(value_log::directory(&path), value_log::directory(&target)).unwrap();
     assert_eq!(read(&path), [1; 5]);
 }
 

@@ -5,7 +5,8 @@ use std::{ops::Bound, sync::Arc};
 use coracle_storage::Result;
 use redb::ReadableTable;
 
-use crate::{database::Part, engine::Shared, group::Group, row};
+use super::{Shared, group::Group};
+use crate::{database::Part, row};
 
 /// Row bytes that one step reads. The commit thread does its other work between steps.
 const STEP_BYTES: usize = 8 << 20;

@@ -24,7 +24,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::device::{DataFile, read_or_damage};
+use super::device::{DataFile, read_or_damage};
 
 pub(crate) const PAGE: usize = 4096;
 const PAGE_BYTES: u64 = PAGE as u64;

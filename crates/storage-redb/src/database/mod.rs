@@ -1,5 +1,13 @@
 //! A wrapper around redb that converts its errors and panics to [`StorageError`].
 
+pub(crate) mod copy;
+pub(crate) mod journal;
+mod pack;
+pub(crate) mod reader;
+mod references;
+pub(crate) mod transaction;
+pub(crate) mod usage;
+
 use std::{
     cell::RefCell,
     io, mem,
@@ -20,17 +28,21 @@ use redb::{
     TableError, WriteTransaction,
 };
 
-use crate::{
-    checksums::Checksummed,
-    copy::FileCopy,
-    device::{Backing, Device, Space, is_damage},
-    disk::{Disk, with_suffix},
+use self::{
+    copy::{COPY_SUFFIX, FileCopy},
     reader::Commit,
-    rewrite::COPY_SUFFIX,
-    row::{self, Stored},
+    references::pointers,
     transaction::Transaction,
     usage::Usage,
-    values::{Segments, ValueLog},
+};
+use crate::{
+    file::{
+        checksums::Checksummed,
+        device::{Backing, Device, Space, is_damage},
+        disk::{Disk, with_suffix},
+    },
+    row::{self, Stored},
+    value_log::{Segments, ValueLog},
 };
 
 /// Applied index of each group, with a checksum.
@@ -38,7 +50,7 @@ pub(crate) const GROUPS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new(
 /// Holds the format version under the key `format`.
 pub(crate) const METADATA: TableDefinition<'_, &str, u64> = TableDefinition::new("coracle");
 const FORMAT: u64 = 1;
-/// Format version for a database that may reference a [value log](crate::values).
+/// Format version for a database that may reference a [value log](crate::value_log).
 pub(crate) const FORMAT_WITH_VALUE_LOG: u64 = 2;
 /// A file without page checksums is fully verified on every start, if it is at most this large.
 const VERIFIED_BYTES_MAX: u64 = 256 << 20;
@@ -68,7 +80,7 @@ pub(crate) enum Part {
     Rows,
     /// Rows from a snapshot that is being installed.
     Incoming,
-    /// Chunks in the [journal](crate::journal), whose changes are newer than the rows.
+    /// Chunks in the [journal](crate::database::journal), whose changes are newer than the rows.
     Journal,
 }
 
@@ -230,10 +242,15 @@ impl Database {
             let table = self.read("verify the data", || Ok(view.transaction.open_table(definition)?))?;
             let mut rows = self.read("verify the data", || Ok(table.iter()?))?;
             while let Some((key, row)) = self.read("verify the data", || Ok(rows.next().transpose()?))? {
-                self.values.verify(&name, key.value(), row.value(), &mut buffer)?;
+                self.verify_row(&name, key.value(), row.value(), &mut buffer)?;
             }
         }
         Ok(())
+    }
+
+    /// Verifies the values that a row of `table` references. The caller must hold their segments.
+    pub(crate) fn verify_row(&self, table: &str, key: &[u8], row: &[u8], buffer: &mut Vec<u8>) -> Result<()> {
+        pointers(table, key, row).try_for_each(|(key, pointer)| self.values.read(key, pointer, buffer))
     }
 
     /// Returns the space freed by deletes, which later commits reuse before the file grows.

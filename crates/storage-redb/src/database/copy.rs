@@ -9,14 +9,16 @@ use std::sync::Arc;
 use coracle_storage::{Result, StorageError};
 use redb::{Database as Redb, TableDefinition, WriteTransaction};
 
-use crate::{
-    database::{GROUPS, catch_panic, create_tables},
-    device::{Backing, Device},
+use super::{
+    GROUPS, catch_panic, create_tables,
     pack::write_rows,
     reader::{Change, Position},
     usage::Usage,
 };
+use crate::file::device::{Backing, Device};
 
+/// File name suffix for an incomplete copy.
+pub(crate) const COPY_SUFFIX: &str = ".copy";
 /// Page cache size while a copy is being filled.
 const CACHE_BYTES: usize = 8 << 20;
 

@@ -11,13 +11,12 @@ use std::{
 use coracle_core::GroupId;
 use coracle_storage::{KvStore, Result, ScanRange, StorageError, files};
 
+use super::{Engine, damaged_path, kv::RedbKv};
 use crate::{
     RedbOptions,
     database::{Database, Mode},
-    disk::{Disk, FileSystem},
-    engine::{Engine, damaged_path},
-    kv::RedbKv,
-    values,
+    file::disk::{Disk, FileSystem},
+    value_log,
 };
 
 /// Maximum number of numbered files of each kind.
@@ -116,7 +115,7 @@ pub(crate) fn delete_diverged(path: &Path, group: GroupId) -> Result<()> {
 
 /// Returns whether [`delete_superseded`] has anything to delete.
 pub(crate) fn has_superseded(path: &Path) -> bool {
-    numbered(path, "aside").any(|old| old.exists() || values::directory(&old).exists())
+    numbered(path, "aside").any(|old| old.exists() || value_log::directory(&old).exists())
 }
 
 /// Deletes the numbered damaged databases, keeping the first and the newest.
@@ -126,7 +125,7 @@ pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
 
 /// Renames a value log that has lost its database, because a new database would delete it.
 pub(crate) fn keep_orphaned_values(path: &Path) -> Result<()> {
-    let (values, kept) = (values::directory(path), values::directory(&path.with_extension("orphaned")));
+    let (values, kept) = (value_log::directory(path), value_log::directory(&path.with_extension("orphaned")));
     if has_values(path)? {
         FileSystem.remove_directory(&kept)?;
         files::rename(&values, &kept)?;
@@ -136,16 +135,16 @@ pub(crate) fn keep_orphaned_values(path: &Path) -> Result<()> {
 }
 
 fn has_values(database: &Path) -> Result<bool> {
-    Ok(!FileSystem.list(&values::directory(database))?.is_empty())
+    Ok(!FileSystem.list(&value_log::directory(database))?.is_empty())
 }
 
 fn rename(from: &Path, to: &Path) -> Result<()> {
-    values::rename_database(&FileSystem, from, to)
+    value_log::rename_database(&FileSystem, from, to)
 }
 
 /// Deletes a database file and its value log.
 fn remove(path: &Path) -> Result<()> {
-    FileSystem.remove_directory(&values::directory(path)).and_then(|()| files::remove(path))
+    FileSystem.remove_directory(&value_log::directory(path)).and_then(|()| files::remove(path))
 }
 
 fn numbered(path: &Path, kind: &str) -> impl Iterator<Item = PathBuf> {
@@ -154,7 +153,7 @@ fn numbered(path: &Path, kind: &str) -> impl Iterator<Item = PathBuf> {
 
 fn unused(path: &Path, kind: &str) -> Result<PathBuf> {
     for name in numbered(path, kind) {
-        if !files::exists(&name)? && !files::exists(&values::directory(&name))? {
+        if !files::exists(&name)? && !files::exists(&value_log::directory(&name))? {
             return Ok(name);
         }
     }

@@ -12,10 +12,9 @@ use std::{
 use coracle_storage::{Result, StorageError};
 use parking_lot::{Condvar, Mutex};
 
-use crate::{
-    database::Writer,
-    engine::Shared,
-    group::Group,
+use super::{Shared, group::Group};
+use crate::database::{
+    Writer,
     reader::{Commit, Position},
 };
 
@@ -183,7 +182,7 @@ impl Shared {
             };
             for (key, row) in &slice.rows {
                 let row = row.as_deref().unwrap_or_default();
-                self.database.values.verify(&slice.table, key, row, &mut value).map_err(|error| self.fail(error))?;
+                self.database.verify_row(&slice.table, key, row, &mut value).map_err(|error| self.fail(error))?;
             }
             bytes += slice.bytes.max(SCRUB_TABLE_BYTES);
         }

@@ -5,11 +5,10 @@ use std::{cell::RefCell, mem};
 use coracle_core::{GroupId, Index};
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 
+use super::{GROUPS, Part, Writer, pack::write_rows};
 use crate::{
-    database::{GROUPS, Part, Writer},
-    pack::write_rows,
     row::{self, Changed, Pointer, Stored},
-    values::{LARGE_BYTES, Segments, ValueLog},
+    value_log::{LARGE_BYTES, Segments, ValueLog},
 };
 
 /// Number of changes that are mirrored into a database copy at once.

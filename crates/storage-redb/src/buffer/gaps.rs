@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use coracle_storage::ScanRange;
 
-use crate::changes::Changes;
+use super::changes::Changes;
 
 /// Maximum number of gaps. Forgetting a gap costs one more walk over its tombstones.
 const GAPS_MAX: usize = 1024;

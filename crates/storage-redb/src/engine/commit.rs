@@ -1,7 +1,8 @@
 //! The commit thread's work: making full buffers durable, and merging them into the committed rows.
 //!
-//! A small buffer is merged directly, in one transaction. Larger buffers go to the [journal](crate::journal) first.
-//! Either way, large values go to the [value log](crate::values), and only their pointers stay in memory.
+//! A small buffer is merged directly, in one transaction. Larger buffers go to the
+//! [journal](crate::database::journal) first. Either way, large values go to the [value log](crate::value_log), and
+//! only their pointers stay in memory.
 
 use std::{
     mem,
@@ -13,14 +14,14 @@ use std::{
 use coracle_core::Index;
 use coracle_storage::{Result, simulation::limit};
 
-use crate::{
-    changes::Changes,
-    database::Part,
-    engine::Shared,
+use super::{
+    Shared,
     group::{Group, Layers, MergeProgress},
-    journal,
+};
+use crate::{
+    buffer::changes::Changes,
+    database::{Part, journal, transaction::Transaction},
     row::{Changed, Stored},
-    transaction::Transaction,
 };
 
 /// The commit thread's timer interval.

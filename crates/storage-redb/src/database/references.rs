@@ -1,4 +1,4 @@
-//! Counts the bytes that each table references in each segment of the [value log](crate::values).
+//! Counts the bytes that each table references in each segment of the [value log](crate::value_log).
 //!
 //! The counts are exact, and are committed with the rows. A segment without references is deleted.
 
@@ -9,16 +9,13 @@ use std::{
 
 use redb::{ReadTransaction, ReadableTable, TableDefinition, TableError, WriteTransaction};
 
+use super::{FORMAT_WITH_VALUE_LOG, METADATA, journal};
 use crate::{
-    database::{FORMAT_WITH_VALUE_LOG, METADATA},
-    journal,
     row::{self, Pointer, Stored},
+    value_log::Counts,
 };
 
 const REFERENCES: TableDefinition<'_, &str, Vec<(u32, u64)>> = TableDefinition::new("references");
-
-/// Referenced bytes by segment number. No count is zero.
-pub(crate) type Counts = BTreeMap<u32, u64>;
 
 #[derive(Debug, Default)]
 pub(crate) struct References {

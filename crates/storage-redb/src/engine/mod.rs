@@ -1,5 +1,16 @@
 //! The database of all groups, and the thread that commits to it.
 
+pub(crate) mod aside;
+mod collect;
+pub(crate) mod commit;
+mod delete;
+pub(crate) mod group;
+pub(crate) mod kv;
+mod maintenance;
+pub(crate) mod rewrite;
+mod scan;
+mod warm;
+
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     mem,
@@ -16,17 +27,19 @@ use coracle_core::GroupId;
 use coracle_storage::{Result, StorageError, files};
 use parking_lot::{Condvar, Mutex};
 
-use crate::{
-    RedbOptions, aside,
+use self::{
     commit::{Pacing, TICK},
-    database::{Database, Mode, Part},
-    device::Space,
-    disk::{FileSystem, with_suffix},
     group::{Group, Layers},
-    journal,
     maintenance::Maintenance,
-    transaction::Transaction,
-    values,
+};
+use crate::{
+    RedbOptions,
+    database::{Database, Mode, Part, journal, transaction::Transaction},
+    file::{
+        device::Space,
+        disk::{FileSystem, with_suffix},
+    },
+    value_log,
 };
 
 /// Minimum buffer size per group.
@@ -370,7 +383,8 @@ impl Shared {
             if error.is_damage() {
                 self.database.detach();
                 self.database.values.detach();
-                if let Err(error) = values::rename_database(&*self.database.disk, &self.path, &damaged_path(&self.path))
+                if let Err(error) =
+                    value_log::rename_database(&*self.database.disk, &self.path, &damaged_path(&self.path))
                 {
                     tracing::warn!(%error, "failed to rename the damaged key-value data");
                 }

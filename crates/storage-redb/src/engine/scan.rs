@@ -6,10 +6,10 @@ use bytes::Bytes;
 use coracle_storage::{Result, ScanRange, VisitRow};
 use redb::{Range, ReadableTable};
 
+use super::group::Frozen;
 use crate::{
-    changes::Changes,
+    buffer::changes::Changes,
     database::{Database, Row, Table, check_bounds},
-    group::Frozen,
     row::{Changed, Stored},
 };
 

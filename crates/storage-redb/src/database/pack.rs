@@ -7,7 +7,7 @@ use std::{iter::Peekable, ops::Bound};
 
 use redb::CursorError;
 
-use crate::usage::Tally;
+use super::usage::Tally;
 
 /// Number of consecutive new keys after which a cursor is tried. The threshold doubles if they turn out not to be
 /// adjacent.
@@ -81,7 +81,7 @@ mod tests {
         let mut table = transaction.open_table(TableDefinition::new("rows")).unwrap();
         let keys: Vec<_> = ["last".to_owned()].into_iter().chain((0..2000).map(|key| format!("{key:016}"))).collect();
         let rows = keys.iter().map(|key| (key.as_bytes(), Some(&[0; 100][..])));
-        let mut usage = crate::usage::Usage::empty();
+        let mut usage = crate::database::usage::Usage::empty();
         write_rows(&mut table, &mut usage.tally("rows"), rows, |_, value, row| value.clone_into(row)).unwrap();
         let bytes = usage.table_bytes("rows");
         assert_eq!((table.len().unwrap(), bytes), (2001, 2000 * 124 + 112));

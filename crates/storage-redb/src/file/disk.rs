@@ -10,7 +10,7 @@ use std::{
 
 use coracle_storage::{Result, StorageError, files};
 
-use crate::device::DataFile;
+use super::device::DataFile;
 
 /// Timeout for an earlier engine to finish closing.
 const CLOSING_MAX: Duration = Duration::from_secs(5);

@@ -6,7 +6,8 @@ use coracle_core::GroupId;
 use coracle_storage::Result;
 use redb::ReadableTable;
 
-use crate::{database::Part, engine::Shared, group::Group, usage::row_bytes};
+use super::{Shared, group::Group};
+use crate::database::{Part, usage::row_bytes};
 
 impl Shared {
     /// Durably deletes a group's tables. Its handles no longer accept writes.

@@ -1,4 +1,4 @@
-//! Replaces the database file with a [copy](crate::copy), to reclaim unused space or to add page checksums.
+//! Replaces the database file with a [copy](crate::database::copy), to reclaim unused space or to add page checksums.
 
 use std::{
     path::{Path, PathBuf},
@@ -8,13 +8,16 @@ use std::{
 
 use coracle_storage::{Result, StorageError, files};
 
+use super::Shared;
 use crate::{
-    checksums::PAGE, copy::FileCopy, database::Writer, device::Backing, disk::with_suffix, engine::Shared,
-    reader::Position,
+    database::{
+        Writer,
+        copy::{COPY_SUFFIX, FileCopy},
+        reader::Position,
+    },
+    file::{checksums::PAGE, device::Backing, disk::with_suffix},
 };
 
-/// File name suffix for an incomplete copy.
-pub(crate) const COPY_SUFFIX: &str = ".copy";
 /// Free space that a copy always leaves for the log and for commits.
 pub(crate) const MARGIN_BYTES: u64 = 2 << 20;
 

@@ -1,4 +1,4 @@
-//! Garbage collection for the [value log](crate::values).
+//! Garbage collection for the [value log](crate::value_log).
 //!
 //! A pass picks sparse segments, walks the tables that reference them, and appends their live values again in key
 //! order. The commit that moves a segment's last value deletes it.
@@ -7,10 +7,9 @@ use std::collections::BTreeSet;
 
 use coracle_storage::Result;
 
+use super::{Shared, rewrite::MARGIN_BYTES};
 use crate::{
-    engine::Shared,
-    reader::Position,
-    rewrite::MARGIN_BYTES,
+    database::reader::Position,
     row::{self, Pointer},
 };
 

@@ -11,7 +11,10 @@ use coracle_core::{GroupId, Index};
 use coracle_storage::Page;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::{changes::Changes, database::Table, gaps::Gaps};
+use crate::{
+    buffer::{changes::Changes, gaps::Gaps},
+    database::Table,
+};
 
 /// Maximum number of frozen buffers that are not durable yet. Writes block once the active buffer is full too.
 const UNFLUSHED_MAX: usize = 2;

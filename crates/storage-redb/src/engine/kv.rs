@@ -13,15 +13,15 @@ use coracle_storage::{
 use parking_lot::MutexGuard;
 use redb::ReadableTable;
 
-use crate::{
-    changes::Changes,
-    database::{Part, Table, check_bounds},
-    engine::Engine,
-    filter::KeyHash,
-    gaps,
+use super::{
+    Engine,
     group::{Frozen, Group, Layers},
-    row::Stored,
     scan::{self, Chunk},
+};
+use crate::{
+    buffer::{changes::Changes, filter::KeyHash, gaps},
+    database::{Part, Table, check_bounds},
+    row::Stored,
 };
 
 /// A snapshot is written to the database in parts of this size.

@@ -2,10 +2,10 @@
 //!
 //! Values are appended within a database transaction and synced before it commits, so no durable row points to a value
 //! that a power cut can lose. A segment is deleted after the commit that removes its last
-//! [reference](crate::references); readers of older commits keep it open.
+//! [reference](crate::database::references); readers of older commits keep it open.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     io, mem,
     ops::Range,
     path::{Path, PathBuf},
@@ -19,10 +19,11 @@ use coracle_storage::{Result, StorageError, files, simulation::Bug};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
-    checksums::PAGE,
-    device::{DataFile, read_or_damage},
-    disk::{Disk, with_suffix},
-    references::{Counts, pointers},
+    file::{
+        checksums::PAGE,
+        device::{DataFile, read_or_damage},
+        disk::{Disk, with_suffix},
+    },
     row::{Pointer, checksum},
 };
 
@@ -51,6 +52,9 @@ impl Segment {
 
 /// Keeps segments readable after they are deleted. Anything that holds pointers must also hold their segments.
 pub(crate) type Segments = Arc<[Arc<Segment>]>;
+
+/// Referenced bytes by segment number. No count is zero.
+pub(crate) type Counts = BTreeMap<u32, u64>;
 
 pub(crate) struct ValueLog {
     disk: Arc<dyn Disk>,
@@ -175,7 +179,7 @@ impl ValueLog {
         let segment = segment.ok_or_else(|| damaged("missing value"))?;
         value.resize(pointer.len as usize, 0);
         match read_or_damage(&*segment.file, value, pointer.offset) {
-            Err(error) if crate::device::is_damage(&error) => Err(damaged("unreadable value")),
+            Err(error) if crate::file::device::is_damage(&error) => Err(damaged("unreadable value")),
             Err(error) => Err(files::io("read", &self.path(pointer.segment))(error)),
             Ok(()) if checksum(key, value) != pointer.checksum => Err(damaged("checksum mismatch in the value")),
             Ok(()) => Ok(()),
@@ -193,11 +197,6 @@ impl ValueLog {
             *self.recent.lock() = (Some(pointer), value);
         }
         Ok(seen)
-    }
-
-    /// Verifies the values that a row of `table` references. The caller must hold their segments.
-    pub(crate) fn verify(&self, table: &str, key: &[u8], row: &[u8], buffer: &mut Vec<u8>) -> Result<()> {
-        pointers(table, key, row).try_for_each(|(key, pointer)| self.read(key, pointer, buffer))
     }
 
     /// Appends the rows' values, and returns their pointers and segment. Returns `None` if the disk is full, or the

@@ -18,11 +18,10 @@ use coracle_core::{GroupId, Index};
 use coracle_storage::{Result, StorageError, simulation::Bug};
 use redb::ReadableTable;
 
+use super::{Database, Part, Table, transaction::Transaction};
 use crate::{
-    changes::Changes,
-    database::{Database, Part, Table},
+    buffer::changes::Changes,
     row::{self, Changed, Pointer, Stored},
-    transaction::Transaction,
 };
 
 /// Size limit for a chunk with several rows, chosen to fit in a 64 KiB redb page.

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::Rows;
 
+use super::filter::{Filter, KeyHash};
 use crate::{
-    filter::{Filter, KeyHash},
     row::{Changed, Pointer, Stored},
-    values::{LARGE_BYTES, Segments},
+    value_log::{LARGE_BYTES, Segments},
 };
 
 /// Approximate memory overhead per row.

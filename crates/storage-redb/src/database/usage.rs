@@ -4,10 +4,8 @@ use std::{collections::BTreeMap, mem};
 
 use redb::{ReadTransaction, ReadableTable, TableDefinition, TableError, WriteTransaction};
 
-use crate::{
-    checksums::PAGE,
-    references::{References, pointers},
-};
+use super::references::{References, pointers};
+use crate::file::checksums::PAGE;
 
 /// Size of each table's rows under the table's name, and the peak under [`PEAK`].
 const SIZES: TableDefinition<'_, &str, u64> = TableDefinition::new("sizes");

@@ -18,13 +18,13 @@ use redb::{
     TableDefinition, TableError, TableHandle,
 };
 
+use super::{GROUPS, View, references::pointers, usage::row_bytes};
 use crate::{
-    checksums::HEADER_BYTES,
-    database::{GROUPS, View},
-    device::{DataFile, read_or_damage},
-    references::pointers,
+    file::{
+        checksums::HEADER_BYTES,
+        device::{DataFile, read_or_damage},
+    },
     row::{self, Pointer},
-    usage::row_bytes,
 };
 
 /// Offset of redb's header flags.

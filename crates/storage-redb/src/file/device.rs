@@ -17,7 +17,7 @@ use coracle_storage::files;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use redb::{BackendError, StorageBackend};
 
-use crate::checksums::{Checksummed, PAGE};
+use super::checksums::{Checksummed, PAGE};
 
 /// Retry interval for writes while the disk is full.
 const RETRY: Duration = Duration::from_millis(200);
