@@ -4,8 +4,6 @@
 //! range queries, and sends other unary requests and watches to these services. That way it never has to detect a
 //! node's version or resend a unary request.
 
-pub(crate) mod wire;
-
 use coracle_level::{
     Error, Revision, Versioned,
     store::{Answer, Call, SessionId},
@@ -18,7 +16,7 @@ use crate::{
     pb,
     pipeline::is_unsupported,
     routing::AttemptResult,
-    wire::{read_at_to_wire, unsupported_call, values_from_wire, whole_ms},
+    wire::{compat as wire, read_at_to_wire, unsupported_call, values_from_wire, whole_ms},
 };
 
 /// Sends a call as a unary request.

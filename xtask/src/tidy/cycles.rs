@@ -8,14 +8,12 @@ use anyhow::Result;
 
 use super::{Findings, read, tracked};
 
-const CRATES: [&str; 4] = ["level", "node", "service", "server"];
-
 /// The top-level modules that each folder imports.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 pub(super) fn check(findings: &mut Findings) -> Result<()> {
-    for name in CRATES {
-        let source = format!("crates/{name}/src/");
+    for manifest in tracked(&["crates/*/Cargo.toml"])? {
+        let source = manifest.replace("Cargo.toml", "src/");
         let files = tracked(&[&format!("{source}*.rs")])?;
         let paths = || files.iter().map(|file| &file[source.len()..]).filter(|path| !path.contains("tests"));
         let mut imports: Imports =

@@ -7,7 +7,7 @@
 //!   answers with the IDs of those that it has found, and all of them must answer with the same IDs.
 //!
 //! Two sets of founders with a common node never both bootstrap. This needs that a founder which has answered once is
-//! not forgotten, even if it is silent: `docs/internals/decisions/discovery.md` has the proof.
+//! not forgotten, even if it is silent: `docs/internals/decisions/bootstrap.md` has the proof.
 
 #[cfg(test)]
 mod tests;
