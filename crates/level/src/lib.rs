@@ -78,7 +78,7 @@ pub mod handle {
     };
 }
 
-/// MVCC history, range queries and comparisons. They require cluster format 8.
+/// MVCC history, range queries and compare conditions. They require cluster format 8.
 pub mod history {
     pub use crate::api::history::*;
 }

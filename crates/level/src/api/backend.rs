@@ -1,4 +1,4 @@
-//! The single request path of a store, and the typed [`Kv`] methods derived from it.
+//! A store's single request path, and the typed [`Kv`] methods derived from it.
 
 use std::{future::Future, sync::Arc, time::Duration};
 

@@ -1,17 +1,17 @@
-//! Pauses between the attempts at an operation.
+//! Backoff between retries.
 
 use std::{
     hash::{BuildHasher, RandomState},
     time::Duration,
 };
 
-/// Minimum of the first step, which prevents retries in a busy loop.
+/// Lower bound on the first step, so that retries never busy-loop.
 const STEP_MIN: Duration = Duration::from_millis(1);
 
-/// Exponential backoff with jitter: the pauses between the attempts at one operation.
+/// Exponential backoff with jitter, for retrying one operation.
 ///
-/// The step doubles with each pause, up to a maximum.
-/// A pause is random, between half a step and a whole one, so that callers that failed together do not retry together.
+/// The step doubles after each delay, up to a maximum. Each delay is random, between half a step and a full step, so
+/// that callers that failed together do not retry together.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -26,13 +26,13 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Returns a backoff with the given first and longest step. The first step is at least a millisecond.
+    /// Creates a backoff with the given initial and maximum step. The initial step is at least a millisecond.
     pub fn new(first: Duration, max: Duration) -> Backoff {
         let step = first.max(STEP_MIN);
         Backoff { step, step_max: max.max(step) }
     }
 
-    /// Returns the next pause.
+    /// Returns the next delay.
     pub fn next_pause(&mut self) -> Duration {
         let step = self.step;
         self.step = step.saturating_mul(2).min(self.step_max);
@@ -40,7 +40,7 @@ impl Backoff {
     }
 }
 
-/// Returns a random number from 0 to 1. The keys of the standard library's hash maps are random enough for this.
+/// Returns a random number from 0 to 1. The standard library's hasher seeds are random enough for jitter.
 fn random_fraction() -> f64 {
     RandomState::new().hash_one(()) as f64 / u64::MAX as f64
 }

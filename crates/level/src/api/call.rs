@@ -110,7 +110,6 @@ impl Call {
         }
     }
 
-    /// Sets the idempotency key of a write.
     pub(crate) fn with_idempotency_key(mut self, key: IdempotencyKey) -> Call {
         if let Call::Commit { once, .. } | Call::Update { once, .. } = &mut self {
             *once = Some(key);
@@ -146,7 +145,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Returns the revision of the snapshot that the call took, if any. The caller must release it.
+    /// Returns the snapshot revision if the call took a snapshot. The caller must release it.
     pub fn held_revision(&self) -> Option<Revision> {
         match self {
             Answer::Snapshot(revision)

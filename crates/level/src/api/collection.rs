@@ -1,8 +1,8 @@
 //! Collections: keys that own a range of element rows, from cluster format 7 on.
 //!
 //! A collection's key holds its head, which names a version. The element rows are keyed by the collection's key and
-//! that version, so a key that is created again never meets earlier elements. When a head is deleted, replaced or
-//! expires, the state machine garbage-collects its elements.
+//! that version, so a recreated key never sees earlier elements. When a head is deleted, replaced or expires, the state
+//! machine garbage-collects its elements.
 
 use std::ops::Bound;
 
@@ -10,27 +10,27 @@ use bytes::Bytes;
 
 use crate::api::KeyRange;
 
-/// Prefix of all rows that hold no client's key in the default key space.
+/// Prefix of all rows that are not client keys in the default key space.
 pub const RESERVED: &[u8] = b"!redis!";
-/// Prefix of all element rows. The permission check of every version reads `+` as part of the key's length, and so
-/// assigns an element to its collection's key.
+/// Prefix of all element rows. In every release, the permission check parses `+` as part of the key length, and so
+/// attributes an element to its collection's key.
 pub const ELEMENTS: &[u8] = b"!redis!s+";
-/// Prefix of the keys in the numbered key spaces from 1 on, which continue with the number, `:` and the client's key.
+/// Prefix for key spaces 1 and above. It is followed by the space number, `:` and the client key.
 pub const SPACES: &[u8] = b"!redis!d";
-/// Prefix of the guards. A guard holds the head of a collection whose elements are written in several entries, and
-/// owns those elements until the collection's key does.
+/// Prefix for guards. While a collection's elements are written across several entries, a guard holds its head and owns
+/// the elements until the collection's key takes over.
 pub const GUARDS: &[u8] = b"!redis!g";
 
-/// Number of key spaces whose keys the store counts.
+/// Number of key spaces for which the store keeps key counts.
 pub(crate) const SPACES_MAX: usize = 256;
 
-/// First bytes of every head. The random part keeps values from earlier formats from becoming heads.
+/// Magic bytes that start every head. The random part keeps values from earlier formats from being mistaken for heads.
 const MAGIC: &[u8] = b"\0redis\0\xf3\x9a\x1c\x7e\x52\xd8\x0b\xa4\x66";
 
-/// The value of a collection's key.
+/// The value stored at a collection's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CollectionHead<'a> {
-    /// Distinguishes the collection from all others that have had the same key.
+    /// Distinguishes the collection from all others that have used the same key.
     pub version: u64,
     /// The collection's type, size and other metadata, which the store does not interpret.
     pub body: &'a [u8],
@@ -54,12 +54,12 @@ pub fn elements_prefix(key: &[u8], version: u64) -> Vec<u8> {
     [ELEMENTS, key.len().to_string().as_bytes(), b":", key, &version.to_be_bytes()].concat()
 }
 
-/// Returns whether a row holds a client's key, rather than an element or other internal state.
+/// Returns whether a row holds a client key, rather than an element or other internal state.
 pub fn is_client_key(row: &[u8]) -> bool {
     !row.starts_with(RESERVED) || row.starts_with(SPACES)
 }
 
-/// Returns the ranges of the rows that hold clients' keys, in order.
+/// Returns the row ranges that hold client keys, in order.
 pub(crate) fn client_ranges() -> [KeyRange; 3] {
     let after = match KeyRange::prefix(RESERVED).to {
         Bound::Excluded(end) => Bound::Included(end),
@@ -77,7 +77,7 @@ pub(crate) fn space(row: &[u8]) -> Option<usize> {
     split_number(rest).map(|(space, _)| space).filter(|space| *space < SPACES_MAX)
 }
 
-/// Returns the key of the collection whose elements a head in this row owns.
+/// Returns the collection key whose elements a head in this row would own.
 pub(crate) fn owner(row: &[u8]) -> Option<&[u8]> {
     if is_client_key(row) { Some(row) } else { row.strip_prefix(GUARDS) }
 }
@@ -86,9 +86,9 @@ pub(crate) fn owner(row: &[u8]) -> Option<&[u8]> {
 /// `None` for other rows.
 ///
 /// The prefix is `!redis!h` for hashes, `!redis!l` for lists, `!redis!s` for sets and `!redis!z` for sorted sets, then
-/// the length of the collection's key, `:`, and that key. [`ELEMENTS`] matches as a set whose length has a plus sign.
-/// An element needs the same role as its collection. The state machine depends on this, so all versions must have the
-/// same rule.
+/// the collection key's length, `:`, and that key. [`ELEMENTS`] matches as a set whose length has a plus sign. An
+/// element requires the same role as its collection. The state machine depends on this, so the rule must be the same in
+/// every release.
 pub(crate) fn split_element(row: &[u8]) -> Option<(&[u8], &[u8])> {
     let [b'h' | b'l' | b's' | b'z', rest @ ..] = row.strip_prefix(RESERVED)? else { return None };
     let (len, rest) = split_number(rest)?;
@@ -107,7 +107,7 @@ pub(crate) fn is_element(row: &[u8]) -> bool {
     row.starts_with(ELEMENTS) || is_first_layout(row)
 }
 
-/// Splits off a decimal number and the colon after it.
+/// Splits off a decimal number and its trailing colon.
 fn split_number(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let colon = bytes.iter().position(|byte| *byte == b':')?;
     Some((std::str::from_utf8(&bytes[..colon]).ok()?.parse().ok()?, &bytes[colon + 1..]))
@@ -137,7 +137,7 @@ mod tests {
     }
 
     proptest! {
-        /// A forged head can therefore cost only those rows that its writer could delete anyway.
+        /// A forged head can therefore destroy only rows that its writer could delete anyway.
         #[test]
         fn elements_need_the_role_for_their_key(key: Vec<u8>, version: u64, name: Vec<u8>) {
             let row = [elements_prefix(&key, version), name].concat();

@@ -1,4 +1,4 @@
-//! The error of all operations on the store.
+//! The error type for all store operations.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::api::{
     limits::{SESSION_PENDING, SESSION_PENDING_BYTES},
 };
 
-/// The state machine's reason for rejecting a request in cluster format 1. It is part of the log's results, so it must
-/// not change.
+/// The state machine's reason for rejecting a request in cluster format 1. It is part of the replicated results, so it
+/// must not change.
 pub(crate) const NEEDS_FORMAT_2: &str = "the cluster has format 1: conditional updates, expiry, leases, pins, lookups and watches need format 2, to which it switches once all members run a version that supports it";
 
 /// An error from a key-value operation.
@@ -86,8 +86,8 @@ pub enum Error {
     /// keys.
     #[error("lease {0} not found or expired")]
     LeaseExpired(LeaseId),
-    /// The watch's start revision has been compacted.
-    /// Read the watched keys again, then watch from the revision of that read.
+    /// The watch's start revision has been compacted. Read the watched keys again, then watch from that read's
+    /// revision.
     #[error("revision {after} has been compacted; watch from revision {oldest} or later")]
     Compacted {
         /// The requested start revision.
@@ -160,7 +160,7 @@ impl Error {
     }
 }
 
-/// Describes an exceeded limit. Where several limits could be meant, the name follows so that users can look it up.
+/// Formats a limit error. If several limits could be meant, it includes the name so that users can look it up.
 fn describe_limit(limit: &str, max: u64, got: u64) -> String {
     let (problem, unit) = match limit {
         "key_bytes_max" => return format!("key too large: {got} bytes, maximum {max}"),

@@ -1,4 +1,4 @@
-//! MVCC history, range queries and comparisons, which require cluster format 8.
+//! MVCC history, range queries and compare conditions, which require cluster format 8.
 
 use std::{cmp::Ordering, time::Duration};
 
@@ -37,8 +37,8 @@ pub enum HistoryCommand {
     Enable(Retention),
     /// Stops keeping history, and deletes it.
     Disable,
-    /// Discards the revisions before this one. Fails with [`Error::Compacted`](crate::Error::Compacted) if that has
-    /// been done, and with [`Error::SnapshotGone`](crate::Error::SnapshotGone) for a future revision.
+    /// Discards the revisions before this one. Fails with [`Error::Compacted`](crate::Error::Compacted) if they are
+    /// already compacted, and with [`Error::SnapshotGone`](crate::Error::SnapshotGone) for a future revision.
     Compact(Revision),
 }
 
@@ -47,7 +47,7 @@ pub enum HistoryCommand {
 pub struct HistoryStatus {
     /// The oldest revision that can be read, and whose changes can be watched.
     pub oldest: Revision,
-    /// The revision of the last change to a key, or `oldest` if that is later.
+    /// The last revision that changed a key, or `oldest` if that is later.
     pub latest: Revision,
     /// Approximate size.
     pub bytes: u64,
@@ -66,7 +66,7 @@ pub struct Record {
     pub lease: Option<LeaseId>,
 }
 
-/// The sort key of a [`RangeQuery`]. Ties are in ascending key order.
+/// A [`RangeQuery`]'s sort key. Ties are in ascending key order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SortBy {
     /// The key.
@@ -101,9 +101,9 @@ pub struct RangeQuery {
     pub sort_by: SortBy,
     /// Whether to sort in descending order.
     pub descending: bool,
-    /// The lowest and highest creation revision of the records to return.
+    /// Returns only records whose creation revision is within these inclusive bounds.
     pub created: (Revision, Revision),
-    /// The same for their last modification.
+    /// Returns only records whose modification revision is within these inclusive bounds.
     pub modified: (Revision, Revision),
 }
 
@@ -152,7 +152,8 @@ pub struct RangePage {
     pub more: bool,
     /// If requested, the number of keys in the range, regardless of the filters and the limit.
     pub count: u64,
-    /// The revision of the store's last change, also for a past read. Without history, it is the current revision.
+    /// The last revision that changed the store, even when reading a past revision. Without history, it is the current
+    /// revision.
     pub latest: Revision,
 }
 
@@ -171,7 +172,7 @@ pub enum Operand {
     Value(Bytes),
 }
 
-/// The operator of a [`Condition::Compare`](crate::Condition::Compare).
+/// The operator in a [`Condition::Compare`](crate::Condition::Compare).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relation {
     /// The field equals the operand.
@@ -196,22 +197,22 @@ impl Relation {
     }
 }
 
-/// A place in the history.
+/// A position in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
     /// The revision.
     pub revision: Revision,
-    /// Number of the revision's changes that come before this place.
+    /// Number of changes in the revision that precede this position.
     pub index: u32,
 }
 
 impl Position {
-    /// Returns the place before a revision's first change.
+    /// Returns the position before a revision's first change.
     pub fn before(revision: Revision) -> Position {
         Position { revision, index: 0 }
     }
 
-    /// Returns the place after a revision's last change.
+    /// Returns the position after a revision's last change.
     pub fn after(revision: Revision) -> Position {
         Position::before(Revision(revision.0.saturating_add(1)))
     }
@@ -242,7 +243,7 @@ pub struct Event {
     pub change: Change,
     /// The lease that owns the key afterwards.
     pub lease: Option<LeaseId>,
-    /// If requested, the key as it was before, unless it did not exist.
+    /// The key's previous record, if requested and if the key existed.
     pub previous: Option<Record>,
 }
 
@@ -251,7 +252,7 @@ pub struct Event {
 pub struct EventPage {
     /// The changes, in order.
     pub events: Vec<Event>,
-    /// The start position of the next page.
+    /// The next page's start position.
     pub next: Position,
     /// Whether the node may already have later changes.
     pub more: bool,

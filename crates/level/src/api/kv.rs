@@ -1,4 +1,4 @@
-//! The object-safe interface of a key-value store, and the types of its operations.
+//! The object-safe key-value store interface, and its request and response types.
 
 use std::{fmt, ops::Bound, sync::Arc, time::Duration};
 
@@ -12,8 +12,8 @@ use crate::api::{
     Users, WatchSpec, WriteRequest, WriteResponse, ended_watch,
 };
 
-/// A version of the store: the index of the log entry that produced it. Revisions increase with every write, but are
-/// not contiguous.
+/// A store version: the index of the log entry that produced it. Revisions increase with every write, but are not
+/// contiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);

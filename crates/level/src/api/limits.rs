@@ -1,4 +1,4 @@
-//! Limits of keys, values, transactions, pages and the session table.
+//! Size limits for keys, values, transactions, pages and the session table.
 
 use std::{ops::Bound, time::Duration};
 
@@ -12,18 +12,17 @@ use crate::api::{
     packed::KEY_BYTES_MAX,
 };
 
-/// Longest time to live of a key or a lease: ten years.
+/// Maximum TTL for a key or lease: ten years.
 const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Longest time until a replicated pin ends, unless it is renewed: a day. The history of a pin takes space on every
-/// node.
+/// Maximum TTL for a replicated pin: one day. The old versions that a pin retains take up space on every node.
 const PIN_MAX: Duration = Duration::from_secs(86_400);
-/// Maximum number of keys that a procedure expects and writes. The size of a log entry limits them too.
+/// Maximum number of keys that a procedure expects and writes. The log entry size limit also applies.
 const EFFECTS_MAX: usize = 1_000_000;
 /// Maximum snapshot idle timeout.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3600);
-/// Name of the limit on the number of responses that a session caches. Errors carry it over the wire.
+/// Name of the limit on a session's cached responses. Errors carry it over the wire.
 pub(crate) const SESSION_PENDING: &str = "session_pending_max";
-/// Name of the limit on the total size of those responses.
+/// Name of the limit on those responses' total size.
 pub(crate) const SESSION_PENDING_BYTES: &str = "session_pending_bytes_max";
 
 /// A node's request limits. A request that exceeds one fails with [`Error::LimitExceeded`].
@@ -36,15 +35,15 @@ pub struct Limits {
     pub key_bytes_max: usize,
     /// Maximum value size. Default: 1.5 MiB.
     pub value_bytes_max: usize,
-    /// Maximum total size of the keys and values in a transaction. Default: 4 MiB.
+    /// Maximum total key and value size per transaction. Default: 4 MiB.
     pub batch_bytes_max: usize,
     /// Maximum number of operations per transaction, and of keys per read. Default: 10,000.
     pub batch_ops_max: usize,
-    /// Maximum total size of the keys and values in a scan page. A larger entry gets its own page. Default: 1 MiB.
+    /// Maximum total key and value size per scan page. A larger entry gets its own page. Default: 1 MiB.
     pub page_bytes_max: usize,
     /// Maximum number of entries per scan page. Default: 10,000.
     pub page_entries_max: usize,
-    /// Maximum total size of the values returned by one read. Default: 4 MiB.
+    /// Maximum total value size returned by one read. Default: 4 MiB.
     pub answer_bytes_max: usize,
 }
 
@@ -133,7 +132,7 @@ impl Limits {
                 Effect::Put(_, Expiry::After(ttl)) | Effect::Expire(Expiry::After(ttl)) => {
                     check_duration("ttl", *ttl, TTL_MAX)?;
                 }
-                // That would bypass the lease's owner and its limit.
+                // Attaching a key this way would bypass the lease's ownership check and key limit.
                 Effect::Put(_, Expiry::Lease(lease)) | Effect::Expire(Expiry::Lease(lease)) => {
                     return Err(Error::Rejected(format!("a procedure cannot attach a key to lease {lease}")));
                 }
@@ -224,7 +223,7 @@ impl SessionLimits {
     }
 }
 
-/// The start of a key, its full length, and the length of its value.
+/// A key's prefix, its full length, and its value's length.
 type Field<'a> = (&'a [u8], usize, usize);
 
 const NO_FIELD: Field<'static> = (&[], 0, 0);
@@ -258,7 +257,7 @@ pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [Field<'
             let [_, from, to] = range_fields(elements);
             [(&key[..], key.len(), value.len()), from, to]
         }
-        // The keys of elements and members have further bytes after those of the collection.
+        // Element and member keys append a suffix to the collection's key.
         Step::Push { list, value, .. } => one(list, 8, value.len()),
         Step::Rank { ranking, name, .. } => one(ranking, name.len() + 9, 8),
         Step::Trim { list: prefix, .. } | Step::Unrank { ranking: prefix, .. } => one(prefix, 0, 0),

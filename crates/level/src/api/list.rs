@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::api::KeyRange;
 
-/// Largest distance of a position from the middle. No list reaches it.
+/// Maximum distance from the middle position. No list reaches it.
 const POSITION_MAX: i64 = 1 << 62;
 
 /// The element positions of a list, as maintained by [`Step::Push`](crate::Step::Push) and
@@ -88,8 +88,8 @@ impl ListPositions {
     }
 }
 
-/// Returns the indexes from `first` to `last` in a sequence with `len` items. Index 0 is the first item, and index -1
-/// the last one.
+/// Resolves the inclusive index range from `first` to `last` in a sequence of `len` items. Index 0 is the first item,
+/// and -1 the last.
 pub fn index_range(len: i64, first: i64, last: i64) -> Range<i64> {
     let len = len.max(0);
     let index = |index: i64| if index < 0 { index + len } else { index };

@@ -1,8 +1,8 @@
-//! The encoding of a procedure's writes, as one string of bytes.
+//! Packs a procedure's writes into one byte string.
 //!
-//! It starts with the number of writes and the total length of their keys (u32 each, little-endian), so that their cost
-//! is known without decoding them. Each write follows in bincode's variable-length encoding: the length of the prefix
-//! that its key shares with the previous key, the rest of the key, and the [`Effect`].
+//! The string starts with the write count and the total key length (u32 each, little-endian), so that the cost is known
+//! without decoding. Each write follows in bincode's varint encoding: the prefix length shared with the previous key,
+//! the key's suffix, and the [`Effect`].
 
 use bincode::config;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 use crate::api::{Effect, Expiry};
 
-/// Maximum total length of the keys.
+/// Maximum total key length.
 pub(crate) const KEY_BYTES_MAX: usize = 256 << 20;
 /// Minimum length of an encoded write.
 const WRITE_BYTES_MIN: usize = 3;
@@ -24,7 +24,7 @@ enum EffectRef<'a> {
     Release,
 }
 
-/// Serializes a slice at once, and not byte by byte.
+/// Serializes a slice in one call rather than byte by byte.
 struct Slice<'a>(&'a [u8]);
 
 impl Serialize for Slice<'_> {
@@ -33,7 +33,7 @@ impl Serialize for Slice<'_> {
     }
 }
 
-/// Returns the number of writes, the total length of their keys, and the encoded writes.
+/// Returns the write count, the total key length, and the encoded writes.
 pub(crate) fn split_totals(bytes: &[u8]) -> Option<(usize, usize, &[u8])> {
     let (count, rest) = bytes.split_first_chunk()?;
     let (key_bytes, rest) = rest.split_first_chunk()?;
@@ -60,7 +60,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
     unpack(&Bytes::deserialize(deserializer)?).ok_or_else(|| de::Error::custom("invalid effects"))
 }
 
-/// Decodes writes. Their values share the memory of `bytes`, and their keys share one buffer.
+/// Decodes writes. Their values share memory with `bytes`, and their keys share one buffer.
 fn unpack(bytes: &Bytes) -> Option<Vec<(Bytes, Effect)>> {
     let (count, key_bytes, mut rest) = split_totals(bytes)?;
     if key_bytes > KEY_BYTES_MAX || count > rest.len() / WRITE_BYTES_MIN {

@@ -1,4 +1,4 @@
-//! Many calls in flight from one task.
+//! Request pipelining: many calls in flight from one task.
 
 use std::{
     sync::Arc,
@@ -9,7 +9,7 @@ use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 
 use crate::api::{Answer, Call, Kv, Result};
 
-/// Maximum number of answers that [`KvPipeline`] returns at once. Each of them may be large.
+/// Maximum number of answers that [`KvPipeline`] returns per poll, because each may be large.
 const ANSWERS_MAX: usize = 16;
 
 /// Keeps many calls in flight from one task. Created by [`Kv::pipeline`].
@@ -55,7 +55,7 @@ impl Pipeline for KvPipeline {
     fn submit(&mut self) {}
 
     fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
-        // Other pipelines keep one of these for rare calls, and polling an empty set takes as long as a lock.
+        // Other pipelines embed this one for rare calls, and polling an empty set costs as much as taking a lock.
         if self.calls.is_empty() {
             return Poll::Pending;
         }

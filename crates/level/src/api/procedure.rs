@@ -1,8 +1,8 @@
 //! Procedures: code that one node runs against its replica, and whose effects go through the log. They require cluster
 //! format 7, and are available only in the process that runs the replica.
 //!
-//! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on what it has read.
-//! Safety therefore does not depend on which node runs it, or on how current that node's state is (C33).
+//! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on its read set. Safety
+//! therefore does not depend on which node runs it, or on how stale that node's state is (C33).
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::api::{Condition, Expiry, IdempotencyKey, KeyRange, Result, Revision, ScanPage, UserId};
 
-/// The writes of a procedure, and the state on which they depend.
+/// A procedure's writes, and the state they depend on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Effects {
     /// The user whose roles and session apply, if the embedding application proposes the effects.
@@ -27,9 +27,9 @@ pub struct Effects {
     pub conditions: Vec<Condition>,
     /// The keys that the procedure has read.
     pub expected: Vec<Expected>,
-    /// Changes to parts of expected keys that `writes` does not contain.
+    /// Partial updates to expected keys that are not in `writes`.
     pub patches: Vec<Patch>,
-    /// The procedure's reply, which the session keeps for retries.
+    /// The procedure's reply, which the session caches for retries.
     pub reply: Bytes,
     /// Whether every replica publishes the reply as a [`Notice::Completed`].
     pub is_announced: bool,
@@ -39,19 +39,19 @@ fn program() -> UserId {
     UserId::PROGRAM
 }
 
-/// Overwrites or extends a value, which keeps its expiry. An append then replicates only the new bytes.
+/// Overwrites part of a value or extends it, keeping its expiry. An append then replicates only the new bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Patch {
     /// The key.
     pub key: Bytes,
-    /// The position of the first new byte, which is at most the value's length.
+    /// Offset of the first new byte, at most the value's length.
     pub at: u16,
     /// The new bytes.
     pub bytes: Bytes,
 }
 
 impl Patch {
-    /// Size range of the values to patch. A larger value would make a small entry slow to apply.
+    /// Value sizes that may be patched. A larger value would make a small entry slow to apply.
     const VALUE_BYTES: Range<usize> = 128..1 << 16;
 
     /// Returns the patch that turns `old` into `new`, if it is much smaller than `new`.
@@ -82,9 +82,9 @@ impl Patch {
     }
 }
 
-/// A key as a procedure has seen it.
+/// A key's state as a procedure read it.
 ///
-/// It is compared by content, because the revision of an uncommitted write is not known yet.
+/// It is compared by content, because an uncommitted write has no revision yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expected {
     /// The key.
@@ -118,7 +118,7 @@ pub enum Effect {
 pub struct StoredKey {
     /// The value.
     pub value: Bytes,
-    /// The revision of the last write.
+    /// The revision that last modified the key.
     pub modified: Revision,
     /// [`Expiry::Never`], [`Expiry::At`] or [`Expiry::Lease`].
     pub expiry: Expiry,
@@ -147,9 +147,9 @@ pub enum Notice {
     Completed {
         /// Their idempotency key.
         once: IdempotencyKey,
-        /// The revision of the attempt that was applied.
+        /// The revision at which they were applied.
         revision: Revision,
-        /// Its reply.
+        /// The procedure's reply.
         reply: Bytes,
     },
     /// [`Effects`] were rejected because this key differed from what they expected.
@@ -158,9 +158,9 @@ pub enum Notice {
 
 /// Synchronous reads of a replica's state from any thread, while entries continue to be applied.
 ///
-/// Without a revision, each read shows the newest state, so two reads may see different revisions. Once a read has
-/// shown one write of an entry, later reads show them all. After the first call to [`StateReader::subscribe`], they
-/// also show all earlier entries. Reads are not checked against any user's roles.
+/// Without a revision, each read sees the latest state, so two reads may see different revisions. Once a read has seen
+/// one write from an entry, later reads see them all. After the first call to [`StateReader::subscribe`], they also see
+/// all earlier entries. Reads are not checked against any user's roles.
 pub trait StateReader: Send + Sync {
     /// Returns whether the replica has applied the switch to cluster format 7.
     fn is_supported(&self) -> bool;
@@ -169,25 +169,26 @@ pub trait StateReader: Send + Sync {
     /// only if it is the same before and after them.
     fn epoch(&self) -> Option<u64>;
 
-    /// Returns a number that changes with the newest state. Reads show one state if it is the same before and after.
+    /// Returns a number that changes with the latest state. Reads are mutually consistent if it is the same before and
+    /// after them.
     fn generation(&self) -> u64;
 
-    /// Returns a revision up to which later reads of the newest state show all entries.
+    /// Returns a revision up to which later reads at the latest state see every entry.
     fn applied(&self) -> Revision {
         Revision(0)
     }
 
-    /// Returns whether the next read will not block on a device.
+    /// Returns `true` if the next read will not block on I/O.
     fn is_quick(&self) -> bool;
 
     /// Reads a key, optionally at a pinned revision.
     ///
     /// # Errors
-    /// Fails if the storage does, or if the revision is not pinned.
+    /// Fails on a storage error, or if the revision is not pinned.
     fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<StoredKey>>;
 
-    /// Reads up to `limit` keys and values of a range, and about 1 MiB at most. A full page may report more entries
-    /// although there are none.
+    /// Reads up to `limit` key-value pairs from a range, and at most about 1 MiB. A full page may report more entries
+    /// even if there are none.
     ///
     /// # Errors
     /// Same as [`StateReader::get`].
@@ -197,13 +198,14 @@ pub trait StateReader: Send + Sync {
     /// until it is deleted.
     fn key_count(&self, space: u32) -> Option<KeyCount>;
 
-    /// Returns the time of the last time entry. Only this clock decides that a deadline has passed (C27).
+    /// Returns the log time as of the last time entry. Only this clock decides whether a deadline has passed (C27).
     fn log_time(&self) -> Duration;
 
-    /// Returns the log time that has probably been reached. An idle group rarely writes time entries.
+    /// Returns an estimate of the current log time, since an idle group rarely writes time entries.
     fn probable_time(&self) -> Duration;
 
-    /// Subscribes to notices, which arrive after their entries can be read. A snapshot installation skips them.
+    /// Subscribes to notices, which arrive once their entries are readable. Entries covered by an installed snapshot
+    /// produce none.
     fn subscribe(&self) -> broadcast::Receiver<Arc<[Notice]>>;
 }
 
@@ -212,7 +214,7 @@ pub trait StateReader: Send + Sync {
 pub struct Leadership {
     /// The current term.
     pub term: u64,
-    /// Whether this node leads it.
+    /// Whether this node is the leader in that term.
     pub is_leader: bool,
 }
 

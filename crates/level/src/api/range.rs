@@ -1,4 +1,4 @@
-//! Ranges of keys.
+//! Key ranges.
 
 use std::ops::{Bound, RangeBounds};
 
@@ -61,7 +61,7 @@ impl KeyRange {
         above && below
     }
 
-    /// Returns the only key of a range from [`KeyRange::key`].
+    /// Returns the key if the range was built like [`KeyRange::key`].
     pub(crate) fn single_key(&self) -> Option<&Bytes> {
         match (&self.from, &self.to) {
             (Bound::Included(from), Bound::Included(to)) if from == to => Some(from),

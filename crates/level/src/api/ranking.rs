@@ -1,4 +1,4 @@
-//! Rankings: names in the order of their scores.
+//! Rankings (sorted sets): names ordered by score.
 
 use std::ops::Bound;
 
@@ -7,13 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{KeyRange, index_range};
 
-/// Letter before the names, whose keys have the scores as values.
+/// Tag for member keys, which map a name to its score.
 const MEMBER: &[u8] = b"m";
-/// Letter before the scores, each of which has its name after it.
+/// Tag for score index keys, which consist of the score and then the name.
 const ENTRY: &[u8] = b"s";
-/// Length of a score.
 const SCORE_BYTES: usize = 8;
-/// Highest bit, which is the sign of a number.
 const SIGN: u64 = 1 << 63;
 
 /// A ranking member's score: an `f64` encoded so that its bytes sort numerically.
@@ -24,7 +22,7 @@ pub struct Score([u8; SCORE_BYTES]);
 impl Score {
     /// Creates a score.
     pub fn new(number: f64) -> Score {
-        // The sum of -0 and 0 is 0, so zero has one score.
+        // Adding 0 normalizes -0 to 0, so zero has a single encoding.
         let bits = (number + 0.0).to_bits();
         let is_negative = bits & SIGN != 0;
         Score((if is_negative { !bits } else { bits | SIGN }).to_be_bytes())
@@ -57,14 +55,14 @@ pub enum Ranked {
     Scores(Bound<Score>, Bound<Score>),
 }
 
-/// Shortest scan that visits some members of a ranking, from [`RankingKeys::scan`].
+/// The shortest scan that visits a ranking's selected members, from [`RankingKeys::scan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RankedScan {
-    /// Range of the entries.
+    /// The score index range to scan.
     pub range: KeyRange,
-    /// Whether the scan begins at the end of the range.
+    /// Whether to scan in descending order.
     pub reverse: bool,
-    /// Number of entries before those of the members.
+    /// Number of entries to skip before the first selected member.
     pub skip: usize,
     /// Maximum number of members.
     pub take: usize,
@@ -117,11 +115,11 @@ impl RankingKeys<'_> {
         RankedScan { range, reverse, skip, take: number(ranks.end - ranks.start) }
     }
 
-    /// Returns the part of the score index between two bounds.
+    /// Returns the score index range between two bounds.
     pub fn entries(self, from: Bound<Score>, to: Bound<Score>) -> KeyRange {
         let all = KeyRange::prefix([self.0, ENTRY].concat());
         let of_score = |score: Score| KeyRange::prefix(self.entry(score, b""));
-        // The end of a prefix is the first key after it.
+        // A prefix range's upper bound is the first key after that prefix.
         let after = |range: KeyRange| match range.to {
             Bound::Excluded(end) | Bound::Included(end) => Bound::Included(end),
             Bound::Unbounded => Bound::Unbounded,

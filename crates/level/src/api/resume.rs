@@ -1,4 +1,4 @@
-//! Continues a watch from the history on disk when the changes in memory do not reach back far enough.
+//! Resumes a watch from the on-disk history when the in-memory change buffer does not reach back far enough.
 
 use std::{
     collections::VecDeque,
@@ -15,7 +15,7 @@ use crate::api::{
     history::{Event, EventPage, EventQuery, Position},
 };
 
-/// Returns a watch that reads from `kv` whatever the streams from `open` no longer have.
+/// Returns a watch that falls back to `kv`'s history for changes that the streams from `open` can no longer deliver.
 pub fn resuming_watch(
     kv: Arc<dyn Kv>,
     spec: WatchSpec,
@@ -44,7 +44,7 @@ enum State {
 /// Reads events from this node's history, in whole revisions.
 ///
 /// # Errors
-/// As for [`EventQuery`].
+/// Same as for [`EventQuery`].
 pub async fn read_revisions(kv: &dyn Kv, mut query: EventQuery) -> Result<EventPage> {
     let (first, mut events) = (query.from.revision, Vec::new());
     loop {

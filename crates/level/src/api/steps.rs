@@ -1,4 +1,4 @@
-//! Constructors of ranges, conditions and steps from keys and values of any byte type.
+//! Constructors for ranges, conditions and steps that accept any byte type.
 
 use std::{
     ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive},
@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use crate::api::{Condition, Expiry, KeyRange, LeaseId, Revision, Step};
 
-/// Copies bytes of any type.
 pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }

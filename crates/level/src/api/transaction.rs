@@ -1,4 +1,4 @@
-//! Conditional updates, leases and pins: operations that a cluster supports from format 2 on.
+//! Transactions, leases and pins, which require cluster format 2.
 //!
 //! [`Step::Expire`], [`Step::Create`], [`Step::DeleteEmpty`], [`Expiry::Keep`] and [`Expiry::At`] need format 3.
 
@@ -59,9 +59,9 @@ pub enum Condition {
     /// Replicas track only the last 10,000 deletions, so the condition fails if more have happened since the revision.
     /// It also fails for any revision from before a restore.
     Unchanged(KeyRange, Revision),
-    /// A field of every key in the range has this relation to the operand. Requires cluster format 8.
+    /// Compares a field with the operand, for every key in the range. Requires cluster format 8.
     ///
-    /// A range without keys counts as one key whose numbers are all 0, and for which no comparison of values holds.
+    /// An empty range counts as one key whose numeric fields are all 0, and for which every value compare fails.
     Compare(KeyRange, Relation, Operand),
 }
 
@@ -91,7 +91,7 @@ pub enum Step {
         /// Maximum number of keys to delete, in key order, or `None` for all. A transaction can delete at most 100,000
         /// keys this way.
         limit: Option<u32>,
-        /// Whether `limit` counts from the end of the range.
+        /// Whether `limit` counts from the upper bound.
         reverse: bool,
     },
     /// Changes a key's expiry and keeps its value. Nothing is written if the expiry is unchanged. Returns
@@ -233,7 +233,7 @@ impl Transaction {
     }
 }
 
-/// The result of a [`Step`].
+/// A [`Step`]'s result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StepResult {
@@ -249,7 +249,7 @@ pub enum StepResult {
     Found(bool),
     /// The removed list elements.
     Elements(Vec<Bytes>),
-    /// The names and scores of the removed ranking members.
+    /// The removed ranking members, with their scores.
     Members(Vec<(Bytes, Score)>),
     /// The records in a range.
     Range(RangePage),
@@ -313,21 +313,21 @@ pub enum WriteResponse {
     Pinned(Revision),
     /// The pin was released.
     Unpinned,
-    /// The effects were applied. For a retry, these are the revision and the reply of the attempt that was applied.
+    /// The effects were applied. For a retry, the revision and reply come from the attempt that was applied.
     #[doc(hidden)]
     Completed(Revision, Bytes),
-    /// The effects were rejected because this key was not as expected, or with `None` because a condition failed. A
-    /// session does not keep this response, so the procedure can run again under the same idempotency key.
+    /// The effects were rejected because this key was not as expected or, with `None`, because a condition failed.
+    /// Sessions do not cache this response, so the procedure can run again under the same idempotency key.
     #[doc(hidden)]
     Conflict(Option<Bytes>),
     /// The signal was delivered.
     #[doc(hidden)]
     Signaled,
-    /// The history afterwards, if it is enabled.
+    /// The resulting history status, or `None` if history is disabled.
     History(Option<HistoryStatus>),
 }
 
-/// The result of a [`Transaction`].
+/// A [`Transaction`]'s result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// The transaction's revision. If nothing changed, this is the revision it read.
@@ -369,13 +369,13 @@ pub enum ReadRequest {
     Range(Box<RangeQuery>),
     /// Reads past changes. Returns [`ReadResponse::Events`].
     Events(EventQuery),
-    /// Reads the extent of the history. Returns [`ReadResponse::History`].
+    /// Reads the history status. Returns [`ReadResponse::History`].
     History,
-    /// Lists the leases in the order of their IDs. Returns [`ReadResponse::Leases`].
+    /// Lists leases in ID order. Returns [`ReadResponse::Leases`].
     Leases {
         /// The lowest ID to return.
         from: LeaseId,
-        /// Maximum number of leases. The node's limit on a page also applies.
+        /// Maximum number of leases. The node's page limit also applies.
         limit: u32,
     },
 }
@@ -404,13 +404,13 @@ pub enum ReadResponse {
     Range(RangePage),
     /// Past changes.
     Events(EventPage),
-    /// The history, if it is enabled.
+    /// The history status, or `None` if history is disabled.
     History(Option<HistoryStatus>),
-    /// Leases, whose statuses list no keys.
+    /// Leases and their statuses, without attached keys.
     Leases(Vec<(LeaseId, LeaseStatus)>),
 }
 
-/// The current state of a lease.
+/// A lease's current state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseStatus {
     /// The TTL granted by each renewal.

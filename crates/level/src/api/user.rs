@@ -1,4 +1,4 @@
-//! Users of a store, and the checks of requests against their roles.
+//! Users, roles and permission checks.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -96,7 +96,7 @@ impl fmt::Debug for UserChange {
 pub struct PasswordChange {
     /// The user name.
     pub name: String,
-    /// Stored hash of the password that the user authenticated with.
+    /// Stored hash of the password used to authenticate.
     pub old: String,
     /// Salted hash of the new password.
     pub new: String,
@@ -172,7 +172,7 @@ impl User {
         self.roles.contains(&UserRole::Admin)
     }
 
-    /// Returns whether the user may read and change all keys.
+    /// Returns whether the user may read and write all keys.
     #[doc(hidden)]
     pub fn writes_everything(&self) -> bool {
         self.roles.iter().any(|role| match role {
@@ -182,7 +182,7 @@ impl User {
         })
     }
 
-    /// Returns whether a role permits access to keys, given a check of its prefix.
+    /// Returns whether any role whose prefix satisfies `covers` grants the access.
     fn may(&self, is_write: bool, covers: impl Fn(&[u8]) -> bool) -> bool {
         self.roles.iter().any(|role| match role {
             UserRole::Admin => true,
@@ -291,8 +291,7 @@ impl User {
         })
     }
 
-    /// Checks only clients' keys. A procedure is trusted code, which changes a collection's key along with its
-    /// elements.
+    /// Checks only client keys. Procedures are trusted to write a collection's key along with its elements.
     fn check_effects(&self, effects: &Effects) -> Result<()> {
         self.check_conditions(&effects.conditions)?;
         let read = effects.expected.iter().map(|expected| (&expected.key, false));
@@ -351,7 +350,7 @@ fn denied(is_write: bool) -> Error {
     Error::PermissionDenied(format!("no role of the user allows to {right} these keys"))
 }
 
-/// Returns whether all keys of a range begin with `prefix`, or are elements of one collection whose key does.
+/// Returns whether all keys in a range start with `prefix`, or are elements of one collection whose key does.
 fn is_within(range: &KeyRange, prefix: &[u8]) -> bool {
     let element = range.start().and_then(split_element);
     element.is_some_and(|(elements, owner)| owner.starts_with(prefix) && range.has_prefix(elements))

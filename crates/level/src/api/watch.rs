@@ -1,4 +1,4 @@
-//! Watches: changes of keys as they are committed.
+//! Watches, which stream key changes as they are committed.
 
 use std::{
     pin::Pin,
@@ -25,7 +25,7 @@ pub struct WatchSpec {
 /// The changes that one log entry made to the watched keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
-    /// The revision of the changes. Watch after this revision to resume with the next ones.
+    /// The revision that made the changes. To resume, watch after this revision.
     pub revision: Revision,
     /// The changes in order, one per key. Empty in a progress notification, which confirms that all changes up to
     /// `revision` were delivered.
@@ -67,8 +67,8 @@ impl Change {
 /// The stream returned by [`Kv::watch`](crate::store::Kv::watch): changes in log order, with no gaps or duplicates.
 ///
 /// The first item is a progress notification with the start revision. The stream ends after its first error.
-/// [`Error::Compacted`] means that the node no longer has the history to continue. After [`Error::Unavailable`] or
-/// [`Error::Closed`], resume on another node from the last revision received.
+/// [`Error::Compacted`] means that the node no longer has the changes needed to continue. After [`Error::Unavailable`]
+/// or [`Error::Closed`], resume on another node from the last revision received.
 pub type ChangeStream = Pin<Box<dyn Stream<Item = Result<Changes>> + Send>>;
 
 /// Returns a change stream that yields `error` and ends.
@@ -76,7 +76,6 @@ pub fn ended_watch(error: Error) -> ChangeStream {
     Box::pin(Ended(Some(error)))
 }
 
-/// Stream of one error.
 struct Ended(Option<Error>);
 
 impl Stream for Ended {

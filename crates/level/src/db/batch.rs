@@ -1,4 +1,4 @@
-//! Batches of changes.
+//! Atomic write batches.
 
 use std::iter;
 
@@ -14,7 +14,7 @@ pub struct WriteBatch {
     steps: Vec<Step>,
     /// Hooks that have yet to run for each step, up to the last step that has any.
     hooks: Vec<Hooks>,
-    /// Steps that hooks have added. They are applied last, so that the application's steps keep their result positions.
+    /// Steps added by hooks. They are applied last, so that the application's steps keep their result positions.
     added: Vec<HookedStep>,
     /// Whether sublevel hooks wait until the batch is consumed, instead of running as each step is pushed.
     defers_hooks: bool,
@@ -121,8 +121,8 @@ impl WriteBatch {
         self.steps.into_iter().zip(hooks).chain(self.added)
     }
 
-    /// Runs the remaining `before_write` hooks, along with those of the handle that sends the batch. Returns the steps
-    /// to send, and the hooks to run once they are committed.
+    /// Runs the remaining `before_write` hooks, including the sending handle's. Returns the steps to send, and the
+    /// hooks to run after the commit.
     pub(super) fn prepare(self, sender: &Hooks) -> Result<(Vec<Step>, AfterHooks)> {
         if sender.is_empty() && self.hooks.is_empty() && self.added.is_empty() {
             return Ok((self.steps, AfterHooks::default()));
@@ -136,7 +136,7 @@ impl WriteBatch {
 
 /// Converts the batch to an unconditional transaction.
 ///
-/// The transaction includes the effects of the sublevels' `before_write` hooks, but cannot carry other hooks: the
+/// The transaction includes changes made by the sublevels' `before_write` hooks, but cannot carry other hooks: the
 /// sublevels' `after_write` hooks do not run, and a `Level`'s hooks run only if that `Level` executes the transaction.
 /// [`Level::write_if`](crate::Level::write_if) runs them all.
 impl From<WriteBatch> for Transaction {

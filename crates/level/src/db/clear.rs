@@ -1,4 +1,4 @@
-//! Removal of whole ranges.
+//! Range deletes.
 
 use std::{
     future::{Future, IntoFuture},
@@ -14,9 +14,9 @@ use crate::{
 
 use bytes::Bytes;
 
-/// Number of keys in each batch of a [`Clear::at`].
+/// Number of keys per batch for [`Clear::at`].
 const BATCH_KEYS: usize = 1000;
-/// Number of keys above which replicas reject a range delete, so that reading more is pointless.
+/// Replicas reject a range delete above this many keys, so reading more is pointless.
 const CLEARED_KEYS_MAX: usize = 100_000;
 
 /// A range delete, created by [`Level::clear`]. Await it to run it and get the number of keys deleted.
@@ -57,12 +57,12 @@ impl Clear {
         Clear { has_key_hooks: self.level.hooks.has_sublevel_before(), ..self }
     }
 
-    /// Deletes at most `limit` keys, from the start of the range.
+    /// Deletes at most `limit` keys, starting at the lower bound.
     pub fn limit(self, limit: u32) -> Clear {
         Clear { limit: Some(limit), ..self }
     }
 
-    /// Counts the limit from the end of the range instead.
+    /// Counts the limit from the upper bound instead.
     pub fn reverse(self) -> Clear {
         Clear { reverse: true, ..self }
     }
@@ -98,8 +98,8 @@ impl Clear {
     }
 }
 
-/// Reads the keys in a range and runs the hooks for them. Then deletes the range and applies the writes that the hooks
-/// have added, unless the range has changed. Returns the number of keys.
+/// Reads the keys in a range and runs their hooks. Then deletes the range and applies the writes added by the hooks,
+/// unless the range has changed. Returns the number of keys deleted.
 async fn clear_with_hooks(level: &Level, mut range: KeyRange, limit: Option<u32>, reverse: bool) -> Result<u64> {
     let snapshot = level.snapshot().await?;
     let limit = limit.map_or(usize::MAX, |limit| limit as usize);
@@ -123,7 +123,7 @@ async fn clear_with_hooks(level: &Level, mut range: KeyRange, limit: Option<u32>
     if outcome.succeeded() { Ok(count as u64) } else { Err(Error::Conflict) }
 }
 
-/// Removes the keys of a scan. Returns their number.
+/// Deletes every key that a scan yields, and returns the count.
 async fn remove_all(level: &Level, scan: Scan) -> Result<u64> {
     let mut keys = scan.keys();
     loop {

@@ -1,4 +1,4 @@
-//! Conditional writes, and keys that expire.
+//! Conditional writes and expiring keys.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ impl Level {
 
     /// Executes an if/then/else [`Transaction`], which can read as well as write.
     ///
-    /// This handle's [`before_write`](Level::before_write) hooks run for the steps of both branches. Steps contain raw
+    /// This handle's [`before_write`](Level::before_write) hooks run for the steps in both branches. Steps contain raw
     /// keys, so no sublevel's hooks run; use [`Level::write_if`] with [`WriteBatch::sublevel`] for those.
     ///
     /// # Errors

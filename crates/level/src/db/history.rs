@@ -23,7 +23,7 @@ impl Level {
         self.store().lookup(self.reader.at, ReadRequest::Events(query)).await?.try_into()
     }
 
-    /// Returns the extent of the MVCC history, or `None` if it is disabled.
+    /// Returns the MVCC history's status, or `None` if it is disabled.
     ///
     /// # Errors
     /// Same as [`Level::get`].
@@ -31,7 +31,7 @@ impl Level {
         self.store().lookup(self.reader.at, ReadRequest::History).await?.try_into()
     }
 
-    /// Enables, disables or compacts the MVCC history, and returns its extent afterwards.
+    /// Enables, disables or compacts the MVCC history, and returns its new status.
     ///
     /// # Errors
     /// As described for [`HistoryCommand`], or the same as [`Level::write`].

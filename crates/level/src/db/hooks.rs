@@ -1,4 +1,4 @@
-//! Functions that run before and after the writes of a handle.
+//! Hooks that run before and after a handle's writes.
 
 use std::{
     cmp::Reverse,
@@ -18,7 +18,7 @@ use crate::{
     db::codec::{Codec, Encode, KeyCodec, encode_after, strip_prefix},
 };
 
-/// Maximum length of a chain of writes, each added by a hook for the one before.
+/// Maximum recursion depth for hooks that add writes, which trigger further hooks.
 const DEPTH_MAX: usize = 16;
 
 /// A write that is about to be sent, as seen by a [`Level::before_write`](crate::Level::before_write) or
@@ -101,7 +101,7 @@ type AfterWrite = dyn Fn(&Written) + Send + Sync;
 
 /// A hook, identified by its address. Handles share the hooks that they inherit.
 struct Hook {
-    /// Prefix of the keys that the hook applies to. Empty for a `Level`'s hook.
+    /// The hook applies to keys with this prefix. Empty for a `Level`'s hook.
     prefix: Bytes,
     action: Action,
 }
@@ -127,8 +127,8 @@ impl Hook {
     }
 }
 
-/// Hooks in the order in which they run: from the innermost sublevel outwards, then in the order they were added. The
-/// list never changes, so a write without hooks costs one comparison.
+/// Hooks in execution order: from the innermost sublevel outwards, then in the order they were added. The list is
+/// immutable, so a write without hooks costs a single check.
 #[derive(Clone, Default)]
 pub(crate) struct Hooks(Option<Arc<[Arc<Hook>]>>);
 
@@ -168,12 +168,12 @@ impl Hooks {
         self.iter().any(|hook| hook.is_before())
     }
 
-    /// Returns whether a sublevel, rather than the whole store, has a hook that runs before writes.
+    /// Returns whether any `before_write` hook belongs to a sublevel rather than to the whole store.
     pub(super) fn has_sublevel_before(&self) -> bool {
         self.iter().any(|hook| hook.is_before() && !hook.prefix.is_empty())
     }
 
-    /// Returns these hooks with another one that runs before each write to a key with `prefix`.
+    /// Returns a copy with an added hook that runs before each write under `prefix`.
     pub(super) fn with_before<K: KeyCodec, V: Codec>(
         &self,
         prefix: &[u8],
@@ -186,7 +186,7 @@ impl Hooks {
         self.with(prefix, Action::Before(Box::new(hook)))
     }
 
-    /// Returns these hooks with another one that runs after writes to keys with `prefix`.
+    /// Returns a copy with an added hook that runs after writes under `prefix`.
     pub(super) fn with_after(&self, prefix: &[u8], hook: impl Fn(&Written) + Send + Sync + 'static) -> Hooks {
         self.with(prefix, Action::After(Box::new(hook)))
     }
@@ -195,7 +195,7 @@ impl Hooks {
         Hooks::new(self.iter().cloned().chain([Arc::new(Hook { prefix: copy(prefix), action })]).collect())
     }
 
-    /// Returns the hooks of both lists, each of them once.
+    /// Merges two lists, without duplicates.
     pub(super) fn union(self, other: &Hooks) -> Hooks {
         if self.is_empty() {
             return other.clone();
@@ -225,8 +225,8 @@ pub(super) fn run_all_hooks(steps: &mut Vec<HookedStep>) -> Result<()> {
 
 /// Runs the `before_write` hooks with a prefix of at least `len_min` bytes.
 ///
-/// An added step passes through the hooks of the sublevel that it was written to, and through the hooks further out
-/// than the one that added it. A hook therefore does not see its own handle's additions.
+/// An added step passes through its target sublevel's hooks, and through those further out than the hook that added it.
+/// A hook therefore does not see its own handle's additions.
 fn run_before(steps: &mut Vec<HookedStep>, len_min: usize) -> Result<()> {
     let (given, mut depth) = (steps.len(), 0);
     let mut round = 0..given;
@@ -252,12 +252,12 @@ fn run_before(steps: &mut Vec<HookedStep>, len_min: usize) -> Result<()> {
     Ok(())
 }
 
-/// The `after_write` hooks of one write, each with the steps that it covers.
+/// One write's `after_write` hooks, each with the steps that it covers.
 #[derive(Default)]
 pub(super) struct AfterHooks(Vec<(Arc<Hook>, Vec<Step>)>);
 
 impl AfterHooks {
-    /// Collects the hooks of steps whose `before_write` hooks have all run.
+    /// Collects the hooks for steps whose `before_write` hooks have all run.
     pub(super) fn new(steps: &[HookedStep]) -> AfterHooks {
         let mut calls: Vec<(Arc<Hook>, Vec<Step>)> = Vec::new();
         for (step, hooks) in steps {

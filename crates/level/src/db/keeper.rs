@@ -1,4 +1,4 @@
-//! Renewal of many leases in the background.
+//! Batched lease keep-alives in the background.
 
 use std::{
     collections::BTreeMap,
@@ -20,18 +20,18 @@ use crate::api::{Error, LeaseId, Result, WriteRequest, WriteResponse};
 
 /// Maximum number of leases in a request, unless the node's limit is lower.
 const BATCH_MAX: usize = 10_000;
-/// A lease is renewed after this part of its time to live, so that two attempts may fail.
+/// A lease is renewed this many times per TTL, so that two attempts may fail.
 const RENEWALS: u32 = 3;
-/// Leases that are due within this part of the time to live share a request.
+/// Leases that are due within TTL / `SHARED` share a request.
 const SHARED: u32 = 10;
-/// Minimum time before the next attempt follows a request without a response.
+/// Minimum time to wait for a response before retrying.
 const ATTEMPT_MIN: Duration = Duration::from_millis(50);
-/// Longest pause after a failed request.
+/// Maximum delay after a failed request.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Queue length below which dropped leases are not worth removing early.
 const PURGE_LEN_MIN: usize = 1024;
 
-/// Leases to renew, for all handles of a store. One task serves them while there are any.
+/// The leases to renew, shared by all handles to a store. One task runs while the queue is not empty.
 #[derive(Default)]
 pub(super) struct Keeper {
     queue: Mutex<Queue>,
@@ -40,9 +40,10 @@ pub(super) struct Keeper {
 }
 
 struct Queue {
-    /// Leases by the time at which they are due. A lease whose handles were dropped is removed then.
+    /// Leases by next renewal time. A lease whose handles were dropped is removed when it comes due.
     leases: BTreeMap<(Instant, LeaseId), Weak<LeaseState>>,
-    /// Length at which dropped leases are removed early. A busy lock drops many leases long before they are due.
+    /// Queue length at which dropped leases are purged early. A contended lock drops many leases long before they are
+    /// due.
     purge_len: usize,
     batch_max: usize,
     has_task: bool,
@@ -56,7 +57,6 @@ impl Default for Queue {
 
 impl Keeper {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        // No code under this lock panics halfway through a change.
         self.queue.lock()
     }
 
@@ -84,8 +84,8 @@ impl Keeper {
         self.added.notify_one();
     }
 
-    /// Removes the leases of the next request. Returns the time to wait for instead if none is due, and `None` if there
-    /// are no leases.
+    /// Dequeues the leases for the next request. Returns the next due time if none is due yet, or `None` if the queue
+    /// is empty.
     fn take_due(&self) -> Option<std::result::Result<Vec<Arc<LeaseState>>, Instant>> {
         let now = Instant::now();
         let mut queue = self.queue();
@@ -110,7 +110,7 @@ impl Keeper {
     }
 }
 
-/// The task of a keeper. When it ends with its runtime, the next lease starts another one.
+/// Guard for the keeper's task. If the task is dropped with its runtime, the next lease spawns a new one.
 struct Running(Option<Weak<Pool>>);
 
 impl Drop for Running {
@@ -121,7 +121,7 @@ impl Drop for Running {
     }
 }
 
-/// Sends the requests until there are no leases, or no handles of the store.
+/// Sends keep-alives until no leases or no store handles remain.
 async fn run(mut running: Running, added: Arc<Notify>) {
     loop {
         let next = match running.0.as_ref().and_then(Weak::upgrade) {
@@ -143,7 +143,7 @@ async fn run(mut running: Running, added: Arc<Notify>) {
     }
 }
 
-/// Renews leases with one request, and puts them into the queue again.
+/// Renews leases in one request, and requeues them.
 async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
     let sent = Instant::now();
     let ttl = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
@@ -157,8 +157,7 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
     let response = match response {
         Ok(response) => response,
         Err(_) => {
-            // The shortest lease needs another attempt by now. The response still counts for the others, until they
-            // have ended.
+            // The shortest lease needs a retry by now. A late response still counts for the others, until they expire.
             repeat();
             let longest = leases.iter().map(|lease| lease.ttl).max().unwrap_or_default();
             let Ok(response) = timeout_at(after(sent, longest), request).await else { return };

@@ -1,4 +1,4 @@
-//! Leases: keys that live as long as their owner.
+//! Leases, which tie keys to a client's liveness.
 
 use std::{
     fmt,
@@ -23,39 +23,37 @@ pub struct Lease {
     state: Arc<LeaseState>,
 }
 
-/// The program's knowledge about a lease.
+/// The client's local view of a lease.
 pub(super) struct LeaseState {
     store: Arc<RetryingKv>,
     pub(super) id: LeaseId,
     pub(super) ttl: Duration,
-    /// Time until which the lease certainly exists. `None` if it certainly does not.
+    /// Time until which the lease is known to be valid, or `None` once it is known to be gone.
     valid_until: Mutex<Option<Instant>>,
     changed: Notify,
 }
 
 impl LeaseState {
-    /// Returns the time until which the lease certainly exists.
     pub(super) fn valid_until(&self) -> Option<Instant> {
         *self.valid_until.lock()
     }
 
-    /// Notes that the lease was renewed by a request that was sent at `sent`.
+    /// Records a successful renewal whose request was sent at `sent`.
     pub(super) fn renewed(&self, sent: Instant) {
-        // The replicas count from a later time, so the lease exists at least this long.
+        // Replicas start the TTL later than `sent`, so the lease lasts at least this long.
         if let Some(until) = &mut *self.valid_until.lock() {
             *until = (*until).max(after(sent, self.ttl));
         }
         self.changed.notify_waiters();
     }
 
-    /// Notes that the lease does not exist any more.
     pub(super) fn ended(&self) {
         *self.valid_until.lock() = None;
         self.changed.notify_waiters();
     }
 }
 
-/// Returns the time `duration` after `start`, or a day after it if the clock cannot represent that.
+/// Returns `start + duration`, or one day after `start` on overflow.
 pub(super) fn after(start: Instant, duration: Duration) -> Instant {
     start.checked_add(duration).unwrap_or(start + Duration::from_secs(86_400))
 }
@@ -89,7 +87,7 @@ impl Level {
         Ok(Lease::new(self.store().clone(), id, ttl, after(sent, ttl)))
     }
 
-    /// Lists the leases in the order of their IDs, without their keys. A long list is read at several revisions.
+    /// Lists leases in ID order, without their keys. A long list is read at several revisions.
     ///
     /// # Errors
     /// Same as [`Level::get`].
@@ -168,7 +166,7 @@ impl Lease {
         loop {
             let changed = self.state.changed.notified();
             tokio::pin!(changed);
-            // Registers for notifications before the check, so that none is missed in between.
+            // Register for notifications before checking, to avoid a lost wake-up.
             changed.as_mut().enable();
             match self.state.valid_until() {
                 Some(until) if until > Instant::now() => drop(timeout_at(until, changed).await),
@@ -195,7 +193,7 @@ impl Lease {
         revoked.try_into()
     }
 
-    /// Returns the time for which the lease certainly still exists.
+    /// Returns how much longer the lease is known to be valid.
     pub(super) fn time_left(&self) -> Duration {
         self.state.valid_until().map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }

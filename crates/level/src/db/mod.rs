@@ -1,4 +1,4 @@
-//! The convenient handle [`Level`] on any [`Kv`]: keys and values of any byte type, scans as streams, safe retries.
+//! [`Level`], the high-level handle to any [`Kv`]: keys and values of any byte type, streaming scans and safe retries.
 
 mod batch;
 mod clear;
@@ -120,8 +120,8 @@ impl Level {
     ///
     /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run for range deletes on
     /// a `Level`, whose keys are not known in advance: [`Level::clear`], [`WriteBatch::del_range`] and [`Step::Clear`].
-    /// No hook runs for keys that expire or are deleted with their lease, for the keys of a [`Lock`] or [`Election`],
-    /// or for writes through [`Level::kv`].
+    /// No hook runs for keys that expire or are deleted with their lease, for [`Lock`] and [`Election`] keys, or for
+    /// writes through [`Level::kv`].
     #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,
@@ -133,8 +133,8 @@ impl Level {
     /// Returns a handle that runs `hook` after each successful write. To observe writes from all clients, use
     /// [`Level::watch`].
     ///
-    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run if the outcome of a
-    /// write is unknown.
+    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run if a write's outcome
+    /// is unknown.
     #[must_use = "the hook applies only to the returned handle"]
     pub fn after_write(self, hook: impl Fn(&Written) + Send + Sync + 'static) -> Level {
         Level { hooks: self.hooks.with_after(b"", hook), ..self }
@@ -202,7 +202,7 @@ impl Level {
         let range = range.into();
         match self.store().lookup(self.reader.at, ReadRequest::Count(range.clone())).await {
             Ok(response) => response.try_into(),
-            // A node counts a limited number of keys at once, and an old one counts none. A scan always works.
+            // Nodes limit the keys per count, and older nodes cannot count at all. A scan always works.
             Err(Error::LimitExceeded { .. } | Error::Unsupported(_)) => {
                 let mut keys = Scan::<(Bytes, Bytes)>::new(self.reader.clone(), Ok(range), Bytes::new()).keys();
                 while let Some(key) = keys.next().await {
@@ -272,7 +272,7 @@ impl Level {
         Scan::new(self.reader.clone(), Ok(KeyRange::prefix(prefix)), Bytes::new())
     }
 
-    /// Takes an MVCC snapshot of the latest revision.
+    /// Takes an MVCC snapshot at the latest revision.
     ///
     /// # Errors
     /// Same as [`Level::get`].

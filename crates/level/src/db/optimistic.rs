@@ -1,4 +1,4 @@
-//! Transactions with reads, which run again if another write has changed what they read.
+//! Optimistic transactions, which retry if a concurrent write changes their read set.
 
 use std::{
     collections::BTreeMap,
@@ -26,8 +26,8 @@ use crate::{
     db::{Sublevel, Typed},
 };
 
-/// Maximum of the first pause after a conflict. One of the conflicting transactions has succeeded, so the next attempt
-/// is promising.
+/// Upper bound on the first delay after a conflict. It is short because the competing transaction has already
+/// committed, so a retry is likely to succeed.
 const PAUSE: Duration = Duration::from_millis(1);
 
 impl Level {
@@ -72,7 +72,7 @@ impl Level {
             then.push_hooked(write.step(key), hooks)?;
         }
         if then.is_empty() {
-            // All reads have shown one revision.
+            // All reads saw the same revision.
             return Ok(());
         }
         let conditions = attempt.reads.lock().await.conditions();
@@ -86,17 +86,16 @@ pub struct TransactionAttempt {
     attempt: Arc<Attempt>,
 }
 
-/// The state of an attempt, which its function may use from several futures at a time.
+/// An attempt's state, which its closure may use from several futures concurrently.
 struct Attempt {
     store: Arc<RetryingKv>,
     reads: AsyncMutex<Reads>,
-    /// Each write has the hooks of the sublevel that it went through.
+    /// Each write carries the hooks from the sublevel that it went through.
     writes: Mutex<BTreeMap<Bytes, (Write, Hooks)>>,
-    /// Whether a read has failed in a way that the attempt's function cannot handle.
+    /// Whether a read has failed in a way that the closure cannot handle.
     must_repeat: AtomicBool,
 }
 
-/// Last write to a key.
 enum Write {
     Put(Bytes, Expiry),
     Delete,
@@ -118,17 +117,17 @@ impl Write {
     }
 }
 
-/// Everything that an attempt has read, at one revision.
+/// An attempt's read set, at one revision.
 #[derive(Default)]
 struct Reads {
     keys: BTreeMap<Bytes, Option<Value>>,
     ranges: Vec<KeyRange>,
-    /// The revision, once there was more than one request.
+    /// The pinned revision, from the second request on.
     snapshot: Option<Arc<PinnedRevision>>,
 }
 
 impl Reads {
-    /// Returns the conditions under which the reads would return the same again.
+    /// Returns the conditions that hold while the read set is unchanged.
     fn conditions(&self) -> Vec<Condition> {
         let keys = self.keys.iter().map(|(key, value)| match value {
             Some(value) => Condition::RevisionIs(key.clone(), value.modified),
@@ -139,7 +138,7 @@ impl Reads {
         keys.chain(ranges).collect()
     }
 
-    /// Returns the snapshot for all further reads. The first call compares it with the read before.
+    /// Returns the snapshot for all further reads. The first call validates the earlier read against it.
     async fn snapshot(&mut self, store: &Arc<RetryingKv>) -> Result<Reader> {
         if let Some(snapshot) = &self.snapshot {
             return Ok(Reader::at_pinned(snapshot.clone()));
@@ -157,7 +156,7 @@ impl Reads {
         Ok(reader)
     }
 
-    /// Reads the keys that were not read yet.
+    /// Fetches the keys that are not in the read set yet.
     async fn fetch(&mut self, store: &Arc<RetryingKv>, keys: &[Bytes]) -> Result<()> {
         let missing: Vec<Bytes> = keys.iter().filter(|key| !self.keys.contains_key(*key)).cloned().collect();
         if missing.is_empty() {
@@ -179,11 +178,10 @@ impl Attempt {
     }
 
     fn writes(&self) -> MutexGuard<'_, BTreeMap<Bytes, (Write, Hooks)>> {
-        // No code under this lock panics halfway through a change.
         self.writes.lock()
     }
 
-    /// Returns the result of a read, and remembers if the attempt has to run again.
+    /// Passes a read's result through, recording whether the attempt must be retried.
     fn checked<T>(&self, read: Result<T>) -> Result<T> {
         if matches!(read, Err(Error::Conflict | Error::SnapshotGone(_))) {
             self.must_repeat.store(true, Ordering::Relaxed);

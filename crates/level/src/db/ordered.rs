@@ -1,7 +1,7 @@
 //! Pipelined writes that take effect exactly once and in order (C22).
 //!
-//! Each write names the one before it, so replicas reject everything behind a write that was lost or delayed.
-//! Once all answers are in, the failed writes are sent again, in order and with the same sequence numbers.
+//! Each write names its predecessor, so replicas reject everything behind a lost or delayed write. Once all answers are
+//! in, the failed writes are resent in order, with the same sequence numbers.
 
 use std::{
     collections::VecDeque,
@@ -24,15 +24,13 @@ use super::{
 };
 use crate::api::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
 
-/// Maximum number of writes that a pipeline has in flight. Several pipelines share a session, whose window is twice as
-/// large.
+/// Maximum in-flight writes per pipeline. Several pipelines share a session, whose window is twice as large.
 const IN_FLIGHT_MAX: usize = 256;
-/// Time after which a write that has had no effect is no longer retried.
+/// Retry timeout for a write that has had no effect.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Time after which a write that may have taken effect is no longer retried. Giving it up loses its reply, such as a
-/// popped job.
+/// Retry timeout for a write that may have been applied. Giving up loses its reply, such as a popped job.
 const UNKNOWN_DEADLINE: Duration = Duration::from_secs(20);
-/// First and longest pause between attempts.
+/// Initial and maximum retry delay.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
 
 /// Applies one client's writes exactly once and in order, even across leader elections.
@@ -110,7 +108,6 @@ impl OrderedWriter {
     }
 
     fn abandoned(&self) -> MutexGuard<'_, Vec<AbandonedWrite>> {
-        // No code under this lock panics halfway through a change.
         self.abandoned.lock()
     }
 
@@ -123,17 +120,17 @@ impl OrderedWriter {
 struct OrderedPipeline {
     writer: OrderedWriter,
     store: Box<dyn Pipeline>,
-    /// Writes without a sequence number, with the caller's numbers.
+    /// Writes that have no sequence number yet, tagged with the caller's numbers.
     queued: VecDeque<(u64, Call)>,
     /// Writes with sequence numbers, all in one session. They come before `queued`.
     sent: VecDeque<Write>,
-    /// Number under which the store answers the first write in `sent`.
+    /// The tag on the store's answer to the first write in `sent`.
     first: u64,
     in_flight: usize,
-    /// Pauses between the attempts, while a write in `sent` has to be retried.
+    /// Backoff state while a write in `sent` needs a retry.
     retry: Option<Backoff>,
     waiting: Option<Waiting>,
-    /// Time at which the first write in `sent` became the first.
+    /// Time at which the oldest write in `sent` reached the front.
     progress: Instant,
     /// Buffer for the store's answers, which is empty between polls.
     received: Vec<(u64, Result<Answer>)>,
@@ -150,20 +147,19 @@ struct Write {
     call: Call,
     sequence: SequencedWrite,
     state: State,
-    /// Whether the last attempt named a predecessor, which may be the reason for its failure.
+    /// Whether the last attempt named a predecessor, which may be why it failed.
     has_previous: bool,
     may_have_committed: bool,
 }
 
 enum State {
     InFlight,
-    /// The last attempt has not decided the outcome.
+    /// The last attempt failed without settling the outcome.
     Failed(Error),
     Done(Result<Answer>),
 }
 
 impl Write {
-    /// Returns the call for the next attempt.
     fn attempt(&mut self, previous: Option<u64>) -> Call {
         (self.state, self.has_previous) = (State::InFlight, previous.is_some());
         let call = self.call.clone().with_idempotency_key(self.sequence.idempotency_key());
@@ -173,13 +169,13 @@ impl Write {
         }
     }
 
-    /// Records the answer to an attempt.
     fn record(&mut self, answer: Result<Answer>) {
         let Err(error) = answer else { return self.state = State::Done(answer) };
         self.may_have_committed |= error.has_unknown_outcome();
         self.state = match error {
             error if error.is_session_full() => State::Failed(Error::Busy { retry_after: PAUSES.0 }),
-            // Every attempt gets these errors, from the node's limits or from the session's reply.
+            // These errors come from the node's limits or the session's cached reply, so every retry would return them
+            // too.
             Error::LimitExceeded { .. }
             | Error::NotAnInteger { .. }
             | Error::QuotaExceeded { .. }
@@ -192,7 +188,7 @@ impl Write {
 }
 
 impl OrderedPipeline {
-    /// Sends queued writes, as far as they can follow those in flight.
+    /// Sends as many queued writes as can follow those in flight.
     fn send_queued(&mut self) {
         if self.queued.is_empty() || self.retry.is_some() || self.waiting.is_some() {
             return;
@@ -213,7 +209,6 @@ impl OrderedPipeline {
         }
     }
 
-    /// Sends the first queued write.
     fn send(&mut self, sequence: SequencedWrite, now: Instant) {
         let Some((number, call)) = self.queued.pop_front() else { return };
         if self.sent.is_empty() {
@@ -228,7 +223,7 @@ impl OrderedPipeline {
         self.in_flight += 1;
     }
 
-    /// Sends the failed writes again. No write is in flight.
+    /// Resends the failed writes. No write may be in flight.
     fn resend(&mut self) {
         let mut previous = None;
         for (number, write) in (self.first..).zip(&mut self.sent) {
@@ -240,7 +235,7 @@ impl OrderedPipeline {
         }
     }
 
-    /// Takes the store's answers, and passes on those of the oldest writes.
+    /// Collects the store's answers, and delivers them in order, oldest write first.
     fn receive(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
         if self.in_flight == 0 || self.store.poll_answers(cx, &mut self.received).is_pending() {
             return Poll::Pending;
@@ -271,14 +266,14 @@ impl OrderedPipeline {
         Poll::Ready(())
     }
 
-    /// Decides about the failed writes, once none is in flight.
+    /// Retries or abandons the failed writes, once no write is in flight.
     fn retry_or_give_up(&mut self, answers: &mut Vec<(u64, Result<Answer>)>) {
         let (Some(write), Some(backoff)) = (self.sent.front(), &mut self.retry) else { return };
         let State::Failed(error) = &write.state else { return };
         let deadline = if write.may_have_committed { UNKNOWN_DEADLINE } else { DEADLINE };
         let is_hopeless = match error {
             Error::Unknown(_) => false,
-            // A full disk lasts, so only the search for a lost reply is worth the wait.
+            // A full disk does not clear quickly, so retry only to recover a lost reply.
             Error::NoSpace(_) => !write.may_have_committed,
             error => !error.is_retryable(),
         };
@@ -291,7 +286,7 @@ impl OrderedPipeline {
         }
     }
 
-    /// Answers all writes. Those behind the first one fail too, because they would leave a gap.
+    /// Answers all writes. The ones behind the first also fail, because applying them would leave a gap.
     fn give_up(&mut self, answers: &mut Vec<(u64, Result<Answer>)>) {
         self.retry = None;
         self.first += self.sent.len() as u64;
@@ -318,7 +313,7 @@ impl OrderedPipeline {
         answers.extend(self.queued.drain(..).map(|(number, _)| (number, Err(earlier_write_failed()))));
     }
 
-    /// Continues after a pause, or with a session.
+    /// Resumes once the backoff has elapsed or a session is available.
     fn wait(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
         let begun = match &mut self.waiting {
             None => return Poll::Pending,

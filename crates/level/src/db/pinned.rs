@@ -1,4 +1,4 @@
-//! Snapshots that all replicas have.
+//! Replicated snapshots.
 
 use std::{ops::Deref, time::Duration};
 

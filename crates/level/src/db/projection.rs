@@ -1,4 +1,4 @@
-//! Parts of the entries that a scan returns.
+//! Scan projections: keys, values or both.
 
 use std::marker::PhantomData;
 

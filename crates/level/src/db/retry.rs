@@ -1,4 +1,4 @@
-//! Retries of an operation until its deadline.
+//! Retries with backoff, up to a deadline.
 
 use std::{future::Future, time::Duration};
 
@@ -34,18 +34,18 @@ impl Default for HandleOptions {
     }
 }
 
-/// The attempts at one operation.
+/// Retry state for one operation.
 pub(super) struct Attempts {
     pub(super) deadline: Instant,
     backoff: Backoff,
-    /// Error of the previous attempt. The current one may run into the deadline, which explains nothing.
+    /// The previous attempt's error, which is more informative than a timeout on the current attempt.
     previous: Option<String>,
 }
 
 impl Attempts {
     pub(super) fn new(options: &HandleOptions) -> Attempts {
         let now = Instant::now();
-        // A deadline that the clock cannot represent becomes one in a year.
+        // A deadline that overflows the clock is capped at one year.
         let deadline = now.checked_add(options.deadline).unwrap_or(now + Duration::from_secs(86_400 * 365));
         Attempts { deadline, backoff: Backoff::new(options.backoff_min, options.backoff_max), previous: None }
     }
@@ -58,10 +58,10 @@ impl Attempts {
         })
     }
 
-    /// Waits before the next attempt. Returns `false` at once if `error` is permanent, or too little time is left for
-    /// an attempt.
+    /// Backs off before the next attempt. Returns `false` immediately if `error` is permanent, or too little time
+    /// remains.
     ///
-    /// The request must be safe to repeat, because an unknown outcome also leads to another attempt.
+    /// The request must be idempotent, because an unknown outcome is also retried.
     pub(super) async fn pause(&mut self, error: &Error) -> bool {
         if !error.is_retryable() && !matches!(error, Error::Unknown(_)) {
             return false;
@@ -78,7 +78,7 @@ impl Attempts {
         true
     }
 
-    /// Repeats a request that changes no keys until it succeeds, fails permanently, or the deadline is reached.
+    /// Retries a request that writes no keys until it succeeds, fails permanently or times out.
     pub(super) async fn retry<T, F>(&mut self, mut request: impl FnMut() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,

@@ -27,12 +27,12 @@ const SCANS_WITHOUT_OPEN: u32 = 1000;
 pub(crate) struct RetryingKv {
     pub(super) sessions: Sessions,
     pub(super) options: HandleOptions,
-    /// Whether the sessions belong to this store alone, and end with [`Level::close`](crate::Level::close).
+    /// Whether the session pool is private to this store, and closed by [`Level::close`](crate::Level::close).
     pub(super) owns_sessions: bool,
-    /// Highest revision of a write or read so far. No later read may show an older state.
+    /// Highest revision written or read so far. No later read may return an older state.
     seen: AtomicU64,
-    /// Number of scans that do not try [`ReadRequest::Open`], because the store has rejected it. It may support the
-    /// request after an update.
+    /// Number of upcoming scans that skip [`ReadRequest::Open`] because the store rejected it. The store may support it
+    /// after an upgrade.
     scans_without_open: AtomicU32,
 }
 
@@ -45,7 +45,7 @@ impl RetryingKv {
         self.sessions.kv()
     }
 
-    /// Repeats a request that changes no keys until it succeeds, fails permanently, or the deadline is reached.
+    /// Retries a request that writes no keys until it succeeds, fails permanently or times out.
     pub(super) async fn retry<T, F>(&self, request: impl FnMut() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -53,21 +53,20 @@ impl RetryingKv {
         Attempts::new(&self.options).retry(request).await
     }
 
-    /// Notes that the handle has seen the state at `revision`.
+    /// Raises the highest seen revision to at least `revision`.
     pub(super) fn saw(&self, revision: Revision) {
-        // Most reads change nothing here, and a load is cheaper.
+        // Most reads do not raise it, and a load is cheaper than an atomic update.
         if self.seen.load(Ordering::Relaxed) < revision.0 {
             self.seen.fetch_max(revision.0, Ordering::Relaxed);
         }
     }
 
-    /// Returns the highest revision that the handle has seen.
     pub(super) fn seen(&self) -> Revision {
         Revision(self.seen.load(Ordering::Relaxed))
     }
 
-    /// Reads with the consistency `at`. If the answer is older than a state that the handle has seen, reads again
-    /// linearizably.
+    /// Reads with consistency `at`. If the answer is older than a revision that the handle has seen, retries as a
+    /// linearizable read.
     pub(super) async fn read<T, F>(&self, at: ReadAt, request: impl Fn(ReadAt) -> F) -> Result<Versioned<T>>
     where
         F: Future<Output = Result<Versioned<T>>>,
@@ -81,10 +80,10 @@ impl RetryingKv {
         Ok(read)
     }
 
-    /// Returns whether a scan should take a snapshot at once, and counts it.
+    /// Returns whether this scan should skip `Open`, and counts down the remaining skips.
     fn skips_open(&self) -> bool {
         let count = |scans: u32| scans.checked_sub(1);
-        // Almost all stores support the request, and a load is cheaper.
+        // Almost all stores support the request, and a load is cheaper than an atomic update.
         self.scans_without_open.load(Ordering::Relaxed) > 0
             && self.scans_without_open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
     }
@@ -94,12 +93,12 @@ impl RetryingKv {
     }
 }
 
-/// View of the store for reads: with some consistency, or at a revision that cannot vanish.
+/// A read-only view, at a consistency level or at a pinned revision.
 #[derive(Clone)]
 pub(crate) struct Reader {
     pub(super) store: Arc<RetryingKv>,
     pub(super) at: ReadAt,
-    /// Keeps the revision readable, if `at` is one.
+    /// Keeps the revision readable if `at` names a revision.
     pub(super) pin: Option<Arc<PinnedRevision>>,
 }
 
@@ -121,7 +120,7 @@ impl Reader {
         if !is_replicated || !matches!(read, Err(Error::SnapshotGone(_))) {
             return Ok(read?.value);
         }
-        // A node that lags may not have the pin yet. It has when it has answered a linearizable read.
+        // A lagging node may not have applied the pin yet. A linearizable read makes it catch up.
         self.store.read(ReadAt::Linearizable, |at| self.store.kv().contains_many(at, Vec::new())).await?;
         Ok(self.store.read(self.at, &request).await?.value)
     }
@@ -153,7 +152,7 @@ impl Reader {
         self.read(|at| self.store.kv().page(at, scan.clone())).await
     }
 
-    /// Returns the first page of a scan. If more pages follow, pins their revision, and returns it.
+    /// Returns a scan's first page. If more pages follow, also pins and returns their revision.
     pub(super) async fn open(&self, scan: ScanSpec) -> Result<(ScanPage, Option<Arc<PinnedRevision>>)> {
         let store = &self.store;
         let hold = store.options.hold;
@@ -171,8 +170,8 @@ impl Reader {
                 opened => return Ok(opened?.value),
             }
         }
-        // Most scans fit into one page, and need no snapshot. A longer one takes a snapshot, and reads its first page
-        // again there.
+        // Most scans fit in one page and need no snapshot. A longer scan takes a snapshot and rereads its first page
+        // there.
         let page = self.page(scan.clone()).await?;
         if !page.more {
             return Ok((page, None));

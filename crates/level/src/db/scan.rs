@@ -1,4 +1,4 @@
-//! Scans as streams.
+//! Streaming range scans.
 
 use std::{
     fmt,
@@ -24,7 +24,7 @@ use crate::{
     db::codec::{Codec, Encode, KeyCodec, encode_after},
 };
 
-/// An ordered stream of keys and values, all read at the revision of the first request.
+/// An ordered stream of keys and values, all read at the first request's revision.
 ///
 /// Configure the scan first, for example with [`reverse`](Scan::reverse) and [`limit`](Scan::limit).
 /// Then consume it as a [`Stream`], with [`next`](Scan::next), or all at once with [`collect_all`](Scan::collect_all).
@@ -36,32 +36,31 @@ use crate::{
 pub struct Scan<P = (Bytes, Bytes)> {
     reader: Reader,
     range: KeyRange,
-    /// Prefix of all keys in the range, which the returned keys do not have.
+    /// Prefix shared by all keys in the range, which is stripped from the returned keys.
     prefix: Bytes,
     reverse: bool,
     values: bool,
     /// Number of entries that may still be returned.
     remaining: u64,
     returned: u64,
-    /// Key after which the range begins, until the first request or seek: only then is the order known.
+    /// Exclusive start key. It is held until the first request or seek, when the direction is known.
     after: Option<Bytes>,
-    /// Beginning of the next page, in the order of the scan. `None` for the beginning of the range.
+    /// The next page's start, in scan order. `None` starts at the range's own bound.
     start: Option<Bound<Bytes>>,
-    /// The fetched page, and the position of the next entry in it.
+    /// The fetched page, and the next entry's position in it.
     page: Vec<(Bytes, Bytes)>,
     next: usize,
-    /// Whether the page has all entries of the range. It then serves every seek, because its revision is not pinned.
+    /// Whether the page holds the entire range. It then serves every seek, because its revision is not pinned.
     is_whole: bool,
-    /// Whether no page follows this one.
     is_last: bool,
     has_sought: bool,
     fetch: Option<Fetch>,
-    /// Error of a key that has no encoding, for the first item.
+    /// A key encoding error, deferred until the first item.
     error: Option<Error>,
     projection: PhantomData<fn() -> P>,
 }
 
-/// Request for a page in flight. The page comes with its revision if the request has pinned it.
+/// An in-flight page request. It also returns the revision if it pinned one.
 type Fetch = Pin<Box<dyn Future<Output = Result<(ScanPage, Option<Arc<PinnedRevision>>)>> + Send>>;
 
 impl<P> fmt::Debug for Scan<P> {
@@ -120,7 +119,7 @@ impl<P> Scan<P> {
         Scan { reverse, values, remaining, after, error, ..Scan::new(reader, Ok(range), prefix) }
     }
 
-    /// Makes the range begin after the key of [`Scan::after`].
+    /// Narrows the range to start after the key passed to [`Scan::after`].
     fn narrow_range(&mut self) {
         let Some(after) = self.after.take() else { return };
         let bound = if self.reverse { &self.range.to } else { &self.range.from };
@@ -132,7 +131,7 @@ impl<P> Scan<P> {
         *(if self.reverse { &mut self.range.to } else { &mut self.range.from }) = Bound::Excluded(after);
     }
 
-    /// Returns whether the first key comes before the second one in the scan.
+    /// Returns whether `key` precedes `other` in scan order.
     fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
         if self.reverse { key > other } else { key < other }
     }
@@ -162,7 +161,6 @@ impl<P> Scan<P> {
         self.has_sought = true;
     }
 
-    /// Requests the next page.
     fn start_fetch(&mut self) -> Fetch {
         self.narrow_range();
         let page_len = u64::from(self.reader.store.options.page_len.max(1));
@@ -172,7 +170,7 @@ impl<P> Scan<P> {
         }
         let limit = u32::try_from(self.remaining.min(page_len)).unwrap_or(u32::MAX);
         let scan = ScanSpec { from, to, reverse: self.reverse, limit, values: self.values };
-        // The only page of a short scan needs no pin, whose release would be another request.
+        // A short scan has a single page and skips the pin, since releasing it would cost another request.
         let is_short = self.remaining <= page_len && !self.has_sought;
         let reader = self.reader.clone();
         Box::pin(async move {
@@ -221,7 +219,7 @@ impl<P> Scan<P> {
 }
 
 impl<P: Projection> Scan<P> {
-    /// Starts after `key` in scan order. Pass the last key of the previous page to paginate.
+    /// Starts after `key` in scan order. Pass the previous page's last key to paginate.
     #[must_use]
     pub fn after(mut self, key: impl Encode<P::Key>) -> Scan<P> {
         match encode_after::<P::Key>(&self.prefix, &key) {

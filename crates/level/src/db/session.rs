@@ -1,4 +1,4 @@
-//! Sessions, whose sequence numbers make a write take effect once, however often it is retried (C22).
+//! Client sessions, whose sequence numbers deduplicate retried writes (C22).
 
 use std::{collections::VecDeque, fmt, mem, pin::pin, sync::Arc, time::Duration};
 
@@ -15,17 +15,17 @@ use super::{
 };
 use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
 
-/// Maximum distance between the floor and the sequence number of a new write. Replicas must keep at least as many
-/// results for a session.
+/// Maximum distance from the floor to a new write's sequence number. Replicas must cache at least this many replies per
+/// session.
 const WINDOW: u64 = 512;
 
-/// Maximum number of sessions in a pool. A write without a response blocks one of them, and the others continue.
+/// Maximum number of sessions in a pool. A stalled write blocks one session while the others continue.
 const SESSIONS_MAX: usize = 8;
 
-/// A session that was not used for this long is checked before the next write, because replicas may have closed it.
+/// A session that has been idle this long is checked before the next write, because replicas may have evicted it.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Pause before a write is repeated whose session had no room for the reply.
+/// Delay before retrying a write whose session had no room for the reply.
 const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
 
 /// A small session pool, shared by the handles created with [`Level::with_sessions`](crate::Level::with_sessions).
@@ -44,9 +44,9 @@ pub struct Sessions {
 
 pub(super) struct Pool {
     kv: Arc<dyn Kv>,
-    /// Open sessions. A write uses the first one with room, so that writes without a response block few of them.
+    /// Open sessions. A write uses the first session with room, so that stalled writes block as few as possible.
     sessions: Mutex<Vec<Arc<Session>>>,
-    /// Locked by the writer that opens or checks a session. The others wait, so that they do not open more.
+    /// Held by the writer that opens or checks a session, so that other writers wait instead of opening more.
     opening: AsyncMutex<()>,
     /// Notified when a floor rises, which may make room for another write.
     write_ended: Arc<Notify>,
@@ -93,7 +93,7 @@ impl Sessions {
     /// Retries a write until its outcome is known or the deadline passes.
     /// All attempts share one sequence number, so the write is applied at most once (C22).
     ///
-    /// Sessions are opened and checked through `kv`, with the rights of the writer.
+    /// Sessions are opened and checked through `kv`, with the writer's permissions.
     #[doc(hidden)]
     pub async fn send<T, F: Future<Output = Result<T>>>(
         &self,
@@ -112,8 +112,8 @@ impl Sessions {
             let key = write.idempotency_key();
             let error = match attempts.call(pin!(attempt(key))).await {
                 Ok(response) => return Ok(response),
-                // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the
-                // oldest one would wait in vain.
+                // The write had no effect. Cached replies are discarded only once all earlier writes have completed, so
+                // waiting helps every write but the oldest.
                 Err(error) if error.is_session_full() && key.floor + 1 < key.sequence => {
                     Error::Busy { retry_after: FULL_SESSION_PAUSE }
                 }
@@ -128,7 +128,7 @@ impl Sessions {
                     self.pool.forget(&write);
                     error
                 }
-                // The log decided these errors, and replicas return them for every attempt.
+                // These errors come from applying the entry, so replicas return them for every attempt.
                 Error::NotAnInteger { .. }
                 | Error::QuotaExceeded { .. }
                 | Error::LeaseExpired(_)
@@ -140,7 +140,7 @@ impl Sessions {
         }
     }
 
-    /// Retries a request that needs no session, because repeating it is harmless.
+    /// Retries an idempotent request, which needs no session.
     #[doc(hidden)]
     pub async fn retry<T, F: Future<Output = Result<T>>>(
         options: &HandleOptions,
@@ -158,7 +158,7 @@ impl Sessions {
     }
 }
 
-/// Place for the next write.
+/// The result of looking for a session with room for a write.
 enum Room {
     /// The write has begun in a session.
     Begun(SequencedWrite),
@@ -180,7 +180,6 @@ impl Pool {
     }
 
     fn sessions(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
-        // No code under this lock panics halfway through a change.
         self.sessions.lock()
     }
 
@@ -196,8 +195,8 @@ impl Pool {
         if let Room::Begun(write) = self.find_room(count, now) { Some(write) } else { None }
     }
 
-    /// Begins a write, which no replica has seen in any session yet, in a session with room for `count` writes.
-    /// Sessions are opened and checked through `kv`, with the rights of the writer.
+    /// Allocates a fresh sequence number in a session with room for `count` writes. No replica may have seen the write
+    /// in any session yet. Sessions are opened and checked through `kv`, with the writer's permissions.
     pub(super) async fn begin(&self, kv: &dyn Kv, count: u64, attempts: &mut Attempts) -> Result<SequencedWrite> {
         let busy = |_| Error::Busy { retry_after: Duration::from_millis(100) };
         loop {
@@ -206,7 +205,7 @@ impl Pool {
             }
             let write_ended = self.write_ended.notified();
             tokio::pin!(write_ended);
-            // Registers for notifications before the next check, so that none is missed in between.
+            // Register for notifications before checking again, to avoid a lost wake-up.
             write_ended.as_mut().enable();
             match self.find_room(count, Instant::now()) {
                 Room::Begun(write) => return Ok(write),
@@ -227,9 +226,9 @@ impl Pool {
         }
     }
 
-    /// Sends an empty transaction in an idle session, and forgets the session if replicas have closed it.
+    /// Probes an idle session with an empty transaction, and drops the session if replicas have closed it.
     ///
-    /// Without the check, the next write would find this out, and nobody could know whether it took effect.
+    /// Otherwise the next write would find the session closed, and its outcome would be unknown.
     async fn check(&self, kv: &dyn Kv, session: &Arc<Session>, attempts: &mut Attempts) -> Result<()> {
         let write = session.begin(&mut session.sequences());
         match attempts.retry(|| kv.call(Call::write(Vec::new(), Some(write.idempotency_key())))).await {
@@ -240,28 +239,28 @@ impl Pool {
         Ok(())
     }
 
-    /// Makes replicas reject a write that was given up, in case an attempt is still on its way.
+    /// Makes replicas reject an abandoned write, in case an attempt is still in flight.
     ///
-    /// Replicas do so once they have seen a floor at or above its sequence number, which has to wait for all earlier
-    /// writes of the session.
+    /// Replicas reject it once they have seen a floor at or above its sequence number, which requires all earlier
+    /// writes in the session to complete.
     pub(super) async fn fence(&self, write: &AbandonedWrite, attempts: &mut Attempts) -> Result<()> {
         let AbandonedWrite { session, sequence } = write;
         if !self.wait_until(session, |sequences| sequences.floor >= *sequence, attempts.deadline).await {
             return Err(Error::Unavailable("an earlier write may still be applied".to_owned()));
         }
         match self.check(&*self.kv, session, attempts).await {
-            // Other writes have used up the room for replies, but the floor has risen.
+            // Other writes have filled the reply cache, but the floor was still raised.
             Err(error) if error.is_session_full() => Ok(()),
             result => result,
         }
     }
 
-    /// Removes the session of a write, which has expired. Writes that were not sent in it use another one.
+    /// Removes a write's expired session from the pool. Writes that were not sent in it use another session.
     pub(super) fn forget(&self, write: &SequencedWrite) {
         self.sessions().retain(|session| !Arc::ptr_eq(session, &write.session));
     }
 
-    /// Waits until a condition holds for the writes of a session. Returns `false` at the deadline.
+    /// Waits until `holds` is true for a session's sequence numbers. Returns `false` at the deadline.
     async fn wait_until(&self, session: &Session, holds: impl Fn(&Sequences) -> bool, deadline: Instant) -> bool {
         loop {
             let write_ended = self.write_ended.notified();
@@ -277,18 +276,16 @@ impl Pool {
     }
 }
 
-/// An open session.
 struct Session {
     id: SessionId,
     sequences: Mutex<Sequences>,
     write_ended: Arc<Notify>,
 }
 
-/// Sequence numbers of the writes in a session.
 struct Sequences {
     /// Highest number up to which no write is pending.
     floor: u64,
-    /// Whether the writes above the floor are pending. The first one is.
+    /// Whether each write above the floor is pending. The first always is.
     pending: VecDeque<bool>,
     /// Time at which the last write began, or the last check succeeded.
     last_used: Instant,
@@ -301,7 +298,6 @@ impl Session {
     }
 
     fn sequences(&self) -> MutexGuard<'_, Sequences> {
-        // No code under this lock panics halfway through a change.
         self.sequences.lock()
     }
 
@@ -325,7 +321,7 @@ impl Session {
     }
 }
 
-/// Sequence number of a write, pending until it is dropped.
+/// A write's sequence number, which stays pending until this is dropped.
 pub(super) struct SequencedWrite {
     session: Arc<Session>,
     sequence: u64,
@@ -347,13 +343,13 @@ impl SequencedWrite {
         if let Some(Room::Begun(write)) = self.session.find_room(1, now) { Some(write) } else { None }
     }
 
-    /// Gives up a write whose outcome is unknown.
+    /// Abandons a write whose outcome is unknown.
     pub(super) fn abandon(self) -> AbandonedWrite {
         AbandonedWrite { session: self.session.clone(), sequence: self.sequence }
     }
 }
 
-/// Write that may still take effect, until [`Pool::fence`] has succeeded.
+/// A write that may still be applied until [`Pool::fence`] succeeds.
 #[derive(Clone)]
 pub(super) struct AbandonedWrite {
     session: Arc<Session>,

@@ -1,4 +1,4 @@
-//! Snapshots: reads that all show the same revision.
+//! MVCC snapshots, whose reads all see the same revision.
 
 use std::{
     fmt,
@@ -22,12 +22,12 @@ use crate::{
     db::{Sublevel, Typed},
 };
 
-/// Number of renewals of a pin in the time after which it expires, so that some may fail.
+/// Number of renewals per idle timeout, so that some may fail.
 const RENEWALS: u32 = 4;
 /// Minimum time between two renewals.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(10);
 
-/// A consistent MVCC view of the store at one revision, unaffected by later writes.
+/// A consistent MVCC view at one revision, unaffected by later writes.
 ///
 /// The snapshot is released when it, its clones and its scans are dropped. The application may pause between reads for
 /// as long as it likes. If the process or its connection stalls for longer than
@@ -127,19 +127,18 @@ impl Snapshot {
         if !self.pin.start_release() {
             return Ok(());
         }
-        // A retry could release another client's pin of the same revision.
+        // A retry could release another client's pin on the same revision.
         self.pin.store.kv().release(self.pin.revision).await
     }
 }
 
-/// Pinned revision, which is released when this is dropped.
+/// A pinned revision, released on drop.
 pub(crate) struct PinnedRevision {
     pub(super) store: Arc<RetryingKv>,
     pub(super) revision: Revision,
-    /// Whether all replicas have the pin. It then ends only by a request or by time.
+    /// Whether the pin is replicated. If so, it lasts until it is explicitly released or expires.
     pub(super) is_replicated: bool,
     is_released: AtomicBool,
-    /// Task that renews the pin.
     renewal: Option<AbortHandle>,
 }
 
@@ -159,26 +158,26 @@ impl PinnedRevision {
         })
     }
 
-    /// Pins the newest revision on one node.
+    /// Pins the latest revision on one node.
     pub(super) async fn acquire(store: Arc<RetryingKv>) -> Result<Arc<PinnedRevision>> {
         let revision = store.retry(|| store.kv().snapshot(store.options.hold)).await?;
         store.saw(revision);
         Ok(PinnedRevision::new(store, revision, false))
     }
 
-    /// Returns whether the caller has to release the revision. Only the first caller has to, because pins are counted.
+    /// Returns whether the caller must release the revision. Pins are reference-counted, so only the first caller does.
     fn start_release(&self) -> bool {
         !self.is_released.swap(true, Ordering::AcqRel)
     }
 }
 
-/// Reads at a pinned revision again and again, so that it does not expire while its reader pauses.
+/// Periodically reads at a pinned revision, so that it does not expire while the application is idle.
 async fn renew(kv: Arc<dyn Kv>, revision: Revision, hold: Duration) {
     let pause = (hold.min(HOLD_MAX) / RENEWALS).max(RENEWAL_PAUSE_MIN);
     loop {
         sleep(pause).await;
-        // After any error, the next renewal may succeed: a client also reports a snapshot as gone when its node does
-        // not respond.
+        // Ignore errors, since the next renewal may succeed: a client also reports a snapshot as gone when its node
+        // does not respond.
         let _ = kv.contains_many(ReadAt::Revision(revision), Vec::new()).await;
     }
 }
@@ -191,7 +190,7 @@ impl Drop for PinnedRevision {
         if !self.start_release() {
             return;
         }
-        // Outside of a runtime, and after an error, the pin ends when it expires.
+        // Without a runtime, or if the release fails, the pin expires on its own.
         if let Ok(runtime) = Handle::try_current() {
             let (kv, revision) = (self.store.kv().clone(), self.revision);
             runtime.spawn(async move {

@@ -1,4 +1,4 @@
-//! Tests of `Level` on a store that fails on demand.
+//! Tests `Level` against a store with fault injection.
 
 mod conditions;
 mod hooks;

@@ -17,18 +17,18 @@ use crate::api::{Backoff, ChangeStream, Changes, Error, KeyRange, ReadAt, Result
 /// A stream of changes to a key range, in log order. Each item holds the changes from one log entry.
 ///
 /// The watch resumes automatically after a lost connection, a node failure or a cluster restart, with no gaps or
-/// duplicates. It ends after its first error: [`Error::Compacted`] if the history needed to resume is gone, or a
+/// duplicates. It ends after its first error: [`Error::Compacted`] if the changes needed to resume are gone, or a
 /// permanent error such as [`Error::Unsupported`].
 ///
 /// During an outage the stream yields nothing. Use [`Watch::next_event`] to be notified of outages.
 pub struct Watch {
     pub(super) store: Arc<RetryingKv>,
-    /// The request to continue with.
+    /// The request with which to resume.
     spec: WatchSpec,
     /// Revision up to which all changes were returned.
     revision: Revision,
     source: Source,
-    /// First item, which was only awaited.
+    /// The first item, received while the watch was starting but not yet yielded.
     first: Option<Changes>,
     backoff: Backoff,
     /// Error that ended the last stream.
@@ -37,11 +37,10 @@ pub struct Watch {
     pub(super) health: Health,
 }
 
-/// Source of the next changes.
 enum Source {
-    /// The stream of a node, and whether it has returned an item.
+    /// A node's stream, and whether it has yielded an item.
     Open(ChangeStream, bool),
-    /// The pause before the next attempt.
+    /// Backing off before the next attempt.
     Pause(Pin<Box<Sleep>>),
     Ended,
 }
@@ -68,8 +67,8 @@ impl Level {
     /// [watch](Watch::revision).
     ///
     /// # Errors
-    /// [`Error::Compacted`] if that revision has been compacted. Read the keys again, then watch from the revision of
-    /// that read. Otherwise the same as [`Level::watch`].
+    /// [`Error::Compacted`] if that revision has been compacted. Read the keys again, then watch from that read's
+    /// revision. Otherwise the same as [`Level::watch`].
     pub async fn watch_after(&self, range: impl Into<KeyRange>, revision: Revision) -> Result<Watch> {
         self.watch_with(WatchSpec { range: range.into(), after: Some(revision), values: true }).await
     }
@@ -84,12 +83,12 @@ impl Level {
 }
 
 impl Watch {
-    /// Begins a watch, and waits until a node has accepted it.
+    /// Starts a watch, and waits until a node has accepted it.
     async fn begin(store: Arc<RetryingKv>, spec: WatchSpec) -> Result<Watch> {
         let mut attempts = Attempts::new(&store.options);
         loop {
             match Watch::begin_once(store.clone(), spec.clone(), &mut attempts).await {
-                // The node's history began again after the read, for example because of a new cluster format.
+                // The node's change buffer was reset after the read, for example by a cluster format upgrade.
                 Err(Error::Compacted { .. }) if spec.after.is_none() && Instant::now() < attempts.deadline => {
                     sleep(store.options.backoff_min).await;
                 }
@@ -130,7 +129,7 @@ impl Watch {
                 return Err(watch.last_error.unwrap_or_else(silent));
             }
         }
-        // Failures before the start are not an outage of this watch.
+        // Failures before the watch started do not count as an outage.
         watch.health = Health::default();
         Ok(watch)
     }
@@ -161,7 +160,7 @@ impl Watch {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Returns the next changes or progress report, from a new stream if the last one has ended.
+    /// Returns the next changes or progress notification, reconnecting if the stream has ended.
     fn poll_changes(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Changes>>> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(first)));
@@ -185,7 +184,7 @@ impl Watch {
                     None => (Error::Unavailable("watch stream closed".to_owned()), *has_started),
                 },
             };
-            // A closed store accepts no new watch either, and then there is nothing to wait for.
+            // `Closed` is final only if the stream never started, which means that the store itself is closed.
             let is_passing = error.is_retryable() || matches!(error, Error::Unknown(_));
             if !(is_passing || has_started && error == Error::Closed) {
                 self.source = Source::Ended;

@@ -21,7 +21,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WatchEvent<C = Changes> {
-    /// The changes of one log entry.
+    /// The changes made by one log entry.
     Changes(C),
     /// The watch cannot reach a node that has a leader, so its view may be stale. It keeps retrying and will not skip
     /// any change.
@@ -30,12 +30,12 @@ pub enum WatchEvent<C = Changes> {
     Reconnected,
 }
 
-/// Connection state of a watch.
+/// A watch's connection state.
 #[derive(Default)]
 pub(super) struct Health {
     /// Whether a stream has failed since the last successful check.
     pub(super) is_suspect: bool,
-    /// Error of an attempt that no node accepted.
+    /// The error from an attempt that no node accepted.
     pub(super) refusal: Option<Error>,
     /// Linearizable read in flight. A node without a leader accepts watches too, so only a read proves the connection.
     check: Option<BoxFuture<'static, Result<()>>>,
@@ -79,7 +79,7 @@ impl Watch {
         Some(event)
     }
 
-    /// Checks a suspect connection until a check succeeds. Returns the error of a failed check.
+    /// Probes a suspect connection until a check succeeds. Returns the error if a check fails.
     fn poll_check(&mut self, context: &mut Context<'_>) -> Option<Error> {
         let mut failure = None;
         while self.health.is_suspect {

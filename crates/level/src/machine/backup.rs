@@ -1,6 +1,6 @@
-//! Backups: snapshots that leave the replica, and their reader.
+//! Backups: exported snapshots, and their reader.
 //!
-//! A backup has the format of the other [snapshots](super::snapshot).
+//! A backup uses the same format as other [snapshots](super::snapshot).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::api::{LeaseId, Revision};
 
-/// First byte of a query for a backup. The rest is the number of the request. Such a query never leaves its process.
+/// Tag byte for a backup query, followed by the request number. Such a query never leaves the process.
 const BACKUP: u8 = 0xff;
 
 type Sender = oneshot::Sender<Box<dyn SnapshotSource>>;
@@ -44,8 +44,7 @@ pub struct BackupRequest {
 }
 
 impl BackupRequest {
-    /// Returns the snapshot that the query has taken. Returns `None` if the query has not reached the state machine of
-    /// the feed.
+    /// Returns the snapshot that the query took, or `None` if the query has not reached the feed's state machine.
     pub fn snapshot(mut self) -> Option<Box<dyn SnapshotSource>> {
         self.snapshot.try_recv().ok()
     }
@@ -57,7 +56,7 @@ impl BackupFeed {
     pub fn request(&self) -> BackupRequest {
         let (sender, snapshot) = oneshot::channel();
         let mut requests = self.lock();
-        // Queries fail without a leader, so that earlier requests may never be served.
+        // Queries fail without a leader, so earlier requests may never be served.
         requests.waiting.retain(|_, waiting| !waiting.is_closed());
         requests.last += 1;
         let number = requests.last;
@@ -65,14 +64,13 @@ impl BackupFeed {
         BackupRequest { query: layout::numbered_key(BACKUP, number, &[]), snapshot }
     }
 
-    /// Returns the receiver of the snapshot for which a query asks. Returns `None` for other queries.
+    /// Returns the channel on which to deliver the snapshot for a backup query, or `None` for other queries.
     pub(super) fn take(&self, query: &[u8]) -> Option<Sender> {
         let number = query.strip_prefix(&[BACKUP])?.try_into().map(u64::from_be_bytes).ok()?;
         self.lock().waiting.remove(&number)
     }
 
     fn lock(&self) -> MutexGuard<'_, Requests> {
-        // Each change is complete before anything can panic.
         self.0.lock()
     }
 }
@@ -81,7 +79,7 @@ impl BackupFeed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
-    /// The backup's revision: the index of the last log entry it includes.
+    /// The backup's revision, which is the last log index it includes.
     pub revision: Revision,
     /// The cluster format required to restore the backup.
     pub format: u32,
@@ -157,7 +155,7 @@ impl BackupSummary {
         BackupSummary { revision, format: 1, time: LogTime::ZERO, keys: 0, users: 0, leases: BTreeMap::new() }
     }
 
-    /// Accounts for the rows of one frame, and calls `visit` with each key.
+    /// Adds one frame's rows to the summary, and calls `visit` for each key.
     fn add(&mut self, rows: &Page, mut visit: impl FnMut(BackupKey) -> Result<()>) -> Result<()> {
         for (row, value) in rows {
             match row.first() {
@@ -180,9 +178,9 @@ impl BackupSummary {
     }
 }
 
-/// Converts a backup into the first snapshot of a new cluster, at a later revision.
+/// Converts a backup into a new cluster's first snapshot, at a later revision.
 ///
-/// Keys, leases and users keep their revisions and IDs. The history of changes is dropped: the old cluster may have
+/// Keys, leases and users keep their revisions and IDs. The record of past changes is dropped: the old cluster may have
 /// made changes that the backup lacks, so [`Condition::Unchanged`](crate::Condition::Unchanged) must fail for any
 /// revision from before the restore.
 pub struct BackupCopy<'a, 'b> {
@@ -192,10 +190,10 @@ pub struct BackupCopy<'a, 'b> {
 }
 
 impl<'a, 'b> BackupCopy<'a, 'b> {
-    /// Reads and verifies the start of a backup.
+    /// Reads and verifies the backup's header and first frame.
     ///
     /// # Errors
-    /// Fails if the backup is damaged or cannot be read.
+    /// Fails if the backup is corrupt or unreadable.
     pub fn open(from: &'a mut SnapshotReader<'b>) -> Result<BackupCopy<'a, 'b>> {
         let mut reader = snapshot::Reader::open(from)?;
         let first = reader.rows()?;
@@ -207,12 +205,12 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
         Revision(self.reader.revision())
     }
 
-    /// Verifies the rest of the backup, and passes a snapshot at `revision` to `write`, piece by piece. Returns the
-    /// summary of the original backup.
+    /// Verifies the remaining frames, and streams a snapshot at `revision` to `write`. Returns the original backup's
+    /// summary.
     ///
     /// # Errors
-    /// Fails if `revision` is below the backup's, or if the backup is damaged or cannot be read. Also returns the
-    /// errors of `write`.
+    /// Fails if `revision` is below the backup's, or if the backup is corrupt or unreadable. Errors from `write` are
+    /// propagated.
     pub fn write(mut self, revision: Revision, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<BackupSummary> {
         let mut summary = BackupSummary::empty(self.revision());
         if revision < summary.revision {
@@ -226,7 +224,7 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
             summary.add(&rows, |_| Ok(()))?;
             deletions::restart_at(revision.0, &mut rows);
             history::restart_at(revision.0, &mut rows)?;
-            // The new cluster has other members, and starts its own comparisons.
+            // The new cluster has different members, and starts its own replica comparisons.
             rows.retain(|(row, _)| row[..] != [compare::COMPARISON]);
             writer.write_rows(&rows, &mut out);
             write(&out)?;

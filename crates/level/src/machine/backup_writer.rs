@@ -1,4 +1,4 @@
-//! Writes a backup from keys that come from another system.
+//! Builds a backup from keys imported from another system.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,10 +17,10 @@ use super::{
 };
 use crate::api::{LeaseId, Revision, Value, history::Record};
 
-/// Size above which the collected rows become a frame.
+/// Buffered rows are flushed as a frame above this size.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// Encodes keys and leases as a backup, in pieces. A cluster restored from it has history enabled.
+/// Encodes keys and leases as a backup, in chunks. A cluster restored from it has history enabled.
 pub struct BackupWriter {
     revision: u64,
     writer: Writer,
@@ -45,7 +45,7 @@ impl BackupWriter {
         BackupWriter { revision, writer, out, rows: Page::new(), bytes: 0, leased: BTreeMap::new() }
     }
 
-    /// Adds the next key, in ascending order. Returns the next piece of the backup, which may be empty.
+    /// Adds the next key, in ascending order. Returns the next backup chunk, which may be empty.
     pub fn add(&mut self, Record { key, value, lease }: &Record) -> Bytes {
         let Value { ref value, created, modified, version } = *value;
         let expiry = lease.map_or(KeyExpiry::Never, |id| KeyExpiry::Lease(id.0));
@@ -66,7 +66,8 @@ impl BackupWriter {
         }
     }
 
-    /// Adds the leases with their TTLs, and returns the last piece. A key's lease that is missing expires at once.
+    /// Adds the leases with their TTLs, and returns the last chunk. A lease that a key references but `ttls` omits
+    /// expires immediately.
     pub fn finish(mut self, ttls: &BTreeMap<LeaseId, Duration>) -> Bytes {
         let (mut leased, revision) = (std::mem::take(&mut self.leased), self.revision);
         let summary = Summary::of_keys(leased.values().sum());

@@ -1,4 +1,4 @@
-//! Changes of applied entries, collected until they are written to the store as one batch.
+//! Buffers the changes from applied entries until they are written to the store as one batch.
 
 use bytes::Bytes;
 use coracle_storage::{KvBatch, KvOp};
@@ -6,18 +6,18 @@ use indexmap::IndexMap;
 
 use super::layout::DATA;
 
-/// Approximate overhead of a row in memory.
+/// Approximate per-row memory overhead.
 const ROW_BYTES: usize = 64;
-/// Maximum number of rows whose memory the next batch reuses.
+/// Maximum row capacity to retain for the next batch.
 const ROWS_KEPT_MAX: usize = 8192;
 
-/// Changes not written yet, in order. Later entries see them.
+/// Unwritten changes, in order. They are visible to later entries.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// Whether to write the rows of tables that are also in memory, such as the sessions. A state that is rebuilt at
-    /// each start gets its tables from a snapshot and the log instead.
+    /// Whether to persist rows for in-memory tables, such as sessions. A state that is rebuilt at each start recovers
+    /// its tables from a snapshot and the log instead.
     keeps_tables: bool,
-    /// New values of rows; `None` stands for a deleted row.
+    /// New row values, where `None` is a delete.
     rows: IndexMap<Bytes, Option<Bytes>>,
     bytes: usize,
     /// Whether `rows` changes a current value.
@@ -29,12 +29,11 @@ impl Batch {
         Batch { keeps_tables, rows: IndexMap::new(), bytes: 0, has_data: false }
     }
 
-    /// Returns whether the rows of tables in memory are written.
     pub(super) fn keeps_tables(&self) -> bool {
         self.keeps_tables
     }
 
-    /// Sets or deletes a row of a table in memory, if such rows are written.
+    /// Sets or deletes an in-memory table's row, if such rows are persisted.
     pub(super) fn set_table(&mut self, row: impl FnOnce() -> (Bytes, Option<Bytes>)) {
         if self.keeps_tables {
             let (row, value) = row();
@@ -42,13 +41,12 @@ impl Batch {
         }
     }
 
-    /// Returns the change of a row, if the batch has one.
+    /// Returns the pending change to a row, if any.
     pub(super) fn row(&self, row: &[u8]) -> Option<&Option<Bytes>> {
         // An empty map would still hash the key.
         if self.rows.is_empty() { None } else { self.rows.get(row) }
     }
 
-    /// Sets a row, or deletes it.
     pub(super) fn set(&mut self, row: Bytes, value: Option<Bytes>) {
         self.bytes += ROW_BYTES + row.len() + value.as_ref().map_or(0, Bytes::len);
         self.has_data |= row.first() == Some(&DATA);
@@ -65,7 +63,6 @@ impl Batch {
         self.bytes == 0
     }
 
-    /// Returns the number of changed rows.
     pub(super) fn len(&self) -> usize {
         self.rows.len()
     }
@@ -75,12 +72,12 @@ impl Batch {
         self.has_data
     }
 
-    /// Returns the approximate size of all changes, including those that later ones replaced.
+    /// Returns the approximate size of all changes, including overwritten ones.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Removes all changes, and returns them in the form that the store takes.
+    /// Drains all changes into a batch for the store.
     pub(super) fn take(&mut self) -> KvBatch {
         (self.bytes, self.has_data) = (0, false);
         let operations = self.rows.drain(..).map(|(row, value)| match value {

@@ -1,5 +1,5 @@
-//! Effect of a transaction on the state: rows, history for pinned revisions, expiry, remembered deletions, and changes
-//! for watchers.
+//! Commits a transaction to the state: rows, old versions for pinned revisions, expiry, deletion tracking and watch
+//! events.
 
 use coracle_storage::Result;
 
@@ -11,25 +11,25 @@ use super::{
     transaction::Changes,
 };
 
-/// Origin of changes.
+/// The origin of a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// A transaction that is a single put.
+    /// A single-put transaction.
     Put,
-    /// Another transaction.
+    /// Any other transaction.
     Steps,
-    /// A transaction that reads ranges of keys. All changes of earlier entries are in the store.
+    /// A transaction that reads key ranges. All earlier entries are in the store.
     Ranges,
-    /// The end of keys and leases. All changes of earlier entries are in the store.
+    /// Key expiry, or a lease that has expired or was revoked. All earlier entries are in the store.
     Expiry,
-    /// Garbage collection, which watchers do not see. All changes of earlier entries are in the store.
+    /// Garbage collection, which watchers do not see. All earlier entries are in the store.
     Garbage,
 }
 
 impl LevelMachine {
-    /// Adds the changes of the entry at `index` to the batch. Returns whether there are any.
+    /// Adds the changes made by the entry at `index` to the batch. Returns whether there are any.
     pub(super) fn commit(&mut self, index: u64, changes: Changes, cause: Cause) -> Result<bool> {
-        // The replaced values of a cleared range may be too large for one batch.
+        // A cleared range's old values may be too large for one batch.
         let is_large = matches!(cause, Cause::Ranges | Cause::Expiry | Cause::Garbage);
         let split = is_large.then_some((self.options.write_bytes_max, self.applied));
         self.past.keep_replaced(&*self.kv, index, &changes, split, &mut self.batch)?;
@@ -49,7 +49,7 @@ impl LevelMachine {
             self.expiry.set_key(key, expiry(change.before), expiry(head), &mut self.batch);
             let has_expired = change.before.is_some_and(|head| head.is_expired(self.expiry.expired_at()));
             let cause = if has_expired && after.is_none() && cause != Cause::Garbage { Cause::Expiry } else { cause };
-            // Elements would push all other keys out of the deletions, and their head shows that they have changed.
+            // Elements would evict all other keys from the deletion ring, and their head already shows the change.
             let tracks_deletion = after.is_none() && self.format >= format::UPDATES && !self.is_element(key);
             let recorded = KeyChange { row: &row, before: change.before, after: after.as_ref(), cause };
             self.past.record(index, self.expiry.time(), &recorded, tracks_deletion, &mut self.batch);
@@ -59,7 +59,7 @@ impl LevelMachine {
         Ok(is_changed)
     }
 
-    /// Updates the totals after a change to the current value in `row`. `None` stands for an absent key.
+    /// Updates the totals after a change to the current value in `row`. `None` means that the key is absent.
     pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         self.size.record(row, before, after);
         self.key_counts.record(row, before, after);

@@ -1,12 +1,12 @@
-//! The state machine's part in comparing replicas (C29).
+//! The state machine's part in replica comparison (C29).
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
 //! | comparison table | `v` | version byte, encoded [`Rounds`] |
-//! | ID of this copy of the state | `v`, `c` | version byte, ID |
+//! | state copy ID | `v`, `c` | version byte, ID |
 //!
-//! The second row is local: it is in no snapshot and no hash. A verdict names the copy that was hashed, so it survives
-//! a restart with the same data, and has no effect when a rebuilt replica replays it.
+//! The second row is local: it is excluded from snapshots and hashes. A verdict names the copy that was hashed, so it
+//! survives a restart with the same data, and has no effect when a rebuilt replica replays it.
 
 use bytes::Bytes;
 use coracle_storage::{KvStore, Result, StorageError};
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// Kind of the rows, and key of the table.
+/// Row kind, and the table's row key.
 pub(super) const COMPARISON: u8 = b'v';
 const COPY: &[u8] = &[COMPARISON, b'c'];
 
@@ -32,7 +32,7 @@ const COPY: &[u8] = &[COMPARISON, b'c'];
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
     table: Rounds,
-    /// ID of this copy of the state, assigned when it is first hashed.
+    /// Identifies this copy of the state. Assigned when it is first hashed.
     copy: Option<u64>,
     pub(super) feed: ComparisonFeed,
 }
@@ -70,12 +70,12 @@ impl Drop for Comparisons {
 }
 
 impl LevelMachine {
-    /// Returns the feed through which this replica takes part in consistency checks.
+    /// Returns the feed through which this replica takes part in replica comparisons.
     pub fn comparisons(&self) -> ComparisonFeed {
         self.comparisons.feed.clone()
     }
 
-    /// Executes the entry at `index` if it belongs to a comparison, and returns its reply.
+    /// Executes the entry at `index` if it belongs to a replica comparison, and returns its reply.
     pub(super) fn execute_comparison(&mut self, index: u64, data: &[u8]) -> Result<Option<Bytes>> {
         if self.format < COMPARISON_FORMAT || !is_comparison(data) {
             self.comparisons.feed.set_written(index, self.expiry.time());
@@ -121,7 +121,7 @@ impl LevelMachine {
         Ok(Revision(round))
     }
 
-    /// Returns the ID of this copy of the state, or `None` if the machine does not belong to a running node.
+    /// Returns this state copy's ID, or `None` if the machine does not belong to a running node.
     fn copy_id(&mut self) -> Option<u64> {
         let new = self.comparisons.feed.new_copy_id()?;
         if self.comparisons.copy.is_none() {
@@ -138,7 +138,6 @@ impl LevelMachine {
     }
 }
 
-/// Decodes the row of the table.
 pub(super) fn parse(bytes: &[u8]) -> Result<Rounds> {
     Rounds::decode(VERSION, bytes).map_err(|error| damaged(&[COMPARISON], &error.to_string()))
 }

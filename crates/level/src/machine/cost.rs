@@ -1,7 +1,7 @@
-//! Estimates the work of entries and queries, so that a node keeps expensive ones off the thread that sends heartbeats.
+//! Estimates what entries and queries cost, so that a node keeps expensive ones off the thread that sends heartbeats.
 //!
-//! The size of a request says little about its cost: a few bytes can count or delete a large range. An estimate only
-//! selects the thread, and never changes a result.
+//! A request's size says little about its cost: a few bytes can count or delete a large range. An estimate only selects
+//! the thread, and never changes a result.
 
 use coracle_core::{EntryBatch, EntryKind, LogTime};
 use coracle_storage::ScanRange;
@@ -17,9 +17,9 @@ use crate::{
     machine::command::{self, Outline, Query, decode_lookup, decode_query, decode_update},
 };
 
-/// Work that counts as quick. One unit is roughly one row access.
+/// Maximum work that counts as quick. One unit is roughly one row access.
 const BUDGET: usize = 4096;
-/// Cost of a read that copies a value of unknown size, or starts a scan.
+/// Cost to read a value of unknown size, or to start a scan.
 const READ: usize = 16;
 /// Number of request bytes per unit. The smallest operations take about this much.
 const REQUEST_BYTES: usize = 32;
@@ -43,7 +43,7 @@ impl Estimate<'_> {
 
     pub(super) fn entries(&mut self, entries: &[EntryBatch]) -> Option<()> {
         let entries = || entries.iter().flat_map(EntryBatch::entries);
-        // Decode no update if their sizes alone exceed the budget.
+        // Skip decoding if the updates' sizes alone exceed the budget.
         let commands = entries().filter(|it| it.kind == EntryKind::Command).map(|it| bare_command(&it.data));
         let update_bytes: usize = commands.filter(|data| command::is_update(data)).map(<[u8]>::len).sum();
         self.remaining.checked_sub(update_bytes / REQUEST_BYTES)?;
@@ -196,7 +196,7 @@ impl Estimate<'_> {
         if self.machine.is_counting() || !self.machine.garbage.is_empty() {
             return None;
         }
-        // Any earlier work in the batch, even a put, may have ended a large collection.
+        // Any earlier work in the batch, even a put, may have removed a large collection.
         if self.machine.format >= format::PROCEDURES && self.remaining < BUDGET {
             self.charge(garbage::STEP as usize)?;
         }
@@ -223,12 +223,12 @@ impl Estimate<'_> {
             is_quick = seen <= RANGE_ROWS_MAX && self.charge(1 + (key.len() + value.len()) / COPIED_BYTES).is_some();
             Ok(is_quick)
         });
-        // The real access reports a storage error.
+        // A storage error is left for the real access to report.
         visited.ok().filter(|()| is_quick)
     }
 }
 
-/// Returns a command without the prefixes for its order and its user.
+/// Strips a command's ordering and user prefixes.
 fn bare_command(data: &[u8]) -> &[u8] {
     command::split_user(command::split_previous(data).1).1
 }

@@ -8,12 +8,12 @@ use std::{
 
 use crate::api::{Error, Result, Revision, UserId, UserTable, limits::HOLD_MAX};
 
-/// Expiry times of the revisions that clients have pinned.
+/// Expiry deadlines for client-pinned revisions.
 ///
 /// Implementations of [`Kv`](crate::store::Kv) on a [`LevelMachine`](crate::machine::LevelMachine) need this table,
-/// because the state machine has no clock. Each pin ends exactly once, in [`release`](HoldDeadlines::release) or in
-/// [`expired`](HoldDeadlines::expired). The caller then sends a [`Query::Release`](crate::wire::Query::Release) to the
-/// state machine.
+/// because the state machine has no clock. Each pin is removed exactly once, in [`release`](HoldDeadlines::release) or
+/// in [`expired`](HoldDeadlines::expired). The caller then sends a [`Query::Release`](crate::wire::Query::Release) to
+/// the state machine.
 ///
 /// A pin belongs to the user that took it. Methods without a user act for [`UserId::PROGRAM`].
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub struct HoldDeadlines {
     pins: BTreeMap<(Revision, UserId), Pins>,
 }
 
-/// All pins that one user has of one revision, which expire together.
+/// One user's pins on one revision, which expire together.
 #[derive(Debug)]
 struct Pins {
     count: u32,
@@ -35,15 +35,15 @@ impl HoldDeadlines {
         HoldDeadlines::default()
     }
 
-    /// Adds a pin of a revision for `duration`, at most an hour. All pins of a revision last as long as the longest.
+    /// Pins a revision for `duration`, capped at one hour. All pins on a revision last as long as the longest.
     ///
     /// Shorthand for [`hold_of`](HoldDeadlines::hold_of) with [`UserId::PROGRAM`].
     pub fn hold(&mut self, revision: Revision, duration: Duration, now: Instant) {
         self.hold_of(UserId::PROGRAM, revision, duration, now);
     }
 
-    /// Adds a user's pin of a revision for `duration`, at most an hour. All its pins of the revision last as long as
-    /// the longest.
+    /// Pins a revision on a user's behalf for `duration`, capped at one hour. All that user's pins on the revision last
+    /// as long as the longest.
     pub fn hold_of(&mut self, user: UserId, revision: Revision, duration: Duration, now: Instant) {
         let duration = duration.min(HOLD_MAX);
         let pins = self.pins.entry((revision, user)).or_insert(Pins { count: 0, duration, expires: now });
@@ -52,16 +52,16 @@ impl HoldDeadlines {
         pins.expires = now + pins.duration;
     }
 
-    /// Restarts the time of a revision's pins. Call it for each read at the revision.
+    /// Resets the idle timeout for a revision's pins. Call it on each read at that revision.
     ///
     /// Shorthand for [`touch_of`](HoldDeadlines::touch_of) with [`UserId::PROGRAM`].
     pub fn touch(&mut self, revision: Revision, now: Instant) {
         self.touch_of(UserId::PROGRAM, revision, now);
     }
 
-    /// Restarts the time of a user's pins of a revision. Returns whether anyone has pinned the revision.
+    /// Resets the idle timeout for a user's pins on a revision. Returns whether anyone has pinned the revision.
     ///
-    /// The pins of other users are not extended, because they count against those users' quotas.
+    /// Other users' pins are not extended, because they count against those users' quotas.
     pub fn touch_of(&mut self, user: UserId, revision: Revision, now: Instant) -> bool {
         let extends_all = user == UserId::PROGRAM || user == UserId::ANYONE;
         let mut is_pinned = false;
@@ -74,21 +74,21 @@ impl HoldDeadlines {
         is_pinned
     }
 
-    /// Removes one pin of a revision. Returns whether there was one, which the state machine then has to release.
+    /// Removes one pin from a revision. Returns whether there was a pin, which the state machine must then release.
     ///
     /// Shorthand for [`release_of`](HoldDeadlines::release_of) with [`UserId::PROGRAM`].
     pub fn release(&mut self, revision: Revision) -> bool {
         matches!(self.release_of(UserId::PROGRAM, revision, &UserTable::new()), Ok(Some(_)))
     }
 
-    /// Removes one pin of a revision on behalf of a user. Returns the pin's holder, for whom the state machine then has
-    /// to release it, or `None` if the revision has no pins.
+    /// Removes one pin from a revision on a user's behalf. Returns the holder, whose pin the state machine must then
+    /// release, or `None` if the revision has no pins.
     ///
-    /// A user without a pin of its own releases one that was taken before there were `users`. Only an admin releases
-    /// another user's.
+    /// A user with no pin on the revision releases a pin taken before authentication was enabled. Only an admin can
+    /// release another user's pin.
     ///
     /// # Errors
-    /// [`Error::PermissionDenied`] if all pins of the revision belong to other users.
+    /// [`Error::PermissionDenied`] if all pins on the revision belong to other users.
     pub fn release_of(&mut self, user: UserId, revision: Revision, users: &UserTable) -> Result<Option<UserId>> {
         if let Some(holder) = [user, UserId::ANYONE].into_iter().find(|holder| self.remove(*holder, revision)) {
             return Ok(Some(holder));
@@ -111,15 +111,14 @@ impl HoldDeadlines {
         true
     }
 
-    /// Removes all expired pins. Returns the revision of each, which the state machine then has to release.
+    /// Removes all expired pins. Returns their revisions, which the state machine must then release.
     ///
     /// Shorthand for [`expired_with_holders`](HoldDeadlines::expired_with_holders) without the holders.
     pub fn expired(&mut self, now: Instant) -> Vec<Revision> {
         self.expired_with_holders(now).into_iter().map(|(revision, _)| revision).collect()
     }
 
-    /// Removes all expired pins. Returns the revision and the holder of each, which the state machine then has to
-    /// release.
+    /// Removes all expired pins. Returns each pin's revision and holder, for the state machine to release.
     pub fn expired_with_holders(&mut self, now: Instant) -> Vec<(Revision, UserId)> {
         let mut expired = Vec::new();
         self.pins.retain(|&pin, pins| {
@@ -138,7 +137,7 @@ impl HoldDeadlines {
     }
 }
 
-/// Returns the keys of all pins of a revision.
+/// Returns the key range that covers all pins on a revision.
 fn holders(revision: Revision) -> RangeInclusive<(Revision, UserId)> {
     (revision, UserId(0))..=(revision, UserId(u64::MAX))
 }

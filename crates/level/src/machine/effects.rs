@@ -1,4 +1,4 @@
-//! Execution of the effects of procedures.
+//! Applies procedure effects.
 
 use bytes::Bytes;
 
@@ -34,7 +34,7 @@ impl LevelMachine {
         })
     }
 
-    /// Adds the effects to a transaction. If a patch does not fit its key, adds none of them, and returns that key.
+    /// Adds the effects to a transaction. If a patch does not fit its key, adds nothing and returns that key.
     fn write_effects(
         &self,
         transaction: &mut Transaction<'_>,

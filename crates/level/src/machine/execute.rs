@@ -42,7 +42,7 @@ impl LevelMachine {
         match admitted {
             Ok(Request::Update(update, once)) => self.execute_update(index, &update, once, fail),
             Ok(Request::Plain(steps, once)) => {
-                // The reply has room for an error, and an integer for each increment.
+                // Reserve room in the reply for an error, plus an integer for each increment.
                 let reply_bytes = 512 + 8 * steps.iter().filter(|step| matches!(step, Step::Increment(..))).count();
                 self.execute_once(index, once, reply_bytes, fail, |machine| {
                     let committed = separate(machine.write_plain(index, &steps))?;
@@ -70,7 +70,7 @@ impl LevelMachine {
         if self.reads_ranges(update) {
             self.write_pending()?;
         }
-        // The size of the reply is not known in advance, so the last one that a session accepts may exceed its limit.
+        // The reply size is not known in advance, so the last reply that a session accepts may exceed its limit.
         let reply = self.execute_once(index, once, 0, fail, |machine| {
             let updated = separate(machine.update(index, update))?;
             // After a conflict, a procedure runs again under the same key.
@@ -86,8 +86,8 @@ impl LevelMachine {
         Ok(reply)
     }
 
-    /// Executes a command, unless its session has a reply. `execute` also returns whether the session keeps its reply
-    /// for retries.
+    /// Executes a command, unless its session has a cached reply. `execute` also returns whether to cache the reply for
+    /// retries.
     fn execute_once(
         &mut self,
         index: u64,

@@ -1,16 +1,16 @@
-//! The time of the log, and the keys and leases that expire with it.
+//! Log time, and the keys and leases that expire by it.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | time | `t` | version byte, time of the last time entry |
+//! | time | `t` | version byte, log time as of the last time entry |
 //! | expiring key | `e`, deadline, key | version byte |
 //! | summary, from format 5 on | `x` | version byte, number of expiring keys, and during a backlog the number added since the last time entry |
 //!
-//! The header of a value has the expiry of its key. The rows of expiring keys and of the keys of leases only find these
-//! keys, so snapshots do not contain them.
+//! A value's header holds its key's expiry. The rows for expiring and leased keys are only secondary indexes, so
+//! snapshots omit them.
 //!
-//! From format 5 on, a time entry deletes few keys, so that commands never wait long. If more are due, there is a
-//! backlog: the leader writes time entries back to back, and the due keys count as absent until their turn comes.
+//! From format 5 on, a time entry deletes only a few keys, so that commands never wait long. If more are due, they form
+//! a backlog: the leader writes time entries back to back, and due keys read as absent until they are deleted.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
@@ -33,28 +33,29 @@ use super::{
 use crate::api::{Error, LeaseId, Revision, limits::within};
 use crate::machine::tables::{Origin, Row, Table};
 
-/// Kind of the row of the time.
+/// Row kind for the log time.
 pub(super) const TIME: u8 = b't';
-/// Kind of the rows of keys with a deadline.
+/// Row kind for the deadline index.
 pub(super) const EXPIRING_KEY: u8 = b'e';
-/// Kind of the row with the [`Summary`].
+/// Row kind for the [`Summary`].
 pub(super) const SUMMARY: u8 = b'x';
 
-/// Maximum number of keys that expire, by a deadline or with a lease, before format 5.
+/// Maximum number of keys with a deadline or lease, before format 5.
 const EXPIRING_KEYS_MAX: usize = 1_000_000;
-/// Maximum number of keys that a lease owns, which bounds the work of revoking it.
+/// Maximum number of keys per lease, which bounds the cost of revoking it.
 const LEASED_KEYS_MAX: usize = 100_000;
-/// Maximum number of keys and leases that a time entry deletes before format 5, and of one lease's keys from then on.
+/// Maximum number of keys and leases deleted per time entry before format 5. From then on, it applies to each lease's
+/// keys.
 const EXPIRED_MAX: usize = 10_000;
-/// Number of keys with a deadline that a time entry deletes from format 5 on. Leases have as much room again.
+/// Number of keys with a deadline deleted per time entry, from format 5 on. Leases have a separate budget of the same
+/// size.
 pub(super) const EXPIRED_STEP: usize = 1000;
-/// Maximum number of further keys that a time entry deletes to keep up with the writes since the last one.
+/// Maximum number of extra keys that a time entry deletes to keep up with writes since the previous time entry.
 const CATCH_UP_MAX: u64 = 100_000;
 
 /// Counters that cluster format 5 stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Summary {
-    /// Number of keys that expire.
     keys: u64,
     /// See [`Expiry::backlog`].
     backlog: Option<u64>,
@@ -79,28 +80,26 @@ impl Summary {
     }
 }
 
-/// Time of the log, and everything that expires with it.
+/// The log time, and everything that expires by it.
 #[derive(Debug, Default)]
 pub(super) struct Expiry {
-    /// Time of the last time entry.
+    /// Log time as of the last time entry.
     time: LogTime,
-    /// Moment at which this replica applied the last time entry, or loaded the state.
+    /// Local time at which this replica applied the last time entry, or loaded the state.
     applied_at: Option<Instant>,
-    /// Current time according to the replica, for reads only.
+    /// The replica's estimate of the current log time, for reads only.
     pub(super) current: Option<LogTime>,
-    /// Number of keys that expire.
     pub(super) keys: usize,
-    /// Deadline and row of the first key that has a deadline, or an earlier position. Scans start here, behind the
-    /// deleted rows.
+    /// The earliest deadline and its index row, or a lower bound on them. Scans start here to skip deleted rows.
     next_key: Option<(LogTime, Bytes)>,
-    /// Lease whose keys the last time entry deleted in part, and the last of those keys.
+    /// A lease whose keys the last time entry only partly deleted, and the last key deleted.
     ending_lease: Option<(u64, Bytes)>,
-    /// Set if the last time entry left due keys or leases: the number of expiring keys added since.
-    /// The next time entry deletes that many more, so clients cannot add keys faster than they are deleted.
+    /// The number of expiring keys added since the last time entry, if that entry left due keys or leases behind. The
+    /// next time entry deletes that many more, so clients cannot add keys faster than they are deleted.
     backlog: Option<u64>,
-    /// Whether cluster format 5 is in force.
+    /// Whether cluster format 5 is active.
     is_unlimited: bool,
-    /// Summary in the store.
+    /// The summary as last written to the store.
     written: Option<Summary>,
     pub(super) leases: Leases,
 }
@@ -112,17 +111,16 @@ impl Expiry {
         has_row.then_some(Summary { keys: self.keys as u64, backlog: self.backlog })
     }
 
-    /// Returns the time of the last time entry.
     pub(super) fn time(&self) -> LogTime {
         self.time
     }
 
-    /// Returns the deadline for a time to live that begins at the current entry.
+    /// Returns the deadline for a TTL that starts at the current entry.
     pub(super) fn deadline(&self, ttl: Duration) -> LogTime {
         self.time.after(ttl.saturating_add(TIME_RESOLUTION))
     }
 
-    /// Returns the time that has probably been reached, for reads. An idle group rarely writes time entries.
+    /// Estimates the current log time for reads, since an idle group rarely writes time entries.
     pub(super) fn probable_time(&self) -> LogTime {
         let elapsed = || self.applied_at.map(|at| at.elapsed()).unwrap_or_default();
         let passed = self.current.map_or_else(elapsed, |current| current.since(self.time));
@@ -130,7 +128,7 @@ impl Expiry {
         self.time.after(TIME_RESOLUTION.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX)))
     }
 
-    /// Returns the time at which the first key or lease expires, or an earlier one.
+    /// Returns a lower bound on the next key or lease expiry.
     pub(super) fn next_deadline(&self) -> Option<LogTime> {
         self.next_key.iter().map(|(deadline, _)| *deadline).chain(self.leases.next_deadline()).min()
     }
@@ -140,14 +138,14 @@ impl Expiry {
         self.backlog.map(|_| self.time)
     }
 
-    /// Returns the rows of the keys that are due at `time`, unless there are certainly none.
+    /// Returns the index range for keys that are due at `time`, or `None` if there are certainly none.
     pub(super) fn due_rows(&self, time: LogTime) -> Option<ScanRange> {
         let (_, first) = self.next_key.as_ref().filter(|(deadline, _)| *deadline <= time)?;
         let end = numbered_key(EXPIRING_KEY, time.as_millis().saturating_add(1), &[]);
         Some(ScanRange { from: Bound::Included(first.clone()), to: Bound::Excluded(end), reverse: false })
     }
 
-    /// Returns the expiry of a key that a transaction writes. `before` returns the expiry that the key has.
+    /// Resolves the expiry for a key that a transaction writes. `before` returns the key's current expiry.
     pub(super) fn key_expiry(
         &self,
         expiry: crate::api::Expiry,
@@ -165,7 +163,7 @@ impl Expiry {
         }
     }
 
-    /// Renews a lease for its full time to live. Returns `false` if it has expired or never existed.
+    /// Renews a lease for its full TTL. Returns `false` if it has expired or never existed.
     pub(super) fn keep_alive(&mut self, lease: LeaseId, batch: &mut Batch) -> bool {
         let Some(live) = self.leases.live(lease.0, self.time) else { return false };
         let deadline = self.deadline(live.ttl);
@@ -173,7 +171,7 @@ impl Expiry {
         true
     }
 
-    /// Checks the limits of expiring keys after a transaction.
+    /// Checks a transaction's changes against the limits on expiring keys.
     pub(super) fn check_room(&self, changes: &Changes, actor: Actor) -> crate::api::Result<()> {
         let (mut added, mut removed) = (0, 0);
         let mut leased = BTreeMap::<u64, usize>::new();
@@ -203,7 +201,7 @@ impl Expiry {
         })
     }
 
-    /// Replaces the expiry of a key.
+    /// Replaces a key's expiry.
     pub(super) fn set_key(&mut self, key: &[u8], before: KeyExpiry, after: KeyExpiry, batch: &mut Batch) {
         if before == after {
             return;
@@ -224,12 +222,12 @@ impl Expiry {
             batch.set(row, is_added.then(|| Bytes::from_static(&[VERSION])));
         }
         if self.keys == 0 {
-            // The deadline of a deleted key would keep the leader writing time entries.
+            // A deleted key's deadline would keep the leader writing time entries.
             self.next_key = None;
         }
     }
 
-    /// Returns the keys whose deadline has passed, at most `max`. The caller deletes them.
+    /// Returns up to `max` keys whose deadline has passed. The caller deletes them.
     fn take_due_keys(&mut self, kv: &dyn KvStore, max: usize) -> Result<Vec<Bytes>> {
         let mut keys = Vec::new();
         let Some((_, first)) = self.next_key.take_if(|(next, _)| *next <= self.time) else { return Ok(keys) };
@@ -246,17 +244,17 @@ impl Expiry {
         Ok(keys)
     }
 
-    /// Adds the keys of expired leases to `keys`, until about `room` keys and leases are taken. Returns the leases that
-    /// have no others.
+    /// Adds expired leases' keys to `keys`, until about `room` keys and leases are taken. Returns the leases that have
+    /// no keys left.
     fn take_due_leases(&mut self, kv: &dyn KvStore, mut room: usize, keys: &mut Vec<Bytes>) -> Result<Vec<u64>> {
         let mut ended = Vec::new();
         for (id, owned) in self.leases.expired(self.time) {
             if room == 0 {
                 break;
             }
-            // The keys of a lease should disappear together, so only very large leases are split.
+            // A lease's keys should disappear together, so only very large leases are split.
             let max = if self.is_unlimited { EXPIRED_MAX } else { room };
-            // An expired lease gets no new keys, so none can precede those that are already deleted.
+            // No key can be attached to an expired lease, so none can precede the keys already deleted.
             let first = self.ending_lease.take().filter(|(ending, _)| *ending == id).unwrap_or_default().1;
             for key in leases::keys_from(kv, id, &first).take(max.min(owned)) {
                 keys.push(key?);
@@ -326,7 +324,7 @@ impl Table for Expiry {
         Ok(Some(match row {
             [TIME] => decode_time(value).map(|_| true)?,
             [SUMMARY] => snapshot.since(format::MASS_EXPIRY, row, Summary::decode(value).map(|_| true)?)?,
-            // A client may choose any ID once there is a history.
+            // From format 8 on, a client may choose any ID.
             [leases::LEASE, ..] => {
                 leases::parse(row, value)?.0 <= snapshot.revision || snapshot.format >= format::HISTORY
             }
@@ -347,7 +345,7 @@ fn count_keys(kv: &dyn KvStore, leases: &mut Leases) -> Result<usize> {
     })?;
     layout::visit(kv, layout::all(leases::LEASED_KEY), usize::MAX, |row, _| {
         let (id, _) = parse_numbered(row)?;
-        // Nothing has expired at the beginning of the time.
+        // No lease has expired at time zero, so this finds any lease.
         leases.live(id, LogTime::ZERO).ok_or_else(|| damaged(row, "its lease is missing"))?;
         leases.count_key(id, true, &mut unused);
         keys += 1;
@@ -356,23 +354,21 @@ fn count_keys(kv: &dyn KvStore, leases: &mut Leases) -> Result<usize> {
     Ok(keys)
 }
 
-/// Returns the deadline in the row of an expiring key, and a copy of the row.
+/// Returns the deadline from an index row, and a copy of its key.
 fn position(row: &[u8]) -> Result<(LogTime, Bytes)> {
     Ok((LogTime::from_millis(parse_numbered(row)?.0), Bytes::copy_from_slice(row)))
 }
 
-/// Encodes the row of the time.
 pub(super) fn time_row(time: LogTime) -> (Bytes, Bytes) {
     (Bytes::from_static(&[TIME]), numbered_key(VERSION, time.as_millis(), &[]))
 }
 
-/// Decodes the value of the time's row.
 pub(super) fn decode_time(value: &[u8]) -> Result<LogTime> {
     let millis = after_version(&[TIME], value, 8)?.try_into().map(u64::from_be_bytes);
     millis.map(LogTime::from_millis).map_err(|_| damaged(&[TIME], "trailing bytes after the time"))
 }
 
-/// Returns the key of the row that finds a key with this expiry.
+/// Returns the index row key for a key with this expiry.
 fn index_row(key: &[u8], expiry: KeyExpiry) -> Option<Bytes> {
     match expiry {
         KeyExpiry::Never => None,
@@ -381,7 +377,7 @@ fn index_row(key: &[u8], expiry: KeyExpiry) -> Option<Bytes> {
     }
 }
 
-/// Adds the rows that find the expiring keys among the rows of a snapshot.
+/// Rebuilds the expiry index rows from a snapshot's rows.
 pub(super) fn index_rows(rows: &Page, index: &mut Page) -> Result<()> {
     for (row, bytes) in rows {
         if row.first() == Some(&layout::DATA) && bytes.first() == Some(&EXPIRING) {
@@ -394,17 +390,17 @@ pub(super) fn index_rows(rows: &Page, index: &mut Page) -> Result<()> {
 }
 
 impl LevelMachine {
-    /// Applies the time entry at `index`: deletes the keys, leases and pins that have expired, and garbage.
+    /// Applies the time entry at `index`: deletes expired keys, leases and pins, and collects garbage.
     pub(super) fn apply_time(&mut self, index: u64, time: LogTime) -> Result<()> {
         self.expiry.time = self.expiry.time.max(time);
         self.expiry.applied_at = Some(Instant::now());
         let time = self.expiry.time;
         let is_any_due = self.expiry.next_deadline().is_some_and(|next| next <= time);
         if is_any_due || self.is_counting() || !self.garbage.is_empty() {
-            // The rows of expiring keys are read from the store, which therefore needs all changes of earlier entries.
+            // The expiry index is read from the store, so all earlier entries must be written first.
             self.write_pending()?;
         }
-        // The pins end first, because they need no history of the keys that expire now.
+        // Expire the pins first, so that they do not retain old versions for the keys that expire now.
         self.past.pins.end_expired(time, &mut self.batch);
         // The collections that expire now are not in the store's queue yet, so they wait for the next time entry.
         let queued = self.garbage.end();
@@ -426,7 +422,7 @@ impl LevelMachine {
         let catch_up = expiry.backlog.unwrap_or(0).min(CATCH_UP_MAX) as usize;
         let max = if expiry.is_unlimited { EXPIRED_STEP + catch_up } else { EXPIRED_MAX };
         let mut keys = expiry.take_due_keys(&*self.kv, max)?;
-        // With room of their own, leases and the locks that they own do not wait behind a backlog of keys.
+        // A separate budget keeps leases, and the locks attached to them, from waiting behind a key backlog.
         let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - keys.len() };
         let ended = expiry.take_due_leases(&*self.kv, room, &mut keys)?;
         self.delete_expired(index, &keys)?;
@@ -454,8 +450,7 @@ impl LevelMachine {
         self.commit(index, changes, Cause::Expiry).map(drop)
     }
 
-    /// Writes the row of the time. Without other changes, it goes directly to the store, so that the puts after it can
-    /// do so, too.
+    /// Writes the time row. If nothing else is pending, it goes straight to the store, so that later puts can too.
     fn write_time(&mut self, index: u64, time: LogTime) -> Result<()> {
         if !self.batch.keeps_tables() {
             return Ok(());

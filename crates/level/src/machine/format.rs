@@ -1,7 +1,7 @@
-//! The cluster format in force at the last applied entry (C26).
+//! The cluster format as of the last applied entry (C26).
 //!
-//! Membership entries in the log set the format. A row of the store keeps the format across restarts and snapshots.
-//! Format 1 has no row, because older versions do not support such a row.
+//! Membership entries in the log set the format. A row preserves it across restarts and snapshots. Format 1 has no row,
+//! because older releases do not support one.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::{Index, Membership};
@@ -28,18 +28,16 @@ pub(super) const OWNERS: u32 = 4;
 pub(super) const QUOTA: u32 = 5;
 /// First format in which the store may keep page checksums.
 const CHECKSUMS: u32 = 5;
-/// First format without a limit on expiring keys, in which a time entry deletes few keys and hides the rest.
+/// First format without a limit on expiring keys, in which a time entry deletes only a few due keys and hides the rest.
 pub(super) const MASS_EXPIRY: u32 = 5;
 /// First format with procedures, and with collections whose elements the state machine garbage-collects.
 pub(super) const PROCEDURES: u32 = 7;
-/// First format with MVCC history, range steps, comparisons and chosen lease IDs.
+/// First format with MVCC history, range steps, compare conditions and chosen lease IDs.
 pub(super) const HISTORY: u32 = 8;
 /// First format with the user commands that [`needs_accounts`] looks for.
 pub(super) const ACCOUNTS: u32 = 9;
-/// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
-/// Loads the format from the store.
 pub(super) fn load(kv: &dyn KvStore) -> Result<u32> {
     kv.get(&[ROW])?.map_or(Ok(1), |value| decode(&value))
 }
@@ -52,13 +50,12 @@ pub(super) fn row(format: u32) -> Option<(Bytes, Bytes)> {
     (format > 1).then(|| (Bytes::from_static(&[ROW]), value.freeze()))
 }
 
-/// Decodes the value of the row.
 pub(super) fn decode(value: &[u8]) -> Result<u32> {
     let format = layout::after_version(&[ROW], value, 4)?.try_into().map(u32::from_be_bytes);
     format.ok().filter(|format| *format > 1).ok_or_else(|| layout::damaged(&[ROW], "it has no valid cluster format"))
 }
 
-/// Rejects a command that `format` does not allow. Older replicas cannot decode it, and do nothing with it either.
+/// Rejects a command that `format` does not allow. Older replicas cannot decode it, so it has no effect on them either.
 pub(super) fn check(format: u32, command: &[u8], request: api::Result<Request>) -> api::Result<Request> {
     if format < UPDATES && command::is_update(command) {
         return Err(command::unsupported());
@@ -77,7 +74,7 @@ pub(super) fn check(format: u32, command: &[u8], request: api::Result<Request>) 
     })
 }
 
-/// Returns whether an update has steps that replicas of format 2 do not decode. They do nothing with such a command.
+/// Returns whether an update has steps that format 2 replicas cannot decode. Such a command has no effect on them.
 pub(super) fn needs_collections(update: &WriteRequest) -> bool {
     let WriteRequest::Transaction(transaction) = update else { return false };
     let mut steps = transaction.then.iter().chain(&transaction.otherwise);
@@ -88,7 +85,7 @@ pub(super) fn needs_collections(update: &WriteRequest) -> bool {
     })
 }
 
-/// Returns whether replicas of format 6 cannot decode an update.
+/// Returns whether format 6 replicas cannot decode an update.
 pub(super) fn needs_procedures(update: &WriteRequest) -> bool {
     match update {
         WriteRequest::Transaction(transaction) => {
@@ -98,7 +95,7 @@ pub(super) fn needs_procedures(update: &WriteRequest) -> bool {
     }
 }
 
-/// Returns whether replicas of format 7 cannot decode an update.
+/// Returns whether format 7 replicas cannot decode an update.
 pub(super) fn needs_history(update: &WriteRequest) -> bool {
     let compares = |conditions: &[Condition]| conditions.iter().any(|it| matches!(it, Condition::Compare(..)));
     let is_new = |step: &Step| matches!(step, Step::Range(_) | Step::Rewrite { .. } | Step::If { .. });
@@ -109,7 +106,7 @@ pub(super) fn needs_history(update: &WriteRequest) -> bool {
     }
 }
 
-/// Returns whether replicas of format 8 cannot decode a user command.
+/// Returns whether format 8 replicas cannot decode a user command.
 pub(super) fn needs_accounts(command: &UserCommand) -> bool {
     match command {
         UserCommand::Set { change, .. } => change.roles.iter().flatten().any(|role| *role == UserRole::Backup),
@@ -118,7 +115,7 @@ pub(super) fn needs_accounts(command: &UserCommand) -> bool {
     }
 }
 
-/// Returns the error for a part of format 3, before the cluster has that format.
+/// Returns the error for a format 3 feature that is used before the cluster has upgraded.
 pub(super) fn unsupported(part: &str) -> Error {
     Error::Unsupported(format!(
         "{part} need cluster format 3, to which the cluster switches once all members run a version that supports it"
@@ -133,7 +130,7 @@ impl LevelMachine {
         self.format
     }
 
-    /// Sets the format that is in force at `revision`, when the state was opened or replaced.
+    /// Sets the format that is active at `revision`, after the state was opened or replaced.
     pub(crate) fn restore_format(&mut self, format: u32, revision: u64) {
         self.enter_format(format);
         if format >= UPDATES {
@@ -156,13 +153,13 @@ impl LevelMachine {
         if format >= OWNERS {
             self.adopt_owners();
         }
-        // An applied entry is committed, so no member can go back to an older version any more.
+        // An applied entry is committed, so no member can downgrade any more.
         if format >= CHECKSUMS {
             self.kv.enable_checksums();
         }
     }
 
-    /// Applies the cluster format of the membership entry at `index`.
+    /// Applies the cluster format from the membership entry at `index`.
     pub(super) fn apply_membership(&mut self, index: Index, data: &Bytes) -> Result<()> {
         let format = Membership::decode(data.clone()).map_or(1, |membership| membership.format());
         if format <= self.format {

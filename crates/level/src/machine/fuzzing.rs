@@ -15,17 +15,16 @@ use super::{
 };
 use crate::machine::comparison::Message;
 
-/// Length of the header of a snapshot: magic, version, revision.
+/// Snapshot header length: magic, version, revision.
 const HEAD: usize = 4 + 1 + 8;
-/// Length of the header of a frame: kind and length.
+/// Frame header length: kind and length.
 const FRAME_HEAD: usize = 1 + 4;
-/// Length of a checksum.
 const CHECKSUM: usize = 4;
 
-/// Decodes the key or the value of a row, and encodes it again. The first byte selects the kind.
+/// Decodes a row key or value, and re-encodes it. The first byte selects the kind.
 ///
 /// # Panics
-/// If the second encoding differs, because each key and value has a single valid one.
+/// If the re-encoded bytes differ, because every key and value has one canonical encoding.
 pub fn rows(data: &[u8]) {
     let Some((kind, row)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(row);
@@ -74,14 +73,13 @@ pub fn with_checksums(data: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns the length of the payload of the frame at `at`, or `None` if the frame is incomplete.
+/// Returns the payload length for the frame at `at`, or `None` if the frame is incomplete.
 fn payload(bytes: &[u8], at: usize) -> Option<usize> {
     let len = u32::from_be_bytes(bytes.get(at + 1..at + FRAME_HEAD)?.try_into().ok()?) as usize;
     bytes.get(at + FRAME_HEAD..(at + FRAME_HEAD).checked_add(len)?.checked_add(CHECKSUM)?)?;
     Some(len)
 }
 
-/// Returns the number of rows in a payload.
 fn rows_in(mut payload: &[u8]) -> u64 {
     let mut fields = 0;
     while let Some((len, rest)) = payload.split_first_chunk::<4>() {

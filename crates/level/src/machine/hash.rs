@@ -1,4 +1,4 @@
-//! Hashes of the replicated state: one that running replicas compare, and one for tests.
+//! State hashes: one for replica comparison, and one for tests.
 
 use coracle_storage::{Result, SnapshotSource};
 
@@ -12,13 +12,13 @@ use super::{
 };
 use crate::machine::{StateHash, comparison::Hashing};
 
-/// Version of the hash that replicas compare. Raise it if the same log can lead to different snapshot rows.
+/// Hash version for replica comparison. Bump it whenever the same log can produce different snapshot rows.
 const VERSION: u32 = 1;
-/// Amount of state that is hashed at a time.
+/// Number of state bytes hashed per step.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Hashes the rows of a snapshot with XXH3-128. They are exactly the state that the log determines, in a canonical
-/// order and encoding.
+/// Hashes a snapshot's rows with XXH3-128. They are exactly the state that the log determines, in a canonical order and
+/// encoding.
 pub(super) fn in_pieces(source: Source) -> Hashing {
     let mut source = source.with_digest();
     Box::new(move || {
@@ -32,16 +32,16 @@ struct Fnv(u64);
 
 impl Fnv {
     fn add(&mut self, bytes: &[u8]) {
-        // The length comes first, so that different lists of fields never give the same bytes.
+        // The length prefix keeps different field lists from producing the same bytes.
         for byte in (bytes.len() as u64).to_le_bytes().iter().chain(bytes) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
         }
     }
 }
 
-/// Returns the hash of all state that the log alone determines: the tables, the current values with their expiry, the
-/// garbage queue, the MVCC history, and the values that replicated pins show. Other replaced values are excluded,
-/// because they depend on the clients and snapshots of each replica.
+/// Hashes all state that the log alone determines: the tables, the current values with their expiry, the garbage queue,
+/// the MVCC history, and the values visible at replicated pins. Other old versions are excluded, because they depend on
+/// each replica's clients and snapshots.
 pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
     let mut hash = Fnv(0xcbf2_9ce4_8422_2325);
     let mut add = |row: &[u8], bytes: &[u8]| {

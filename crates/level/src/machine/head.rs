@@ -1,13 +1,13 @@
-//! Compact header of the rows of values.
+//! The compact header on value rows.
 //!
-//! After the version byte come three variable-length integers: the created and modified revisions, and the number of
-//! writes. The length of a header rarely changes, so that a store can often overwrite a value in place. An integer is
-//! split into groups of 7 bits, the lowest first. All bytes but the last have the highest bit set, and only the
-//! shortest encoding is valid.
+//! The version byte is followed by three varints: the created revision, the modified revision and the write count. A
+//! header's length rarely changes, so a store can often overwrite a value in place. A varint is split into 7-bit
+//! groups, least significant first. Every byte but the last has its high bit set, and only the shortest encoding is
+//! valid.
 //!
-//! The row of a key that expires has another version byte. After the three integers, it has the kind of the expiry, and
-//! the deadline or the lease as a fourth integer. A write reads the old header anyway, so it needs no second look for
-//! an expiry.
+//! An expiring key's row has a different version byte. Its three varints are followed by the expiry kind, and by a
+//! fourth varint for the deadline or lease. A write reads the old header anyway, so finding the expiry needs no second
+//! lookup.
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::LogTime;
@@ -19,31 +19,29 @@ use super::{
 };
 use crate::api::{Expiry, LeaseId, Revision, Value};
 
-/// Version of the rows of keys that expire.
+/// Version byte for expiring keys' rows.
 pub(super) const EXPIRING: u8 = 3;
-/// Kind of an expiry at a time.
+/// Expiry kind for a deadline.
 const AT: u8 = 0;
-/// Kind of an expiry with a lease.
+/// Expiry kind for a lease.
 const WITH_LEASE: u8 = 1;
 
-/// Maximum length of an encoded 64-bit integer.
+/// Maximum length of a 64-bit varint.
 const NUMBER_BYTES_MAX: usize = 10;
-/// Maximum length of a header: version, three integers, and the expiry.
+/// Maximum header length: version, three varints, and the expiry.
 pub(super) const HEAD_BYTES_MAX: usize = 1 + 3 * NUMBER_BYTES_MAX + 1 + NUMBER_BYTES_MAX;
 
-/// Expiry of a key, as in the header of its value.
+/// A key's expiry, as stored in its value header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) enum KeyExpiry {
     #[default]
     Never,
-    /// The key expires at this time.
     At(LogTime),
-    /// The key expires with the lease of this ID.
     Lease(u64),
 }
 
 impl KeyExpiry {
-    /// Returns the kind and the number in the encoded header.
+    /// Returns the expiry kind and number to encode in the header.
     fn parts(self) -> Option<(u8, u64)> {
         match self {
             KeyExpiry::Never => None,
@@ -71,21 +69,21 @@ impl From<KeyExpiry> for Expiry {
     }
 }
 
-/// Header of the row of a current or historical value.
+/// The row header for a current or old value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ValueHead {
     pub(super) created: Revision,
     pub(super) modified: Revision,
     pub(super) version: u64,
     pub(super) expiry: KeyExpiry,
-    /// Length of the value that follows the header. It is implied by the row, not encoded.
+    /// The value's length, which is implied by the row rather than encoded.
     pub(super) value_len: usize,
     /// The collection's version if the value is a collection's head. It is also implied by the row.
     pub(super) collection: Option<u64>,
 }
 
 impl ValueHead {
-    /// Returns the header of a value written at `revision` over the value with the header `before`, if there was one.
+    /// Returns the header for a write at `revision`. `before` is the overwritten value's header, if any.
     pub(super) fn after(before: Option<ValueHead>, revision: Revision, expiry: KeyExpiry, value: &[u8]) -> ValueHead {
         let (created, version) =
             before.map_or((revision, 1), |before| (before.created, before.version.saturating_add(1)));
@@ -104,7 +102,6 @@ impl ValueHead {
         matches!((self.expiry, expired_at), (KeyExpiry::At(deadline), Some(time)) if deadline <= time)
     }
 
-    /// Returns the length of the encoded header.
     pub(super) fn len(self) -> usize {
         let expiry = self.expiry.parts().map_or(0, |(_, number)| 1 + number_len(number));
         1 + self.numbers().into_iter().map(number_len).sum::<usize>() + expiry
@@ -115,14 +112,14 @@ impl ValueHead {
         [self.created.0, self.modified.0, self.version]
     }
 
-    /// Encodes the row of a value with this header.
+    /// Encodes this header and `value` as a row value.
     pub(super) fn encode(self, value: &[u8]) -> Bytes {
         let mut out = Vec::with_capacity(self.len() + value.len());
         self.put(value, &mut out);
         out.into()
     }
 
-    /// Appends the row of a value with this header.
+    /// Appends this header and `value` to `out`.
     pub(super) fn put(self, value: &[u8], out: &mut impl BufMut) {
         let (mut head, mut len) = ([VERSION; HEAD_BYTES_MAX], 1);
         for number in self.numbers() {
@@ -137,7 +134,7 @@ impl ValueHead {
         out.put_slice(value);
     }
 
-    /// Decodes the row with the key `row`: the header and the value.
+    /// Decodes the row at key `row` into its header and value.
     pub(super) fn decode<'a>(row: &[u8], bytes: &'a [u8]) -> Result<(ValueHead, &'a [u8])> {
         let invalid = || damaged(row, "its header has an invalid integer");
         let is_expiring = bytes.first() == Some(&EXPIRING);
@@ -169,7 +166,6 @@ impl ValueHead {
     }
 }
 
-/// Value with its header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StoredValue {
     pub(super) head: ValueHead,
@@ -177,7 +173,7 @@ pub(super) struct StoredValue {
 }
 
 impl StoredValue {
-    /// Decodes the value of the row with the key `row`.
+    /// Decodes the value stored at key `row`.
     pub(super) fn decode(row: &[u8], mut bytes: Bytes) -> Result<StoredValue> {
         let (head, value) = ValueHead::decode(row, &bytes)?;
         bytes.advance(bytes.len() - value.len());
@@ -196,7 +192,7 @@ fn number_len(number: u64) -> usize {
     (64 - (number | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// Writes an integer into `out` at the position `at`, which then moves behind it.
+/// Writes a varint into `out` at offset `at`, and advances `at`.
 fn write_number(mut number: u64, out: &mut [u8; HEAD_BYTES_MAX], at: &mut usize) {
     while number >= 0x80 {
         out[*at] = number as u8 | 0x80;
@@ -207,8 +203,7 @@ fn write_number(mut number: u64, out: &mut [u8; HEAD_BYTES_MAX], at: &mut usize)
     *at += 1;
 }
 
-/// Decodes the integer at the beginning of `bytes`, and removes it. Returns `None` if it is too long or not the
-/// shortest encoding.
+/// Consumes a varint from `bytes`. Returns `None` if it is too long or not the shortest encoding.
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let (mut number, mut shift) = (0, 0);
     while shift < u64::BITS {
@@ -271,7 +266,7 @@ mod tests {
             b"\x02\xff\xff\xff\xff\xff\xff\xff\xff\xff\x02\0\x01",
             b"\x02\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\0\x01",
             b"\x03\x01\x03\x02",
-            // Unknown kind of expiry.
+            // Unknown expiry kind.
             b"\x03\x01\x03\x02\x02\x05",
         ] {
             assert!(ValueHead::decode(b"d", bytes).is_err(), "{bytes:?}");

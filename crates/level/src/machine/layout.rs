@@ -1,4 +1,4 @@
-//! Layout of the state in the ordered map. `docs/internals/level-layout.md` explains it in full.
+//! The state's layout in the ordered map. `docs/internals/level-layout.md` explains it in full.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
@@ -8,12 +8,12 @@
 //! | reply | `r`, ID, sequence number | version byte, index, reply |
 //! | cluster format | `f` | version byte, format |
 //!
-//! The modules `expiry`, `leases`, `pins` and `deletions` have the rows that format 2 adds, and `users` and `owners`
-//! those of format 3. `garbage` and `key_counts` have those of format 7, and `history` those of format 8.
+//! The rows added by format 2 are described in `expiry`, `leases`, `pins` and `deletions`; by format 3 in `users` and
+//! `owners`; by format 7 in `garbage` and `key_counts`; and by format 8 in `history`.
 //!
-//! Integers are big-endian, so that rows sort by number. The header of a value has variable-length integers, see
-//! `head`. In an escaped key, each 0 byte is followed by 255, and two 0 bytes mark the end. Escaped keys therefore sort
-//! like the keys, and no escaped key is a prefix of another.
+//! Integers are big-endian, so that rows sort numerically. Value headers use varints; see `head`. In an escaped key,
+//! each 0 byte is followed by 255, and two 0 bytes terminate the key. Escaped keys therefore sort like the originals,
+//! and none is a prefix of another.
 
 use std::ops::Bound;
 
@@ -25,18 +25,18 @@ use smallvec::SmallVec;
 use super::head::{HEAD_BYTES_MAX, ValueHead};
 use crate::api::KeyRange;
 
-/// Kind of the rows of current values.
+/// Row kind for current values.
 pub(super) const DATA: u8 = b'd';
-/// Kind of the rows of replaced and deleted values that a pinned revision or the history shows.
+/// Row kind for overwritten and deleted values that are visible at a pinned revision or in the history.
 pub(super) const HISTORY: u8 = b'h';
-/// Kind of the rows of sessions.
+/// Row kind for sessions.
 pub(super) const SESSION: u8 = b's';
-/// Kind of the rows of the sessions' replies.
+/// Row kind for cached replies.
 pub(super) const REPLY: u8 = b'r';
 
-/// Version of the values of all rows, in their first byte.
+/// The version byte that starts a row value, unless the row's module defines another.
 pub(super) const VERSION: u8 = 2;
-/// End mark of an escaped key, which sorts before every continuation of the key.
+/// Terminates an escaped key, and sorts before any continuation of that key.
 const END: [u8; 2] = [0, 0];
 /// Upper bound of an escaped key's rows: after `END` with any revision, and before every longer key.
 const AFTER_END: [u8; 2] = [0, 1];
@@ -45,10 +45,10 @@ const AFTER_END: [u8; 2] = [0, 1];
 pub(super) const SCAN_ROWS: usize = 1024;
 /// Maximum size of the rows requested from the store at once.
 pub(super) const SCAN_BYTES: usize = 1 << 20;
-/// Maximum number of rows deleted with one batch outside of `apply`.
+/// Maximum number of rows deleted per batch outside `apply`.
 pub(super) const DELETED_ROWS: usize = 4096;
-/// Number of rows in the first request of [`RowScan`]. Each following request is larger, because many scans end after a
-/// few rows.
+/// Number of rows in a [`RowScan`]'s first request. Requests start small and grow, because many scans end after a few
+/// rows.
 pub(super) const FIRST_SCAN_ROWS: usize = 16;
 
 impl KeyRange {
@@ -57,7 +57,7 @@ impl KeyRange {
     pub(super) const NONE: KeyRange =
         KeyRange { from: Bound::Excluded(Bytes::new()), to: Bound::Excluded(Bytes::new()) };
 
-    /// Splits the range after `key`, in the order of the scan: the part already visited, including `key`, and the rest.
+    /// Splits the range after `key`, in scan order, into the visited part, including `key`, and the rest.
     pub(super) fn split(&self, key: &Bytes, reverse: bool) -> (KeyRange, KeyRange) {
         let (upto, after) = (Bound::Included(key.clone()), Bound::Excluded(key.clone()));
         if reverse {
@@ -69,7 +69,7 @@ impl KeyRange {
         }
     }
 
-    /// Returns the range of the keys' current values.
+    /// Returns the row range for these keys' current values.
     pub(super) fn data(&self, reverse: bool) -> ScanRange {
         let from = match &self.from {
             Bound::Unbounded => Bound::Included(Bytes::from_static(&[DATA])),
@@ -84,7 +84,7 @@ impl KeyRange {
         ScanRange { from, to, reverse }
     }
 
-    /// Returns the range of the keys' history.
+    /// Returns the row range for these keys' old versions.
     pub(super) fn history(&self, reverse: bool) -> ScanRange {
         let from = match &self.from {
             Bound::Unbounded => Bytes::from_static(&[HISTORY]),
@@ -100,13 +100,13 @@ impl KeyRange {
     }
 }
 
-/// Returns the range of all rows of a kind.
+/// Returns the range that covers one row kind.
 pub(super) fn all(kind: u8) -> ScanRange {
     let (from, to) = (Bytes::copy_from_slice(&[kind]), Bytes::copy_from_slice(&[kind + 1]));
     ScanRange { from: Bound::Included(from), to: Bound::Excluded(to), reverse: false }
 }
 
-/// Scans the store. An empty range gives an empty page, because stores may panic on it.
+/// Scans the store. An empty range returns an empty page without a call, because stores may panic on it.
 pub(super) fn scan(kv: &dyn KvStore, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
     if range.is_empty() {
         return Ok(Page::new());
@@ -114,9 +114,8 @@ pub(super) fn scan(kv: &dyn KvStore, range: &ScanRange, count_max: usize, bytes_
     kv.scan(range, count_max, bytes_max)
 }
 
-/// Scans like [`scan`]. Without `values`, each value is cut shortly after its header, so that large ones are not
-/// copied. The `value_len` and `collection` of such a header are therefore meaningless. Also returns the full size of
-/// the rows.
+/// Like [`scan`], but without `values`, each value is truncated shortly after its header to avoid copying large values.
+/// The header's `value_len` and `collection` are then meaningless. Also returns the rows' full size.
 pub(super) fn scan_rows(
     kv: &dyn KvStore,
     range: &ScanRange,
@@ -161,7 +160,7 @@ pub(super) fn visit(
                 row.clone_into(&mut last);
             }
         })?;
-        // Stores may return short pages, so only an empty page is the end.
+        // Stores may return short pages, so only an empty page ends the scan.
         if !continues? || last.is_empty() {
             break;
         }
@@ -171,11 +170,11 @@ pub(super) fn visit(
     Ok(())
 }
 
-/// Iterator over the rows in a range, which reads them from the store page by page.
-/// A key and a value keep the memory of their whole page allocated, so copy those that are needed for long.
+/// A paging iterator over a row range. Each key and value keeps its whole page allocated, so copy any that are held for
+/// long.
 pub(super) struct RowScan<'a> {
     kv: &'a dyn KvStore,
-    /// Range of the rows that are not read yet.
+    /// The unread range.
     rest: ScanRange,
     page: std::vec::IntoIter<(Bytes, Bytes)>,
     /// Maximum number of rows in the next page; 0 at the end.
@@ -188,19 +187,19 @@ impl<'a> RowScan<'a> {
         RowScan { kv, rest: range, page: Page::new().into_iter(), page_rows: FIRST_SCAN_ROWS, values: true }
     }
 
-    /// Sets whether the values are complete, as for [`scan_rows`].
+    /// Sets whether to read full values, as for [`scan_rows`].
     pub(super) fn with_values(self, values: bool) -> RowScan<'a> {
         RowScan { values, ..self }
     }
 
-    /// Returns the number of rows that need no further request.
+    /// Returns the number of rows available without another request.
     pub(super) fn buffered(&self) -> usize {
         self.page.len()
     }
 
     fn read_page(&mut self) -> Result<()> {
         let (page, _) = scan_rows(self.kv, &self.rest, std::mem::take(&mut self.page_rows), SCAN_BYTES, self.values)?;
-        // Stores may return short pages, so only an empty page is the end.
+        // Stores may return short pages, so only an empty page ends the scan.
         if let Some((last, _)) = page.last() {
             let after = Bound::Excluded(last.clone());
             *if self.rest.reverse { &mut self.rest.to } else { &mut self.rest.from } = after;
@@ -225,12 +224,12 @@ impl Iterator for RowScan<'_> {
     }
 }
 
-/// Checks the version of one value, so that opening a state of another version fails, and not the first read.
+/// Checks one value's version byte, so that an incompatible state fails on open rather than on the first read.
 pub(super) fn check_version(kv: &dyn KvStore) -> Result<()> {
     scan(kv, &all(DATA), 1, 1)?.iter().try_for_each(|(row, bytes)| ValueHead::decode(row, bytes).map(drop))
 }
 
-/// Returns the row key of a key's current value.
+/// Returns the row key for a key's current value.
 pub(super) fn data_key(key: &[u8]) -> Bytes {
     let mut row = BytesMut::with_capacity(1 + key.len());
     row.put_u8(DATA);
@@ -238,7 +237,7 @@ pub(super) fn data_key(key: &[u8]) -> Bytes {
     row.freeze()
 }
 
-/// Returns the row key of a key's current value for a lookup, usually without an allocation.
+/// Like `data_key`, but usually without allocating, for lookups.
 pub(super) fn lookup_key(key: &[u8]) -> SmallVec<[u8; 128]> {
     let mut row = SmallVec::with_capacity(1 + key.len());
     row.push(DATA);
@@ -246,7 +245,7 @@ pub(super) fn lookup_key(key: &[u8]) -> SmallVec<[u8; 128]> {
     row
 }
 
-/// Writes the row key of a key's current value into a reused buffer.
+/// Like `data_key`, but writes into a reused buffer.
 pub(super) fn write_data_key(key: &[u8], row: &mut Vec<u8>) {
     row.clear();
     row.push(DATA);
@@ -258,14 +257,14 @@ pub(super) fn user_key(row: &[u8]) -> &[u8] {
     &row[1..]
 }
 
-/// Returns the row key of the value that revision `replaced` replaced or deleted.
+/// Returns the row key for the value that revision `replaced` overwrote or deleted.
 pub(super) fn history_key(key: &[u8], replaced: u64) -> Bytes {
     let mut row = escaped(key, END);
     row.put_u64(replaced);
     row.freeze()
 }
 
-/// Returns a row key of a kind, a number and further bytes.
+/// Builds a row key from a kind, a number and a suffix.
 pub(super) fn numbered_key(kind: u8, number: u64, rest: &[u8]) -> Bytes {
     let mut row = BytesMut::with_capacity(9 + rest.len());
     row.put_u8(kind);
@@ -274,7 +273,7 @@ pub(super) fn numbered_key(kind: u8, number: u64, rest: &[u8]) -> Bytes {
     row.freeze()
 }
 
-/// Decodes a row key from [`numbered_key`]: the number and the further bytes.
+/// Decodes a row key from [`numbered_key`] into its number and suffix.
 pub(super) fn parse_numbered(row: &[u8]) -> Result<(u64, &[u8])> {
     match row.get(1..).and_then(<[u8]>::split_first_chunk) {
         Some((number, rest)) => Ok((u64::from_be_bytes(*number), rest)),
@@ -282,12 +281,10 @@ pub(super) fn parse_numbered(row: &[u8]) -> Result<(u64, &[u8])> {
     }
 }
 
-/// Returns the row key of a session.
 pub(super) fn session_key(id: u64) -> Bytes {
     numbered_key(SESSION, id, &[])
 }
 
-/// Returns the row key of a session's reply.
 pub(super) fn reply_key(id: u64, sequence: u64) -> Bytes {
     let mut row = BytesMut::with_capacity(17);
     row.put_u8(REPLY);
@@ -296,7 +293,7 @@ pub(super) fn reply_key(id: u64, sequence: u64) -> Bytes {
     row.freeze()
 }
 
-/// Returns the beginning of the row keys of a key's history, up to the end mark.
+/// Returns the prefix for a key's history rows, ending with `end`.
 fn escaped(key: &[u8], end: [u8; 2]) -> BytesMut {
     let mut row = BytesMut::with_capacity(1 + key.len() + 2 + 8);
     row.put_u8(HISTORY);
@@ -310,7 +307,7 @@ fn escaped(key: &[u8], end: [u8; 2]) -> BytesMut {
     row
 }
 
-/// Decodes the row key of history: the user key, and the revision that replaced the value.
+/// Decodes a history row key into the user key and the revision that replaced the value.
 pub(super) fn parse_history(row: &[u8]) -> Result<(Bytes, u64)> {
     let invalid = || damaged(row, "its key is not an escaped key and a revision");
     let mut rest = row.strip_prefix(&[HISTORY]).ok_or_else(invalid)?;
@@ -330,7 +327,7 @@ pub(super) fn parse_history(row: &[u8]) -> Result<(Bytes, u64)> {
     }
 }
 
-/// Decodes the row key of a session: its ID.
+/// Decodes a session row key into the session ID.
 pub(super) fn parse_session(row: &[u8]) -> Result<u64> {
     match row {
         [SESSION, id @ ..] if id.len() == 8 => Ok((&id[..]).get_u64()),
@@ -338,7 +335,7 @@ pub(super) fn parse_session(row: &[u8]) -> Result<u64> {
     }
 }
 
-/// Decodes the row key of a reply: the session's ID and the sequence number.
+/// Decodes a reply row key into the session ID and sequence number.
 pub(super) fn parse_reply(row: &[u8]) -> Result<(u64, u64)> {
     match row {
         [REPLY, rest @ ..] if rest.len() == 16 => {
@@ -349,7 +346,6 @@ pub(super) fn parse_reply(row: &[u8]) -> Result<(u64, u64)> {
     }
 }
 
-/// Value of a session's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SessionRow {
     pub(super) floor: u64,
@@ -374,12 +370,10 @@ impl SessionRow {
     }
 }
 
-/// Value of a reply's row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReplyRow {
-    /// Index of the entry with the write.
+    /// The write's log index.
     pub(super) index: u64,
-    /// The encoded reply.
     pub(super) reply: Bytes,
 }
 
@@ -399,7 +393,7 @@ impl ReplyRow {
     }
 }
 
-/// Checks the version byte of a row's value. Returns the rest, which must have at least `len` bytes.
+/// Checks a row value's version byte. Returns the rest, which must be at least `len` bytes.
 pub(super) fn after_version<'a>(row: &[u8], bytes: &'a [u8], len: usize) -> Result<&'a [u8]> {
     match bytes.split_first() {
         Some((&VERSION, rest)) if rest.len() >= len => Ok(rest),
@@ -408,13 +402,11 @@ pub(super) fn after_version<'a>(row: &[u8], bytes: &'a [u8], len: usize) -> Resu
     }
 }
 
-/// Returns the error for an invalid row.
 pub(super) fn damaged(row: &[u8], what: &str) -> StorageError {
     let shown = &row[..row.len().min(64)];
     StorageError::damaged(format!("the row \"{}\"", shown.escape_ascii()), what)
 }
 
-/// Deletes all rows of a kind.
 pub(super) fn delete_all(kv: &dyn KvStore, kind: u8, applied: Index) -> Result<()> {
     let mut rest = all(kind);
     loop {

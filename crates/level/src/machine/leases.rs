@@ -2,9 +2,9 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | lease | `l`, ID | version byte, time to live in ms, deadline, and from format 5 on the number of keys unless it is 0 |
-//! | owner of a lease whose ID is not its revision, from format 8 on | `m`, ID | version byte, ID of the user |
-//! | key of a lease | `k`, ID, key | version byte |
+//! | lease | `l`, ID | version byte, TTL in ms, deadline, and from format 5 on the key count unless it is 0 |
+//! | owner, for a lease whose ID is not its revision, from format 8 on | `m`, ID | version byte, user ID |
+//! | leased key | `k`, ID, key | version byte |
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -23,40 +23,37 @@ use super::{
 };
 use crate::api::{KeyRange, UserId};
 
-/// Kind of the rows of leases.
+/// Row kind for leases.
 pub(super) const LEASE: u8 = b'l';
-/// Kind of the rows of the owners of leases with a chosen ID, which a session or a pin may have too.
+/// Row kind for a lease's owner if the ID was chosen, since a session or pin may have the same ID.
 pub(super) const LEASE_OWNER: u8 = b'm';
-/// Kind of the rows of the keys that leases own.
+/// Row kind for the index of leased keys.
 pub(super) const LEASED_KEY: u8 = b'k';
-/// Maximum number of leases, without the reserve for admins.
+/// Maximum number of leases, excluding the admin reserve.
 const LEASES_MAX: usize = 1_000_000;
 
-/// The leases in memory, including changes that are not written to the store yet.
+/// The in-memory lease table, including unwritten changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
-    /// Leases by ID.
     table: BTreeMap<u64, Lease>,
-    /// Deadlines and IDs of all leases.
+    /// All lease IDs, ordered by deadline.
     by_deadline: BTreeSet<(LogTime, u64)>,
-    /// Number of leases of each user that has any.
+    /// Lease count for each user that has any.
     counts: BTreeMap<UserId, usize>,
-    /// Whether the rows have the number of keys, so that a start does not have to count them.
+    /// Whether rows store the key count, so that startup need not count the keys.
     stores_keys: bool,
 }
 
-/// Lease in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lease {
-    /// Time to live after each renewal.
+    /// The TTL granted by each renewal.
     pub(super) ttl: Duration,
     pub(super) deadline: LogTime,
-    /// Number of keys that the lease owns.
     pub(super) keys: usize,
     pub(super) owner: Option<UserId>,
-    /// Kind of the owner's row.
+    /// The owner row's kind.
     owner_kind: u8,
-    /// Whether the owner may write all of the keys, or `None` if unknown.
+    /// Whether the owner may write every attached key, or `None` if unknown.
     ///
     /// This cache saves reading the keys for each renewal. It is not replicated, so it must be cleared whenever the
     /// answer can change.
@@ -84,7 +81,7 @@ impl Leases {
         Ok(leases)
     }
 
-    /// Stores the number of keys in the rows from now on.
+    /// Stores key counts in the rows from now on.
     pub(super) fn store_keys(&mut self, batch: &mut Batch) {
         self.stores_keys = true;
         for (id, lease) in self.table.iter().filter(|(_, lease)| lease.keys > 0) {
@@ -92,7 +89,7 @@ impl Leases {
         }
     }
 
-    /// Adds a lease. At a limit, returns the error for the client.
+    /// Adds a lease. Returns the client-facing error if a limit is reached.
     pub(super) fn add(
         &mut self,
         (id, is_chosen): (u64, bool),
@@ -117,7 +114,8 @@ impl Leases {
         Ok(())
     }
 
-    /// Sets the first owner of a lease, whose row already exists. Returns `false` if there is no such lease.
+    /// Assigns an owner to an unowned lease. The owner row must already exist. Returns `false` if there is no such
+    /// lease.
     pub(super) fn set_owner(&mut self, id: u64, owner: UserId) -> bool {
         let Some(lease) = self.table.get_mut(&id) else { return false };
         (lease.owner, lease.is_writable) = (Some(owner), None);
@@ -132,7 +130,7 @@ impl Leases {
         }
     }
 
-    /// Clears [`Lease::is_writable`] for all leases of a user whose roles may have changed.
+    /// Clears [`Lease::is_writable`] on all leases owned by a user whose roles may have changed.
     pub(super) fn forget_writable(&mut self, user: UserId) {
         if self.counts.contains_key(&user) {
             let owned = self.table.values_mut().filter(|lease| lease.owner == Some(user));
@@ -147,7 +145,7 @@ impl Leases {
         self.table.get(&id).filter(|lease| lease.deadline > now)
     }
 
-    /// Returns the leases that have not expired at `now`, in order from an ID on.
+    /// Returns the leases that are live at `now`, in ID order starting at `first`.
     pub(super) fn live_from(&self, first: u64, now: LogTime) -> impl Iterator<Item = (u64, &Lease)> {
         self.table.range(first..).map(|(id, lease)| (*id, lease)).filter(move |(_, lease)| lease.deadline > now)
     }
@@ -161,7 +159,6 @@ impl Leases {
         self.table.contains_key(&id)
     }
 
-    /// Sets the deadline of a lease.
     pub(super) fn renew(&mut self, id: u64, deadline: LogTime, batch: &mut Batch) {
         let Some(lease) = self.table.get_mut(&id) else { return };
         if lease.deadline != deadline {
@@ -188,7 +185,7 @@ impl Leases {
         }
     }
 
-    /// Counts a key that a lease owns from now on, or no longer.
+    /// Updates a lease's key count when a key is attached or detached.
     pub(super) fn count_key(&mut self, id: u64, is_added: bool, batch: &mut Batch) {
         if let Some(lease) = self.table.get_mut(&id) {
             lease.keys = if is_added { lease.keys + 1 } else { lease.keys.saturating_sub(1) };
@@ -205,15 +202,13 @@ impl Leases {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Returns the IDs and the numbers of keys of the leases that have expired at `now`, in the order of their
-    /// deadlines.
+    /// Returns the ID and key count for each lease that has expired at `now`, in deadline order.
     pub(super) fn expired(&self, now: LogTime) -> impl Iterator<Item = (u64, usize)> {
         let due = self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now);
         due.map(|(_, id)| (*id, self.table.get(id).map_or(0, |lease| lease.keys)))
     }
 
-    /// Returns the leases and their owners as rows of the store. The rows are made one by one, because there may be a
-    /// million.
+    /// Returns the lease and owner rows. They are built lazily, because there may be a million.
     pub(super) fn rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
         let leases: Vec<(u64, Lease)> = self.table.iter().map(|(id, lease)| (*id, *lease)).collect();
         let stores_keys = self.stores_keys;
@@ -249,7 +244,7 @@ pub(super) fn row_key(id: u64) -> Bytes {
     numbered_key(LEASE, id, &[])
 }
 
-/// Decodes the row of a lease: its ID, and the lease without its owner.
+/// Decodes a lease row into its ID and the lease, without its owner.
 pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, Lease)> {
     let (id, rest) = parse_numbered(row)?;
     let mut bytes = after_version(row, bytes, 16)?;
@@ -261,17 +256,17 @@ pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, Lease)> {
     Ok((id, Lease { keys, ..Lease::new(ttl, deadline) }))
 }
 
-/// Returns the row key of a key that a lease owns.
+/// Returns the index row key for a leased key.
 pub(super) fn leased_key(id: u64, key: &[u8]) -> Bytes {
     numbered_key(LEASED_KEY, id, key)
 }
 
-/// Returns the keys that a lease owns.
+/// Returns the keys attached to a lease.
 pub(super) fn keys(kv: &dyn KvStore, id: u64) -> impl Iterator<Item = Result<Bytes>> + use<'_> {
     keys_from(kv, id, &[])
 }
 
-/// Returns the keys that a lease owns, from the key `first` on.
+/// Returns the keys attached to a lease, starting at `first`.
 pub(super) fn keys_from<'a>(
     kv: &'a dyn KvStore,
     id: u64,

@@ -1,4 +1,4 @@
-//! Reads of many keys, which run in steps.
+//! Large reads, which run in steps.
 //!
 //! The first step is small, and runs on the machine's thread. A read that needs more pins its revision, and continues
 //! on any thread while the machine applies entries.
@@ -26,9 +26,9 @@ use crate::{
     machine::command::{QueryReply, encode_answer, encode_found},
 };
 
-/// Work on the machine's thread, for which writes have to wait.
+/// Budget on the machine's thread, where a read blocks writes.
 const FIRST_STEP: Budget = Budget { rows: 256, bytes: 256 << 10 };
-/// Work between two chances to cancel a read.
+/// Budget between cancellation points.
 const LATER_STEP: Budget = Budget { rows: 1024, bytes: 1 << 20 };
 /// Maximum number of keys in one count. Clients count larger ranges with a scan, which no single deadline limits.
 const COUNTED_KEYS_MAX: usize = 20_000_000;
@@ -46,7 +46,7 @@ pub(super) enum Task {
         found: Vec<bool>,
     },
     Page(Pager),
-    /// First page of a scan. If more follow, the user gets a pin within its share of `holds_max`.
+    /// A scan's first page. If more follow, the revision is pinned within the user's share of `holds_max`.
     Open {
         pager: Pager,
         user: UserId,
@@ -125,7 +125,7 @@ impl LongRead {
                     let len = value.as_ref().map_or(0, |value| value.value.len());
                     budget.spend(1, len);
                     *bytes += len;
-                    // The first value is returned whatever its size, so that every value can be read.
+                    // The first value is returned regardless of size, so that every value is readable.
                     if !values.is_empty() {
                         within("answer_bytes_max", *bytes_max, *bytes)?;
                     }
@@ -172,7 +172,7 @@ impl QueryJob for LongRead {
         if self.pin.as_ref().is_some_and(SnapshotPin::is_valid) {
             return answer;
         }
-        // The step may have seen a store in the middle of its replacement, so even a storage error means nothing.
+        // The step may have read a store that was being replaced, so even a storage error is meaningless.
         let replaced = || Error::Unavailable("the node installed a snapshot during the read".to_owned());
         // The new state has its own history.
         let lost = self.at.filter(|_| !matches!(self.task, Task::Range(..)));

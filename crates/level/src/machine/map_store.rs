@@ -7,14 +7,13 @@ use coracle_core::Index;
 use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, ScanRange};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Rows, and the log index of the last batch. The index is `None` while the rows are being replaced.
+/// The rows, and the last batch's log index. The index is `None` while the rows are being replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Map {
     pub(crate) rows: BTreeMap<Bytes, Bytes>,
     pub(crate) applied: Option<Index>,
 }
 
-/// Ordered map behind a lock.
 #[derive(Debug)]
 pub(crate) struct MapStore(RwLock<Map>);
 
@@ -24,7 +23,6 @@ impl MapStore {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Map> {
-        // No code under this lock panics halfway through a change.
         self.0.read()
     }
 

@@ -80,7 +80,7 @@ use self::{
 };
 use crate::api::{Limits, UserId};
 
-/// Number of rows that find expiring keys, after which an installation writes them.
+/// Number of expiry index rows that a snapshot installation buffers before writing them.
 const INDEX_ROWS: usize = 65_536;
 
 /// Options for a [`LevelMachine`]. They may differ between replicas, because none of them affects what a log entry
@@ -114,7 +114,7 @@ pub struct LevelMachine {
     options: LevelOptions,
     applied: Index,
     flushed: Index,
-    /// Cluster format in force at `applied`.
+    /// The cluster format at `applied`.
     format: u32,
     // The replicated state, which `tables` lists.
     sessions: Sessions,
@@ -125,16 +125,16 @@ pub struct LevelMachine {
     garbage: Garbage,
     comparisons: Comparisons,
     past: Past,
-    /// Sender of the command that is being executed.
+    /// The current command's sender.
     actor: Actor,
-    /// User named by the command that is being executed.
+    /// The user named by the current command.
     author: UserId,
     size_feed: SizeFeed,
     procedures: ProcedurePublisher,
     backups: BackupFeed,
     health: rebuild::Health,
     batch: Batch,
-    /// Reusable buffer for the key of a row.
+    /// Reusable row key buffer.
     row: Vec<u8>,
 }
 
@@ -145,9 +145,9 @@ impl LevelMachine {
     /// Fails if `kv` cannot be read or written, or its data is corrupt.
     pub fn open(kv: Arc<dyn KvStore>, options: LevelOptions) -> Result<LevelMachine> {
         if kv.applied()?.is_none() || !kv.is_durable() {
-            // A partly installed snapshot is useless. The log already begins after that snapshot (C8), so the replica
-            // installs one again. A store that is not durable may have been used before in this process, and the whole
-            // log will be applied again.
+            // A partly installed snapshot is useless. The log already starts after that snapshot (C8), so the replica
+            // installs one again. A non-durable store may have been used earlier in this process, and the whole log
+            // will be replayed.
             kv.replace_begin()?;
             kv.replace_end(Index::ZERO)?;
         }
@@ -211,14 +211,14 @@ impl LevelMachine {
         self.backups.clone()
     }
 
-    /// Returns a snapshot of the present state.
+    /// Returns a snapshot source for the current state.
     fn source(&self) -> snapshot::Source {
         let pin =
             self.past.pins.pin_for_snapshot(self.applied.0).retaining(self.past.history.span().map(|(floor, _)| floor));
         snapshot::Source::new(self.kv.clone(), pin, self.format, self.table_rows(), self.garbage.queued_rows())
     }
 
-    /// Writes the collected changes to the store, with the index of the last executed entry.
+    /// Writes the batch to the store, with the last executed entry's index.
     fn write(&mut self) -> Result<()> {
         self.write_tables();
         let batch = self.batch.take();
@@ -231,8 +231,7 @@ impl LevelMachine {
         Ok(())
     }
 
-    /// Writes the changes of earlier entries, if there are any. Called before an entry is executed that reads ranges of
-    /// rows.
+    /// Writes any pending changes from earlier entries. Called before executing an entry that reads row ranges.
     fn write_pending(&mut self) -> Result<()> {
         if self.batch.is_empty() && !self.sessions.is_dirty() { Ok(()) } else { self.write() }
     }
@@ -349,7 +348,7 @@ impl StateMachine for LevelMachine {
         while let Some(page) = reader.rows()? {
             expiry::index_rows(&page, &mut expiring)?;
             self.kv.replace_add(page)?;
-            // A store adds rows fastest in the order of their keys, so these come in few and large pages.
+            // Stores insert fastest in key order, so these rows are written in a few large pages.
             if expiring.len() >= INDEX_ROWS {
                 self.kv.replace_add(std::mem::take(&mut expiring))?;
             }

@@ -1,14 +1,14 @@
-//! Owners of sessions, leases and pins from cluster format 4 on: access checks, quotas, and cleanup when a user is
+//! Session, lease and pin ownership from cluster format 4 on: access checks, quotas, and cleanup when a user is
 //! removed.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | owner | `o`, ID of a session, a lease or a pin | version byte, ID of the user |
+//! | owner | `o`, session, lease or pin ID | version byte, user ID |
 //!
-//! The ID of a session, a lease or a pin is the index of the entry that created it, so one kind of row serves all
-//! three. In memory, each of the three tables stores its own owners, and deletes an owner's row together with the
-//! object. Objects created without users have no owner. Neither do those that admins and users with write access to all
-//! keys created in format 3.
+//! A session, lease or pin is identified by the log index that created it, so one row kind serves all three. In memory,
+//! each table stores its own owners, and deletes the owner row together with the object. Objects created while there
+//! were no users have no owner. Neither do objects created in format 3 by admins, or by users with write access to all
+//! keys.
 
 use bytes::Bytes;
 use coracle_storage::Result;
@@ -26,12 +26,12 @@ use crate::api::{
     limits::{expiries, within},
 };
 
-/// Kind of the rows of owners.
+/// Row kind for owners.
 pub(super) const OWNER: u8 = b'o';
 /// Admins may exceed a shared limit by this fraction of it: one eighth.
 const RESERVE_DIVISOR: usize = 8;
 
-/// Sender of a request, as far as ownership and quotas are concerned.
+/// A request's sender, classified for ownership and quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Actor {
     /// Ownership does not apply, because the store has no users, or the entry precedes format 4.
@@ -45,7 +45,7 @@ pub(super) enum Actor {
 }
 
 impl Actor {
-    /// Returns the owner of the objects that the actor creates.
+    /// Returns the owner to record for objects that the actor creates.
     pub(super) fn owner(self) -> Option<UserId> {
         match self {
             Actor::Anyone => None,
@@ -68,11 +68,10 @@ impl Actor {
         if let Actor::Admin(_) = self { max.saturating_add(max.div_ceil(RESERVE_DIVISOR)) } else { max }
     }
 
-    /// Checks that the actor may add to `total` objects that share the limit `max`. `held` counts the objects of one
-    /// user.
+    /// Checks that the actor may add to `total` objects that share the limit `max`. `held` counts one user's objects.
     ///
-    /// A user gets at most half of what the others leave, so it takes many users to exhaust the limit.
-    /// The admins' reserve is on top of the limit, because a cluster may have reached the limit before it had quotas.
+    /// A user gets at most half of what the others leave, so it takes many users to exhaust the limit. The admin
+    /// reserve is added to the limit, because a cluster may have reached the limit before it had quotas.
     pub(super) fn check_quota(
         self,
         limit: &str,
@@ -92,14 +91,15 @@ impl Actor {
 }
 
 impl LevelMachine {
-    /// Moves the loaded or format 3 owner table into the tables of sessions, leases and pins.
+    /// Moves the loaded or format 3 owner table into the session, lease and pin tables.
     ///
-    /// Format 3 keeps the rows of ended objects, and the sessions and pins of removed users. Both are dropped here.
+    /// Format 3 keeps owner rows for objects that no longer exist, and removed users' sessions and pins. Both are
+    /// dropped here.
     pub(super) fn adopt_owners(&mut self) {
         for (id, owner) in self.users.take_owners() {
             let exists = self.sessions.set_owner(id, owner)
                 || self.past.pins.set_owner(id, owner)
-                // Last, because a client may have chosen the ID of a session or a pin for its lease.
+                // Leases come last, because a client may have chosen a lease ID that a session or pin also uses.
                 || self.expiry.leases.set_owner(id, owner);
             if !exists {
                 delete_row(id, Some(owner), &mut self.batch);
@@ -110,8 +110,8 @@ impl LevelMachine {
         }
     }
 
-    /// Releases the sessions, pins and snapshots of a removed user. Its leases stay until their deadlines, because
-    /// other clients may rely on a lock lasting that long.
+    /// Releases a removed user's sessions, pins and snapshots. Its leases stay until their deadlines, because other
+    /// clients may rely on a lock lasting that long.
     ///
     /// Before format 4, these tables have no owners, so only this replica's snapshots are affected.
     pub(super) fn release_all_of(&mut self, user: UserId) {
@@ -180,7 +180,7 @@ impl LevelMachine {
         }
     }
 
-    /// Renews a lease. Returns `false` if it has ended, its owner was removed, or the actor can no longer write all of
+    /// Renews a lease. Returns `false` if it has expired, its owner was removed, or the actor can no longer write all
     /// its keys.
     ///
     /// None of these is an error, because a client renews many leases in one request, and the others must survive.
@@ -199,8 +199,8 @@ impl LevelMachine {
         leases.iter().filter_map(live).any(|lease| lease.is_writable.is_none())
     }
 
-    /// Returns whether the actor may write all keys of a lease that it may use. Unless the answer is cached, the store
-    /// must have all changes of earlier entries.
+    /// Returns whether the actor may write all keys on a lease that it may use. Unless the answer is cached, all
+    /// earlier entries must be in the store.
     fn may_write_keys_of(&mut self, id: LeaseId) -> Result<bool> {
         let Actor::Limited(user) = self.actor else { return Ok(true) };
         let Some(lease) = self.expiry.leases.live(id.0, self.expiry.time()) else { return Ok(true) };
@@ -224,12 +224,12 @@ fn foreign(kind: &str, id: u64) -> Error {
     Error::PermissionDenied(format!("{kind} {id} belongs to another user"))
 }
 
-/// Encodes the row of an object's owner.
+/// Encodes an owner row.
 pub(super) fn row(id: u64, owner: UserId) -> (Bytes, Bytes) {
     (numbered_key(OWNER, id, &[]), numbered_key(VERSION, owner.0, &[]))
 }
 
-/// Writes the row of a new object's owner, if it has one.
+/// Writes a new object's owner row, if it has an owner.
 pub(super) fn write_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
     if let Some(owner) = owner {
         batch.set_table(|| {
@@ -239,14 +239,14 @@ pub(super) fn write_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
     }
 }
 
-/// Deletes the row of an ended object's owner, if it had one.
+/// Deletes a removed object's owner row, if it had an owner.
 pub(super) fn delete_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
     if owner.is_some() {
         batch.set_table(|| (numbered_key(OWNER, id, &[]), None));
     }
 }
 
-/// Decodes the row of an owner: the ID of the object, and the ID of the user.
+/// Decodes an owner row into the object ID and user ID.
 pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, UserId)> {
     let (id, rest) = parse_numbered(row)?;
     match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {

@@ -32,12 +32,12 @@ use crate::api::{
 
 /// Number of applied batches whose notices a slow subscriber can still receive.
 const BATCHES_MAX: usize = 4096;
-/// Approximate maximum size of a page.
+/// Approximate page size limit.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// The [`StateReader`] of a [`LevelMachine`].
+/// The [`StateReader`] for a [`LevelMachine`].
 pub struct ProcedureFeed {
-    /// The store must close along with its machine.
+    /// Weak, because the store must close along with its machine.
     kv: Weak<dyn KvStore>,
     pins: Arc<Pins>,
     is_supported: AtomicBool,
@@ -50,15 +50,15 @@ pub struct ProcedureFeed {
 
 /// The state that is not in rows.
 struct Totals {
-    /// Number of times that they were published.
+    /// Incremented on each publish.
     generation: u64,
     /// The last entry in the store.
     applied: Revision,
-    /// Time of the last time entry.
+    /// Log time as of the last time entry.
     time: LogTime,
     /// See [`View::expired_at`].
     expired_at: Option<LogTime>,
-    /// The latest known log time, and the moment at which it was current.
+    /// The latest known log time, and the local time at which it was read.
     reading: (LogTime, Instant),
     /// Key counts by space, if `is_counted`.
     key_counts: Vec<KeyCount>,
@@ -77,7 +77,7 @@ impl ProcedureFeed {
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
         let expired_at = at.map_or_else(|| self.totals.lock().expired_at, |revision| self.pins.expired_at(revision.0));
         let found = read(View { kv: &*kv, pinned, expired_at });
-        // The read may have seen a part of a batch. The next read must see all of it.
+        // The read may have seen a partial batch. Wait, so that the next read sees all of it.
         drop(self.pins.lock_write());
         match at {
             Some(revision) if !self.pins.is_readable(revision.0) => Err(Error::SnapshotGone(revision)),
@@ -144,9 +144,9 @@ impl StateReader for ProcedureFeed {
     }
 }
 
-/// Reads a page of the newest state into one buffer.
+/// Reads a page at the latest state into one buffer.
 ///
-/// Unlike a [`Pager`], this reads no row beyond the page, which may lie behind many deleted ones.
+/// Unlike a [`Pager`], this does not read ahead, because the next row may lie behind many deleted rows.
 fn newest_page(view: View<'_>, rows: ScanRange, limit: usize) -> coracle_storage::Result<ScanPage> {
     let (mut buffer, mut lengths, mut more) = (Vec::new(), SmallVec::<[(usize, usize); 8]>::new(), false);
     layout::visit(view.kv, rows, limit, |row, bytes| {
@@ -165,10 +165,10 @@ fn newest_page(view: View<'_>, rows: ScanRange, limit: usize) -> coracle_storage
     Ok(ScanPage { entries, more })
 }
 
-/// Writer of a [`ProcedureFeed`], which belongs to the machine.
+/// The machine's write side of a [`ProcedureFeed`].
 pub(super) struct ProcedurePublisher {
     feed: Arc<ProcedureFeed>,
-    /// Notices of entries that are not in the store yet.
+    /// Notices for entries that are not in the store yet.
     notices: Vec<Notice>,
 }
 
@@ -222,8 +222,8 @@ impl LevelMachine {
         self.procedures.feed.clone()
     }
 
-    /// Publishes the time and the key counts of the entries in the store. The caller holds the lock for writing
-    /// batches, or the state is hidden, so whoever has read a row of these entries also sees their totals.
+    /// Publishes the time and key counts for the entries in the store. Either the caller holds the batch write lock or
+    /// the state is hidden, so a reader that has seen a row from these entries also sees their totals.
     pub(super) fn publish_totals(&self) {
         let (mut totals, time, counts) =
             (self.procedures.feed.totals.lock(), self.expiry.time(), self.key_counts.totals());
@@ -236,7 +236,7 @@ impl LevelMachine {
         counts.unwrap_or_default().clone_into(&mut totals.key_counts);
     }
 
-    /// Publishes the replica's reading of the log's clock, if it has one.
+    /// Publishes the replica's log clock reading, if it has one.
     pub(super) fn publish_current_time(&self) {
         if let Some(time) = self.expiry.current {
             self.procedures.feed.totals.lock().reading = (time, Instant::now());

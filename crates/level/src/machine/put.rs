@@ -1,4 +1,4 @@
-//! Fast path for a transaction with a single put, which most commands are.
+//! Fast path for single-put transactions, the most common command.
 
 use coracle_core::Index;
 use coracle_storage::Result;
@@ -14,7 +14,7 @@ impl LevelMachine {
     /// Writes a put directly to the store, which looks up the key only once. Returns `false`, without any change, if
     /// the put must go through the batch.
     ///
-    /// If there are unwritten changes, such as a session's or the data size, the put is staged, so that it becomes
+    /// If there are unwritten changes, such as to a session or the data size, the put is staged so that it becomes
     /// durable together with them (C7, C22). These cases need the batch:
     ///
     /// - History is enabled.

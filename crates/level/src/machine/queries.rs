@@ -1,4 +1,4 @@
-//! Answers to queries and lookups.
+//! Answers queries and lookups.
 
 use std::{mem, time::Duration};
 
@@ -26,7 +26,7 @@ use crate::{
 type Answer<T> = std::result::Result<T, Failure>;
 
 impl LevelMachine {
-    /// Answers a query for the newest value of one key. This copies only the value, and needs one allocation.
+    /// Fast path for single-key reads at the latest revision. It copies only the value, and allocates once.
     pub(super) fn get(&mut self, key: &[u8]) -> Result<Bytes> {
         if let Err(error) = self.options.limits.check_read(&[key]) {
             return Ok(encode_answer(&Err(error)));
@@ -52,7 +52,7 @@ impl LevelMachine {
         read.and(answer)
     }
 
-    /// Answers an encoded query or lookup, or begins to.
+    /// Answers an encoded query or lookup, or starts a long read.
     pub(super) fn answer(&self, query: &[u8]) -> Result<Queried> {
         if let Some(receiver) = self.backups.take(query) {
             // An error means that the caller has given up.
@@ -99,7 +99,7 @@ impl LevelMachine {
         Ok(self.begin_read(at, task)?)
     }
 
-    /// Returns the revision that a read at `at` shows, or `SnapshotGone` if neither a pin nor the history has it.
+    /// Returns the revision that a read at `at` sees, or `SnapshotGone` if it is neither pinned nor in the history.
     fn read_revision(&self, at: Option<Revision>) -> crate::api::Result<Revision> {
         match at {
             None => Ok(Revision(self.applied.0)),
@@ -117,7 +117,7 @@ impl LevelMachine {
         }
     }
 
-    /// Returns the state that a read at `at` shows.
+    /// Returns the state that a read at `at` sees.
     pub(super) fn view(&self, at: Option<Revision>) -> View<'_> {
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.past.pins });
         let expired_at =
@@ -125,8 +125,8 @@ impl LevelMachine {
         View { kv: &*self.kv, pinned, expired_at }
     }
 
-    /// Returns the current revision if it has due keys, and the history or a replicated pin shows them. A listing must
-    /// then show them too, because it may continue at that revision, or be repeated there.
+    /// Returns the current revision if it has due keys that are visible in the history or at a replicated pin. A
+    /// listing must then include them too, because it may be resumed or repeated at that revision.
     fn revision_with_due_keys(&self) -> Option<Revision> {
         let is_kept = || self.past.history.is_enabled() || self.past.pins.is_replicated(self.applied.0);
         (self.expiry.expired_at().is_some() && is_kept()).then_some(Revision(self.applied.0))
@@ -200,7 +200,7 @@ impl LevelMachine {
         let deadline = |expiry| match expiry {
             KeyExpiry::Never => None,
             KeyExpiry::At(deadline) => Some(deadline),
-            // A key of an earlier revision may have had a lease that has ended since.
+            // At an earlier revision, a key may reference a lease that has since expired.
             KeyExpiry::Lease(id) => {
                 Some(self.expiry.leases.live(id, LogTime::ZERO).map_or(LogTime::ZERO, |lease| lease.deadline))
             }

@@ -1,4 +1,4 @@
-//! Reads of the newest state, and of the state at a pinned revision.
+//! Reads at the latest or a pinned revision.
 
 use std::{cell::OnceCell, cmp::Ordering, iter::Peekable, ops::Bound};
 
@@ -13,16 +13,16 @@ use super::{
 };
 use crate::api::KeyRange;
 
-/// A page with at least one entry ends when this much was read from the store for it.
+/// A non-empty page ends once this many bytes have been read from the store.
 const WORK_BYTES: usize = 16 << 20;
 
 /// Number of historical values that a step collects even if its budget is spent.
 const HISTORY_ROWS_MIN: usize = 256;
 
-/// Number of one key's versions after which a scan seeks past the rest.
+/// Number of versions per key after which a scan seeks past the rest.
 const VERSIONS_SCANNED_MAX: usize = 8;
 
-/// Number of rows of history without a match after which a scan pauses.
+/// Number of non-matching history rows after which a scan pauses.
 const UNMATCHED_ROWS_MAX: usize = if cfg!(test) { 16 } else { 4096 };
 
 /// Pinned revision, for readers that run while batches are written.
@@ -32,7 +32,6 @@ pub(super) struct PinnedRevision<'a> {
     pub(super) pins: &'a Pins,
 }
 
-/// Maximum size of a page.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PageLimits {
     pub(super) entries: usize,
@@ -41,18 +40,17 @@ pub(super) struct PageLimits {
     pub(super) values: bool,
 }
 
-/// State that a read shows. Only the machine's own thread may read the newest state.
+/// The state that a read sees. Only the machine's own thread may read the latest state.
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
     pub(super) kv: &'a dyn KvStore,
-    /// Pinned revision, or `None` for the newest state.
+    /// The pinned revision, or `None` for the latest state.
     pub(super) pinned: Option<PinnedRevision<'a>>,
     /// Keys with a deadline up to this time count as absent, although they are not deleted yet.
     pub(super) expired_at: Option<LogTime>,
 }
 
 impl View<'_> {
-    /// Returns a key's value.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<StoredValue>> {
         Ok(self.stored(key)?.filter(|value| !value.head.is_expired(self.expired_at)))
     }
@@ -87,22 +85,19 @@ impl Budget {
     }
 }
 
-/// Page of a scan.
 pub(super) struct Rows {
-    /// Entries in the order of the scan.
+    /// Entries in scan order.
     pub(super) entries: Vec<(Bytes, StoredValue)>,
-    /// Whether more entries may follow.
     pub(super) more: bool,
 }
 
-/// Reads a page at a pinned revision, or of the newest state.
+/// Reads a page at a pinned revision, or at the latest state.
 ///
-/// A read at a pinned revision may run while the machine writes batches. The result is correct, because the read begins
-/// with some current values, and continues with the history of exactly the same keys:
+/// A read at a pinned revision may run while the machine writes batches. The result is still correct, because it first
+/// reads some current values, and then the history for exactly the same keys:
 ///
-/// - A value that is replaced before the first read has a row of history from the same batch, which the second read
-///   finds.
-/// - A value that is replaced between the reads was found by the first one. If both find it, they find the same value.
+/// - A value replaced before the first read has a history row from the same batch, which the second read finds.
+/// - A value replaced between the reads was found by the first read. If both find it, they find the same value.
 ///
 /// In the opposite order, a value that moves to the history between the reads would be lost.
 pub(super) fn page(
@@ -123,7 +118,7 @@ pub(super) fn page(
 
 /// Reads a [`page`] in steps.
 pub(super) struct Pager {
-    /// Keys that are not read yet.
+    /// The unread key range.
     rest: KeyRange,
     reverse: bool,
     out: Collector,
@@ -161,16 +156,16 @@ impl Pager {
         std::mem::take(&mut self.out.entries)
     }
 
-    /// Reads the next current values, and the history of the same keys.
+    /// Reads the next current values, and the history for the same keys.
     fn read_rows(&mut self, view: View<'_>, budget: &mut Budget) -> Result<()> {
         let PageLimits { entries, values, .. } = self.out.limits;
-        // One more row than there is room for shows whether more entries follow.
+        // Read one extra row to learn whether more entries follow.
         let want = (entries - self.out.entries.len()).saturating_add(1).min(SCAN_ROWS).min(budget.rows);
         let rows = self.rest.data(self.reverse);
         let (current, bytes) = layout::scan_rows(view.kv, &rows, want, SCAN_BYTES.min(budget.bytes), values)?;
         self.work += bytes;
         budget.spend(current.len(), bytes);
-        // Stores may count bytes differently and return short pages, so only an empty page is the end.
+        // Stores may count bytes differently and return short pages, so only an empty page ends the scan.
         let (covered, left) = match current.last() {
             Some((row, _)) => self.rest.split(&row.slice(1..), self.reverse),
             None => (self.rest.clone(), KeyRange::NONE),
@@ -188,8 +183,8 @@ impl Pager {
         Ok(())
     }
 
-    /// Merges current values with the history of the same keys, and collects those that the pinned revision shows.
-    /// Returns the last key if the budget ran out, which the history of a cleared range can cause.
+    /// Merges current values with the history for the same keys, and collects the values visible at the pinned
+    /// revision. Returns the last key if the budget ran out, which a cleared range's history can cause.
     fn merge(
         &mut self,
         view: View<'_>,
@@ -198,8 +193,8 @@ impl Pager {
         current: impl Iterator<Item = Result<(Bytes, StoredValue)>>,
         budget: &mut Budget,
     ) -> Result<Option<Bytes>> {
-        // The first read may have seen a part of a batch. A store guarantees to show the whole batch only once it is
-        // written, so wait for that.
+        // The first read may have seen a partial batch. A store guarantees that the whole batch is visible only once it
+        // is written, so wait for that.
         drop(pinned.pins.lock_write());
         let span = pinned.pins.history();
         let covered = if span.is_some_and(|(_, last)| last <= pinned.revision) { &KeyRange::NONE } else { covered };
@@ -252,14 +247,14 @@ fn is_expired(row: &Result<(Bytes, StoredValue)>, view: View<'_>) -> bool {
     matches!(row, Ok((_, value)) if value.head.is_expired(view.expired_at))
 }
 
-/// Source of the next key in a merge.
+/// The input that supplies the next key in a merge.
 enum MergeSource {
     Current,
     History,
     Both,
 }
 
-/// Returns the source of the next key, or `None` if both are at their end. A source with an error comes first.
+/// Returns the input with the next key, or `None` if both are exhausted. An input with an error comes first.
 fn next_source<C, H>(current: &mut Peekable<C>, history: &mut Peekable<H>, reverse: bool) -> Option<MergeSource>
 where
     C: Iterator<Item = Result<(Bytes, StoredValue)>>,
@@ -280,16 +275,16 @@ where
     })
 }
 
-/// The historical values that a revision shows, in order. There is at most one for each key.
+/// The old versions visible at a revision, in order, at most one per key.
 struct PastValues<'a> {
     kv: &'a dyn KvStore,
     range: KeyRange,
     reverse: bool,
     values: bool,
     revision: u64,
-    /// Most rows are of other revisions, so this reads only their headers.
+    /// Most rows belong to other revisions, so this reads only their headers.
     rows: RowScan<'a>,
-    /// The key of the last row, and the number of its rows so far. It is `None` once its value is found.
+    /// The last row's key, and its row count so far. The count is `None` once its value is found.
     run: (Bytes, Option<usize>),
     /// The last key that was examined, if the iterator has ended early.
     paused_at: &'a OnceCell<Bytes>,
@@ -338,7 +333,7 @@ impl Iterator for PastValues<'_> {
     }
 }
 
-/// Returns the value that a revision shows for a key, if a later revision has replaced it.
+/// Returns a key's value at a revision, if a later revision has replaced it.
 fn past_value(kv: &dyn KvStore, key: &[u8], revision: u64) -> Result<Option<StoredValue>> {
     // It can only be in the first row that was replaced after the revision.
     let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };

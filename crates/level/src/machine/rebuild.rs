@@ -1,4 +1,4 @@
-//! Setting a damaged state aside, so that the replica can rebuild it (C31).
+//! Sets a damaged state aside, so that the replica can rebuild it (C31).
 //!
 //! The replica sends no queries during a rebuild. Watches, users and backups bypass it, so this module hides the
 //! incomplete state from them.
@@ -11,16 +11,16 @@ use coracle_storage::{Rebuild, Result, SnapshotSource, StateMachine, StorageErro
 
 use super::{LevelMachine, format, snapshot};
 
-/// Damage in the current state, and the progress of its rebuild.
+/// Tracks damage in the current state, and rebuild progress.
 #[derive(Default)]
 pub(super) struct Health {
-    /// Place and description of the first damage. Backups of the current state share it.
+    /// The first damage found, as its location and description. Shared with running backups.
     damage: Arc<OnceLock<(String, String)>>,
     /// Index that a rebuild must reach before the state is published again.
     hidden_until: Option<Index>,
     /// Whether the changes that were published before the rebuild may be wrong.
     are_changes_suspect: bool,
-    /// Whether a comparison has found that the current state differs from the majority.
+    /// Whether a replica comparison has found that the current state differs from the majority.
     pub(super) has_diverged: bool,
 }
 
@@ -35,7 +35,7 @@ fn check(damage: &OnceLock<(String, String)>) -> Result<()> {
     damage.get().map_or(Ok(()), |(place, what)| Err(StorageError::damaged(place, what)))
 }
 
-/// Backup that reports damage to its state machine, and fails if the state turns out to be damaged before it ends.
+/// A backup that reports damage to its state machine, and fails if damage is found before it finishes.
 struct Backup {
     /// `None` after an error, so that a retry cannot mistake the gap for the end.
     source: Option<snapshot::Source>,
@@ -57,9 +57,8 @@ impl SnapshotSource for Backup {
 }
 
 impl LevelMachine {
-    /// Returns a backup of the present state.
     pub(super) fn backup(&self) -> Box<dyn SnapshotSource> {
-        // It lacks the history, because a restored cluster starts a new one.
+        // A backup omits the history, because a restored cluster starts a new one.
         let (pin, tables) = (self.past.pins.pin_for_snapshot(self.applied.0), self.table_rows());
         let source = snapshot::Source::new(self.kv.clone(), pin, self.format, tables, self.garbage.queued_rows());
         Box::new(Backup { source: Some(source), damage: self.health.damage.clone() })
@@ -69,15 +68,15 @@ impl LevelMachine {
         self.kv.check_health().and_then(|()| check(&self.health.damage))
     }
 
-    /// Only divergence reaches snapshots unnoticed. Other damage may occur on all replicas alike, which must not all
-    /// discard their snapshots.
+    /// Only divergence can reach snapshots undetected. Other damage may hit every replica at once, and they must not
+    /// all discard their snapshots.
     pub(super) fn rebuild_source(&self) -> Rebuild {
         if self.health.has_diverged { Rebuild::WithoutOwnSnapshots } else { Rebuild::WithOwnSnapshots }
     }
 
     /// Sets the data aside and continues with an empty state, which stays hidden until it has reached `required`.
     pub(super) fn start_rebuild(&mut self, reason: &str, required: Index) -> Result<()> {
-        // If the store is fine, the rows themselves are wrong, perhaps for a long time.
+        // If the store is healthy, the rows themselves are wrong, and may have been for a long time.
         self.health.are_changes_suspect |= self.health.has_diverged || self.kv.check_health().is_ok();
         self.health.hidden_until = Some(Index::MAX);
         std::mem::take(&mut self.health.damage).get_or_init(|| ("the state".to_owned(), reason.to_owned()));

@@ -1,4 +1,4 @@
-//! Tells the key-value store's data from that of other state machines, for stores that do not record their owner.
+//! Distinguishes key-value data from other state machines' data, for stores that do not record their owner.
 
 use coracle_storage::{KvStore, Result};
 
@@ -18,7 +18,7 @@ impl LevelMachine {
             || crate::machine::comparison::Message::decode(data).is_ok()
     }
 
-    /// Returns `true` if `head` is the start of a key-value snapshot.
+    /// Returns `true` if `head` starts a key-value snapshot.
     #[doc(hidden)]
     pub fn is_snapshot(head: &[u8]) -> bool {
         head.starts_with(snapshot::MAGIC)

@@ -1,9 +1,9 @@
-//! The replies that a session keeps for retried writes, and their rows in the store.
+//! The replies that a session caches for retried writes, and their rows in the store.
 //!
 //! A row per reply would triple the rows that a put touches: the value, the new reply, and the reply that the floor
-//! releases. From cluster format 4 on, the small replies of one batch therefore share a row, whose key has their
-//! highest sequence number. Replicas batch entries differently, so shared rows stay in the local store: snapshots and
-//! the state hash have one row per reply.
+//! releases. From cluster format 4 on, a batch's small replies therefore share a row, keyed by their highest sequence
+//! number. Replicas batch entries differently, so shared rows stay in the local store: snapshots and the state hash
+//! have one row per reply.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -16,27 +16,26 @@ use super::{
     layout::{self, ReplyRow},
 };
 
-/// Kind of the shared rows. Commit 62e287fd loads all `r` rows before it checks the cluster format, and would report
+/// Row kind for shared rows. Commit 62e287fd loads all `r` rows before it checks the cluster format, and would report
 /// damage instead of a newer format if it found a shared row among them.
 pub(super) const SHARED_ROW: u8 = b'q';
-/// Version byte of a row with several replies. Each is a sequence number (u64), an index (u64), a length (u8) and the
-/// reply.
+/// Version byte for a shared row. Each reply in it is a sequence number (u64), an index (u64), a length (u8) and the
+/// reply bytes.
 const SHARED: u8 = 3;
-/// Length of the fields in front of a reply in a shared row.
+/// Per-reply header length in a shared row.
 const HEAD_BYTES: usize = 8 + 8 + 1;
-/// Initial capacity of a shared row, which fits the replies to about a hundred puts.
+/// Initial capacity for a shared row, which fits the replies to about a hundred puts.
 const SHARED_BYTES: usize = 4096;
 
-/// Replies to all executed writes above a session's floor. The exact set tells a retried write from a late one.
+/// Replies to all executed writes above a session's floor. The exact set distinguishes a retried write from a late one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replies {
     /// Sorted by sequence number. Writes mostly arrive in that order.
     kept: VecDeque<Kept>,
-    /// Total size of the replies.
     bytes: usize,
     /// Sequence number and kind of each row, including those in the current batch.
     rows: BTreeSet<(u64, u8)>,
-    /// Value of the next shared row, and the highest sequence number in it.
+    /// The next shared row's value, and the highest sequence number in it.
     unwritten: Option<(Vec<u8>, u64)>,
 }
 
@@ -44,7 +43,7 @@ pub(super) struct Replies {
 #[derive(Clone, Debug)]
 pub(super) struct Kept {
     sequence: u64,
-    /// Index of the entry with the write.
+    /// The write's log index.
     index: u64,
     /// The reply to a put fits without an allocation.
     reply: SmallVec<[u8; 32]>,
@@ -67,7 +66,7 @@ impl Replies {
         self.find(sequence).ok().map(|place| &self.kept[place].reply[..])
     }
 
-    /// Returns the place of a reply, or else the place at which it belongs.
+    /// Returns a reply's position, or its insertion point if it is missing.
     fn find(&self, sequence: u64) -> std::result::Result<usize, usize> {
         match self.kept.back() {
             Some(last) if last.sequence == sequence => Ok(self.kept.len() - 1),
@@ -92,7 +91,7 @@ impl Replies {
         self.bytes
     }
 
-    /// Adds the replies of a stored row. A shared row may still contain replies at or below `floor`.
+    /// Loads the replies from a stored row. A shared row may still contain replies at or below `floor`.
     pub(super) fn load(&mut self, row: &[u8], sequence: u64, value: Bytes, floor: u64) -> Result<()> {
         let replies = if value.first() == Some(&SHARED) {
             decode_shared(row, &value)?.into_iter().filter(|kept| kept.sequence > floor).collect()
@@ -107,7 +106,7 @@ impl Replies {
         Ok(())
     }
 
-    /// Adds a reply of session `id`. With `may_share`, a small reply reaches the batch in [`Replies::write`].
+    /// Adds a reply for session `id`. With `may_share`, a small reply reaches the batch in [`Replies::write`].
     pub(super) fn insert(&mut self, id: u64, kept: Kept, may_share: bool, batch: &mut Batch) {
         let sequence = kept.sequence;
         if batch.keeps_tables() {
@@ -155,14 +154,14 @@ fn row_key(kind: u8, id: u64, sequence: u64) -> Bytes {
     layout::numbered_key(kind, id, &sequence.to_be_bytes())
 }
 
-/// Decodes the key of a row of either kind: the session's ID and the sequence number.
+/// Decodes a row key of either kind into the session ID and sequence number.
 pub(super) fn parse_key(row: &[u8]) -> Result<(u64, u64)> {
     let (id, sequence) = layout::parse_numbered(row)?;
     let sequence = sequence.try_into().map_err(|_| layout::damaged(row, "its key has no sequence number"))?;
     Ok((id, u64::from_be_bytes(sequence)))
 }
 
-/// Appends a reply to the value of a shared row.
+/// Appends a reply to a shared row's value.
 pub(super) fn append_shared(kept: &Kept, value: &mut Vec<u8>) {
     if value.is_empty() {
         value.push(SHARED);

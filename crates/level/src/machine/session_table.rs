@@ -16,7 +16,7 @@ use super::{
 };
 use crate::api::{IdempotencyKey, SessionId, SessionLimits};
 
-/// A session table without users. The keys of its rows start with a lowercase letter.
+/// A session table without users. Its row keys start with a lowercase letter.
 #[derive(Debug)]
 pub struct SessionTable {
     sessions: Sessions,
@@ -57,12 +57,12 @@ impl SessionTable {
         self.sessions.admit(index.0, once, 0, &mut self.batch)
     }
 
-    /// Keeps the reply to an executed command.
+    /// Caches the reply to an executed command.
     pub fn keep_reply(&mut self, index: Index, once: IdempotencyKey, reply: &[u8]) {
         self.sessions.keep_reply(index.0, once, reply, &mut self.batch);
     }
 
-    /// Returns the reply that a session keeps for a command.
+    /// Returns a session's cached reply to a command.
     pub fn reply(&self, session: SessionId, sequence: u64) -> Option<&[u8]> {
         self.sessions.reply(session.0, sequence)
     }

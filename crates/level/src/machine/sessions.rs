@@ -1,4 +1,4 @@
-//! The session table, which makes a repeated write take effect once (C22).
+//! The session table, which deduplicates retried writes (C22).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,42 +18,40 @@ use crate::api::{
 };
 use crate::machine::tables::{Origin, Row, Table};
 
-/// Maximum size of the replies that a session keeps in a cluster of format 1.
+/// Maximum cached reply bytes per session in cluster format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
-/// Maximum size of the replies that a session keeps in later formats, in which a reply can have values.
+/// Maximum cached reply bytes per session in later formats, where replies can contain values.
 const PENDING_VALUES_MAX: usize = 16 << 20;
-/// Budget for the replies in all sessions of a user who is not an admin, from format 4 on.
+/// Reply budget across all of a non-admin user's sessions, from format 4 on.
 const USER_PENDING_BYTES_MAX: usize = 256 << 20;
 /// Charged to that budget for each reply on top of its length, so that many small replies cannot bypass it.
 const REPLY_OVERHEAD_BYTES: usize = 64;
 
-/// The session table in memory, including changes that are not written to the store yet.
+/// The in-memory session table, including unwritten changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
-    /// Sessions by ID.
     table: BTreeMap<u64, Session>,
-    /// Eviction queue of each owner: [`Session::queued`] and the ID of its sessions.
+    /// Each owner's eviction queue, as pairs of [`Session::queued`] and session ID.
     queues: BTreeMap<Option<UserId>, BTreeSet<(u64, u64)>>,
     /// Sum of [`Session::charge`] for each user. Derived from the table, and never stored.
     charges: BTreeMap<UserId, usize>,
-    /// IDs of the sessions whose rows the next batch has to write.
+    /// Sessions whose rows the next batch must write.
     dirty: BTreeSet<u64>,
-    /// Cluster format in force.
     format: u32,
 }
 
 #[derive(Clone, Debug)]
 struct Session {
-    /// The client will not repeat writes up to this sequence number.
+    /// The client will not retry writes up to this sequence number.
     floor: u64,
-    /// Index of the entry that last used the session.
+    /// Log index at which the session was last used.
     last_used: u64,
-    /// Value of `last_used` when the session took its place in the eviction queue. Writes leave the queue alone, and
-    /// eviction catches up.
+    /// The value of `last_used` when the session was queued for eviction. Writes do not reorder the queue; eviction
+    /// does that lazily.
     queued: u64,
     /// Always `None` before format 4, so that all sessions share one queue.
     owner: Option<UserId>,
-    /// Maximum number of replies kept.
+    /// Maximum number of cached replies.
     pending_max: u32,
     replies: Replies,
 }
@@ -61,7 +59,7 @@ struct Session {
 /// Decision about a write in a session.
 #[derive(Debug)]
 pub enum Admission {
-    /// The write is new. Execute it, then keep its reply.
+    /// The write is new. Execute it, then cache its reply.
     Execute,
     /// The write was executed before, with this reply.
     Repeated(Bytes),
@@ -70,8 +68,8 @@ pub enum Admission {
 }
 
 impl Sessions {
-    /// Opens the session that the entry at `index` requests. Each owner has the limit to itself, and at the limit loses
-    /// its least recently used session.
+    /// Opens the session that the entry at `index` requests. The limit applies per owner, and reaching it evicts that
+    /// owner's least recently used session.
     pub(super) fn open(&mut self, index: u64, limits: SessionLimits, owner: Option<UserId>, batch: &mut Batch) {
         let limits = limits.clamped();
         while let Some(oldest) = self.next_to_evict(owner, limits.sessions_max as usize) {
@@ -85,7 +83,7 @@ impl Sessions {
         }
     }
 
-    /// Returns the least recently used session of an owner that has at least `max`.
+    /// Returns an owner's least recently used session, if the owner has at least `max` sessions.
     fn next_to_evict(&mut self, owner: Option<UserId>, max: usize) -> Option<u64> {
         let queue = self.queues.get_mut(&owner).filter(|queue| queue.len() >= max)?;
         loop {
@@ -126,7 +124,7 @@ impl Sessions {
         }
     }
 
-    /// Asserts that the running sums equal those of the table.
+    /// Asserts that the running sums match the table.
     #[cfg(test)]
     pub(super) fn assert_charges(&self) {
         let mut expected = BTreeMap::new();
@@ -149,7 +147,6 @@ impl Sessions {
         true
     }
 
-    /// Closes all sessions of a user.
     pub(super) fn close_all_of(&mut self, user: UserId, batch: &mut Batch) {
         for (_, id) in self.queues.remove(&Some(user)).unwrap_or_default() {
             self.close(id, batch);
@@ -157,7 +154,6 @@ impl Sessions {
         self.charges.remove(&user);
     }
 
-    /// Closes a session if it exists.
     pub(super) fn close(&mut self, id: u64, batch: &mut Batch) {
         let Some(mut session) = self.remove(id) else { return };
         owners::delete_row(id, session.owner, batch);
@@ -166,10 +162,10 @@ impl Sessions {
         session.replies.release(id, u64::MAX, batch);
     }
 
-    /// Checks that the write `previous` of a session was executed.
+    /// Checks that the write `previous` in a session was executed.
     ///
-    /// The floor is no proof, because it also passes writes that the client has given up. A client that has the reply
-    /// no longer names that write.
+    /// The floor does not prove this, because it also passes writes that the client has abandoned. A client that has
+    /// received the reply no longer names that write.
     pub(super) fn check_previous(&self, id: SessionId, previous: u64) -> crate::api::Result<()> {
         let session = self.table.get(&id.0).ok_or(Error::SessionExpired(id))?;
         match session.replies.get(previous) {
@@ -195,8 +191,8 @@ impl Sessions {
                 once.floor, once.sequence
             )));
         }
-        // The reply to such a write is deleted, so its outcome is unknown. Such a write does not count as a use of the
-        // session.
+        // The reply to such a write has been discarded, so its outcome is unknown. The write does not count as session
+        // activity.
         if once.sequence <= session.floor {
             return expired;
         }
@@ -222,7 +218,7 @@ impl Sessions {
         }
     }
 
-    /// Keeps the reply to an executed write.
+    /// Caches the reply to an executed write.
     pub(super) fn keep_reply(&mut self, index: u64, once: IdempotencyKey, reply: &[u8], batch: &mut Batch) {
         let Some(session) = self.table.get_mut(&once.session.0) else { return };
         let may_share = self.format >= format::ORDER;
@@ -236,7 +232,7 @@ impl Sessions {
         !self.dirty.is_empty()
     }
 
-    /// Returns the reply that a session keeps for a write.
+    /// Returns a session's cached reply to a write.
     pub(super) fn reply(&self, id: u64, sequence: u64) -> Option<&[u8]> {
         self.table.get(&id)?.replies.get(sequence)
     }
@@ -313,7 +309,7 @@ impl Table for Sessions {
     }
 }
 
-/// Updates an owner's sum after the charge of one of its sessions has changed.
+/// Updates an owner's total after a session's charge has changed.
 fn recharge(charges: &mut BTreeMap<UserId, usize>, owner: Option<UserId>, before: usize, after: usize) {
     if let Some(owner) = owner.filter(|_| before != after) {
         let sum = charges.entry(owner).or_default();

@@ -26,14 +26,13 @@ use super::{
 use crate::machine::tables::{Origin, Row, Table};
 use crate::{api::Error, machine::command};
 
-/// Key of the row, and its kind.
 pub(super) const SIZE: u8 = b'z';
-/// Stored quota that stands for none.
+/// Sentinel for no quota.
 const NO_QUOTA: u64 = u64::MAX;
 
 /// Rows and bytes that the format switch counts: enough for a new cluster, and quick on any thread.
 pub(super) const SWITCH_STEP: (usize, usize) = (256, 256 << 10);
-/// Rows and bytes that a time entry counts. The steps are part of the cluster format, like the effect of a command.
+/// Rows and bytes that a time entry counts. The step sizes are part of the cluster format, like a command's effect.
 pub(super) const TIME_STEP: (usize, usize) = (20_000, 8 << 20);
 
 /// A store's data size and quota.
@@ -54,7 +53,7 @@ pub struct DataSize {
     pub leases: u64,
 }
 
-/// Publishes the data size of a [`LevelMachine`] that a replica owns. Clones belong to the same state machine.
+/// Publishes the data size for a [`LevelMachine`] that a replica owns. Clones refer to the same state machine.
 #[derive(Clone, Debug, Default)]
 pub struct SizeFeed(Arc<Mutex<Option<DataSize>>>);
 
@@ -65,12 +64,12 @@ impl SizeFeed {
     }
 }
 
-/// The running total, including changes that are not written to the store yet.
+/// The running total, including unwritten changes.
 #[derive(Debug)]
 pub(super) struct Size {
     bytes: u64,
     quota: u64,
-    /// First row that `bytes` does not cover, or `None` once it covers all. Before format 5, it covers no row.
+    /// First row not yet counted in `bytes`, or `None` once all are. Before format 5, no row is counted.
     uncounted: Option<Bytes>,
     /// Whether the stored row is outdated.
     is_dirty: bool,
@@ -109,12 +108,12 @@ impl Size {
         self.uncounted.is_none().then_some(self.bytes)
     }
 
-    /// Declares that the store has no data, so that there is nothing to count.
+    /// Marks the store as empty, so that there is nothing to count.
     pub(super) fn start_empty(&mut self) {
         self.uncounted = None;
     }
 
-    /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
+    /// Accounts for a change to the current value in `row`. `None` means that the key is absent.
     pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         let growth = growth(row, before, after);
         if growth != 0 && self.uncounted.as_ref().is_none_or(|first| row < &first[..]) {
@@ -180,7 +179,7 @@ pub(super) fn growth(row: &[u8], before: Option<ValueHead>, after: Option<ValueH
 }
 
 impl LevelMachine {
-    /// Returns a feed of the data size, which is updated after each batch of entries.
+    /// Returns the data size feed, which is updated after each entry batch.
     pub fn size(&self) -> SizeFeed {
         self.size_feed.clone()
     }
@@ -198,14 +197,13 @@ impl LevelMachine {
         *self.size_feed.0.lock() = size;
     }
 
-    /// Returns whether the size or the number of older keys remains to be counted. The leader keeps writing time
+    /// Returns whether older keys remain to be counted, for the size or the key counts. The leader keeps writing time
     /// entries meanwhile.
     pub(super) fn is_counting(&self) -> bool {
         (self.format >= format::QUOTA && self.size.uncounted.is_some()) || self.is_counting_keys()
     }
 
-    /// Counts the next rows. The store must have all changes of earlier entries, and this entry may only have deleted
-    /// keys.
+    /// Counts the next rows. All earlier entries must be in the store, and this entry may only have deleted keys.
     pub(super) fn count_size(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let Some(first) = self.size.uncounted.take_if(|_| self.format >= format::QUOTA) else { return Ok(()) };
         let (mut rows, mut bytes) = (0, 0);

@@ -1,15 +1,15 @@
-//! Snapshots: the state as a stream of bytes.
+//! Snapshots: the state serialized as a byte stream.
 //!
 //! The format is `magic "CLVL", version u8, revision u64`, then frames `kind u8, length u32, payload, checksum u32`.
 //! Integers are big-endian.
 //!
-//! - Frames of kind 1 hold rows of the store, each as `key length u32, key, value length u32, value`. Current values
-//!   come first, then replaced values, the changes in the history, the garbage queue, the cluster format if it is above
-//!   1, and the other tables.
+//! - Frames of kind 1 hold store rows, each as `key length u32, key, value length u32, value`. Current values come
+//!   first, then replaced values, the changes in the history, the garbage queue, the cluster format if it is above 1,
+//!   and the other tables.
 //! - The last frame has kind 2, and holds the number of rows (u64).
 //!
-//! The version is 2 in a cluster of format 1, and 3 in later ones. Version 2 has current values, sessions and replies
-//! only.
+//! The version is 2 in cluster format 1, and 3 in later formats. Version 2 contains only current values, sessions and
+//! replies.
 //!
 //! Each checksum (CRC-32, IEEE) covers the whole stream before it, so that it also detects missing and misplaced
 //! frames.
@@ -32,24 +32,24 @@ use super::{
 use crate::api::KeyRange;
 
 pub(super) const MAGIC: &[u8; 4] = b"CLVL";
-/// Version of the snapshots in a cluster of format 1.
+/// Snapshot version in cluster format 1.
 pub(super) const FIRST_VERSION: u8 = 2;
-/// Version of the snapshots in clusters of later formats.
+/// Snapshot version in later cluster formats.
 pub(super) const VERSION: u8 = 3;
 const ROWS: u8 = 1;
 const END: u8 = 2;
-/// Length of a frame without its payload: kind, length and checksum.
+/// Framing overhead: kind, length and checksum.
 const FRAME_BYTES: usize = 1 + 4 + 4;
-/// Maximum length of a payload: a piece, and one row of maximum length.
+/// Maximum payload length: one piece plus one maximum-size row.
 const PAYLOAD_BYTES_MAX: usize = 32 << 20;
 /// Maximum memory reserved for a frame before its bytes have arrived.
 const RESERVED_BYTES_MAX: usize = 2 << 20;
-/// Maximum size of a piece, however much the reader requests.
+/// Maximum piece size, regardless of how much the reader requests.
 const PIECE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of rows in a piece.
 const PIECE_ROWS_MAX: usize = 16_384;
 
-/// Rows of the tables that the machine has in memory.
+/// Rows from the machine's in-memory tables.
 type TableRows = Peekable<Box<dyn Iterator<Item = (Bytes, Bytes)> + Send>>;
 
 /// Writes a snapshot at the pinned revision, while the machine applies further entries.
@@ -59,21 +59,21 @@ pub(super) struct Source {
     version: u8,
     /// Part that comes next, or `None` after the last frame.
     rest: Option<Rest>,
-    /// Copy of the tables, because they have no history.
+    /// A copy of the tables, because they are not versioned.
     tables: TableRows,
-    /// Rows of the garbage queue, until their turn comes.
+    /// The garbage queue's rows, held until they are written.
     garbage: Option<QueuedRows>,
     writer: Writer,
     has_begun: bool,
 }
 
-/// Rows that are not written yet. Each part is followed by the later ones.
+/// The rows still to be written. The parts are written in this order.
 enum Rest {
-    /// Current values in a range of keys.
+    /// Current values in a key range.
     Values(KeyRange),
-    /// Replaced values, in a range of rows.
+    /// Replaced values in a row range.
     History(ScanRange),
-    /// Changes in the history, in a range of rows.
+    /// History changes in a row range.
     Changes(ScanRange),
     Garbage(QueuedRows),
     Tables,
@@ -106,12 +106,13 @@ impl Source {
         self
     }
 
-    /// Returns the hash of the rows so far. It excludes the framing, which depends on the store's page sizes.
+    /// Returns the hash over the rows so far. It excludes the framing, which depends on the store's page sizes.
     pub(super) fn digest(&self) -> Option<u128> {
         self.writer.digest.as_ref().map(|digest| digest.digest128())
     }
 
-    /// Checks that the store still has the state of the snapshot. Everything read before is then a part of it.
+    /// Checks that the store still holds the snapshot's state. If so, everything read before the check came from that
+    /// state.
     fn check_pin(&self) -> Result<()> {
         if self.pin.is_valid() {
             return Ok(());
@@ -119,7 +120,7 @@ impl Source {
         Err(StorageError::Stopped("an installed snapshot replaced the state during this snapshot".to_owned()))
     }
 
-    /// Appends a frame with the next current values. Returns the range of the remaining keys.
+    /// Appends a frame with the next current values. Returns the remaining key range.
     fn write_values(&mut self, rest: &KeyRange, bytes_max: usize, out: &mut BytesMut) -> Result<KeyRange> {
         let pinned = PinnedRevision { revision: self.pin.revision, pins: &self.pin.pins };
         let limits = PageLimits { entries: PIECE_ROWS_MAX, bytes: bytes_max, values: true };
@@ -147,7 +148,7 @@ impl Source {
         Ok(left)
     }
 
-    /// Appends a frame with the next replaced values. Returns the range of the remaining rows.
+    /// Appends a frame with the next replaced values. Returns the remaining row range.
     fn write_history(&mut self, rest: ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let rows = layout::scan(&*self.kv, &rest, SCAN_ROWS, SCAN_BYTES)?;
         self.check_pin()?;
@@ -163,7 +164,7 @@ impl Source {
         Ok(left)
     }
 
-    /// Appends a frame with the next rows of a range. Returns the range of the remaining rows.
+    /// Appends a frame with the next rows in a range. Returns the remaining row range.
     fn write_range(&mut self, rest: &ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let rows = layout::scan(&*self.kv, rest, SCAN_ROWS, SCAN_BYTES)?;
         self.check_pin()?;
@@ -176,14 +177,14 @@ impl Source {
         self.garbage.take().map_or(Rest::Tables, Rest::Garbage)
     }
 
-    /// Appends a frame with the next rows of the garbage queue. Returns the part that comes next.
+    /// Appends a frame with the next garbage queue rows. Returns the next part.
     fn write_garbage(&mut self, mut rest: QueuedRows, out: &mut BytesMut) -> Result<Rest> {
         let Some(range) = self.write_range(&rest.range, out)? else { return Ok(Rest::Tables) };
         rest.range = range;
         Ok(Rest::Garbage(rest))
     }
 
-    /// Appends a frame with the next rows of tables.
+    /// Appends a frame with the next table rows.
     fn write_tables(&mut self, bytes_max: usize, out: &mut BytesMut) {
         let mut page = Page::new();
         let mut bytes = 0;
@@ -196,11 +197,10 @@ impl Source {
     }
 }
 
-/// Encodes the header and the frames of a snapshot.
+/// Encodes a snapshot's header and frames.
 #[derive(Default)]
 pub(super) struct Writer {
     checksum: crc32fast::Hasher,
-    /// Number of rows written.
     rows: u64,
     digest: Option<Box<Xxh3Default>>,
 }
@@ -288,7 +288,7 @@ impl SnapshotSource for Source {
     }
 }
 
-/// Reads a snapshot frame by frame, and checks it.
+/// Reads and validates a snapshot frame by frame.
 pub(super) struct Reader<'a, 'b> {
     from: &'a mut SnapshotReader<'b>,
     checksum: crc32fast::Hasher,
@@ -297,12 +297,11 @@ pub(super) struct Reader<'a, 'b> {
     rows: u64,
     /// Last key with a current value.
     last_key: Option<Bytes>,
-    /// Cluster format of the state. Its row precedes the other tables.
+    /// The state's cluster format. Its row precedes the other tables.
     format: u32,
 }
 
 impl<'a, 'b> Reader<'a, 'b> {
-    /// Reads the header.
     pub(super) fn open(from: &'a mut SnapshotReader<'b>) -> Result<Reader<'a, 'b>> {
         let checksum = crc32fast::Hasher::new();
         let mut reader = Reader { from, checksum, version: VERSION, revision: 0, rows: 0, last_key: None, format: 1 };
@@ -324,12 +323,11 @@ impl<'a, 'b> Reader<'a, 'b> {
         self.version
     }
 
-    /// Returns the revision of the snapshot.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Checks that the snapshot is of this revision.
+    /// Checks that the snapshot was taken at this revision.
     pub(super) fn check_revision(&self, expected: u64) -> Result<()> {
         if self.revision == expected {
             return Ok(());
@@ -337,7 +335,7 @@ impl<'a, 'b> Reader<'a, 'b> {
         Err(damaged(format!("wrong revision {}, expected {expected}", self.revision)))
     }
 
-    /// Returns the rows of the next frame, or `None` after the last one.
+    /// Returns the next frame's rows, or `None` after the last frame.
     pub(super) fn rows(&mut self) -> Result<Option<Page>> {
         let mut head = self.take(5)?;
         let kind = head.get_u8();
@@ -376,7 +374,7 @@ impl<'a, 'b> Reader<'a, 'b> {
         Ok(page)
     }
 
-    /// Checks that each key has a single current value. Otherwise a key could expire by the deadline of another value.
+    /// Checks that each key has a single current value. Otherwise a key could expire at another value's deadline.
     fn check_order(&mut self, row: &Bytes) -> Result<()> {
         if self.version == FIRST_VERSION || row.first() != Some(&layout::DATA) {
             return Ok(());
@@ -387,7 +385,7 @@ impl<'a, 'b> Reader<'a, 'b> {
         }
     }
 
-    /// Checks the payload of the last frame, and that nothing follows it.
+    /// Checks the last frame's payload, and that nothing follows it.
     fn check_end(&mut self, payload: &[u8]) -> Result<()> {
         if payload != self.rows.to_be_bytes() {
             return Err(damaged(format!("row count mismatch: read {} rows, but the last frame disagrees", self.rows)));
@@ -423,7 +421,7 @@ fn take_field(payload: &mut Bytes) -> Result<Bytes> {
     Ok(payload.split_to(len))
 }
 
-/// Returns whether a snapshot of the first version can have such a row.
+/// Returns whether the first snapshot version allows this row.
 fn is_in_first_version(key: &[u8], value: &[u8]) -> bool {
     match key.first() {
         Some(&layout::DATA) => value.first() != Some(&EXPIRING),

@@ -1,4 +1,4 @@
-//! The parts of the state that are kept in memory and mirrored in rows, and the one list of them.
+//! The in-memory tables that are mirrored in rows, and the single list that registers them.
 
 use bytes::Bytes;
 use coracle_storage::{KvStore, Result};
@@ -23,15 +23,15 @@ use super::{
 /// A row's key and value.
 pub(crate) type Row = (Bytes, Bytes);
 
-/// A subsystem of the state machine. Each is listed at the end of this file.
+/// A state machine subsystem. Each is registered in the `tables!` list below.
 pub(crate) trait Table {
-    /// First bytes of the rows that [`load`](Table::load) reads. A store that is not durable does not keep them.
+    /// The row kinds that [`load`](Table::load) reads. A non-durable store does not keep them.
     const KINDS: &[u8];
 
     /// Replaces the contents with the stored rows, when a state is opened or installed.
     fn load(&mut self, kv: &dyn KvStore) -> Result<()>;
 
-    /// Adds the changes that were not added to the batch when they were made.
+    /// Adds any deferred changes to the batch.
     fn write(&mut self, _batch: &mut Batch) {}
 
     /// Follows the cluster format, after [`load`](Table::load) and at each upgrade.
@@ -44,7 +44,7 @@ pub(crate) trait Table {
     fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>>;
 }
 
-/// The revision and cluster format of a snapshot that is being read.
+/// The revision and cluster format for the snapshot being read.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin {
     pub(crate) revision: u64,
@@ -77,7 +77,7 @@ macro_rules! tables {
                 $(<$table as Table>::set_format(&mut self.$($field).+, self.format, &mut self.batch);)+
             }
 
-            /// Returns the cluster format's row, followed by the rows of all tables.
+            /// Returns the cluster format row, followed by every table's rows.
             pub(super) fn table_rows(&self) -> impl Iterator<Item = Row> + Send + use<> {
                 super::format::row(self.format).into_iter()$(.chain(<$table as Table>::rows(&self.$($field).+, self.format)))+
             }
@@ -87,7 +87,7 @@ macro_rules! tables {
             [$(<$table>::KINDS),+].into_iter().flatten().copied()
         }
 
-        /// Calls [`Table::check`] of the table that owns the row, if there is one.
+        /// Calls [`Table::check`] on the table that owns the row, if any.
         pub(super) fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
             $(if let checked @ Some(_) = <$table as Table>::check(row, value, snapshot)? {
                 return Ok(checked);
@@ -97,7 +97,7 @@ macro_rules! tables {
     };
 }
 
-// Replicas of different releases compare hashes of the rows in this order, so new tables go last.
+// Replicas on different releases hash the rows in this order, so new tables go last.
 tables! {
     size: Size,
     comparisons: Comparisons,

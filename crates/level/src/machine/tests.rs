@@ -1,4 +1,4 @@
-//! Tests of the whole state machine.
+//! Tests for the whole state machine.
 
 mod backup;
 mod history;

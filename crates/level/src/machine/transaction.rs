@@ -1,4 +1,4 @@
-//! Execution of a transaction on the current values.
+//! Executes a transaction against the current values.
 
 use bytes::Bytes;
 use coracle_core::LogTime;
@@ -13,10 +13,10 @@ use super::{
 };
 use crate::api::{Error, KeyRange, Revision};
 
-/// Maximum number of a key's bytes in an error.
+/// Maximum number of key bytes shown in an error.
 const SHOWN_KEY_BYTES: usize = 64;
 
-/// Reason for a transaction without effect.
+/// The reason that a transaction had no effect.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The store failed, which stops the replica.
@@ -46,7 +46,7 @@ pub(super) fn separate<T>(result: std::result::Result<T, Failure>) -> Result<cra
     }
 }
 
-/// Transaction in progress, which changes nothing outside until it has succeeded.
+/// A transaction in progress. It buffers its changes until it succeeds.
 pub(crate) struct Transaction<'a> {
     kv: &'a dyn KvStore,
     batch: &'a Batch,
@@ -56,18 +56,18 @@ pub(crate) struct Transaction<'a> {
     changes: Changes,
 }
 
-/// Change of a key.
+/// A pending change to one key.
 pub(super) struct Change {
-    /// Header of the key's value before the transaction, or `None` if the key did not exist.
+    /// The key's value header before the transaction, or `None` if the key did not exist.
     pub(super) before: Option<ValueHead>,
-    /// New row of the key with its header. The outer `None` means unchanged, the inner one deleted.
+    /// The key's new header and row. The outer `None` means unchanged, and the inner `None` deleted.
     pub(super) after: Option<Option<(ValueHead, Bytes)>>,
-    /// Whether the elements stay, although the key held their head.
+    /// Whether to keep the elements even though the key held their head.
     pub(super) is_released: bool,
 }
 
-/// Changes by the row keys of the current values, in the order of the first access. Most transactions change a single
-/// key or keys in ascending order, which needs no map.
+/// Changes by data row key, in first-access order. Most transactions change a single key or ascending keys, which needs
+/// no map.
 #[derive(Default)]
 pub(super) struct Changes {
     /// The first changes, as long as their keys ascend.
@@ -76,7 +76,7 @@ pub(super) struct Changes {
 }
 
 impl<'a> Transaction<'a> {
-    /// Begins a transaction at `revision`, on the store with the unwritten changes of `batch`.
+    /// Begins a transaction at `revision`, on the store overlaid with `batch`.
     pub(super) fn new(
         kv: &'a dyn KvStore,
         batch: &'a Batch,
@@ -95,7 +95,6 @@ impl<'a> Transaction<'a> {
         self.changes
     }
 
-    /// Drops all changes so far.
     pub(super) fn discard(&mut self) {
         self.changes = Changes::default();
     }
@@ -114,7 +113,7 @@ impl<'a> Transaction<'a> {
         Ok(existed)
     }
 
-    /// Deletes a key without ending its collection.
+    /// Deletes a key without garbage-collecting its collection's elements.
     pub(super) fn release(&mut self, key: &[u8]) -> Result<()> {
         let change = self.change(layout::data_key(key))?;
         (change.after, change.is_released) = (Some(None), true);
@@ -138,13 +137,13 @@ impl<'a> Transaction<'a> {
         Ok(sum)
     }
 
-    /// Returns the expiry of a key after the steps so far.
+    /// Returns a key's expiry after the steps so far.
     pub(super) fn expiry(&mut self, key: &[u8]) -> Result<KeyExpiry> {
         let change = self.change(layout::data_key(key))?;
         Ok(change.present().map_or(KeyExpiry::Never, |head| head.expiry))
     }
 
-    /// Returns the value of a key after the steps so far.
+    /// Returns a key's value after the steps so far.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<StoredValue>> {
         let row = layout::data_key(key);
         if let Some(after) = self.changes.get(&row).and_then(|change| change.after.as_ref()) {
@@ -160,8 +159,8 @@ impl<'a> Transaction<'a> {
         Ok(value.filter(|value| !value.head.is_expired(self.expired_at)))
     }
 
-    /// Deletes at most `limit` keys of a range, in the order of the keys or the reverse one. Returns their number.
-    /// The store must have all changes of earlier entries.
+    /// Deletes at most `limit` keys from a range, in ascending or descending order, and returns the count. All earlier
+    /// entries must be in the store.
     pub(super) fn clear(&mut self, range: &KeyRange, limit: usize, reverse: bool) -> Result<usize> {
         // A transaction may create thousands of collections without elements.
         if range.is_empty() {
@@ -175,8 +174,8 @@ impl<'a> Transaction<'a> {
         Ok(removed)
     }
 
-    /// Returns the rows of at most `limit` keys of a range, with their headers before the transaction, in the order of
-    /// the keys or the reverse one. The store must have all changes of earlier entries.
+    /// Returns at most `limit` rows from a range, in ascending or descending order, with their headers from before the
+    /// transaction. All earlier entries must be in the store.
     pub(super) fn rows(
         &self,
         range: &KeyRange,
@@ -205,7 +204,7 @@ impl<'a> Transaction<'a> {
         Ok(rows)
     }
 
-    /// Returns whether a range has no key after the steps so far. The store must have all changes of earlier entries.
+    /// Returns whether a range is empty after the steps so far. All earlier entries must be in the store.
     pub(super) fn is_empty(&self, range: &KeyRange) -> Result<bool> {
         let is_written = |(row, change): (&Bytes, &Change)| {
             matches!(change.after, Some(Some(_))) && range.contains(layout::user_key(row))
@@ -221,8 +220,8 @@ impl<'a> Transaction<'a> {
         Ok(is_empty)
     }
 
-    /// Returns the change of a row, and the integer in the row after the operations so far, or `None` if the value is
-    /// not an integer.
+    /// Returns a row's pending change and its integer value after the steps so far. The integer is `None` if the value
+    /// does not parse.
     fn counter(&mut self, row: Bytes) -> Result<(&mut Change, Option<i64>)> {
         let (kv, batch, mut before) = (self.kv, self.batch, None);
         let change = self.changes.entry(row, |row| {
@@ -251,8 +250,7 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Calls `inspect` with the current value of a row, from `batch` if it changes the row, otherwise from the store.
-/// Returns the result.
+/// Calls `inspect` with a row's current value, taken from `batch` if it is there and from the store otherwise.
 pub(super) fn current<T>(
     kv: &dyn KvStore,
     batch: &Batch,
@@ -272,7 +270,7 @@ pub(super) fn current<T>(
 }
 
 impl Changes {
-    /// Returns the change of a row. The first call for a row gets its header from `before`.
+    /// Returns a row's pending change. On first access, `before` supplies the row's header.
     fn entry(&mut self, row: Bytes, before: impl FnOnce(&Bytes) -> Result<Option<ValueHead>>) -> Result<&mut Change> {
         let Changes { sorted, rest } = self;
         let unchanged = |row: &Bytes| before(row).map(|before| Change { before, after: None, is_released: false });
@@ -323,7 +321,7 @@ impl IntoIterator for Changes {
 }
 
 impl Change {
-    /// Returns the header of the key's value after the operations so far.
+    /// Returns the key's value header after the steps so far.
     fn present(&self) -> Option<ValueHead> {
         match &self.after {
             Some(after) => after.as_ref().map(|(head, _)| *head),
@@ -351,7 +349,7 @@ pub(super) fn parse_integer(value: &[u8]) -> Option<i64> {
     if number.to_string() == text { Some(number) } else { None }
 }
 
-/// Returns the beginning of a key as text, with escapes.
+/// Returns a key as escaped, truncated text.
 fn display_key(key: &[u8]) -> String {
     let head = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
     let more = if key.len() > SHOWN_KEY_BYTES { "..." } else { "" };

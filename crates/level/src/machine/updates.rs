@@ -1,4 +1,4 @@
-//! Execution of updates: conditional transactions, leases and replicated pins.
+//! Executes updates: conditional transactions, leases and replicated pins.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::api::{
     procedure::Notice,
 };
 
-/// Maximum number of keys that the conditions of a transaction read in ranges.
+/// Maximum number of keys that a transaction's conditions read in ranges.
 pub(super) const CHECKED_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys that a transaction clears.
 pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
@@ -77,7 +77,7 @@ impl Totals {
     }
 }
 
-/// Keys that the conditions of a transaction have read.
+/// Keys that a transaction's conditions have read.
 #[derive(Default)]
 struct Checked {
     /// Number of keys read in ranges.
@@ -129,7 +129,7 @@ impl LevelMachine {
         })
     }
 
-    /// Returns whether an update reads ranges of rows in the store, which then needs all changes of earlier entries.
+    /// Returns whether an update reads row ranges, which requires all earlier entries to be in the store.
     pub(super) fn reads_ranges(&self, update: &WriteRequest) -> bool {
         match update {
             WriteRequest::Transaction(transaction) => {
@@ -151,7 +151,7 @@ impl LevelMachine {
 
     fn grant(&mut self, index: u64, chosen: Option<u64>, ttl: Duration) -> crate::api::Result<WriteResponse> {
         let (deadline, leases) = (self.expiry.deadline(ttl), &mut self.expiry.leases);
-        // If a client has chosen this index, the next IDs belong to later entries.
+        // If a client has already chosen this index as an ID, vary the top byte, since later entries need the next IDs.
         let mut candidates = (0..128).map(|attempt| index ^ (attempt << 56));
         let id = chosen.or_else(|| candidates.find(|id| !leases.contains(*id))).filter(|id| !leases.contains(*id));
         let id = id.ok_or_else(|| Error::Rejected(LEASE_EXISTS.to_owned()))?;
@@ -254,7 +254,7 @@ impl LevelMachine {
         })
     }
 
-    /// Calls `inspect` with the current header and value of a key. Returns the result.
+    /// Calls `inspect` with a key's current header and value.
     pub(super) fn current<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
         self.stored(key, |found| inspect(found.filter(|(head, _)| !head.is_expired(self.expiry.expired_at()))))
     }
@@ -295,7 +295,7 @@ impl LevelMachine {
         let mut totals = Totals::default();
         // Elements that belong to no collection, because the last `Create` found a different value.
         let mut protected: Option<&KeyRange> = None;
-        // For each nested transaction whose first branch is running: the end of that branch, and of the second one.
+        // For each nested transaction whose first branch is running, the positions at which its two branches end.
         let (mut next, mut branches) = (0, Vec::new());
         loop {
             while let Some((_, end)) = branches.pop_if(|(middle, _)| next >= *middle) {

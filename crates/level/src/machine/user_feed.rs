@@ -1,4 +1,4 @@
-//! Publishes a replica's user table to the rest of the process.
+//! Publishes a replica's user table within the process.
 
 use std::sync::{
     Arc,
@@ -19,7 +19,7 @@ pub struct UserFeed(Arc<Published>);
 struct Published {
     /// Whether the state is being rebuilt. The last complete table and format stay published meanwhile.
     is_paused: AtomicBool,
-    /// Whether the table continues a stored state, rather than one that is replayed from a snapshot or the log.
+    /// Whether the table was loaded from a stored state, rather than replayed from a snapshot or the log.
     is_stored: AtomicBool,
     format: AtomicU32,
     version: AtomicU64,
@@ -41,7 +41,7 @@ impl UserFeed {
     /// Waits until the table's version differs from `version`.
     pub async fn changed(&self, version: u64) {
         loop {
-            // This receives each notification from here on, so that no change is missed.
+            // This future receives every notification from here on, so no change is missed.
             let changed = self.0.changed.notified();
             if self.version() != version {
                 return;

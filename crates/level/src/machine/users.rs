@@ -1,11 +1,11 @@
-//! Users, and the role checks of their commands.
+//! Users, and role checks on their commands.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
 //! | user | `u`, name | version byte, encoded [`User`] |
 //!
-//! This module also keeps the ownership rules of format 3, which [`owners`] replaces from format 4 on. In format 3,
-//! only users whose roles are limited to some keys are owners, and they can use nothing that others have created.
+//! This module also implements format 3's ownership rules, which [`owners`] replaces from format 4 on. In format 3,
+//! only users whose roles are limited to some keys are owners, and they cannot use anything that others created.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -36,25 +36,24 @@ use crate::{
     },
 };
 
-/// Kind of the rows of users.
+/// Row kind for users.
 pub(super) const USER: u8 = b'u';
 
 const USERS_MAX: usize = 10_000;
 const ROLES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 256;
-/// Maximum length of the hash of a password or a token.
+/// Maximum length for a password or token hash.
 const HASH_BYTES_MAX: usize = 1024;
-/// Number of owners of ended sessions, leases and pins that format 3 always keeps. Above it, they are removed when they
-/// are more than the others.
+/// Number of stale owner rows that format 3 always tolerates. Beyond this, they are purged once they outnumber the live
+/// sessions and leases.
 const ENDED_KEPT: usize = 1000;
 
-/// The tables in memory, including changes that are not written to the store yet.
+/// The in-memory user and owner tables, including unwritten changes.
 #[derive(Debug, Default)]
 pub(super) struct Users {
     table: Arc<UserTable>,
     by_id: HashMap<UserId, Arc<User>>,
-    /// Users by the ID of what they have created. From format 4 on, this is empty except while the state is being
-    /// loaded.
+    /// Owners by object ID. From format 4 on, this is empty except while the state is being loaded.
     owners: BTreeMap<u64, UserId>,
     feed: UserFeed,
     /// Whether the table differs from the published one.
@@ -74,12 +73,12 @@ impl Users {
         self.by_id.get(&id).map(Arc::as_ref)
     }
 
-    /// Returns whether the owner of an object no longer exists. IDs are never reused.
+    /// Returns whether an object's owner no longer exists. IDs are never reused.
     pub(super) fn is_removed(&self, owner: UserId) -> bool {
         owner != UserId::PROGRAM && !self.by_id.contains_key(&owner)
     }
 
-    /// Classifies the sender of a request by its current roles.
+    /// Classifies a request's sender by its current roles.
     pub(super) fn actor(&self, id: UserId) -> crate::api::Result<Actor> {
         if self.is_empty() && (id == UserId::PROGRAM || id == UserId::ANYONE) {
             return Ok(Actor::Anyone);
@@ -123,7 +122,7 @@ impl Users {
         self.publish();
     }
 
-    /// Executes a command about users. Returns the IDs of the users that it has changed or removed.
+    /// Executes a user administration command. Returns the user IDs that it changed or removed.
     fn administer(&mut self, index: u64, command: UserCommand, batch: &mut Batch) -> crate::api::Result<Vec<UserId>> {
         let (name, user) = match command {
             UserCommand::Set { name, change } => {
@@ -166,10 +165,10 @@ impl Users {
         Ok(before.iter().map(|user| user.id).collect())
     }
 
-    /// Returns a user after a change.
+    /// Returns the user with `change` applied.
     fn changed(&self, index: u64, name: &str, change: UserChange) -> crate::api::Result<User> {
         let UserChange { roles, password, token, has_certificate } = change;
-        // A colon ends the name in HTTP's basic authentication.
+        // In HTTP basic authentication, a colon terminates the name.
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(|c: char| c.is_control() || c == ':') {
             let why = format!(
                 "a user's name has 1 to {NAME_BYTES_MAX} bytes, without colons and control characters; got \"{}\"",
@@ -236,7 +235,7 @@ impl Table for Users {
 }
 
 impl LevelMachine {
-    /// Executes the command about users in the entry at `index`. Returns the encoded reply.
+    /// Executes the user administration command at `index`. Returns the encoded reply.
     pub(super) fn execute_user_command(&mut self, index: u64, data: &[u8]) -> Bytes {
         let reply = if self.format < format::USERS {
             Err(format::unsupported("users"))
@@ -271,8 +270,8 @@ impl LevelMachine {
             if self.users.is_empty() {
                 return Ok(());
             }
-            // A node that had not applied the switch to a format with users has sent this for a client that it could
-            // not check.
+            // The sending node had not yet applied the switch to a format with users, so it could not authenticate the
+            // client.
             return Err(Error::Unavailable("the node was behind: repeat the request".to_owned()));
         };
         if self.format < format::USERS {
@@ -323,14 +322,13 @@ impl LevelMachine {
             }
             WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } => return Ok(true),
             WriteRequest::Effects(_) | WriteRequest::Signal(_) => {}
-            // Their format records owners during execution.
+            // These require a format that records owners during execution.
             WriteRequest::GrantWithId(..) | WriteRequest::History(_) => {}
         }
         Ok(false)
     }
 
-    /// Checks that a write does not use the session of another user. Its reply could be the one to a write of that
-    /// user.
+    /// Checks that a write does not use another user's session, which could return that user's cached reply.
     fn check_session(&self, user: &User, once: Option<IdempotencyKey>) -> crate::api::Result<()> {
         match once {
             Some(once) if self.check_owner(user, once.session.0).is_err() => Err(Error::SessionExpired(once.session)),
@@ -353,7 +351,7 @@ impl LevelMachine {
         Ok(())
     }
 
-    /// Records the owner of what the entry at `index` creates, in format 3.
+    /// Records the owner for the object that the entry at `index` creates, in format 3.
     fn add_owner(&mut self, index: u64, owner: UserId) {
         let LevelMachine { users, sessions, expiry, past: Past { pins, .. }, batch, .. } = self;
         let table = &mut users.owners;
@@ -380,7 +378,6 @@ pub(super) fn encode_user(user: &User) -> Bytes {
     command::encode_user(VERSION, user)
 }
 
-/// Decodes the row of a user.
 pub(super) fn parse_user(row: &[u8], bytes: &[u8]) -> Result<(String, User)> {
     let name = row.get(1..).and_then(|name| std::str::from_utf8(name).ok());
     let name = name.ok_or_else(|| damaged(row, "its key is not a name"))?;

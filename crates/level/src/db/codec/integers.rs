@@ -1,4 +1,4 @@
-//! Integers whose encodings sort as the numbers do.
+//! Order-preserving integer encodings.
 
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ macro_rules! integers {
 
         impl Encode<$integer> for $integer {
             fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
-                // The exclusive or inverts the sign bit of a signed integer, so that negative ones come first.
+                // The XOR flips a signed integer's sign bit, so that negative numbers sort first.
                 out.extend_from_slice(&(self ^ $integer::MIN).to_be_bytes());
                 Ok(())
             }

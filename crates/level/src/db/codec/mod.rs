@@ -1,4 +1,4 @@
-//! Codecs: conversions of typed keys and values to bytes and back.
+//! Codecs, which convert typed keys and values to and from bytes.
 
 mod integers;
 mod range;
@@ -161,7 +161,7 @@ impl Encode<Counter> for i64 {
     }
 }
 
-/// Returns the encoding of `item` after `prefix`.
+/// Returns `prefix` followed by the encoded `item`.
 pub(crate) fn encode_after<C>(prefix: &[u8], item: &(impl Encode<C> + ?Sized)) -> Result<Bytes> {
     let mut out = Vec::with_capacity(prefix.len() + 32);
     out.extend_from_slice(prefix);
@@ -169,7 +169,7 @@ pub(crate) fn encode_after<C>(prefix: &[u8], item: &(impl Encode<C> + ?Sized)) -
     Ok(out.into())
 }
 
-/// Returns a key of a sublevel without the sublevel's prefix.
+/// Strips a sublevel's prefix from a key.
 pub(crate) fn strip_prefix(key: &Bytes, prefix: &[u8]) -> Result<Bytes> {
     if key.starts_with(prefix) {
         return Ok(key.slice(prefix.len()..));
@@ -177,9 +177,7 @@ pub(crate) fn strip_prefix(key: &Bytes, prefix: &[u8]) -> Result<Bytes> {
     Err(invalid("a key in the sublevel", key, format_args!("missing prefix \"{}\"", prefix.escape_ascii())))
 }
 
-/// Returns the error for bytes that do not decode.
 fn invalid(expected: &str, bytes: &[u8], why: impl Display) -> Error {
-    /// Maximum number of bytes that the error shows.
     const SHOWN_BYTES: usize = 32;
     let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
     let shown = bytes[..bytes.len().min(SHOWN_BYTES)].escape_ascii();

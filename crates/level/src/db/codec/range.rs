@@ -1,4 +1,4 @@
-//! Ranges of typed keys.
+//! Typed key ranges.
 
 use std::ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 

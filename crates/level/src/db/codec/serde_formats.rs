@@ -1,4 +1,4 @@
-//! Values of any type that serde can serialize.
+//! Value codecs for any serde type.
 
 use std::{fmt, marker::PhantomData};
 

@@ -76,7 +76,7 @@ fn serde_formats_are_those_of_other_programs() {
     assert!(matches!(encode_after::<Json<Pairs>>(b"", &pairs), Err(Error::Codec(_))), "JSON has text keys only");
 }
 
-/// Few byte values, so that equal beginnings and end marks are frequent.
+/// Draws from few byte values, so that common prefixes and terminators are frequent.
 fn few_bytes() -> impl Strategy<Value = Vec<u8>> {
     proptest::collection::vec(prop_oneof![Just(0), Just(1), Just(254), Just(255)], 0..6)
 }

@@ -1,17 +1,17 @@
-//! Tuples of keys, and the end marks of their elements.
+//! Tuple keys and their element terminators.
 //!
-//! An element of variable length ends with two zero bytes. A zero byte in it is followed by 255.
-//! So a shorter element sorts before a longer one that begins with it, whatever the next element is.
+//! A variable-length element is terminated by two zero bytes, and each zero byte inside it is followed by 255. An
+//! element therefore sorts before any longer element that starts with it, regardless of what follows.
 
 use bytes::{Buf, Bytes};
 
 use super::{Codec, Encode, KeyCodec, PrefixCodec, invalid};
 use crate::api::Result;
 
-/// Follows a zero byte that is not part of an end mark.
+/// Escapes the preceding zero byte, so that it is not read as a terminator.
 const ESCAPE: u8 = 255;
 
-/// Adds the end mark to the element that begins at `start`.
+/// Escapes and terminates the element that starts at `start`.
 pub(super) fn terminate(out: &mut Vec<u8>, start: usize) {
     if out[start..].contains(&0) {
         for byte in out.split_off(start) {
@@ -24,7 +24,7 @@ pub(super) fn terminate(out: &mut Vec<u8>, start: usize) {
     out.extend_from_slice(&[0, 0]);
 }
 
-/// Removes the first element from `bytes`. Returns it as it was before [`terminate`].
+/// Removes the first element from `bytes` and returns it, undoing [`terminate`].
 pub(super) fn split_terminated(bytes: &mut Bytes) -> Result<Bytes> {
     let mut escapes = Vec::new();
     let mut at = 0;
@@ -76,7 +76,7 @@ macro_rules! tuple {
             }
         }
 
-        /// The elements already have end marks, so nested tuples have the same bytes as flat ones.
+        /// The elements are already terminated, so nested tuples encode like flat ones.
         impl<$($codec: KeyCodec),+> KeyCodec for ($($codec),+) {
             fn end_element(_: &mut Vec<u8>, _: usize) {}
 

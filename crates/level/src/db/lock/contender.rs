@@ -19,7 +19,7 @@ use crate::{
     db::Lease,
 };
 
-/// Number of times per TTL that a waiter checks its place while its lease may have expired.
+/// Number of times per TTL that a waiter checks its queue position while its lease may have expired.
 const CHECKS_PER_TTL: u32 = 10;
 
 /// The lease that a contender's keys are attached to.
@@ -34,11 +34,11 @@ pub(super) enum Leasing {
 /// A waiter or holder. It leaves the queue when it is dropped.
 pub(super) struct Contender {
     pub(super) queue: Queue,
-    /// Lease whose ID is the place in the queue. Every write depends on it, so none is applied after it is revoked.
+    /// The lease whose ID is the queue position. Every write depends on it, so none is applied after it is revoked.
     ticket: Lease,
     shared: Option<Lease>,
     value: Bytes,
-    /// Runs the departure, because a guard may be dropped on any thread.
+    /// Runs the cleanup task, because a guard may be dropped on any thread.
     pub(super) runtime: Handle,
     has_waited: bool,
     has_left: AtomicBool,
@@ -46,7 +46,7 @@ pub(super) struct Contender {
 
 /// A contender's view of the queue.
 struct Place {
-    /// Revision at or before the read.
+    /// A revision no later than the read.
     revision: Revision,
     is_queued: bool,
     /// The predecessor's key, or the token key.
@@ -77,7 +77,7 @@ impl Contender {
     /// during the wait, so that a new contender can take over.
     pub(super) async fn acquire(&mut self) -> Result<Option<Revision>> {
         match self.wait_for_turn().await {
-            // A ticket that expires before any wait has a TTL that is too short, and so would the next one.
+            // If a ticket expires before any wait, its TTL is too short, and a new ticket would expire too.
             Err(Error::LeaseExpired(lease)) if lease == self.ticket.id() && self.has_waited => Ok(None),
             result => result.map(Some),
         }
@@ -137,7 +137,7 @@ impl Contender {
     /// Creates the token key, unless it has changed since `revision`, along with the steps for either case. Returns the
     /// token if this contender holds the lock.
     ///
-    /// A claim that has failed can never succeed later, so repeating it settles an unknown outcome.
+    /// A failed claim can never succeed later, so retrying it resolves an unknown outcome.
     async fn claim(
         &self,
         revision: Revision,
@@ -158,7 +158,7 @@ impl Contender {
 
     /// Checks that the leases have outlived the claim, whose response may have been delayed.
     async fn confirm(&self) -> Result<()> {
-        // Renewals have failed recently. Without a new one, the lock would be reported as lost almost at once.
+        // Recent renewals have failed. Without a fresh one, the lock would be reported as lost almost immediately.
         if self.ticket.time_left() < self.ticket.ttl() / 2 {
             for lease in self.leases() {
                 lease.keep_alive().await?;
@@ -169,10 +169,10 @@ impl Contender {
 
     /// Waits until `key` changes after `revision`, or until there is another reason to read the queue again.
     async fn wait_behind(&self, key: Bytes, revision: Revision) -> Result<()> {
-        // Nodes find the watchers of a single key by hash, but compare each write with every watched range.
+        // Nodes look up single-key watchers by hash, but test each write against every watched range.
         let spec = WatchSpec { range: KeyRange::key(key), after: Some(revision), values: false };
         let changed = async { self.queue.db.watch_with(spec).await?.next().await.transpose() };
-        // Only the cluster knows whether a lease that has lapsed here still exists: its clock stops during elections.
+        // Only the cluster knows whether a locally lapsed lease still exists, because its clock stops during elections.
         let in_doubt = async {
             match self.lapsed_lease() {
                 Some(_) => sleep(self.ticket.ttl() / CHECKS_PER_TTL).await,
@@ -227,7 +227,7 @@ impl Contender {
         Ok(())
     }
 
-    /// Starts to leave the queue. From now on, the ticket counts as lapsed.
+    /// Leaves the queue in a background task. From now on, the ticket counts as lapsed.
     pub(super) fn leave_in_background(&self) {
         self.ticket.abandon();
         if self.has_left.swap(true, Ordering::Relaxed) {
@@ -238,7 +238,7 @@ impl Contender {
         self.runtime.spawn(async move {
             let mut backoff = queue.backoff();
             while let Err(error) = queue.remove(ticket, shared.is_some()).await {
-                // The keys expire by themselves, unless the application still renews their lease.
+                // The keys expire on their own, unless the application still renews their lease.
                 let is_in_use = shared.as_ref().and_then(Weak::upgrade).is_some_and(|it| it.valid_until().is_some());
                 if !is_in_use || !is_temporary(&error) {
                     return;

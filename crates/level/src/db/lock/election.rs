@@ -99,7 +99,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Returns the fencing token, which is greater than the token of every earlier leader.
+    /// Returns the fencing token, which is greater than every earlier leader's token.
     pub fn token(&self) -> Revision {
         self.guard.token()
     }

@@ -196,8 +196,8 @@ impl LockGuard {
         LockGuard { contender, token, monitor: monitor.abort_handle() }
     }
 
-    /// Returns the fencing token: the revision at which the lock was acquired. It is greater than the token of every
-    /// earlier holder.
+    /// Returns the fencing token: the revision at which the lock was acquired. It is greater than every earlier
+    /// holder's token.
     pub fn token(&self) -> Revision {
         self.token
     }

@@ -1,4 +1,4 @@
-//! Follows the holder of a lock.
+//! Tracks a lock's holder.
 
 use std::{
     fmt,

@@ -1,4 +1,4 @@
-//! The keys of one lock, and the requests that need no place in its queue.
+//! A lock's key layout, and the requests that do not require joining its queue.
 //!
 //! | Key | Value | Purpose |
 //! |---|---|---|
@@ -6,8 +6,8 @@
 //! | `name/#<ticket>` | The contender's value | One per waiter, and one for the holder |
 //! | `name/#holder` | The holder's value | Lets observers follow the holder by watching one key |
 //!
-//! A ticket is the ID of a new lease, as 16 hex digits. Lease IDs increase, so key order is arrival order, and a short
-//! reverse scan finds a contender's predecessor. The token key sorts first, as if it were the head of the queue.
+//! A ticket is a new lease's ID, as 16 hex digits. Lease IDs increase, so key order is arrival order, and a short
+//! reverse scan finds a contender's predecessor. The token key sorts first, acting as the queue's head.
 //!
 //! Mutual exclusion depends on the token key alone. The queue only decides whose turn it is to create that key, so a
 //! contender whose key arrives late, ahead of the holder's, does no harm.
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
-    /// The fencing token, which is greater than the token of every earlier holder.
+    /// The fencing token, which is greater than every earlier holder's token.
     pub token: Revision,
     /// The value that the holder has published, such as its address.
     pub value: Bytes,
@@ -41,7 +41,6 @@ impl Holder {
     }
 }
 
-/// The keys of one lock.
 #[derive(Clone)]
 pub(super) struct Queue {
     pub(super) db: Level,
@@ -54,13 +53,13 @@ impl Queue {
         let mut prefix = namespace.to_vec();
         for (at, byte) in name.iter().enumerate() {
             prefix.push(*byte);
-            // `##` sorts before the token key, so no name reaches into the queue of a shorter one.
+            // `##` sorts before the token key, so a longer name's keys never fall inside a shorter name's queue.
             if name[..=at].ends_with(b"/#") {
                 prefix.push(b'#');
             }
         }
         prefix.extend_from_slice(b"/#");
-        // Hooks would see these keys come but never go, because they are deleted with their lease.
+        // Hooks would see these keys created but never deleted, because they are deleted with their lease.
         let db = Level { hooks: Hooks::default(), ..db.reading_at(ReadAt::Linearizable) };
         Queue { db, prefix: prefix.into() }
     }
@@ -94,14 +93,14 @@ impl Queue {
         Ok(Versioned { value: value.map(Holder::from_stored), revision })
     }
 
-    /// Returns up to two keys, from the ticket's own key towards the head of the queue.
+    /// Returns up to two keys, scanning backwards from the ticket's own key.
     pub(super) async fn keys_up_to(&self, ticket: LeaseId) -> Result<Vec<Bytes>> {
         self.db.scan(self.token_key()..=self.ticket_key(ticket)).reverse().limit(2).keys().collect_all().await
     }
 
     /// Deletes a contender's keys, whether it waits or holds the lock.
     pub(super) async fn remove(&self, ticket: LeaseId, has_shared_lease: bool) -> Result<()> {
-        // This comes first, because it also fails any write that the contender still has in flight.
+        // Revoke first, because that also fails any write that the contender still has in flight.
         self.db.store().update(WriteRequest::Revoke(ticket)).await?;
         if has_shared_lease {
             let key = self.ticket_key(ticket);
@@ -134,7 +133,7 @@ impl Queue {
         Backoff::new(options.backoff_min, options.backoff_max)
     }
 
-    /// Returns the pause before a failed watch is replaced.
+    /// Returns the delay before a failed watch is reopened.
     pub(super) fn watch_pause(&self) -> Duration {
         self.backoff().next_pause()
     }
@@ -144,7 +143,7 @@ pub(super) fn hex(ticket: LeaseId) -> String {
     format!("{:016x}", ticket.0)
 }
 
-/// Returns whether an error may go away if the operation is repeated, after a new read if necessary.
+/// Returns whether a retry may succeed, after a fresh read if necessary.
 pub(super) fn is_temporary(error: &Error) -> bool {
     error.is_retryable()
         || error.has_unknown_outcome()

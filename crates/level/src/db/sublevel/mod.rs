@@ -1,4 +1,4 @@
-//! Sublevels: parts of the store with typed keys and values.
+//! Sublevels: namespaces with typed keys and values.
 
 mod path;
 mod typed;
@@ -47,7 +47,7 @@ impl<K, V> fmt::Debug for Sublevel<K, V> {
 }
 
 impl<K, V> Sublevel<K, V> {
-    /// Opens a sublevel in the one with `parent` as its prefix and path.
+    /// Opens a sublevel under `parent`, which is given as its prefix and path.
     pub(crate) fn open(level: Level, parent: (&[u8], &[String]), path: &SublevelPath) -> Result<Sublevel<K, V>> {
         let (prefix, names) = parent;
         let mut prefix = prefix.to_vec();

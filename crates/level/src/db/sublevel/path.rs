@@ -1,5 +1,4 @@
-//! Names of sublevels, and the prefixes that they make. Both are those of abstract-level, so that it can read the same
-//! data.
+//! Sublevel names and key prefixes. Both match abstract-level, so that it can read the same data.
 
 use crate::api::{Error, Result};
 
@@ -26,14 +25,14 @@ impl SublevelPath {
         SublevelPath { separator, ..self }
     }
 
-    /// Returns the names without separators at their ends.
+    /// Returns the names with leading and trailing separators trimmed.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(|name| name.trim_matches(self.separator))
     }
 
-    /// Appends the prefix of the keys to the one of the parent.
+    /// Appends this path's key prefix to the parent's.
     pub(super) fn append_prefix(&self, prefix: &mut Vec<u8>) -> Result<()> {
-        // The character after the separator is not part of names. So it ends the range of a sublevel's keys.
+        // The character after the separator is not allowed in names, so it can serve as a sublevel's upper bound.
         let reserved = self.separator as u32 + 1;
         for name in self.names() {
             if !self.separator.is_ascii()

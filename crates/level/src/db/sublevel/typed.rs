@@ -1,4 +1,4 @@
-//! Snapshots, batches and transactions with the keys and values of a sublevel.
+//! Typed sublevel views for snapshots, batches and transactions.
 
 use std::marker::PhantomData;
 
@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// A typed view of a [`Sublevel`] through a [`Snapshot`], [`WriteBatch`] or [`TransactionAttempt`]. Created by their
+/// A typed [`Sublevel`] view through a [`Snapshot`], [`WriteBatch`] or [`TransactionAttempt`]. Created by their
 /// `sublevel` methods. Writes through the view run the sublevel's hooks.
 #[derive(Clone, Debug)]
 pub struct Typed<T, K = Bytes, V = Bytes> {
@@ -162,7 +162,7 @@ impl<K: KeyCodec, V: Codec> Typed<&TransactionAttempt, K, V> {
     }
 }
 
-/// Returns the keys with the prefix of their sublevel.
+/// Encodes keys with their sublevel's prefix.
 pub(super) fn encode_all<K>(prefix: &[u8], keys: impl IntoIterator<Item = impl Encode<K>>) -> Result<Vec<Bytes>> {
     keys.into_iter().map(|key| encode_after::<K>(prefix, &key)).collect()
 }

@@ -44,7 +44,7 @@ pub enum SublevelChange<K, V> {
 /// The changes that one log entry made to the watched keys in a sublevel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SublevelChanges<K, V> {
-    /// The revision of the changes.
+    /// The revision that made the changes.
     pub revision: Revision,
     /// The changes in order, one per key.
     pub changes: Vec<SublevelChange<K, V>>,

@@ -1,4 +1,4 @@
-//! Conditional writes, ranges and keys that expire.
+//! Conditional writes, ranges and expiring keys.
 
 use super::support::*;
 

@@ -214,7 +214,7 @@ async fn inherited_hooks_run_once_for_each_write() {
         sender.write(batch).await.unwrap();
         sender.transaction(|txn| async move { txn.sublevel(child).put("a", "") }).await.unwrap();
     }
-    // Each of the five writes has two puts, three increments for the sublevels, and one for each of those steps.
+    // Five writes, each with two puts, three increments for the sublevels, and one more for each of those steps.
     let counts = plain.get_many(["sibling", "parent", "db"]).await.unwrap();
     assert_eq!(counts, ["5", "10", "25"].map(|count| Some(copy(count))));
     assert_eq!(*lens.lock(), [10; 5]);

@@ -4,7 +4,7 @@ use super::support::*;
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// Lets the time pass in steps, so that background tasks run meanwhile.
+/// Advances time in steps, so that background tasks can run.
 async fn pass(time: Duration) {
     let end = tokio::time::Instant::now() + time;
     while tokio::time::Instant::now() < end {
@@ -116,7 +116,7 @@ async fn late_response_to_a_renewal_counts() {
     let start = tokio::time::Instant::now();
     kv.faults.lock().extend([Fault::Gate].into_iter().chain((0..100).map(|_| Fault::Before(unavailable()))));
     kv.at_gate.notified().await;
-    // The next attempts begin meanwhile, and fail.
+    // Retries start during this time, and fail.
     pass(TTL / 2).await;
     kv.gate.notify_one();
     lease.lost().await;

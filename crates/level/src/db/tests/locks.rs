@@ -20,7 +20,7 @@ fn store() -> Level {
     Level::new(Arc::new(MemoryKv::new()))
 }
 
-/// Lets all other tasks run until they wait.
+/// Runs all other tasks until they are idle.
 async fn settle() {
     sleep(MOMENT).await;
 }
@@ -32,7 +32,7 @@ async fn enqueue(lock: Lock) -> JoinHandle<Result<LockGuard>> {
     waiter
 }
 
-/// Returns the guard of a waiter that must acquire the lock within `time`.
+/// Returns a waiter's guard, which it must acquire within `time`.
 async fn acquired(waiter: JoinHandle<Result<LockGuard>>, time: Duration) -> LockGuard {
     timeout(time, waiter).await.expect("the waiter acquires the lock in time").unwrap().unwrap()
 }

@@ -1,4 +1,4 @@
-//! Tests of ordered writes, on a state machine behind a network that loses, delays and reorders.
+//! Tests ordered writes over a network that drops, delays and reorders requests.
 
 use std::{
     future::poll_fn,
@@ -15,7 +15,6 @@ use parking_lot::MutexGuard;
 use super::support::*;
 use crate::machine::{command::encode_ordered, map_store::MapStore};
 
-/// Fate of a command.
 #[derive(Clone, Copy, PartialEq)]
 enum Fate {
     Answered,
@@ -79,7 +78,7 @@ impl State {
         }
     }
 
-    /// Applies each delayed command with a probability.
+    /// Applies each delayed command with the given probability.
     fn deliver(&mut self, probability: f64) {
         for command in mem::take(&mut self.delayed) {
             if self.rng.chance(probability) { drop(self.apply(command)) } else { self.delayed.push(command) }
@@ -172,7 +171,7 @@ impl Pipeline for Link {
     }
 }
 
-/// Pipelines increments of the given keys. Returns the sums.
+/// Pipelines an increment for each key. Returns the new values.
 async fn increment(writer: &OrderedWriter, keys: &[&str]) -> Vec<Result<i64>> {
     let (mut pipeline, mut answers) = (writer.pipeline(), Vec::new());
     for (number, key) in (0..).zip(keys) {

@@ -1,4 +1,4 @@
-//! Session guarantees of reads.
+//! Session guarantees for reads.
 
 use super::support::*;
 

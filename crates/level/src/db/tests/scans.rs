@@ -34,7 +34,6 @@ async fn scan_of_many_pages_shows_one_revision_and_releases_it() {
     }
 }
 
-/// Returns the keys of the next entries.
 async fn next_keys(scan: &mut Scan, count: usize) -> Vec<Bytes> {
     scan.next_many(count).await.unwrap().into_iter().map(|(key, _)| key).collect()
 }
@@ -47,7 +46,7 @@ async fn seek_stays_within_revision_range_and_limit() {
         fill(&db, count).await;
         let mut scan = db.prefix("k").limit(12);
         if count == 35 {
-            // A scan that fits into one page by its limit pins no revision.
+            // A scan whose limit fits in one page pins no revision.
             scan = scan.limit(100);
         }
         assert_eq!(next_keys(&mut scan, 2).await, ["k000", "k001"]);

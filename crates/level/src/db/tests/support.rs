@@ -1,4 +1,4 @@
-//! A store that fails on demand.
+//! A store with fault injection.
 
 pub(super) use std::{
     collections::VecDeque,
@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 pub(super) use super::super::*;
 pub(super) use crate::{api::*, *};
 
-/// Fault of a single commit.
 #[derive(Clone, Debug)]
 pub(super) enum Fault {
     /// Returns the error without committing.
@@ -29,12 +28,12 @@ pub(super) enum Fault {
 /// In-memory store that injects faults and counts calls.
 pub(super) struct Faulty {
     pub(super) kv: MemoryKv,
-    /// Answers stale reads, and has none of the writes.
+    /// Serves stale reads, and never receives any writes.
     follower: MemoryKv,
     pub(super) faults: Mutex<VecDeque<Fault>>,
     /// Every third commit loses its response, and every fifth its request.
     pub(super) is_lossy: AtomicBool,
-    /// Whether the store supports only the operations of the first version.
+    /// Whether the store supports only the first release's operations.
     pub(super) is_old: AtomicBool,
     pub(super) commits: AtomicUsize,
     pub(super) pages: AtomicUsize,
@@ -45,7 +44,7 @@ pub(super) struct Faulty {
     /// Number of items after which each watch fails.
     pub(super) watch_items: AtomicUsize,
     pub(super) watches: AtomicUsize,
-    /// Whether checks for keys fail, as on a node without a leader.
+    /// Whether existence checks fail, as on a node without a leader.
     pub(super) is_leaderless: AtomicBool,
     pub(super) gate: Notify,
     pub(super) at_gate: Notify,
@@ -98,7 +97,7 @@ impl Faulty {
         if self.is_old.load(Ordering::SeqCst) { Err(Error::Unsupported("old".to_owned())) } else { Ok(()) }
     }
 
-    /// Executes a write, with the next fault.
+    /// Executes a write, injecting the next fault.
     async fn write<T>(&self, write: impl Future<Output = Result<T>>) -> Result<T> {
         match self.fault() {
             None => write.await,
@@ -211,7 +210,7 @@ pub(super) fn unavailable() -> Error {
     Error::Unavailable("no leader".to_owned())
 }
 
-/// Returns a handle that retries almost at once.
+/// Returns a handle that retries almost immediately.
 pub(super) fn level(kv: &Arc<Faulty>, deadline: Duration) -> Level {
     let options = HandleOptions {
         deadline,

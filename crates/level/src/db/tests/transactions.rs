@@ -1,4 +1,4 @@
-//! Transactions that run again after a conflict.
+//! Transactions that retry after a conflict.
 
 use super::support::*;
 

@@ -1,4 +1,4 @@
-//! Watches that continue after failures.
+//! Watches that resume after failures.
 
 use super::support::*;
 use crate::db::WatchEvent;

@@ -1,4 +1,4 @@
-//! Retries of writes, and sessions.
+//! Write retries and sessions.
 
 use super::support::*;
 
@@ -219,7 +219,7 @@ async fn writes_wait_while_a_session_has_no_room_for_their_replies() {
     kv.faults.lock().push_back(Fault::Gate);
     let oldest = tokio::spawn(read(db.clone()));
     kv.at_gate.notified().await;
-    // The replies stay in the session until the oldest write ends.
+    // The replies stay cached until the oldest write completes.
     let others = tokio::spawn(async move {
         for _ in 0..(16 << 20) / VALUE_BYTES + 2 {
             read(db.clone()).await.unwrap();

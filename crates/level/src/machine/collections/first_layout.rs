@@ -1,4 +1,4 @@
-//! Rejection of writes in the first layout of Redis collections, from cluster format 7 on.
+//! Rejects writes in the first Redis collection layout, from cluster format 7 on.
 //!
 //! Such a write may still be in flight when the format switches. It would change a collection's elements without its
 //! head, whose size would then be wrong.
@@ -8,7 +8,7 @@ use crate::api::{
     collection::{CollectionHead, is_first_layout, split_element},
 };
 
-/// Checks all steps of a transaction.
+/// Checks every step in a transaction.
 pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>) -> Result<()> {
     let (mut writes_element, mut puts_head) = (false, false);
     for step in steps {

@@ -1,15 +1,15 @@
-//! Garbage collection of the elements whose collection has ended, from cluster format 7 on.
+//! Garbage-collects elements whose collection was removed, from cluster format 7 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | ended collection | `c`, position (u64) | version byte, the collection's version, its key |
+//! | removed collection | `c`, position (u64) | version byte, the collection's version, its key |
 //! | queue | `w` | version byte, first position, position after the last, work owed |
 //!
 //! The entry that removes a head only queues its collection, and time entries delete the elements in bounded steps.
 //! While the queue is not empty, each added element enlarges the next step, so clients cannot outrun the collector.
 //!
-//! The queue can be as long as the key space, so it is not held in memory. Its rows never change, and a replica deletes
-//! the finished ones only while no snapshot is being read. They therefore need no history.
+//! The queue can be as long as the key space, so it is not held in memory. Its rows are immutable, and a replica
+//! deletes finished rows only while no snapshot is being read, so they need no old versions.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -32,22 +32,22 @@ use crate::machine::{
     transaction::Changes,
 };
 
-/// Kind of the rows of ended collections.
+/// Row kind for queued collections.
 pub(crate) const ENDED: u8 = b'c';
-/// Key of the row with the [`Queue`], and its kind.
+/// Row key and kind for the [`Queue`].
 pub(crate) const QUEUE: u8 = b'w';
 
-/// Work that a time entry does at least, if there is that much. A small row is one unit. Like the other amounts, this
-/// is part of the cluster format.
+/// Minimum work per time entry, if that much is queued. A small row is one unit. Like the other amounts, this is part
+/// of the cluster format.
 pub(crate) const STEP: u64 = 1000;
-/// Work that a time entry does at most. The rest stays owed.
+/// Maximum work per time entry. The remainder carries over.
 const STEP_MAX: u64 = 100_000;
-/// Work for a collection, apart from its elements.
+/// Fixed cost per collection, excluding its elements.
 const COLLECTION_WORK: u64 = 4;
-/// Number of bytes that count as one more unit.
+/// Number of bytes per additional unit.
 const UNIT_BYTES: usize = 1024;
 
-/// The replicated state of the queue, apart from its rows.
+/// The queue's replicated state, excluding its rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Queue {
     first: u64,
@@ -71,19 +71,19 @@ impl Queue {
     }
 }
 
-/// The queue of ended collections, including changes that are not written to the store yet.
+/// The garbage collection queue, including unwritten changes.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
     queue: Queue,
-    /// The queue in the store.
+    /// The queue as last written to the store.
     written: Queue,
-    /// Position before which this replica's store has no rows.
+    /// This replica has deleted all rows before this position.
     trimmed: u64,
     /// Shared with each [`QueuedRows`].
     readers: Arc<()>,
 }
 
-/// Rows of the queue, which stay in the store until this is dropped.
+/// Queue rows, which stay in the store until this is dropped.
 pub(crate) struct QueuedRows {
     pub(crate) range: ScanRange,
     _reader: Arc<()>,
@@ -99,30 +99,29 @@ impl Garbage {
         self.queue.end
     }
 
-    /// Returns whether a full step is waiting. Less can wait for the next regular time entry.
+    /// Returns whether a full step of work is queued. Anything less can wait for the next regular time entry.
     pub(crate) fn is_overdue(&self) -> bool {
         !self.is_empty() && self.queue.owed >= STEP
     }
 
-    /// Returns when the next step is due, given the time of the last time entry.
+    /// Returns when the next step is due, given the current log time.
     pub(crate) fn next_deadline(&self, time: LogTime) -> Option<LogTime> {
         (!self.is_empty()).then(|| if self.is_overdue() { time } else { time.after(TIME_RESOLUTION) })
     }
 
-    /// Returns the rows of the waiting collections, if there are any.
+    /// Returns the queued collections' rows, if any.
     pub(crate) fn queued_rows(&self) -> Option<QueuedRows> {
         let rows = || QueuedRows { range: rows(self.queue.first, self.queue.end), _reader: self.readers.clone() };
         (!self.is_empty()).then(rows)
     }
 
-    /// Queues a collection.
     pub(crate) fn add(&mut self, key: &[u8], version: u64, batch: &mut Batch) {
         batch.set(numbered_key(ENDED, self.queue.end, &[]), Some(numbered_key(VERSION, version, key)));
         self.queue.end = self.queue.end.saturating_add(1);
         self.queue.owed = self.queue.owed.saturating_add(collection_work(key));
     }
 
-    /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
+    /// Accounts for a change to the current value in `row`. `None` means that the key is absent.
     pub(crate) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         if !self.is_empty() && layout::user_key(row).starts_with(ELEMENTS) {
             let work = |head: Option<ValueHead>| head.map_or(0, |head| element_work(row, head));
@@ -130,7 +129,7 @@ impl Garbage {
         }
     }
 
-    /// Deletes up to `limit` rows of finished collections, unless a snapshot may still need them.
+    /// Deletes up to `limit` finished queue rows, unless a snapshot may still need them.
     pub(crate) fn trim(&mut self, kv: &dyn KvStore, mut limit: u64, batch: &mut Batch) -> Result<()> {
         if self.trimmed == self.queue.first || Arc::strong_count(&self.readers) > 1 {
             return Ok(());
@@ -177,13 +176,13 @@ impl Table for Garbage {
     }
 }
 
-/// Returns the range of the rows from position `first` up to but excluding `end`.
+/// Returns the row range for positions `first..end`.
 fn rows(first: u64, end: u64) -> ScanRange {
     let (from, to) = (numbered_key(ENDED, first, &[]), numbered_key(ENDED, end, &[]));
     ScanRange { from: Bound::Included(from), to: Bound::Excluded(to), reverse: false }
 }
 
-/// Decodes the row of an ended collection: its position, version and key.
+/// Decodes a queue row into the collection's position, version and key.
 pub(crate) fn parse<'a>(row: &[u8], value: &'a [u8]) -> Result<(u64, u64, &'a [u8])> {
     let ((position, rest), mut value) = (parse_numbered(row)?, after_version(row, value, 8)?);
     if rest.is_empty() { Ok((position, value.get_u64(), value)) } else { Err(damaged(row, "invalid queue position")) }
@@ -198,8 +197,8 @@ fn element_work(row: &[u8], head: ValueHead) -> u64 {
 }
 
 impl LevelMachine {
-    /// Deletes the next elements of the collections before position `end`. The store must have all changes of earlier
-    /// entries, which must have queued those collections, and this entry may only have deleted keys.
+    /// Deletes the next elements from collections queued before position `end`. Those must have been queued by earlier
+    /// entries, all earlier entries must be in the store, and this entry may only have deleted keys.
     pub(crate) fn collect_garbage(&mut self, index: u64, end: u64) -> Result<()> {
         let Queue { first, owed, .. } = self.garbage.queue;
         if first == end {
@@ -229,9 +228,9 @@ impl LevelMachine {
         Ok(())
     }
 
-    /// Adds the deletion of a collection's elements to `changes` while there is room. Returns whether it has finished.
+    /// Adds deletes for a collection's elements to `changes` while there is room. Returns whether it finished.
     fn take_elements(&self, key: &[u8], version: u64, room: &mut u64, changes: &mut Changes) -> Result<bool> {
-        // The head may be back, or have moved between the key and its guard. Its next removal queues it again.
+        // The head may have been restored, or moved between the key and its guard. Its next removal requeues it.
         for holder in [key, &[GUARDS, key].concat()] {
             if self.stored(holder, |found| found.is_some_and(|(head, _)| head.collection == Some(version)))? {
                 return Ok(true);

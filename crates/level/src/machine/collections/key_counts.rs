@@ -1,4 +1,4 @@
-//! The number of keys in each key space, from cluster format 7 on.
+//! Key counts per key space, from cluster format 7 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
@@ -24,15 +24,14 @@ use crate::machine::{
     layout::{self, FIRST_SCAN_ROWS, damaged},
 };
 
-/// Key of the row, and its kind.
 pub(crate) const KEY_COUNTS: u8 = b'n';
 
-/// The running counts, including changes that are not written to the store yet.
+/// The running counts, including unwritten changes.
 #[derive(Debug)]
 pub(crate) struct KeyCounts {
     /// Counts by space, up to the highest space that has had a key.
     spaces: Vec<KeyCount>,
-    /// First row that the counts do not cover, or `None` once they cover all. Before format 7, they cover no row.
+    /// First row not yet counted, or `None` once all are. Before format 7, no row is counted.
     uncounted: Option<Bytes>,
     /// Whether the stored row is outdated.
     is_dirty: bool,
@@ -79,12 +78,12 @@ impl KeyCounts {
         self.uncounted.is_none().then_some(&self.spaces)
     }
 
-    /// Declares that the store has no data, so that there is nothing to count.
+    /// Marks the store as empty, so that there is nothing to count.
     pub(crate) fn start_empty(&mut self) {
         self.uncounted = None;
     }
 
-    /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
+    /// Accounts for a change to the current value in `row`. `None` means that the key is absent.
     pub(crate) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         let expires = |head: Option<ValueHead>| head.map(|head| head.expiry != KeyExpiry::Never);
         let (before, after) = (expires(before), expires(after));
@@ -138,8 +137,7 @@ impl LevelMachine {
         self.format >= format::PROCEDURES && self.key_counts.uncounted.is_some()
     }
 
-    /// Counts the next keys. The store must have all changes of earlier entries, and this entry may only have deleted
-    /// keys.
+    /// Counts the next keys. All earlier entries must be in the store, and this entry may only have deleted keys.
     pub(crate) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let LevelMachine { kv, batch, key_counts: counts, .. } = self;
         let Some(first) = counts.uncounted.take_if(|_| self.format >= format::PROCEDURES) else { return Ok(()) };

@@ -1,7 +1,7 @@
-//! Everything that the state machine knows about Redis collections. Their key layout is in `api::collection`.
+//! The state machine's support for Redis collections. Their key layout is in `api::collection`.
 //!
-//! [`garbage`] deletes the elements of ended collections, and [`key_counts`] counts each collection as one key.
-//! [`steps`] and [`first_layout`] only serve the layout from before cluster format 7.
+//! [`garbage`] deletes removed collections' elements, and [`key_counts`] counts each collection as one key. [`steps`]
+//! and [`first_layout`] only serve the layout from before cluster format 7.
 
 pub(super) mod first_layout;
 pub(super) mod garbage;
@@ -17,7 +17,7 @@ use crate::api::{
     collection::{self, CollectionHead},
 };
 
-/// Maximum length of a head or an index row that a procedure rewrites when it removes elements.
+/// Maximum length for a head or index row that a procedure rewrites when it removes elements.
 const INDEX_BYTES_MAX: usize = 8 << 10;
 /// Number of such rows that a procedure may rewrite beyond one for each row that it removes.
 const INDEX_ROWS_MAX: usize = 8;

@@ -1,4 +1,4 @@
-//! Execution of the steps on collections, lists and rankings.
+//! Executes collection, list and ranking steps.
 
 use coracle_storage::Result;
 
@@ -10,8 +10,8 @@ use crate::machine::{
 };
 
 impl Transaction<'_> {
-    /// Executes [`Step::Create`](crate::Step::Create). Returns the value before.
-    /// The store must have all changes of earlier entries.
+    /// Executes [`Step::Create`](crate::Step::Create). Returns the previous value. All earlier entries must be in the
+    /// store.
     pub(crate) fn create(
         &mut self,
         key: &[u8],
@@ -70,7 +70,7 @@ impl Transaction<'_> {
         Ok(if values { StepResult::Elements(elements) } else { StepResult::Removed(removed) })
     }
 
-    /// Executes [`Step::Rank`](crate::Step::Rank). Returns the value of the member's key before.
+    /// Executes [`Step::Rank`](crate::Step::Rank). Returns the member key's previous value.
     pub(crate) fn rank(
         &mut self,
         ranking: &[u8],
@@ -101,7 +101,7 @@ impl Transaction<'_> {
         Ok(before)
     }
 
-    /// Adds to the number of members. The key of an empty ranking is absent.
+    /// Adjusts the member count. An empty ranking has no count key.
     fn add_members(&mut self, ranking: &[u8], count: i64) -> std::result::Result<(), Failure> {
         if count != 0 && self.increment(ranking, count)? == 0 {
             self.delete(ranking)?;
@@ -109,8 +109,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Executes [`Step::Unrank`](crate::Step::Unrank). Adds the number of members that it reads to `cleared`.
-    /// The store must have all changes of earlier entries.
+    /// Executes [`Step::Unrank`](crate::Step::Unrank), and adds the number of members read to `cleared`. All earlier
+    /// entries must be in the store.
     pub(crate) fn unrank(
         &mut self,
         ranking: &[u8],

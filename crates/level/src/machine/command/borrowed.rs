@@ -1,4 +1,4 @@
-//! Borrowed forms of the most frequent messages, which the state machine handles without copying keys and values.
+//! Zero-copy forms for the most frequent messages, which borrow their keys and values.
 
 use std::fmt;
 
@@ -41,11 +41,11 @@ pub(crate) fn read_command(bytes: &[u8]) -> Result<CommandRef<'_>> {
     decode(VERSION, "command", bytes)
 }
 
-/// Decodes a transaction with a single put: key, value and idempotency key. Returns `None` for any other command.
+/// Decodes a single-put transaction into its key, value and idempotency key. Returns `None` for any other command.
 ///
-/// Most commands are such transactions, and this takes a tenth of the time of [`read_command`].
+/// Most commands are single puts, and this is ten times as fast as [`read_command`].
 pub(crate) fn read_put(bytes: &[u8]) -> Option<(&[u8], &[u8], Option<IdempotencyKey>)> {
-    // Version, tag of `Txn`, number of operations, tag of `Put`.
+    // Version, `Txn` tag, operation count, `Put` tag.
     const HEAD: [u8; 17] = [VERSION, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     if bytes.len() > MESSAGE_BYTES_MAX {
         return None;
@@ -63,7 +63,7 @@ pub(crate) fn read_put(bytes: &[u8]) -> Option<(&[u8], &[u8], Option<Idempotency
     Some((key, value, once))
 }
 
-/// Splits off a field of bytes with its length prefix. Returns the field and the rest.
+/// Splits off a length-prefixed field. Returns the field and the rest.
 pub(super) fn split_bytes(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(usize::try_from(u64::from_le_bytes(*len)).ok()?)

@@ -1,7 +1,6 @@
-//! Commands and queries of the replicated state machine, and their encodings. The module `update` has those that came
-//! later.
+//! The state machine's commands and queries, and their encodings. Later additions are in the `update` module.
 //!
-//! Each encoding is a version byte, then bincode with fixed-size little-endian integers, and nothing after it.
+//! Each encoding is a version byte followed by bincode with fixed-size little-endian integers, with no trailing bytes.
 
 use bincode::config::{self, Configuration, Fixint, Limit, LittleEndian};
 use bytes::Bytes;
@@ -38,28 +37,28 @@ pub(crate) use user::{
     decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, split_user,
 };
 
-/// Maximum size of an encoded command, query, reply or answer. Messages at the ceilings of all limits fit.
+/// Maximum size of an encoded command, query, reply or answer. It fits messages with every limit at its ceiling.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Initial buffer size for messages whose length is not computed in advance.
 const BUFFER_BYTES: usize = 64;
 
-/// Version of the encodings in this file, in their first byte.
+/// Version byte that starts each encoding in this file.
 const VERSION: u8 = 1;
 
-/// Command to the state machine, replicated as the data of a log entry.
+/// A state machine command, replicated as a log entry's payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Commits a transaction. Each has an entry of its own, because the entry's index is its revision.
+    /// Commits a transaction. Each needs its own entry, because the entry's index is its revision.
     Txn {
         /// The transaction.
         txn: Txn,
-        /// Idempotency key of the transaction.
+        /// The transaction's idempotency key.
         once: Option<IdempotencyKey>,
     },
     /// Opens a session, whose ID is the entry's index.
     OpenSession {
-        /// Limits of the session table, as configured on the node that proposes the command.
+        /// Session table limits, as configured on the proposing node.
         limits: SessionLimits,
     },
     /// Closes a session. An unknown session is not an error.
@@ -69,7 +68,7 @@ pub enum Command {
     },
 }
 
-/// Result of a command.
+/// A command's result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandReply {
     /// Result of `Txn`.
@@ -80,44 +79,44 @@ pub enum CommandReply {
     SessionClosed,
 }
 
-/// Query to the state machine of one replica. Queries are not replicated.
+/// A query to one replica's state machine. Queries are not replicated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Returns the values of keys.
+    /// Reads keys.
     GetMany {
-        /// A pinned revision, or `None` for the newest.
+        /// A pinned revision, or `None` for the latest.
         at: Option<Revision>,
         /// Keys to read.
         keys: Vec<Bytes>,
     },
     /// Returns whether keys exist.
     ContainsMany {
-        /// A pinned revision, or `None` for the newest.
+        /// A pinned revision, or `None` for the latest.
         at: Option<Revision>,
-        /// Keys to look for.
+        /// Keys to check.
         keys: Vec<Bytes>,
     },
-    /// Returns a page of a scan.
+    /// Reads one scan page.
     Page {
-        /// A pinned revision, or `None` for the newest.
+        /// A pinned revision, or `None` for the latest.
         at: Option<Revision>,
-        /// Range, order and size of the page.
+        /// Range, direction and page size.
         scan: ScanSpec,
     },
-    /// Pins the newest revision on this replica. Pins of one revision are counted.
+    /// Pins the latest revision on this replica. Pins are reference-counted.
     ///
-    /// A pin ends with its `Release`, when the replica restarts, and when the replica installs a snapshot.
+    /// A pin lasts until its `Release`, or until the replica restarts or installs a snapshot.
     Hold,
-    /// Releases one pin of a revision. A revision without pins is not an error.
+    /// Releases one pin on a revision. Releasing an unpinned revision is not an error.
     Release(Revision),
 }
 
-/// Result of a query.
+/// A query's result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryReply {
-    /// Result of `GetMany`, in the order of the keys.
+    /// Result of `GetMany`, in request order.
     Values(Versioned<Vec<Option<Value>>>),
-    /// Result of `ContainsMany`, in the order of the keys.
+    /// Result of `ContainsMany`, in request order.
     Contained(Versioned<Vec<bool>>),
     /// Result of `Page`.
     Page(Versioned<ScanPage>),
@@ -132,8 +131,8 @@ pub fn encode_command(command: &Command) -> Bytes {
     encode_command_of(None, command)
 }
 
-/// Encodes a command, for the log. Replicas execute the command of a user only if the user may do that, from cluster
-/// format 3 on.
+/// Encodes a command on a user's behalf, for the log. From cluster format 3 on, replicas execute it only if the user is
+/// authorized.
 pub fn encode_command_of(user: Option<UserId>, command: &Command) -> Bytes {
     append(user::begin(user, command_bytes(command)), VERSION, command)
 }
@@ -148,7 +147,7 @@ fn command_bytes(command: &Command) -> usize {
     }
 }
 
-/// Returns the encoded length of an operation: its tag, and its fields with their length prefixes.
+/// Returns an operation's encoded length: its tag plus its length-prefixed fields.
 fn op_bytes(op: &Op) -> usize {
     match op {
         Op::Put { key, value } => 20 + key.len() + value.len(),
@@ -187,7 +186,7 @@ pub fn encode_query(query: &Query) -> Bytes {
     encode(VERSION, query, query_bytes(query))
 }
 
-/// Returns the exact length of an encoded query for keys, and a usual one for other queries.
+/// Returns the exact encoded length for key queries, and a typical length for others.
 fn query_bytes(query: &Query) -> usize {
     match query {
         Query::GetMany { at, keys } | Query::ContainsMany { at, keys } => {
@@ -222,14 +221,14 @@ fn format() -> Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> {
     config::legacy().with_limit::<MESSAGE_BYTES_MAX>()
 }
 
-/// Encodes a message into a buffer that begins with room for `bytes`.
+/// Encodes a message into a buffer with initial capacity `bytes`.
 pub(crate) fn encode<T: Serialize>(version: u8, message: &T, bytes: usize) -> Bytes {
     append(Vec::with_capacity(bytes), version, message)
 }
 
 fn append<T: Serialize>(mut out: Vec<u8>, version: u8, message: &T) -> Bytes {
     out.push(version);
-    // Writing to memory cannot fail, and neither can the serializers of these types.
+    // Writing to memory cannot fail, and neither can these types' serializers.
     if let Err(error) = bincode::serde::encode_into_std_write(message, &mut out, format()) {
         unreachable!("a message does not encode: {error}");
     }

@@ -1,22 +1,20 @@
-//! Encoding of a command that must follow an earlier write of its session, which a cluster supports from format 4 on.
+//! Encodes a command that must follow an earlier write in its session. Requires cluster format 4.
 //!
-//! The encoding is the byte 5, the session's ID (u64), the sequence number of the earlier write (u64), and any other
-//! command.
+//! The encoding is the byte 5, the session ID (u64), the earlier write's sequence number (u64), and any other command.
 
 use bytes::Bytes;
 
 use crate::api::SessionId;
 
-/// First byte of such a command.
+/// Tag byte for an ordered command.
 const AFTER: u8 = 5;
 
-/// Wraps an encoded command, so that replicas execute it only if they hold the reply to the write `previous` of
-/// `session`.
+/// Wraps an encoded command, so that replicas execute it only if `session` has a cached reply for the write `previous`.
 pub fn encode_ordered(session: SessionId, previous: u64, command: &[u8]) -> Bytes {
     [&[AFTER][..], &session.0.to_le_bytes(), &previous.to_le_bytes(), command].concat().into()
 }
 
-/// Splits a command into the write that it must follow, if any, and the command itself.
+/// Splits a command into its predecessor, if any, and the inner command.
 pub(crate) fn split_previous(bytes: &[u8]) -> (Option<(SessionId, u64)>, &[u8]) {
     if let Some((&AFTER, rest)) = bytes.split_first()
         && let Some((session, rest)) = rest.split_first_chunk()

@@ -1,4 +1,4 @@
-//! Decodes the commands of all encodings into the one form that the state machine executes.
+//! Decodes every command encoding into the single form that the state machine executes.
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -15,7 +15,7 @@ pub(crate) enum Request {
     CloseSession(SessionId),
 }
 
-/// Decodes `command`, which is a part of `entry`. The keys and values of a plain write share the entry's memory.
+/// Decodes `command`, a slice of `entry`. A plain write's keys and values share the entry's memory.
 pub(crate) fn decode_request(entry: &Bytes, command: &[u8]) -> Result<Request> {
     let put =
         |key, value| Step::Put { key: entry.slice_ref(key), value: entry.slice_ref(value), expiry: Expiry::Never };

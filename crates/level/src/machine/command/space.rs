@@ -1,6 +1,6 @@
-//! The command that sets the quota, from cluster format 5 on, and the classification of commands for the disk reserve.
+//! The quota command, from cluster format 5 on, and command classification for the disk reserve.
 //!
-//! The command is the byte 7, then `Option<u64>`. Its reply has the encoding of a reply to a command about users.
+//! The command is the byte 7, then `Option<u64>`. Its reply is encoded like the reply to a user administration command.
 
 use bytes::Bytes;
 
@@ -13,9 +13,9 @@ use crate::{
     machine::collections::effects_may_grow,
 };
 
-/// First byte of the command.
+/// The command's tag byte.
 const QUOTA: u8 = 7;
-/// Maximum length of a value that counts as bookkeeping for a removal, such as a collection's new length.
+/// Maximum value length that counts as bookkeeping for a removal, such as a collection's new length.
 const BOOKKEEPING_BYTES_MAX: usize = 32;
 
 /// Encodes a command that sets the quota on the data size, or removes it.

@@ -202,7 +202,7 @@ fn read_put_agrees_with_the_full_decoder() {
         for at in 0..bytes.len().min(100) {
             assert!(read_put(&bytes[..at]).is_none(), "cut at {at}");
         }
-        // In a long command, a byte of each field before the value and one of the value: each flip copies all bytes.
+        // Each flip copies the whole command, so a long one flips only one byte per leading field and one in the value.
         let flips: Vec<usize> =
             if bytes.len() < 1_000 { (0..bytes.len()).collect() } else { vec![0, 9, 18, 25, 27, 36] };
         for at in flips {

@@ -1,4 +1,4 @@
-//! Encodings of updates and lookups, which a cluster supports from format 2 on.
+//! Encodings for updates and lookups, which require cluster format 2.
 //!
 //! Each is a version byte, 2, then bincode as in the first version:
 //!
@@ -18,12 +18,12 @@ use crate::api::{
     UserId, Versioned, WriteRequest, WriteResponse, limits::fields, packed,
 };
 
-/// Version of these encodings, in their first byte.
+/// Version byte that starts these encodings.
 const VERSION: u8 = 2;
-/// Maximum length of the fields of a condition or a step, apart from its keys and values.
+/// Maximum encoded length per condition or step, excluding keys and values.
 const STEP_BYTES: usize = 48;
 
-/// Returns whether a command or a query has the version of this module.
+/// Returns whether a command or query uses this module's encoding.
 pub(crate) fn is_update(bytes: &[u8]) -> bool {
     bytes.first() == Some(&VERSION)
 }
@@ -38,8 +38,8 @@ pub fn encode_update(update: &WriteRequest, once: Option<IdempotencyKey>) -> Byt
     encode_update_of(None, update, once)
 }
 
-/// Encodes an update and its idempotency key, for the log. Replicas execute the update of a user only if the user may
-/// do that, from cluster format 3 on.
+/// Encodes an update and its idempotency key on a user's behalf, for the log. From cluster format 3 on, replicas
+/// execute it only if the user is authorized.
 pub fn encode_update_of(user: Option<UserId>, update: &WriteRequest, once: Option<IdempotencyKey>) -> Bytes {
     let bytes = match update {
         WriteRequest::Transaction(transaction) => transaction_bytes(transaction),
@@ -58,7 +58,7 @@ pub fn decode_update(bytes: &[u8]) -> Result<(WriteRequest, Option<IdempotencyKe
     decode(VERSION, "update", bytes)
 }
 
-/// What the start of an encoded update says about its cost.
+/// Cost information taken from an encoded update's prefix.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outline {
     /// [`Effects`] without conditions.
@@ -70,7 +70,7 @@ pub(crate) enum Outline {
     Signal,
 }
 
-/// Outlines the most frequent updates of procedures in constant time. Returns `None` for all others.
+/// Outlines the updates that procedures send most often, in constant time. Returns `None` for all others.
 pub(crate) fn outline(bytes: &[u8]) -> Option<Outline> {
     // The version, and the variant of `WriteRequest`.
     match bytes.split_first_chunk()? {
@@ -98,7 +98,7 @@ pub fn decode_updated(bytes: &[u8]) -> Result<WriteResponse> {
     decode_result("reply to an update", bytes)
 }
 
-/// Encodes a lookup at a pinned revision, or at the newest one.
+/// Encodes a lookup at a pinned revision, or at the latest revision.
 pub fn encode_lookup(at: Option<Revision>, lookup: &ReadRequest) -> Bytes {
     encode(VERSION, &(at, lookup), BUFFER_BYTES)
 }
@@ -125,7 +125,7 @@ pub fn decode_found(bytes: &[u8]) -> Result<Versioned<ReadResponse>> {
 }
 
 fn decode_result<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T> {
-    // A node that runs an older version rejects the message in the encoding that it has.
+    // A node running an older release sends its rejection in the first encoding.
     if bytes.first() == Some(&super::VERSION)
         && let Err(Error::Protocol(_)) = super::decode_reply(bytes)
     {
@@ -134,14 +134,14 @@ fn decode_result<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T> {
     decode::<Result<T>>(VERSION, what, bytes)?
 }
 
-/// Returns about the encoded length of a transaction, so that its buffer rarely grows.
+/// Estimates a transaction's encoded length, so that its buffer rarely grows.
 fn transaction_bytes(transaction: &Transaction) -> usize {
     let steps = transaction.then.len() + transaction.otherwise.len();
     let fields = fields(transaction).flatten().map(|(_, key, value)| key + value).sum::<usize>();
     STEP_BYTES * (transaction.conditions.len() + steps) + fields
 }
 
-/// Returns about the encoded length of effects, so that their buffer rarely grows.
+/// Estimates the effects' encoded length, so that their buffer rarely grows.
 fn effects_bytes(effects: &Effects) -> usize {
     let value = |effect: &Effect| if let Effect::Put(value, _) = effect { value.len() } else { 0 };
     let writes = effects.writes.iter().map(|(key, effect)| key.len().min(STEP_BYTES) + 8 + value(effect));

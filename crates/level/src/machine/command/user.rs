@@ -1,11 +1,11 @@
-//! Encodings of commands about users and of users, which a cluster supports from format 3 on.
+//! Encodings for user administration and for requests on a user's behalf, which require cluster format 3.
 //!
 //! | Message | Contents |
 //! |---|---|
-//! | Command about users | 3, [`UserCommand`] |
+//! | User administration command | 3, [`UserCommand`] |
 //! | Reply to it | 3, `Result<()>` |
-//! | Command of a user | 4, the user's ID (u64), a command of version 1 or 2 |
-//! | Query of a user, in any format | 4, the user's ID (u64), a query of version 1 or 2 |
+//! | Command on a user's behalf | 4, the user's ID (u64), a version 1 or 2 command |
+//! | Query on a user's behalf, in any format | 4, the user's ID (u64), a version 1 or 2 query |
 
 use bytes::Bytes;
 
@@ -15,14 +15,14 @@ use crate::{
     machine::command::Query,
 };
 
-/// First byte of a command about users, and of its reply.
+/// Tag byte for user administration commands and their replies.
 const VERSION: u8 = 3;
-/// First byte of a command of a user.
+/// Tag byte for a request on a user's behalf.
 const OF_USER: u8 = 4;
-/// Length of the bytes before a user's command.
+/// Length of that tag plus the user ID.
 const HEAD_BYTES: usize = 9;
 
-/// Encodes a command about users, for the log.
+/// Encodes a user administration command, for the log.
 pub fn encode_user_command(command: &UserCommand) -> Bytes {
     encode(VERSION, command, BUFFER_BYTES)
 }
@@ -37,12 +37,12 @@ pub(crate) fn decode_user_command(bytes: &[u8]) -> Result<UserCommand> {
     decode(VERSION, "command about users", bytes)
 }
 
-/// Encodes the reply to a command about users.
+/// Encodes the reply to a user administration command.
 pub(crate) fn encode_administered(reply: &Result<()>) -> Bytes {
     encode(VERSION, reply, BUFFER_BYTES)
 }
 
-/// Decodes the reply to a command about users.
+/// Decodes the reply to a user administration command.
 ///
 /// # Errors
 /// The error in the reply, or [`Error::Protocol`] if the bytes are not such a reply.
@@ -50,7 +50,7 @@ pub fn decode_administered(bytes: &[u8]) -> Result<()> {
     decode::<Result<()>>(VERSION, "reply to a command about users", bytes)?
 }
 
-/// Encodes a user for a row of the store. `version` is the version of the row.
+/// Encodes a user as a row value, with `version` as its version byte.
 pub(crate) fn encode_user(version: u8, user: &User) -> Bytes {
     encode(version, user, BUFFER_BYTES)
 }
@@ -59,7 +59,7 @@ pub(crate) fn decode_stored_user(version: u8, bytes: &[u8]) -> Result<User> {
     decode(version, "user", bytes)
 }
 
-/// Returns a buffer with the beginning of a command, and room for `bytes` after it.
+/// Returns a buffer with the user prefix, if any, and room for `bytes` more.
 pub(super) fn begin(user: Option<UserId>, bytes: usize) -> Vec<u8> {
     let Some(user) = user else { return Vec::with_capacity(bytes) };
     let mut out = Vec::with_capacity(HEAD_BYTES + bytes);
@@ -68,13 +68,13 @@ pub(super) fn begin(user: Option<UserId>, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Encodes a query on behalf of a user, who then holds the revision that the query pins or releases. A query without a
-/// user acts for [`UserId::PROGRAM`].
+/// Encodes a query on a user's behalf, so that it pins or releases that user's revision. A query without a user acts
+/// for [`UserId::PROGRAM`].
 pub fn encode_query_of(user: UserId, query: &Query) -> Bytes {
     with_user(user, &encode_query(query))
 }
 
-/// Encodes a lookup on behalf of a user, who then holds the revision that the lookup pins.
+/// Encodes a lookup on a user's behalf, so that any revision it pins belongs to that user.
 pub fn encode_lookup_of(user: UserId, at: Option<Revision>, lookup: &ReadRequest) -> Bytes {
     with_user(user, &encode_lookup(at, lookup))
 }
@@ -85,7 +85,7 @@ fn with_user(user: UserId, query: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Splits a command or a query into the user and the message itself. Other messages have no user.
+/// Splits a command or query into its user, if it names one, and the inner message.
 pub(crate) fn split_user(bytes: &[u8]) -> (Option<UserId>, &[u8]) {
     if let Some((&OF_USER, rest)) = bytes.split_first()
         && let Some((user, command)) = rest.split_first_chunk()
@@ -95,7 +95,7 @@ pub(crate) fn split_user(bytes: &[u8]) -> (Option<UserId>, &[u8]) {
     (None, bytes)
 }
 
-/// Encodes an error as the reply to a command of version 1 or 2.
+/// Encodes an error as the reply to a version 1 or 2 command.
 pub(crate) fn encode_failure(command: &[u8], error: Error) -> Bytes {
     if is_update(command) { encode_updated(&Err(error)) } else { encode_reply(&Err(error)) }
 }

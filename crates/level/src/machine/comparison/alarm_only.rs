@@ -12,13 +12,12 @@ use crate::{
     machine::command::{CommandReply, encode_reply},
 };
 
-/// Version byte of the encoded table.
 const VERSION: u8 = 1;
 
-/// The replicated table of such a state machine's comparisons.
+/// The replicated comparison table for such a state machine.
 ///
-/// Only the high 64 bits of a digest decide the verdict. The low bits may also depend on what correct replicas need not
-/// agree on, and lead to a [warning](super::Comparison::differs_in_order).
+/// Only a digest's high 64 bits decide the verdict. The low bits may also cover details on which correct replicas can
+/// differ, and only cause a [warning](super::Comparison::differs_in_order).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AlarmOnlyComparisons(Table);
 
@@ -28,7 +27,7 @@ impl AlarmOnlyComparisons {
         Table::decode(VERSION, bytes).ok().map(AlarmOnlyComparisons)
     }
 
-    /// Encodes the table, once there has been a comparison.
+    /// Encodes the table, or returns `None` if there has been no comparison yet.
     pub fn encode(&self) -> Option<Bytes> {
         (self.0.newest_round() > 0).then(|| self.0.encode(VERSION))
     }
@@ -45,17 +44,17 @@ impl AlarmOnlyComparisons {
         matches!(message(command), Some(Message::Start(_)))
     }
 
-    /// Returns the index of the comparison that a command finishes.
+    /// Returns the comparison's start index if the command finishes a comparison.
     pub fn finished_by(command: &[u8]) -> Option<Index> {
         if let Message::Finish { round, .. } = message(command)? { Some(Index(round)) } else { None }
     }
 
-    /// Returns the index of the comparison in progress.
+    /// Returns the running comparison's start index.
     pub fn open_round(&self) -> Option<Index> {
         self.0.open.as_ref().map(|round| Index(round.index))
     }
 
-    /// Returns whether an operator has requested the comparison in progress.
+    /// Returns whether an operator requested the running comparison.
     pub fn is_requested(&self) -> bool {
         self.0.open.as_ref().is_some_and(|round| matches!(round.trigger, Trigger::Operator { .. }))
     }

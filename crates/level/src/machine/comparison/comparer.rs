@@ -11,20 +11,20 @@ use super::{
     protocol::{Member, Message, Report, Round, Trigger},
 };
 
-/// Pause before a command that had no effect is proposed again.
+/// Delay before proposing a command again if it had no effect.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Pause between a verdict and the comparison that checks the rebuilt replica.
+/// Delay between a verdict and the follow-up comparison that checks the rebuilt replica.
 const FOLLOW_UP: Duration = Duration::from_secs(5);
 /// A member may take this many times as long as the slowest one that has reported.
 const SLOWNESS_MAX: u32 = 4;
 
-/// Timing of a [`Comparer`].
+/// Timing options for a [`Comparer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ComparerOptions {
-    /// Time between periodic comparisons, or `None` to start none. Default: one hour.
+    /// Interval between periodic comparisons, or `None` to disable them. Default: one hour.
     pub interval: Option<Duration>,
-    /// Time that the leader waits for a member that is unreachable. Default: 3 s.
+    /// Time that the leader waits for an unreachable member. Default: 3 s.
     ///
     /// Reachable members get ten times as long, plus four times what the slowest report so far has taken.
     pub patience: Duration,
@@ -36,8 +36,8 @@ impl Default for ComparerOptions {
     }
 }
 
-/// A node's part in comparisons, without I/O. Its driver proposes the commands that [`poll`](Comparer::poll) returns,
-/// and calls [`ComparisonFeed::hash_piece`].
+/// A node's part in replica comparisons, without I/O. Its driver proposes the commands that [`poll`](Comparer::poll)
+/// returns, and calls [`ComparisonFeed::hash_piece`].
 #[derive(Debug)]
 pub struct Comparer {
     feed: ComparisonFeed,
@@ -48,7 +48,7 @@ pub struct Comparer {
     proposed: Option<(Message, Time)>,
 }
 
-/// Progress of the open round, by this node's clock.
+/// The open round's progress, timed by this node's clock.
 #[derive(Clone, Copy, Debug)]
 struct OpenRound {
     index: u64,
@@ -59,7 +59,7 @@ struct OpenRound {
 }
 
 impl Comparer {
-    /// Creates the comparer of the node that is [attached](ComparisonFeed::attach) to `feed`.
+    /// Creates the comparer for the node that is [attached](ComparisonFeed::attach) to `feed`.
     pub fn new(feed: ComparisonFeed, options: ComparerOptions, now: Time) -> Comparer {
         Comparer { feed, options, finished: (0, now), open: None, proposed: None }
     }
@@ -119,13 +119,13 @@ impl Comparer {
             return waited >= self.options.interval.map_or(FOLLOW_UP, |interval| interval.min(FOLLOW_UP));
         }
         let Some(interval) = self.options.interval else { return false };
-        // The log's time keeps the schedule across restarts.
+        // Using log time preserves the schedule across restarts.
         let (written, written_at) = self.feed.written();
         if waited.max(Duration::from_millis(written_at.saturating_sub(table.finished_at))) < interval {
             return false;
         }
         let Some(last) = &table.last else { return status.role == Role::Leader };
-        // A restarted replica reads its state from disk again, which may have changed in the meantime.
+        // A restarted replica reloads its state from disk, where it may have changed in the meantime.
         let was_compared = state.is_hashed && last.replicas.iter().any(|it| it.id == status.id.0 && it.hash.is_some());
         let has_suspect_left = last.suspects.iter().any(|id| status.membership.node(NodeId(*id)).is_none());
         !was_compared || (status.role == Role::Leader && (written > last.revision.0 || has_suspect_left))

@@ -18,38 +18,38 @@ use super::{
     protocol::{Report, Table, Trigger},
 };
 
-/// Hashes the next piece of a pinned state. Returns the hash after the last piece.
+/// Hashes the next chunk of a pinned state. Returns the hash after the last chunk.
 pub(crate) type Hashing = Box<dyn FnMut() -> Result<Option<StateHash>> + Send>;
 
-/// Access to the comparisons of a [`LevelMachine`](crate::machine::LevelMachine) that a replica owns. Clones share
+/// Access to replica comparisons for a [`LevelMachine`](crate::machine::LevelMachine) that a replica owns. Clones share
 /// their state.
 #[derive(Clone, Default)]
 pub struct ComparisonFeed(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Locked while a piece is hashed, and always before `state`. It keeps the store open, so the machine clears it
-    /// when it is dropped.
+    /// Held while a chunk is hashed, and always locked before `state`. It keeps the store open, so the machine clears
+    /// it on drop.
     hashing: Mutex<Option<Hashing>>,
     state: Mutex<State>,
     changed: watch::Sender<()>,
-    /// Index and log time of the last command that was not part of a comparison.
+    /// The last non-comparison command's index and log time.
     written: (AtomicU64, AtomicU64),
-    /// First cluster format with comparisons, if it is not the key-value store's.
+    /// First cluster format with comparisons, if it differs from the key-value store's.
     format: Option<u32>,
 }
 
 #[derive(Default)]
 pub(super) struct State {
-    /// The node's ID, and the next ID for a copy of the state.
+    /// The node's ID, and the next state copy ID.
     attached: Option<(NodeId, u64)>,
     pub(super) table: Table,
-    /// Newest verdict. Unlike `table`, it does not go back while the replica is rebuilt.
+    /// The latest verdict. Unlike `table`, it does not roll back while the replica is rebuilt.
     latest: Option<Comparison>,
     /// This replica's report for the open round, complete unless `is_hashing`.
     pub(super) report: Option<Report>,
     pub(super) is_hashing: bool,
-    /// Whether the current copy of the state has been hashed since it was opened or installed.
+    /// Whether the current state copy has been hashed since it was opened or installed.
     pub(super) is_hashed: bool,
     /// Damage that hashing has found, for the state machine to report.
     damage: Option<StorageError>,
@@ -65,7 +65,7 @@ pub enum Pace {
 }
 
 impl ComparisonFeed {
-    /// Creates the feed of a state machine that compares its replicas from cluster format `format` on.
+    /// Creates the feed for a state machine that compares its replicas from cluster format `format` on.
     pub fn from_format(format: u32) -> ComparisonFeed {
         ComparisonFeed(Arc::new(Shared { format: Some(format), ..Shared::default() }))
     }
@@ -83,7 +83,7 @@ impl ComparisonFeed {
         self.state().attached = Some((node, nonce));
     }
 
-    /// Returns the newest verdict that this replica has applied.
+    /// Returns the latest verdict that this replica has applied.
     pub fn latest(&self) -> Option<Comparison> {
         self.state().latest.clone()
     }
@@ -100,7 +100,7 @@ impl ComparisonFeed {
         Some(if let Trigger::Operator { .. } = round.trigger { Pace::Full } else { Pace::Background })
     }
 
-    /// Hashes the next piece of the state, while the state machine goes on applying entries. May wait for a disk.
+    /// Hashes the next chunk while the state machine keeps applying entries. May block on disk I/O.
     ///
     /// # Errors
     /// Describes why the state could not be read. The replica then reports that it has no hash.
@@ -122,7 +122,7 @@ impl ComparisonFeed {
         self.0.state.lock()
     }
 
-    /// Returns the index and the log time of the last command that was not part of a comparison.
+    /// Returns the last non-comparison command's index and log time.
     pub(super) fn written(&self) -> (u64, u64) {
         (self.0.written.0.load(Ordering::Relaxed), self.0.written.1.load(Ordering::Relaxed))
     }
@@ -138,7 +138,7 @@ impl ComparisonFeed {
         self.state().attached.map(|(node, _)| node)
     }
 
-    /// Returns an ID for a copy of the state, or `None` if no node is attached.
+    /// Allocates a state copy ID, or returns `None` if no node is attached.
     pub(crate) fn new_copy_id(&self) -> Option<u64> {
         let mut state = self.state();
         let (_, next) = state.attached.as_mut()?;
@@ -170,7 +170,7 @@ impl ComparisonFeed {
         self.0.changed.send_replace(());
     }
 
-    /// Stops hashing and forgets all about the current copy of the state, which is being replaced or closed.
+    /// Stops hashing and forgets the current state copy, which is being replaced or closed.
     pub fn forget_copy(&self) {
         self.switch_round(&Table::default(), None);
         let mut state = self.state();

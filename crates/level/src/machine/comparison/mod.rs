@@ -29,7 +29,7 @@ use crate::api::Revision;
 /// First cluster format that can compare replicas.
 pub const COMPARISON_FORMAT: u32 = 5;
 
-/// The result of a consistency check, which compares the replicas' state hashes at one revision.
+/// The result of a replica comparison, which checks the replicas' state hashes at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Comparison {
@@ -39,12 +39,12 @@ pub struct Comparison {
     pub verdict: Verdict,
     /// Result for each member, sorted by ID.
     pub replicas: Vec<ComparedReplica>,
-    /// IDs of the members that disagreed, in this comparison or an earlier one, and have not agreed with a majority
-    /// since. The alarm is raised while there are any.
+    /// Members that disagreed, in this comparison or an earlier one, and have not agreed with a majority since, by ID.
+    /// The alarm is raised while there are any.
     pub suspects: Vec<u64>,
 }
 
-/// The overall result of a [`Comparison`].
+/// A [`Comparison`]'s overall result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Verdict {
@@ -63,8 +63,8 @@ pub enum Verdict {
     RebuildFailed,
     /// The hashes differ, and no hash is shared by a majority of voters.
     NoMajority,
-    /// The replicas of a typed state machine differ. Nothing is rebuilt, because the cause is usually in the
-    /// application, and the majority need not be right.
+    /// A typed state machine's replicas differ. Nothing is rebuilt, because the cause is usually in the application,
+    /// and the majority need not be right.
     Diverged,
 }
 
@@ -98,19 +98,19 @@ pub enum Standing {
     Undecided,
 }
 
-/// A hash of a replica's state. Hashes are comparable only if their versions match.
+/// A replica's state hash. Hashes are comparable only if their versions match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StateHash {
-    /// Version of the hash function and its input.
+    /// Identifies the hash function and its input format.
     pub version: u32,
     /// The hash value.
     pub digest: u128,
 }
 
 impl Comparison {
-    /// Returns whether replicas of a typed state machine agree only if the order of their sequences and the bytes of
-    /// their custom snapshots are ignored. That is normal for a `HashSet` or a `BinaryHeap`, but not for a `Vec`.
+    /// Returns whether a typed state machine's replicas agree only if sequence order and custom snapshot bytes are
+    /// ignored. That is normal for a `HashSet` or a `BinaryHeap`, but not for a `Vec`.
     pub fn differs_in_order(&self) -> bool {
         let mut agreeing = self.replicas.iter().filter(|replica| replica.standing == Standing::Agrees);
         agreeing.next().is_some_and(|first| agreeing.any(|other| other.hash != first.hash))

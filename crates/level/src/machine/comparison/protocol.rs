@@ -1,4 +1,4 @@
-//! The log entries of a comparison, and the replicated table that turns them into a verdict.
+//! The log entries for replica comparison, and the replicated table that turns them into a verdict.
 //!
 //! A comparison is a `Start`, a `Report` from each member, and the leader's `Finish`. Entries that are late or
 //! duplicated change nothing, so nodes retry them freely.
@@ -15,14 +15,14 @@ use crate::{
     machine::command,
 };
 
-/// First byte of these commands. Nodes encode the requests of clients themselves, and never with this byte.
+/// Tag byte for these commands. Nodes encode client requests themselves, and never with this tag.
 const ENVELOPE: u8 = 6;
-/// Rebuilds in a row after which a replica is left to the operator, because more are unlikely to help.
+/// Consecutive rebuilds after which a replica is left to the operator, because more are unlikely to help.
 pub(super) const REBUILDS_MAX: u8 = 3;
 /// Maximum number of reports in a round, far above the size of any cluster.
 const REPORTS_MAX: usize = 4096;
 
-/// Command of the comparison protocol. A round is identified by the index of its `Start`.
+/// A replica comparison command. A round is identified by its `Start` entry's index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
     Start(Trigger),
@@ -42,11 +42,11 @@ pub(crate) enum Trigger {
 pub(crate) struct Report {
     /// `None` if the replica no longer has the round's state.
     pub(crate) hash: Option<StateHash>,
-    /// Identifies the copy of the state that was hashed. A rebuilt replica has a new one.
+    /// Identifies the state copy that was hashed. A rebuilt replica has a new ID.
     pub(crate) copy: u64,
 }
 
-/// A member, and the halves of the configuration in which it votes.
+/// A member, and the halves of a joint configuration in which it votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(super) id: u64,
@@ -54,7 +54,7 @@ pub(crate) struct Member {
     pub(super) is_outgoing: bool,
 }
 
-/// The response of a state machine to replicas that differ.
+/// Determines how a state machine responds to divergent replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
     Rebuild,
@@ -62,16 +62,16 @@ pub(super) enum Policy {
     AlarmOnly,
 }
 
-/// Replicated state of the protocol.
+/// The protocol's replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Table {
     pub(crate) open: Option<Round>,
     pub(super) last: Option<Comparison>,
-    /// Log time of the last verdict, in milliseconds.
+    /// Log time at the last verdict, in milliseconds.
     pub(super) finished_at: u64,
     /// Members that are not rebuilt until they have agreed with a majority, because they may be the healthy side.
     unconfirmed: BTreeSet<u64>,
-    /// Copy of the state with which each member last agreed.
+    /// The state copy with which each member last agreed.
     agreed_copies: BTreeMap<u64, u64>,
     /// Members that disagree, with the number of rebuilds since they last agreed.
     suspects: BTreeMap<u64, u8>,
@@ -133,17 +133,17 @@ impl Table {
         Ok(table)
     }
 
-    /// Returns the index of the last finished round, or 0.
+    /// Returns the last finished round's index, or 0.
     pub(super) fn last_round(&self) -> u64 {
         self.last.as_ref().map_or(0, |last| last.revision.0)
     }
 
-    /// Returns the index of the newest round, finished or not, or 0.
+    /// Returns the latest round's index, finished or not, or 0.
     pub(crate) fn newest_round(&self) -> u64 {
         self.open.as_ref().map_or_else(|| self.last_round(), |round| round.index)
     }
 
-    /// Applies the entry at `index`. Returns the node and the copy of the state that must be rebuilt, if any.
+    /// Applies the entry at `index`. Returns the node and state copy that must be rebuilt, if any.
     pub(crate) fn apply(&mut self, index: u64, time: LogTime, message: Message) -> Option<(u64, u64)> {
         self.apply_with(index, time, message, Policy::Rebuild)
     }
@@ -223,7 +223,7 @@ impl Table {
         choice.ok()
     }
 
-    /// Clears the members that form the majority of any suspicion.
+    /// Marks the members in the majority as confirmed and no longer suspect.
     fn confirm(&mut self, agreeing: &[u64], round: &Round) {
         let copies = agreeing.iter().filter_map(|id| Some((*id, round.reports.get(id)?.copy)));
         let is_suspect = |id: &u64| self.suspects.contains_key(id);
@@ -260,7 +260,7 @@ impl Table {
     }
 }
 
-/// Compares each member's hash with the one that a majority of each half of the configuration reported.
+/// Compares each member's hash with the hash reported by a majority in each half of a joint configuration.
 fn standings(members: &[Member], hash_of: impl Fn(u64) -> Option<StateHash>) -> Vec<ComparedReplica> {
     let count = |hash: StateHash, votes: fn(&&Member) -> bool| {
         let voters = members.iter().filter(votes);

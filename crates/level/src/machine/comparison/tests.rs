@@ -1,4 +1,4 @@
-//! Tests of comparisons, on state machines that share a log.
+//! Tests replica comparison on state machines that share a log.
 
 use std::{sync::Arc, time::Duration};
 
@@ -141,7 +141,7 @@ struct Replica {
     is_condemned: bool,
 }
 
-/// Three replicas, of which the first leads.
+/// Three replicas. The first is the leader.
 struct Group {
     log: Vec<Entry>,
     replicas: Vec<Replica>,
@@ -157,7 +157,7 @@ impl Replica {
         Replica { id, store, machine, comparer, is_up: true, is_condemned: false }
     }
 
-    /// Applies the rest of the log, in batches whose size depends on the replica.
+    /// Applies the remaining entries, with a different batch size on each replica.
     fn catch_up(&mut self, log: &[Entry]) {
         for batch in log[self.machine.applied().applied.0 as usize..].chunks([1, 3, 100][self.id as usize - 1]) {
             if self.is_up && !self.is_condemned {
@@ -252,7 +252,7 @@ fn c29_hash_ignores_batching_local_pins_snapshots_and_later_writes() {
     group.append(writes(1));
     let snapshot = group.replicas[0].snapshot();
     group.replicas[2].machine.install(Index(group.log.len() as u64), &mut &snapshot[..]).unwrap();
-    // The start is in the middle of a batch.
+    // The start entry falls mid-batch.
     group.append(writes(8).chain([encode_comparison_start(false), put("b", None), put("c", None)]).chain(writes(15)));
     group.run(Duration::from_secs(1));
     group.append(writes(22));

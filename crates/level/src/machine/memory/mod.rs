@@ -1,4 +1,4 @@
-//! A key-value store in memory, without a cluster.
+//! An in-memory key-value store, without a cluster.
 
 mod watch;
 
@@ -28,7 +28,7 @@ use crate::{
     },
 };
 
-/// Cluster format of the store, which is the one that supports all operations.
+/// The store runs the latest cluster format, which supports all operations.
 const FORMAT: u32 = coracle_core::FORMAT_MAX;
 
 /// An in-memory [`Kv`], for tests and applications without a cluster. It runs the same state machine as a replica,
@@ -47,9 +47,9 @@ pub struct MemoryKv {
 struct Inner {
     machine: LevelMachine,
     deadlines: HoldDeadlines,
-    /// Beginning of the log's time.
+    /// The instant that corresponds to log time zero.
     started: Instant,
-    /// Time of the last time entry.
+    /// Log time as of the last time entry.
     time: LogTime,
 }
 
@@ -83,7 +83,7 @@ impl MemoryKv {
         MemoryKv { inner: Arc::new(Mutex::new(inner)), limits, session_limits, users, user: UserId::PROGRAM }
     }
 
-    /// Returns a handle of the same store for the commands of a user.
+    /// Returns a handle to the same store that acts on a user's behalf.
     fn of_user(&self, user: UserId) -> MemoryKv {
         let MemoryKv { inner, limits, session_limits, users, user: _ } = self;
         let (inner, limits, users) = (inner.clone(), limits.clone(), users.clone());
@@ -91,7 +91,6 @@ impl MemoryKv {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // No code under this lock panics halfway through a change.
         self.inner.lock()
     }
 }
@@ -110,7 +109,7 @@ impl Inner {
         command::decode_answer(&self.machine.query(&query).map_err(storage_error)?).map(drop)
     }
 
-    /// Ends the keys, leases and pins that have expired.
+    /// Removes expired keys, leases and pins.
     fn expire(&mut self) -> Result<()> {
         for (revision, holder) in self.deadlines.expired_with_holders(Instant::now().into_std()) {
             self.release(holder, revision)?;
@@ -127,7 +126,7 @@ impl Inner {
         LogTime::from_millis(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Brings the log's time up to date, as a leader does before it appends commands.
+    /// Advances the log time, as a leader does before it appends commands.
     fn update_time(&mut self) -> Result<()> {
         let now = self.now();
         if now.since(self.time) >= TIME_RESOLUTION { self.apply_time(now) } else { Ok(()) }
@@ -264,7 +263,7 @@ fn has_deadline(update: &WriteRequest) -> bool {
     }
 }
 
-/// Converts an error of the map. A map in memory returns none.
+/// Converts a storage error, which the in-memory map never returns.
 fn storage_error(error: StorageError) -> Error {
     Error::Unknown(error.to_string())
 }

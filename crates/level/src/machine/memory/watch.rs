@@ -1,4 +1,4 @@
-//! Watch on a store in memory. It also lets keys expire while nothing else uses the store.
+//! A watch on an in-memory store. It also drives key expiry while the store is otherwise idle.
 
 use std::{
     future::Future,
@@ -19,7 +19,6 @@ use tokio::{
 use super::Inner;
 use crate::api::{ChangeStream, Changes, Result};
 
-/// See the module.
 pub(super) struct ExpiringWatch {
     changes: ChangeStream,
     store: Weak<Mutex<Inner>>,
@@ -32,11 +31,11 @@ impl ExpiringWatch {
         ExpiringWatch { changes, store: std::sync::Arc::downgrade(store), timer: None }
     }
 
-    /// Deletes the keys that have expired. Returns the time at which the next one does.
+    /// Deletes expired keys. Returns the next expiry time.
     fn expire(&self) -> Option<Instant> {
         let store = self.store.upgrade()?;
         let mut inner = store.lock();
-        // The next operation on the store reports an error.
+        // Any error is left for the next store operation to report.
         let _ = inner.expire();
         let next = inner.machine.next_deadline()?;
         inner.started.checked_add(Duration::from_millis(next.as_millis()))
@@ -48,7 +47,7 @@ impl Stream for ExpiringWatch {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Changes>>> {
         loop {
-            // A key that gets an expiry changes, which wakes its watchers, so the timer is never too late for them.
+            // Setting an expiry changes the key and wakes its watchers, so their timers are always rearmed in time.
             let next = self.expire().filter(|_| Handle::try_current().is_ok());
             if let Poll::Ready(changes) = self.changes.as_mut().poll_next(cx) {
                 return Poll::Ready(changes);

@@ -1,4 +1,4 @@
-//! Garbage collection of the past, a little with each batch.
+//! Incremental garbage collection of old versions and compacted changes, one step per batch.
 //!
 //! [`Trim`] follows the history's change rows up to its floor. [`Sweep`] scans the replaced values below the floor,
 //! which only pins need.
@@ -22,25 +22,25 @@ use crate::machine::{
     transaction,
 };
 
-/// Maximum number of rows checked with one batch.
+/// Maximum number of rows checked per batch.
 const STEP_ROWS: usize = 256;
-/// Maximum size of the rows checked with one batch.
+/// Maximum number of bytes checked per batch.
 const STEP_BYTES: usize = 1 << 20;
 /// Maximum number of steps when the state is opened.
 const OPEN_STEPS_MAX: usize = 256;
-/// Maximum number of steps in one call outside of `apply`.
+/// Maximum number of steps per call outside `apply`.
 const IDLE_STEPS_MAX: usize = 32;
 
-/// Progress of the scan for replaced values that no pin needs.
+/// A resumable scan for old versions that no pin needs.
 #[derive(Debug, Default)]
 pub(crate) struct Sweep {
-    /// Number of rows of history, or `None` until a pass has counted them.
+    /// Number of history rows, or `None` until a pass has counted them.
     rows: Option<usize>,
     /// Upper bound for the rows that this pass has kept so far.
     kept: usize,
-    /// Start of the next step while a pass over all history is in progress.
+    /// The next step's start position, while a pass is in progress.
     next: Option<Bound<Bytes>>,
-    /// Whether a revision was unpinned since this pass began, so that another one has to follow.
+    /// Whether a revision was unpinned since this pass began, which requires another pass.
     is_pass_needed: bool,
 }
 
@@ -48,7 +48,7 @@ impl Sweep {
     /// Deletes the history that no pinned revision needs, and counts the rest. Called before the first entry is
     /// applied.
     ///
-    /// A long history is left to the following steps, so that it does not delay the start.
+    /// A long history is left to later steps, so that it does not delay startup.
     pub(crate) fn open(kv: &dyn KvStore, pins: &Pins, applied: Index) -> Result<Sweep> {
         let (mut rows, mut from) = (0, layout::all(layout::HISTORY).from);
         for _ in 0..if pins.history().is_some() { 0 } else { OPEN_STEPS_MAX } {
@@ -66,7 +66,7 @@ impl Sweep {
         Ok(Sweep { rows: None, kept: rows, next: Some(from), is_pass_needed: false })
     }
 
-    /// Counts a row of history that was added to the batch, or that is now below the floor.
+    /// Counts a history row that was added to the batch, or that is now below the floor.
     pub(crate) fn row_added(&mut self) {
         (self.rows, self.kept) = (self.rows.map(|rows| rows + 1), self.kept + 1);
     }
@@ -76,7 +76,6 @@ impl Sweep {
         *self = Sweep { is_pass_needed: true, ..Sweep::default() };
     }
 
-    /// Returns the number of rows of history.
     #[cfg(test)]
     pub(crate) fn rows(&self) -> usize {
         self.rows.expect("the history was counted at the start")
@@ -84,7 +83,7 @@ impl Sweep {
 
     /// Checks the next rows if a pass is in progress or needed, and adds deletions to the batch.
     pub(crate) fn step(&mut self, kv: &dyn KvStore, pins: &Pins, batch: &mut Batch) -> Result<()> {
-        // The history of these revisions may be in the current batch, which a pass over the store does not see yet.
+        // These revisions' history rows may be in the current batch, which a pass over the store does not see yet.
         let is_next_pass_needed = pins.take_released();
         let all = layout::all(layout::HISTORY);
         let from = match self.next.take() {
@@ -110,15 +109,15 @@ impl Sweep {
             self.rows.get_or_insert(self.kept);
         }
         if self.rows == Some(0) {
-            // The rest of the range has only deleted rows, which a store may be slow to skip.
+            // The remaining range holds only deleted rows, which a store may be slow to skip.
             self.next = None;
         }
         Ok(())
     }
 }
 
-/// Checks the next rows of history, and passes those that no pinned revision needs to `delete`.
-/// Returns the number of other rows below the floor, and where to continue unless there were none.
+/// Checks the next history rows, and passes any that no pinned revision needs to `delete`. Returns the number of rows
+/// kept below the floor, and the resume position unless there were no rows.
 fn check_rows(
     kv: &dyn KvStore,
     pins: &Pins,
@@ -140,7 +139,7 @@ fn check_rows(
     Ok((kept, next))
 }
 
-/// Progress of the deletion of compacted changes.
+/// Tracks progress in deleting compacted changes.
 #[derive(Debug, Default)]
 pub(super) struct Trim {
     /// There are no changes before this revision.
@@ -166,8 +165,8 @@ impl Past {
         self.trim_history(kv, written, batch).map(drop)
     }
 
-    /// Takes several steps between two batches of entries. An idle node would otherwise keep data that was deleted
-    /// while a revision was pinned.
+    /// Runs several steps between entry batches. An idle node would otherwise keep data that was deleted while a
+    /// revision was pinned.
     pub(crate) fn collect_idle(&mut self, kv: &dyn KvStore, applied: u64, batch: &mut Batch) -> Result<()> {
         for _ in 0..IDLE_STEPS_MAX {
             self.sweep.step(kv, &self.pins, batch)?;
@@ -185,7 +184,7 @@ impl Past {
         Ok(())
     }
 
-    /// Deletes the next compacted changes, and twice as many as were added. Returns whether more remain.
+    /// Deletes the next compacted changes, plus twice as many as were added. Returns whether more remain.
     fn trim_history(&mut self, kv: &dyn KvStore, written: u64, batch: &mut Batch) -> Result<bool> {
         let trim = &mut self.trim;
         if trim.is_empty {

@@ -1,10 +1,10 @@
-//! The last deletions, which show whether a range of keys has changed.
+//! Recent deletions, which are needed to tell whether a key range has changed.
 //!
-//! The rows are a ring: each deletion overwrites the oldest one, at a position from 0 to [`KEPT`] - 1.
+//! The rows form a ring buffer with positions 0 to [`KEPT`] - 1, in which each deletion overwrites the oldest.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | beginning | `g` | version byte, revision after which all deletions were counted |
+//! | start | `g` | version byte, revision after which all deletions were counted |
 //! | deletion | `g`, position (u16) | version byte, number of earlier deletions, revision, key |
 
 use std::collections::VecDeque;
@@ -19,13 +19,13 @@ use crate::machine::{
     layout::{self, RowScan, VERSION, after_version, damaged},
 };
 
-/// Kind of the rows.
+/// Row kind for the deletion ring.
 pub(crate) const DELETION: u8 = b'g';
 /// Number of deletions kept: the 10,000 that users can rely on, and the one before, whose revision shows that nothing
 /// after it is missing.
 const KEPT: usize = 10_001;
 
-/// The last deletions of keys, in order.
+/// The most recent key deletions, in order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Deletions {
     /// Revision after which deletions were counted.
@@ -34,18 +34,18 @@ pub(crate) struct Deletions {
     forgotten: u64,
     /// Revisions and keys.
     last: VecDeque<(u64, Bytes)>,
-    /// Number of deletions at the end of `last` whose rows the next batch has to write.
+    /// Number of trailing deletions in `last` that the next batch must write.
     unwritten: usize,
 }
 
 impl Deletions {
-    /// Begins to count deletions after `revision`.
+    /// Starts tracking deletions after `revision`.
     pub(crate) fn begin(&mut self, revision: u64, batch: &mut Batch) {
         self.since = revision;
         batch.set_table(|| (Bytes::from_static(&[DELETION]), Some(number_row(revision))));
     }
 
-    /// Adds the deletion of a key at `revision`.
+    /// Records that a key was deleted at `revision`.
     pub(crate) fn add(&mut self, revision: u64, key: Bytes) {
         self.unwritten = KEPT.min(self.unwritten + 1);
         self.last.push_back((revision, key));
@@ -55,7 +55,7 @@ impl Deletions {
         }
     }
 
-    /// Returns whether certainly no key in `range` was deleted after `revision`.
+    /// Returns `true` only if it is certain that no key in `range` was deleted after `revision`.
     pub(crate) fn is_none_after(&self, revision: u64, range: &KeyRange) -> bool {
         let oldest = if self.last.len() < KEPT { None } else { self.last.front() };
         let is_complete = revision >= self.since && oldest.is_none_or(|(oldest, _)| revision >= *oldest);
@@ -93,7 +93,7 @@ impl Table for Deletions {
         Ok(())
     }
 
-    /// A large clear goes round the ring many times, but writes each row once.
+    /// A large range delete wraps around the ring many times, but writes each row once.
     fn write(&mut self, batch: &mut Batch) {
         let first = self.last.len() - std::mem::take(&mut self.unwritten);
         for (number, (revision, key)) in (self.forgotten + first as u64..).zip(self.last.range(first..)) {
@@ -118,7 +118,7 @@ impl Table for Deletions {
     }
 }
 
-/// Returns the only row of a state whose deletions are tracked after `revision`.
+/// Returns the initial row for a state that tracks deletions after `revision`.
 pub(crate) fn first_row(revision: u64) -> (Bytes, Bytes) {
     (Bytes::from_static(&[DELETION]), number_row(revision))
 }
@@ -146,7 +146,7 @@ pub(crate) fn revision_in(row: &[u8], bytes: &[u8]) -> Result<u64> {
     }
 }
 
-/// Decodes the row of a deletion: the number of earlier deletions, the revision, and the key.
+/// Decodes a deletion row into the number of earlier deletions, the revision and the key.
 pub(crate) fn parse<'a>(row: &[u8], bytes: &'a [u8]) -> Result<(u64, u64, &'a [u8])> {
     let mut bytes = after_version(row, bytes, 16)?;
     Ok((bytes.get_u64(), bytes.get_u64(), bytes))
@@ -163,7 +163,6 @@ fn number_row(number: u64) -> Bytes {
     layout::numbered_key(VERSION, number, &[])
 }
 
-/// Encodes the row of a deletion.
 pub(crate) fn encode(number: u64, revision: u64, key: &[u8]) -> Bytes {
     let mut row = BytesMut::with_capacity(17 + key.len());
     row.put_u8(VERSION);

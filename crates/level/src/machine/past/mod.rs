@@ -3,9 +3,9 @@
 //! | Part | Keeps | For | Replicated |
 //! |---|---|---|---|
 //! | [`history`] | Every change since the last compaction, while enabled | Reads and watches of past revisions | Yes |
-//! | [`pins`] | The values that pinned revisions show | Snapshots and long reads | In part |
-//! | [`deletions`] | The last deleted keys | The `Unchanged` condition | Yes |
-//! | [`changes`] | The last changes, in memory | Watches | No |
+//! | [`pins`] | The values visible at pinned revisions | Snapshots and long reads | In part |
+//! | [`deletions`] | Recently deleted keys | The `Unchanged` condition | Yes |
+//! | [`changes`] | Recent changes, in memory | Watches | No |
 
 pub(super) mod changes;
 mod collector;
@@ -71,16 +71,17 @@ impl Past {
         Ok(())
     }
 
-    /// Returns whether a pinned revision shows a value that `modified` wrote and that the entry at `index` replaces.
+    /// Returns whether a value written at `modified` and replaced by the entry at `index` is visible at a pinned
+    /// revision.
     pub(super) fn is_needed(&self, modified: Revision, index: u64) -> bool {
         self.is_any_pinned && self.pins.is_needed(modified.0, index)
     }
 
-    /// Copies the values that the entry at `index` replaces, if pinned revisions or the history show them.
+    /// Copies the values that the entry at `index` replaces, if a pinned revision or the history needs them.
     ///
-    /// With `split`, the copies are written ahead of the entry's own batch, in parts of that size, and with that applied
-    /// index. Readers ignore such a row as long as the current value exists, and an entry that is executed again after
-    /// a crash writes the same rows.
+    /// With `split`, the copies are written ahead of the entry's own batch, in chunks of that size and with that
+    /// applied index. Readers ignore such a row as long as the current value exists, and an entry that is replayed
+    /// after a crash writes the same rows.
     pub(super) fn keep_replaced(
         &mut self,
         kv: &dyn KvStore,

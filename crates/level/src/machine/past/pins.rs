@@ -1,8 +1,8 @@
-//! Pinned revisions, whose history the machine keeps.
+//! Pinned revisions, whose old versions the machine retains.
 //!
-//! Pins of clients and of snapshot readers belong to one replica, and a restart ends them. Replicated pins come from
-//! the log, and end by its time. Each has a row: the key is `p` and the revision, the value a version byte and the
-//! deadline.
+//! Pins held by clients and snapshot readers are local to one replica, and do not survive a restart. Replicated pins
+//! come from the log, and expire by log time. Each has a row whose key is `p` and the revision, and whose value is a
+//! version byte and the deadline.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,12 +19,12 @@ use crate::machine::{
     owners::{self, Actor},
 };
 
-/// Kind of the rows of replicated pins.
+/// Row kind for replicated pins.
 pub(crate) const PIN: u8 = b'p';
-/// Maximum number of replicated pins, without the reserve for admins.
+/// Maximum number of replicated pins, excluding the admin reserve.
 const PINS_MAX: usize = 1024;
 
-/// Pinned revisions of a machine, shared with the readers of its snapshots on other threads.
+/// A machine's pinned revisions, shared with snapshot readers on other threads.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
     table: Mutex<PinTable>,
@@ -34,16 +34,16 @@ pub(crate) struct Pins {
 
 pub(crate) type SharedPins = Arc<Pins>;
 
-/// Number of pins of each revision.
+/// Pin counts by revision.
 #[derive(Debug, Default)]
 struct PinTable {
     /// Revisions that clients have pinned, with the number of users that hold each.
     clients: BTreeMap<u64, u32>,
-    /// Pins of each user's clients, which may send more releases than they have pins.
+    /// Client pins by user, since a client may send more releases than it holds pins.
     by_user: BTreeMap<UserId, BTreeMap<u64, u32>>,
-    /// Time up to which keys had expired without being deleted, for those revisions in `clients` that have such keys.
+    /// The expiry backlog at each revision in `clients` that had keys due but not yet deleted.
     expired_at: BTreeMap<u64, Backlog>,
-    /// Pins of snapshot readers and long reads, separate from `clients` so that no client can release them.
+    /// Pins for snapshot readers and long reads, kept separate from `clients` so that no client can release them.
     snapshots: BTreeMap<u64, u32>,
     /// The history's floor, and a revision after which the store has no changes, while history is enabled.
     history: Option<(u64, u64)>,
@@ -51,9 +51,9 @@ struct PinTable {
     retained: BTreeMap<u64, u32>,
     /// Deadlines of replicated pins.
     replicated: BTreeMap<u64, LogTime>,
-    /// Owners of the replicated pins that have one.
+    /// Owners for the replicated pins that have one.
     owners: BTreeMap<u64, UserId>,
-    /// Incremented when an installed snapshot replaces the state, which ends all pins.
+    /// Incremented when an installed snapshot replaces the state, which invalidates all pins.
     generation: u64,
     /// Whether a revision lost its last pin since the last [`Pins::take_released`].
     released: bool,
@@ -63,7 +63,7 @@ struct PinTable {
 #[derive(Clone, Copy, Debug)]
 struct Backlog {
     time: LogTime,
-    /// Whether the history included the revision, and so has shown those keys.
+    /// Whether the revision was in the history, where those keys are visible.
     is_in_history: bool,
 }
 
@@ -96,11 +96,10 @@ impl PinTable {
 
 impl Pins {
     fn table(&self) -> MutexGuard<'_, PinTable> {
-        // No code under this lock panics halfway through a change.
         self.table.lock()
     }
 
-    /// Removes one pin of a client of `user`, if there is one.
+    /// Removes one client pin held by `user`, if there is one.
     pub(crate) fn unpin_for_client(&self, revision: u64, user: UserId) {
         let table = &mut *self.table();
         if table.by_user.get_mut(&user).is_some_and(|held| decrement(held, revision)) {
@@ -108,7 +107,7 @@ impl Pins {
         }
     }
 
-    /// Ends the replicated pins of a user, and the pins of its clients on this replica.
+    /// Releases a user's replicated pins, and its client pins on this replica.
     pub(crate) fn release_all_of(&self, user: UserId, batch: &mut Batch) {
         let mut table = self.table();
         for revision in table.by_user.remove(&user).unwrap_or_default().into_keys() {
@@ -119,7 +118,7 @@ impl Pins {
         owned.into_iter().for_each(|revision| self.unpin(revision, batch));
     }
 
-    /// Publishes the history's floor and the revision of its last change, before that change is written.
+    /// Publishes the history's floor and last changed revision, before that change is written.
     pub(crate) fn set_history(&self, span: Option<(u64, u64)>) {
         self.table().history = span;
     }
@@ -139,8 +138,8 @@ impl Pins {
         table.clients.contains_key(&revision) || table.replicated.contains_key(&revision)
     }
 
-    /// Pins a revision for the reader of a snapshot, until the pin is dropped. The snapshot contains the history of the
-    /// replicated pins, so these are pinned as well.
+    /// Pins a revision for a snapshot reader, until the pin is dropped. The snapshot includes the old versions that
+    /// replicated pins need, so their revisions are pinned too.
     pub(crate) fn pin_for_snapshot(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
         let mut table = self.table();
         let replicated: Vec<u64> = table.replicated.keys().copied().collect();
@@ -150,7 +149,7 @@ impl Pins {
         SnapshotPin { pins: self.clone(), revision, replicated, retained: None, generation: table.generation }
     }
 
-    /// Pins a revision for a read, until the pin is dropped. The revision must be the newest one, or be pinned already.
+    /// Pins a revision for a read, until the pin is dropped. The revision must be the latest, or already pinned.
     pub(crate) fn pin_for_read(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
         let mut table = self.table();
         *table.snapshots.entry(revision).or_default() += 1;
@@ -168,13 +167,12 @@ impl Pins {
         self.table().expired_at.get(&revision).map(|backlog| backlog.time)
     }
 
-    /// Returns the time up to which clients' reads omit due keys at a pinned revision. They omit none at a revision
-    /// from the history, which shows each key until its deletion.
+    /// Returns the time up to which client reads omit due keys at a pinned revision. They omit none at a revision from
+    /// the history, where each key is visible until it is deleted.
     pub(crate) fn omitted_until(&self, revision: u64) -> Option<LogTime> {
         self.table().expired_at.get(&revision).filter(|backlog| !backlog.is_in_history).map(|backlog| backlog.time)
     }
 
-    /// Returns whether any revision is pinned.
     pub(crate) fn is_any_pinned(&self) -> bool {
         let table = self.table();
         !table.clients.is_empty()
@@ -183,8 +181,7 @@ impl Pins {
             || table.history.is_some()
     }
 
-    /// Returns whether the history or a pin needs a value that revision `modified` wrote and revision `replaced`
-    /// replaced.
+    /// Returns whether the history or a pin needs a value that was current during `modified..replaced`.
     pub(crate) fn is_needed(&self, modified: u64, replaced: u64) -> bool {
         let table = self.table();
         table.retained_from().is_some_and(|from| replaced >= from)
@@ -193,8 +190,8 @@ impl Pins {
             || shows(&table.replicated, modified, replaced)
     }
 
-    /// Adds a replicated pin, or sets the deadline of an existing one, which keeps its owner. At a limit, returns the
-    /// error for the client.
+    /// Adds a replicated pin, or renews an existing pin without changing its owner. Returns the client-facing error if
+    /// a limit is reached.
     pub(crate) fn pin_until(
         &self,
         revision: u64,
@@ -217,12 +214,10 @@ impl Pins {
         Ok(())
     }
 
-    /// Returns whether a replicated pin of the revision exists.
     pub(crate) fn is_replicated(&self, revision: u64) -> bool {
         self.table().replicated.contains_key(&revision)
     }
 
-    /// Returns the owner of a replicated pin.
     pub(crate) fn owner(&self, revision: u64) -> Option<UserId> {
         self.table().owners.get(&revision).copied()
     }
@@ -237,7 +232,7 @@ impl Pins {
         exists
     }
 
-    /// Ends a replicated pin, if it exists.
+    /// Releases a replicated pin, if it exists.
     pub(crate) fn unpin(&self, revision: u64, batch: &mut Batch) {
         let mut table = self.table();
         if table.replicated.remove(&revision).is_some() {
@@ -247,19 +242,19 @@ impl Pins {
         }
     }
 
-    /// Ends the replicated pins whose deadline has passed.
+    /// Releases the replicated pins whose deadline has passed.
     pub(crate) fn end_expired(&self, now: LogTime, batch: &mut Batch) {
         let expired = |(revision, deadline): (&u64, &LogTime)| (*deadline <= now).then_some(*revision);
         let expired: Vec<u64> = self.table().replicated.iter().filter_map(expired).collect();
         expired.into_iter().for_each(|revision| self.unpin(revision, batch));
     }
 
-    /// Returns the time at which the next replicated pin ends.
+    /// Returns the time at which the next replicated pin expires.
     pub(crate) fn next_deadline(&self) -> Option<LogTime> {
         self.table().replicated.values().min().copied()
     }
 
-    /// Returns whether a replicated pin shows a value that revision `modified` wrote and revision `replaced` replaced.
+    /// Returns whether a replicated pin needs a value that was current during `modified..replaced`.
     pub(crate) fn is_replicated_history(&self, modified: u64, replaced: u64) -> bool {
         shows(&self.table().replicated, modified, replaced)
     }
@@ -269,14 +264,14 @@ impl Pins {
         std::mem::take(&mut self.table().released)
     }
 
-    /// Ends all pins, before an installed snapshot replaces the state.
+    /// Drops all pins, before an installed snapshot replaces the state.
     pub(crate) fn clear(&self) {
         let mut table = self.table();
         let generation = table.generation + 1;
         *table = PinTable { generation, ..PinTable::default() };
     }
 
-    /// Locks the writing of batches, or waits until the current batch is written.
+    /// Takes the batch write lock, which waits for any batch that is being written.
     pub(crate) fn lock_write(&self) -> MutexGuard<'_, ()> {
         self.write.lock()
     }
@@ -307,7 +302,7 @@ impl Table for SharedPins {
     }
 }
 
-/// Returns whether one of the pins is from `modified` on and before `replaced`.
+/// Returns whether any pin lies in `modified..replaced`.
 fn shows<T>(pins: &BTreeMap<u64, T>, modified: u64, replaced: u64) -> bool {
     modified < replaced && pins.range(modified..replaced).next().is_some()
 }
@@ -316,12 +311,11 @@ fn row_key(revision: u64) -> Bytes {
     numbered_key(PIN, revision, &[])
 }
 
-/// Encodes the row of a replicated pin.
 pub(crate) fn encode(revision: u64, deadline: LogTime) -> (Bytes, Bytes) {
     (row_key(revision), numbered_key(VERSION, deadline.as_millis(), &[]))
 }
 
-/// Decodes the row of a replicated pin: the revision and the deadline.
+/// Decodes a replicated pin's row into its revision and deadline.
 pub(crate) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, LogTime)> {
     let (revision, rest) = parse_numbered(row)?;
     match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
@@ -330,7 +324,7 @@ pub(crate) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, LogTime)> {
     }
 }
 
-/// Removes one pin of a revision. Returns whether it was the last one.
+/// Removes one pin from a revision. Returns whether it was the last.
 fn decrement(pins: &mut BTreeMap<u64, u32>, revision: u64) -> bool {
     let Some(count) = pins.get_mut(&revision) else { return false };
     *count -= 1;
@@ -341,12 +335,12 @@ fn decrement(pins: &mut BTreeMap<u64, u32>, revision: u64) -> bool {
     false
 }
 
-/// Pin of a revision for the reader of a snapshot, until it is dropped.
+/// A snapshot reader's pin on a revision, released on drop.
 #[derive(Debug)]
 pub(crate) struct SnapshotPin {
     pub(crate) pins: Arc<Pins>,
     pub(crate) revision: u64,
-    /// Revisions of the replicated pins, which the snapshot contains.
+    /// The revisions held by replicated pins, which the snapshot includes.
     replicated: Vec<u64>,
     /// The revision from which the reader needs all history.
     pub(crate) retained: Option<u64>,
@@ -354,7 +348,7 @@ pub(crate) struct SnapshotPin {
 }
 
 impl SnapshotPin {
-    /// Also keeps the history from a revision on, which must not be compacted yet.
+    /// Also retains the history starting at `from`, which must not have been compacted yet.
     pub(crate) fn retaining(mut self, from: Option<u64>) -> SnapshotPin {
         if let Some(from) = from {
             *self.pins.table().retained.entry(from).or_default() += 1;
@@ -363,7 +357,8 @@ impl SnapshotPin {
         self
     }
 
-    /// Returns whether the store still has the pinned state. Everything read before such a check is of that state.
+    /// Returns whether the store still holds the pinned state. If so, everything read before the check came from that
+    /// state.
     pub(crate) fn is_valid(&self) -> bool {
         self.pins.table().generation == self.generation
     }
@@ -394,7 +389,7 @@ impl SnapshotPin {
         !self.replicated.is_empty() || self.retained.is_some()
     }
 
-    /// Returns whether the snapshot contains the value that revision `modified` wrote and revision `replaced` replaced.
+    /// Returns whether the snapshot includes a value that was current during `modified..replaced`.
     pub(crate) fn contains(&self, modified: u64, replaced: u64) -> bool {
         let first = self.replicated.partition_point(|pinned| *pinned < modified);
         let is_pinned = self.replicated.get(first).is_some_and(|pinned| *pinned < replaced);

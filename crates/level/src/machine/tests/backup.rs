@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Returns a machine with a permanent key, one that expires, one with a lease, and a user. Its time is 1,000 ms.
+/// Returns a machine with a permanent key, an expiring key, a leased key and a user. Its log time is 1,000 ms.
 fn filled() -> LevelMachine {
     let mut machine = machine();
     let membership = Membership::of_voters([NodeId(1)]).with_format(3);

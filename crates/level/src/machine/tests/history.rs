@@ -176,7 +176,7 @@ impl Model {
         Ok(RangePage { records, more, count, latest })
     }
 
-    /// Checks a query, and a watch of its range, at the floor and some revisions around it.
+    /// Checks a query, and a watch on its range, at the floor and nearby revisions.
     fn check(&self, machine: &mut LevelMachine, query: &RangeQuery) {
         let (floor, latest) = (self.floor, self.latest().0);
         for revision in [None, Some(floor - 1), Some(floor), Some(floor.midpoint(latest)), Some(latest)] {
@@ -262,7 +262,7 @@ proptest! {
                 Action::Idle => machine.maintain().unwrap(),
             }
             model.check(&mut machine, &read);
-            // A transaction sees the same, also in the past.
+            // A transaction sees the same result, including at a past revision.
             for revision in [None, Some(Revision(model.floor))] {
                 let read = RangeQuery { revision, ..read.clone() };
                 let outcome: crate::Outcome = update(&mut machine, steps(vec![Step::Range(Box::new(read.clone()))]))?.try_into()?;
@@ -303,7 +303,7 @@ fn count_of_a_large_range_reads_only_its_ends() {
     assert_eq!(machine.past.blocks.count(&*machine.kv, &range).unwrap(), None, "the older keys are not counted yet");
     assert_eq!(look_up(&mut machine, ReadRequest::Count(range.clone())), Ok(191_u64));
     machine.maintain().unwrap();
-    // Keys that the blocks do not know of show which rows a count reads.
+    // Deleting keys directly in the store, without updating the blocks, reveals which rows a count reads.
     let hidden = [100, 101].map(|number| KvOp::Delete(layout::data_key(&[number])));
     machine.kv.write(hidden.into(), machine.applied).unwrap();
     assert_eq!(look_up(&mut machine, ReadRequest::Count(range)), Ok(191_u64));

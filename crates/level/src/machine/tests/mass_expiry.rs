@@ -20,7 +20,7 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Expiry = Expiry::After(SECOND);
-/// Time at which keys with that time to live from the beginning are due.
+/// Log time at which keys are due if they were written at time zero with that TTL.
 const DUE: u64 = 1100;
 
 /// Store that records its scans.
@@ -47,7 +47,7 @@ impl Observed {
         Ok(page)
     }
 
-    /// Returns the scans of these kinds of rows since the last call.
+    /// Returns the scans over these row kinds since the last call.
     fn take(&self, kinds: &[u8]) -> Vec<Scan> {
         self.scans.lock().drain(..).filter(|scan| kinds.contains(&scan.from[0])).collect()
     }
@@ -174,7 +174,7 @@ fn due_keys_are_absent_before_they_are_deleted() {
     assert_eq!((counts, machine.expiry.keys), ([2501, 1, 3].map(ReadResponse::Count), 1));
 }
 
-/// Returns the number of keys that a range query and the first page of a scan find.
+/// Returns the key counts found by a range query and by a scan's first page.
 fn listed(machine: &mut LevelMachine, at: Option<Revision>) -> [usize; 2] {
     let range = ReadRequest::Range(Box::new(RangeQuery::new(KeyRange::all())));
     let scan = ScanSpec { from: Bound::Unbounded, to: Bound::Unbounded, reverse: false, limit: 9999, values: false };

@@ -1,4 +1,4 @@
-//! Property test of the state machine against a simple model that keeps every earlier state.
+//! Property test that checks the state machine against a simple model, which keeps every earlier state.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,6 @@ use crate::{
 
 type State = BTreeMap<Bytes, Value>;
 
-/// Session in the model.
 #[derive(Clone, Debug)]
 struct Session {
     floor: u64,
@@ -22,7 +21,7 @@ struct Session {
     replies: BTreeMap<u64, crate::api::Result<CommandReply>>,
 }
 
-/// Simple model of the state machine. The state at each revision is at that index.
+/// A simple reference model. States are indexed by revision.
 #[derive(Default)]
 struct Model {
     states: Vec<State>,
@@ -127,7 +126,6 @@ fn transact(index: u64, txn: Txn, state: &mut State) -> crate::api::Result<Comma
     Ok(CommandReply::Committed(Committed { revision: Revision(index), integers }))
 }
 
-/// Step of a test run.
 #[derive(Clone, Debug)]
 enum Action {
     Apply(Vec<Proposal>),
@@ -163,7 +161,6 @@ struct World {
     snapshot: Option<PartialSnapshot>,
 }
 
-/// Snapshot that is being read.
 struct PartialSnapshot {
     source: Box<dyn SnapshotSource>,
     bytes: Vec<u8>,
@@ -257,7 +254,7 @@ impl World {
         Entry::command(encode_command(&command))
     }
 
-    /// Returns a pinned revision, or `None` for the newest.
+    /// Returns a pinned revision, or `None` for the latest.
     fn pick_revision(&self, pick: Pick) -> Option<Revision> {
         let at = pick.index(self.pinned.len() + 1);
         self.pinned.get(at).copied()
@@ -312,8 +309,7 @@ impl World {
         self.snapshot = Some(PartialSnapshot { source, bytes: Vec::new(), index: self.machine.applied, hash });
     }
 
-    /// Reads the next piece of the snapshot. A complete snapshot is installed in another machine, which must then
-    /// agree.
+    /// Reads the next snapshot chunk. A complete snapshot is installed in another machine, which must then agree.
     fn read_snapshot(&mut self, piece: usize) {
         let Some(partial) = &mut self.snapshot else { return };
         if let Some(bytes) = partial.source.read(piece).unwrap() {
@@ -338,7 +334,7 @@ impl World {
         assert_eq!(copy.state_hash(), self.machine.state_hash());
     }
 
-    /// Restarts the machine without some of the last batches, and applies the log from there.
+    /// Restarts the machine, losing some recent batches, and replays the log from there.
     fn restart(&mut self, pick: Pick) {
         let mut boundaries = self.store.boundaries();
         let map = boundaries.swap_remove(pick.index(boundaries.len()));
@@ -383,7 +379,7 @@ impl World {
     }
 }
 
-/// Removes the text of a protocol error, which the model does not reproduce.
+/// Strips a protocol error's text, which the model does not reproduce.
 fn without_text(reply: crate::api::Result<CommandReply>) -> crate::api::Result<CommandReply> {
     reply.map_err(|error| match error {
         Error::Protocol(_) => Error::Protocol(String::new()),

@@ -94,7 +94,7 @@ impl Cluster {
         SessionId(self.machine.applied.0)
     }
 
-    /// Pins until a limit is reached. Returns the number of new pins and the name of the limit.
+    /// Pins until a limit is reached. Returns the number of new pins and the limit's name.
     fn fill_pins(&mut self, user: UserId) -> (usize, String) {
         let mut count = 0;
         loop {

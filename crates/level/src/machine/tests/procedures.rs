@@ -1,4 +1,4 @@
-//! Tests of cluster format 7: effects, signals, the state reader, and the rejection of the first layout.
+//! Tests cluster format 7: effects, signals, the state reader, and rejection of writes in the first layout.
 
 mod garbage;
 mod model;
@@ -362,7 +362,7 @@ async fn c27_probable_time_follows_the_leaders_clock_across_idleness_and_restart
     let mut machine = open(store);
     let state = machine.procedures();
     assert_eq!((state.log_time(), state.probable_time()), (5 * SECOND, 5 * SECOND));
-    // The log's time stands still without a leader, and a new leader's first entry comes with its clock.
+    // Log time stands still without a leader, and a new leader's first entry carries its clock.
     for _ in 0..2 {
         tokio::time::advance(60 * SECOND).await;
         machine.set_current_time(Some(LogTime::ZERO));

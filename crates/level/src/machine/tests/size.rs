@@ -1,4 +1,4 @@
-//! Tests of the data size and its quota, before and after the switch to cluster format 5.
+//! Tests the data size and its quota, before and after the switch to cluster format 5.
 
 use std::time::Duration;
 

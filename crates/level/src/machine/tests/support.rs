@@ -1,4 +1,4 @@
-//! Stores and helper functions for the tests of the state machine.
+//! Stores and helpers for the state machine tests.
 
 use coracle_storage::{KvBatch, MakeValue, Page, ScanRange};
 use parking_lot::Mutex;
@@ -78,7 +78,7 @@ impl Recording {
         Recording { is_durable: false, ..Recording::new(store) }
     }
 
-    /// Returns the contents to which a crash may lead: at the last flush, and after each batch since.
+    /// Returns the possible contents after a crash: at the last flush, and after each batch since.
     pub(super) fn boundaries(&self) -> Vec<Map> {
         self.boundaries.as_ref().map(|maps| maps.lock().clone()).unwrap_or_default()
     }

@@ -18,7 +18,6 @@ use crate::{
 
 mod model;
 
-/// Step of a test run.
 #[derive(Clone, Debug)]
 enum Action {
     Apply(Vec<Proposal>),
@@ -34,7 +33,7 @@ enum Action {
 enum Proposal {
     Transaction(Transaction),
     Plain(Vec<Op>),
-    /// Lets this many milliseconds pass.
+    /// Advances time by this many milliseconds.
     Time(u64),
     Grant(u64),
     KeepAlive(Pick),
@@ -55,7 +54,6 @@ struct World {
     snapshot: Option<PartialSnapshot>,
 }
 
-/// Snapshot that is being read.
 struct PartialSnapshot {
     source: Box<dyn SnapshotSource>,
     bytes: Vec<u8>,
@@ -67,7 +65,7 @@ struct Watcher {
     stream: ChangeStream,
     range: KeyRange,
     values: bool,
-    /// Last revision of which the stream has reported the changes.
+    /// Last revision whose changes the stream has reported.
     position: u64,
 }
 
@@ -124,7 +122,7 @@ impl World {
                 return Entry::time(LogTime::from_millis(self.model.clock));
             }
             Proposal::Transaction(mut transaction) => {
-                // The lease that a strategy draws is a place in the list of all leases.
+                // A strategy draws a lease as an index into the list of all leases.
                 for step in transaction.then.iter_mut().chain(&mut transaction.otherwise) {
                     if let Step::Put { expiry: Expiry::Lease(LeaseId(id)), .. }
                     | Step::Expire { expiry: Expiry::Lease(LeaseId(id)), .. } = step
@@ -155,7 +153,7 @@ impl World {
         apply_from(&mut self.machine, &self.log, &self.replies, first);
     }
 
-    /// Begins a watch after a revision, or after the newest one. A revision before the machine's start is refused.
+    /// Starts a watch after a revision, or after the latest. A revision before the machine's start is rejected.
     fn watch(&mut self, range: KeyRange, after: Pick, values: bool) {
         let newest = self.machine.applied.0;
         let after = Some(after.index(newest as usize + 2) as u64).filter(|after| *after <= newest);
@@ -173,7 +171,7 @@ impl World {
         self.watches.push(Watcher { stream, range, values, position });
     }
 
-    /// Checks that each watch has exactly the changes of its range that it has not reported yet.
+    /// Checks that each watch yields exactly the unreported changes in its range.
     fn poll_watches(&mut self) {
         for watcher in &mut self.watches {
             for revision in watcher.position + 1..=self.model.newest() {
@@ -191,8 +189,7 @@ impl World {
         }
     }
 
-    /// Reads the next piece of the snapshot. A complete snapshot is installed in another machine, which must then
-    /// agree.
+    /// Reads the next snapshot chunk. A complete snapshot is installed in another machine, which must then agree.
     fn read_snapshot(&mut self, piece: usize) {
         let Some(partial) = &mut self.snapshot else { return };
         if let Some(next) = partial.source.read(piece).unwrap() {
@@ -221,7 +218,7 @@ impl World {
         }
     }
 
-    /// Restarts the machine without some of the last batches, and applies the log from there.
+    /// Restarts the machine, losing some recent batches, and replays the log from there.
     fn restart(&mut self, pick: Pick) {
         let mut boundaries = self.store.boundaries();
         let map = boundaries.swap_remove(pick.index(boundaries.len()));
@@ -244,7 +241,7 @@ impl World {
         let batches_only = Arc::new(Recording::without_updates(MapStore::new()));
         let copy = LevelMachine::open(batches_only, self.options.clone()).unwrap();
         self.compare_after(copy, Index::ZERO);
-        // Everything ends at its time, and then no row is left that belongs to it.
+        // Once everything has expired, none of its rows remain.
         let end = vec![Proposal::Time(1_000_000), Proposal::Plain(vec![])];
         self.act(Action::Apply(end));
         assert_eq!(self.machine.next_deadline(), None);

@@ -1,11 +1,11 @@
-//! One client's connection to a shared store, which fails on demand.
+//! One client's connection to a shared store, with fault injection.
 
 use futures_util::stream;
 use tokio::{sync::watch, time::sleep};
 
 use crate::{api::backend::Backend, db::tests::support::*};
 
-/// Fate of the next conditional or leased write.
+/// The fault to inject into the next conditional or leased write.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Trouble {
     /// The write is applied, but the client learns only that its session has expired.

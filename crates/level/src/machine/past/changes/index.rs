@@ -1,4 +1,4 @@
-//! Watchers by the keys that they watch, so that a change wakes only the affected ones.
+//! Indexes watchers by key range, so that a change wakes only the affected watchers.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -25,10 +25,10 @@ const COMPARED_BYTES: usize = 64;
 /// Maximum number of matching keys for which a search determines the exact revisions.
 const EXACT_KEYS_MAX: usize = 32;
 
-/// All watchers, in groups with the same range.
+/// All watchers, grouped by range.
 ///
-/// The group of a single key is found by hash. So are the groups of prefixes, once for each length that a watched
-/// prefix has. All other ranges are compared with each changed key.
+/// Single-key groups are looked up by hash. So are prefix groups, with one lookup per distinct prefix length. All other
+/// ranges are tested against each changed key.
 #[derive(Debug, Default)]
 pub(super) struct WatcherIndex {
     keys: HashMap<Bytes, Group>,
@@ -38,7 +38,7 @@ pub(super) struct WatcherIndex {
     ranges: HashMap<KeyRange, Group>,
 }
 
-/// Watched range, in the form in which the index finds it.
+/// A watched range, in the form used for index lookups.
 #[derive(Clone, Debug)]
 pub(super) enum Place {
     Key(Bytes),
@@ -46,18 +46,17 @@ pub(super) enum Place {
     Range(KeyRange),
 }
 
-/// Watchers of the same range.
+/// Watchers on the same range.
 #[derive(Debug)]
 pub(super) struct Group {
-    /// Number of watchers.
     watchers: usize,
-    /// Wakers of the watchers that wait for a change, by the watcher's number.
+    /// Wakers for the waiting watchers, by watcher number.
     waiting: HashMap<u64, Waker>,
-    /// Number of times that the waiting watchers were woken. A watcher compares it without a lock.
+    /// Counts how often the waiting watchers were woken. Watchers read it without locking.
     wakeups: Arc<AtomicU64>,
-    /// Last revisions that changed a key in the range, in order.
+    /// The most recent revisions that changed a key in the range, in order.
     hits: VecDeque<u64>,
-    /// Revision after which `hits` has all changes.
+    /// `hits` is complete after this revision.
     complete_after: u64,
 }
 
@@ -85,8 +84,7 @@ impl WatcherIndex {
         self.keys.values().chain(self.prefixes.values()).chain(self.ranges.values()).map(|group| group.watchers).sum()
     }
 
-    /// Adds a watcher, and returns the number of wake-ups of its group. The group of a new range has all changes after
-    /// `newest`.
+    /// Adds a watcher, and returns its group's wake-up counter. A new group's hits are complete after `newest`.
     pub(super) fn add(&mut self, place: &Place, newest: u64) -> Arc<AtomicU64> {
         let (waiting, wakeups, hits) = (HashMap::new(), Arc::default(), VecDeque::new());
         let group = Group { watchers: 0, waiting, wakeups, hits, complete_after: newest };
@@ -102,7 +100,7 @@ impl WatcherIndex {
         Arc::clone(&group.wakeups)
     }
 
-    /// Removes a watcher, and its group if that has no other watcher.
+    /// Removes a watcher, and its group if that becomes empty.
     pub(super) fn remove(&mut self, place: &Place, watcher: u64) {
         let Some(group) = self.group_mut(place) else { return };
         group.waiting.remove(&watcher);
@@ -123,7 +121,7 @@ impl WatcherIndex {
         }
     }
 
-    /// Returns the group of a watched range.
+    /// Returns the group for a watched range.
     pub(super) fn group_mut(&mut self, place: &Place) -> Option<&mut Group> {
         match place {
             Place::Key(key) => self.keys.get_mut(key),
@@ -132,7 +130,7 @@ impl WatcherIndex {
         }
     }
 
-    /// Notes the changes in `blocks`, and moves the wakers of the affected watchers to `woken`.
+    /// Records the changes in `blocks`, and moves the affected watchers' wakers to `woken`.
     ///
     /// Clients control both the number of keys and the number of ranges, and the caller holds the feed's lock, so the
     /// work must not grow with their product.
@@ -154,8 +152,8 @@ impl WatcherIndex {
         }
     }
 
-    /// Notes many changes, given in revision order. A group may get revisions that do not affect it, which its watchers
-    /// skip.
+    /// Records many changes, given in revision order. A group may receive revisions that do not affect it, which its
+    /// watchers skip.
     fn keys_changed(&mut self, mut changes: Vec<(Vec<u8>, u64)>, woken: &mut Vec<Waker>) {
         for (key, revision) in &changes {
             if let Some(group) = self.keys.get_mut(&key[..]) {
@@ -182,7 +180,7 @@ impl WatcherIndex {
         }
     }
 
-    /// Notes that `revision` changed `key`, and moves the wakers of the affected watchers to `woken`.
+    /// Records that `revision` changed `key`, and moves the affected watchers' wakers to `woken`.
     fn key_changed(&mut self, revision: u64, key: &[u8], woken: &mut Vec<Waker>) {
         if !self.keys.is_empty()
             && let Some(group) = self.keys.get_mut(key)
@@ -227,14 +225,13 @@ impl Group {
 
     fn wake_all(&mut self, woken: &mut Vec<Waker>) {
         if !self.waiting.is_empty() {
-            // The lock of the feed excludes other writers.
+            // The feed's lock excludes other writers.
             self.wakeups.store(self.wakeups.load(Ordering::Relaxed) + 1, Ordering::Release);
             woken.extend(self.waiting.drain().map(|(_, waker)| waker));
         }
     }
 
-    /// Forgets the revisions up to the position of a watcher that is alone in the group, because nothing needs them any
-    /// more.
+    /// Discards the hits up to `position` if the group has a single watcher, since nothing else needs them.
     pub(super) fn forget_read(&mut self, position: u64) {
         if self.watchers == 1 && position > self.complete_after {
             self.hits.drain(..self.hits.partition_point(|hit| *hit <= position));
@@ -249,7 +246,7 @@ impl Group {
         (revision >= self.complete_after).then(|| self.hits.range(first..).copied())
     }
 
-    /// Wakes a watcher at the next change. Until then, the number of wake-ups stays at the returned one.
+    /// Registers a waker for the next change. Returns the wake-up count, which stays the same until then.
     pub(super) fn wait(&mut self, watcher: u64, waker: &Waker) -> u64 {
         self.waiting.entry(watcher).or_insert_with(|| waker.clone()).clone_from(waker);
         self.wakeups.load(Ordering::Relaxed)

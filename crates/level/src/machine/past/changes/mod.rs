@@ -1,7 +1,8 @@
-//! Watches on a [`LevelMachine`](crate::machine::LevelMachine): the last changes, and the streams that read them.
+//! Watches on a [`LevelMachine`](crate::machine::LevelMachine): the buffer of recent changes, and the streams that read
+//! it.
 //!
-//! The machine publishes the effects of entries after it has written them. All watchers of a node share one buffer, in
-//! which each has a position.
+//! The machine publishes each entry's effects after writing them. All watchers on a node share one buffer, each with
+//! its own cursor.
 
 mod index;
 mod recent;
@@ -37,17 +38,17 @@ pub struct ChangeFeed {
 struct State {
     recent: Recent,
     watchers: WatcherIndex,
-    /// Number of watchers since the start.
+    /// Number of watchers ever added.
     watchers_added: u64,
-    /// Revision up to which the buffer has the changes.
+    /// The buffer is complete up to this revision.
     newest: u64,
     condition: Condition,
 }
 
-/// Condition of the machine behind the feed.
+/// The machine's status, as seen by watchers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
-    /// The cluster has format 1, in which there are no watches.
+    /// The cluster is at format 1, which has no watches.
     Unsupported,
     Running,
     /// The state was damaged, and is being rebuilt.
@@ -105,7 +106,6 @@ impl ChangeFeed {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // No code under this lock panics halfway through a change.
         self.state.lock()
     }
 }
@@ -127,16 +127,16 @@ impl State {
     }
 }
 
-/// Writer of a [`ChangeFeed`], which belongs to the machine. Dropping it ends all watches.
+/// The machine's write side of a [`ChangeFeed`]. Dropping it ends all watches.
 pub(crate) struct ChangeRecorder {
     feed: ChangeFeed,
     is_on: bool,
     effects: Effects,
     /// Blocks that are not published yet.
     blocks: Vec<Block>,
-    /// Reusable buffer for blocks that the buffer no longer needs.
+    /// Scratch space for evicted blocks.
     removed: Vec<Block>,
-    /// Reusable buffer for the wakers of the affected watchers.
+    /// Scratch space for the affected watchers' wakers.
     woken: Vec<Waker>,
 }
 
@@ -162,7 +162,7 @@ impl ChangeRecorder {
         self.feed.lock().recent.start()
     }
 
-    /// Returns the keys that have changed last, of about `bytes_max` in total, or `None` if the feed has never had a
+    /// Returns the most recently changed keys, up to about `bytes_max` in total, or `None` if the feed has never had a
     /// watcher.
     pub(crate) fn last_keys(&self, bytes_max: usize) -> Option<Tail> {
         let state = Some(self.feed.lock()).filter(|state| self.is_on && state.watchers_added > 0)?;
@@ -180,13 +180,12 @@ impl ChangeRecorder {
         Some(Tail { after, last: state.newest, keys })
     }
 
-    /// Returns whether changes are recorded. That differs between replicas, so the effect of an entry must not depend
-    /// on it.
+    /// Returns whether changes are recorded. This differs between replicas, so an entry's effect must not depend on it.
     pub(crate) fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// Begins to record after `revision`. Watches that need earlier changes end.
+    /// Starts recording after `revision`. Watches that need earlier changes fail.
     pub(crate) fn start(&mut self, revision: u64) {
         let mut state = self.feed.lock();
         if state.condition == Condition::Rebuilding {
@@ -214,8 +213,8 @@ impl ChangeRecorder {
         woken.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends a pause at `revision`, or with `None` in a format without watches. The buffer can only be kept if it ends
-    /// there.
+    /// Resumes at `revision`, which is `None` in a format without watches. The buffer can be kept only if it ends at
+    /// that revision.
     pub(crate) fn resume(&mut self, revision: Option<u64>, keeps_buffer: bool) {
         let mut state = self.feed.lock();
         state.condition = if revision.is_some() { Condition::Running } else { Condition::Unsupported };
@@ -234,19 +233,19 @@ impl ChangeRecorder {
         self.effects.set(Effect::Put { created, version });
     }
 
-    /// Records the changes of the current entry.
+    /// Records the current entry's changes.
     pub(crate) fn list(&mut self, changes: Vec<Change>) {
         self.effects.set(Effect::List(changes.into()));
     }
 
-    /// Ends an entry, which has `following` entries after it in its run.
+    /// Finishes an entry. `following` is the number of entries left in its run.
     pub(crate) fn end_entry(&mut self, following: usize) {
         if self.is_on {
             self.effects.end_entry(following);
         }
     }
 
-    /// Ends a run at a time of the log.
+    /// Finishes a run at log time `time`.
     pub(crate) fn end_run(&mut self, run: &EntryBatch, time: LogTime) {
         if self.is_on {
             self.blocks.extend(self.effects.end_run(run, time));

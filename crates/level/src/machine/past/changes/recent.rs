@@ -1,4 +1,4 @@
-//! The last changes of a node, for watches that begin in the past or fall behind.
+//! A node's buffer of recent changes, for watches that start in the past or fall behind.
 
 use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
@@ -10,22 +10,19 @@ use crate::{
     machine::command::{read_put, split_previous, split_user},
 };
 
-/// Maximum size of the buffer.
 const BYTES_MAX: usize = 16 << 20;
-/// Maximum age of the buffer.
 const AGE_MAX: Duration = Duration::from_secs(600);
-/// Approximate overhead of a listed change in memory.
+/// Approximate memory overhead per listed change.
 const CHANGE_BYTES: usize = 128;
-/// Number of blocks at the end of the buffer that are searched one by one.
+/// Number of trailing blocks that are searched linearly.
 const NEAR: usize = 4;
 
-/// Effect of a log entry on the keys.
+/// A log entry's effect on the keys.
 #[derive(Clone, Debug, Default)]
 pub(super) enum Effect {
     #[default]
     None,
-    /// The entry is a transaction of a single put, and has the key and the value. These are the other fields of the new
-    /// value.
+    /// A single put. The entry itself holds the key and value, so only the new value's metadata is stored here.
     Put { created: Revision, version: u64 },
     /// All other changes.
     List(Arc<[Change]>),
@@ -50,15 +47,15 @@ impl EffectList {
 /// The effects of a run of entries. Clones share them.
 #[derive(Clone, Debug)]
 pub(super) struct Block {
-    /// Revision of the first effect.
+    /// The first effect's revision.
     first: u64,
-    /// Effect of each entry. There is at least one.
+    /// One effect per entry. Never empty.
     effects: EffectList,
-    /// The entries, if any effect refers to them. They are shared with the log in memory, so keeping them copies
+    /// The entries, if any effect refers to them. They are shared with the in-memory log, so keeping them copies
     /// nothing.
     run: Option<EntryBatch>,
     bytes: usize,
-    /// Time of the log at the last entry. Reading a clock for each run would cost more.
+    /// Log time at the last entry, which is cheaper than reading a clock for each run.
     time: LogTime,
 }
 
@@ -71,7 +68,7 @@ impl Block {
         self.first + self.effects.as_slice().len() as u64 - 1
     }
 
-    /// Returns the data of the entry at `revision`.
+    /// Returns the entry payload at `revision`.
     fn data(&self, revision: u64) -> Option<&Bytes> {
         let run = self.run.as_ref()?;
         run.entries().get((revision - run.first().0) as usize).map(|entry| &entry.data)
@@ -118,15 +115,14 @@ impl Block {
     }
 }
 
-/// Returns the change of an entry with a single put, if the key is in `range`. Key and value share the memory of the
-/// entry.
+/// Returns a single-put entry's change, if its key is in `range`. The key and value share the entry's memory.
 fn put_change(data: &Bytes, revision: u64, created: Revision, version: u64, range: &KeyRange) -> Option<Change> {
     let (key, value, _) = read_put(split_user(split_previous(data).1).1).filter(|(key, ..)| range.contains(key))?;
     let value = Value { value: data.slice_ref(value), created, modified: Revision(revision), version };
     Some(Change::Put { key: data.slice_ref(key), value })
 }
 
-/// The last blocks, bounded by size and age.
+/// The most recent blocks, bounded by size and age.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     /// Revision after which the buffer has all changes.
@@ -136,7 +132,7 @@ pub(super) struct Recent {
 }
 
 impl Recent {
-    /// Removes everything, and begins after `revision`.
+    /// Clears the buffer, and restarts it after `revision`.
     pub(super) fn restart(&mut self, revision: u64) {
         *self = Recent { start: revision, ..Recent::default() };
     }
@@ -149,7 +145,7 @@ impl Recent {
         self.blocks.iter().rev()
     }
 
-    /// Adds a block. Moves the blocks that no longer fit to `removed`, so that the caller can free them without a lock.
+    /// Adds a block. Evicted blocks move to `removed`, so that the caller can free them outside the lock.
     pub(super) fn push(&mut self, block: Block, removed: &mut Vec<Block>) {
         let now = block.time;
         self.bytes += block.bytes;
@@ -166,8 +162,7 @@ impl Recent {
 
     /// Returns the first block with a revision after `revision`.
     pub(super) fn after(&self, revision: u64) -> Option<&Block> {
-        // Most watchers need one of the last blocks. A binary search would read many others, which are not in the
-        // processor's cache.
+        // Most watchers need a recent block. A binary search would touch many others and miss the CPU cache.
         let near = self.blocks.iter().rev().take(NEAR).take_while(|block| block.last() > revision).count();
         let first = if near < NEAR {
             self.blocks.len() - near
@@ -178,16 +173,16 @@ impl Recent {
     }
 }
 
-/// Effects of the entries that are being applied.
+/// Accumulates effects while entries are applied.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
-    /// Effect of the current entry.
+    /// The current entry's effect.
     current: Effect,
-    /// Effects of the entries before it in the same run.
+    /// Effects from earlier entries in the same run.
     done: Vec<Effect>,
     /// Whether an effect in `done` refers to its entry.
     has_puts: bool,
-    /// Size of the lists in `done`.
+    /// Total list size in `done`.
     list_bytes: usize,
 }
 
@@ -196,14 +191,14 @@ impl Effects {
         self.current = effect;
     }
 
-    /// Ends an entry, which has `following` entries after it in its run.
+    /// Finishes an entry. `following` is the number of entries left in its run.
     pub(super) fn end_entry(&mut self, following: usize) {
         match &self.current {
             Effect::None => {}
             Effect::Put { .. } => self.has_puts = true,
             Effect::List(list) => self.list_bytes += list.iter().map(change_bytes).sum::<usize>(),
         }
-        // The effect of the last entry stays in `current`.
+        // The last entry's effect stays in `current`.
         if following > 0 {
             if self.done.is_empty() {
                 self.done.reserve_exact(following + 1);
@@ -212,7 +207,7 @@ impl Effects {
         }
     }
 
-    /// Ends a run. Returns its effects, unless there are none.
+    /// Finishes a run, and returns its effects, if any.
     pub(super) fn end_run(&mut self, run: &EntryBatch, time: LogTime) -> Option<Block> {
         let Effects { current, mut done, has_puts, list_bytes } = mem::take(self);
         if !has_puts && list_bytes == 0 {
@@ -236,7 +231,7 @@ impl Effects {
     }
 }
 
-/// Returns the approximate size of a listed change in memory.
+/// Estimates a listed change's memory use.
 fn change_bytes(change: &Change) -> usize {
     let value = if let Change::Put { value, .. } = change { value.value.len() } else { 0 };
     CHANGE_BYTES + change.key().len() + value

@@ -1,4 +1,4 @@
-//! Stream of the changes of one watcher.
+//! A single watcher's change stream.
 
 use std::{
     mem,
@@ -17,10 +17,10 @@ use futures_core::Stream;
 use super::{ChangeFeed, Condition, State, index::Place, recent::Block};
 use crate::api::{Changes, Error, KeyRange, Result, Revision};
 
-/// Number of blocks that a call of `poll_next` searches before it lets other tasks run.
+/// Number of blocks that `poll_next` searches before yielding to other tasks.
 const BLOCKS_PER_POLL: usize = 32;
 
-/// A watcher, which is a position in the shared buffer.
+/// A watcher: a cursor into the shared buffer.
 pub(super) struct Watch {
     feed: ChangeFeed,
     registration: Registration,
@@ -32,9 +32,9 @@ pub(super) struct Watch {
     reported: Option<u64>,
     /// Block that is being read.
     unread: Option<Unread>,
-    /// Waker of the last task that polled the stream. The ticker has it, too.
+    /// Waker for the last task that polled the stream. The ticker holds a clone.
     waker: Option<Waker>,
-    /// Number of wake-ups after which `waker` was registered for the next change.
+    /// The wake-up count when `waker` was registered for the next change.
     waiting_since: Option<u64>,
     /// Number of ticks that the stream has noticed.
     ticks: u64,
@@ -45,15 +45,15 @@ pub(super) struct Watch {
     is_ended: bool,
 }
 
-/// Place of a watcher in the index.
+/// A watcher's registration in the index.
 pub(super) struct Registration {
     pub(super) place: Place,
     pub(super) number: u64,
-    /// Number of times that the watchers at this place were woken.
+    /// The group's wake-up counter.
     pub(super) wakeups: Arc<AtomicU64>,
 }
 
-/// Revisions of a block that may affect the watcher.
+/// The revisions in a block that may affect the watcher.
 struct Unread {
     block: Block,
     revisions: Revisions,
@@ -62,7 +62,7 @@ struct Unread {
 }
 
 enum Revisions {
-    /// Consecutive revisions: all of a block for a watcher that has fallen behind, or the only one that affects the
+    /// Consecutive revisions: a whole block for a watcher that has fallen behind, or the only revision that affects the
     /// range.
     Range(RangeInclusive<u64>),
     /// The revisions that affect the range.
@@ -81,7 +81,6 @@ impl Revisions {
     }
 }
 
-/// Result of a look at the feed.
 enum Next {
     Unread(Unread),
     /// There is no further change up to the newest revision.
@@ -134,7 +133,7 @@ impl Watch {
         None
     }
 
-    /// Finds the next block to read. If there is none, the next change wakes the task of `cx`.
+    /// Finds the next block to read. If there is none, registers `cx` to be woken by the next change.
     fn find_next(&mut self, cx: &Context<'_>) -> Next {
         let Registration { place, number, .. } = &self.registration;
         let mut state = self.feed.lock();
@@ -168,19 +167,19 @@ impl Watch {
         let is_last = group.hits_after(block.last()).is_some_and(|mut later| later.next().is_none());
         let end = if is_last { *newest } else { block.last() };
         if is_last {
-            // Otherwise the watcher would need the lock once more, only to wait.
+            // Register now, so that the watcher need not take the lock again just to wait.
             self.waiting_since = Some(group.wait(*number, cx.waker()));
         }
         Next::Unread(Unread { block: block.clone(), revisions, end })
     }
 
-    /// Returns whether there was a tick since the last call. The next one wakes the task of `cx`.
+    /// Returns whether there was a tick since the last call. The next tick wakes `cx`.
     fn has_ticked(&mut self, cx: &Context<'_>) -> bool {
         let ticker = &self.feed.ticker;
         if self.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
             ticker.add(self.registration.number, cx.waker().clone());
             self.waker = Some(cx.waker().clone());
-            // The next change would wake the former task.
+            // The registered waker belongs to the previous task.
             self.waiting_since = None;
         }
         ticker.keep_running();
@@ -188,12 +187,13 @@ impl Watch {
         mem::replace(&mut self.ticks, ticks) != ticks
     }
 
-    /// Returns whether no change has woken the task since it began to wait.
+    /// Returns whether the task is still waiting, without having been woken by a change.
     fn is_waiting(&self) -> bool {
         self.waiting_since == Some(self.registration.wakeups.load(Ordering::Acquire))
     }
 
-    /// Returns the report of a tick, if there is one: the progress while other keys change, or the loss of the leader.
+    /// Returns the item to yield on a tick, if any: a progress notification while other keys change, or an error once
+    /// the leader is lost.
     fn tick(&mut self) -> Option<Result<Changes>> {
         if let Some(has_leader) = &self.has_leader {
             let had_leader = mem::replace(&mut self.had_leader, has_leader());

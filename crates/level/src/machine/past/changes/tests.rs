@@ -15,7 +15,7 @@ use crate::{
     machine::command::{Command, encode_command},
 };
 
-/// Recorder that publishes puts of single keys.
+/// A recorder that publishes single-key puts.
 struct Source {
     recorder: ChangeRecorder,
     revision: u64,
@@ -28,7 +28,7 @@ impl Source {
         Source { recorder, revision: 0 }
     }
 
-    /// Publishes a put of each key, as one run.
+    /// Publishes a put for each key, as one run.
     fn put(&mut self, keys: &[Bytes], value: usize) {
         let entry = |key: &Bytes| {
             let ops = vec![Op::Put { key: key.clone(), value: vec![b'v'; value].into() }];
@@ -53,7 +53,7 @@ fn key(number: usize) -> Bytes {
     format!("key/{number:06}").into()
 }
 
-/// Returns the next item, if it is there already.
+/// Returns the next item if it is ready.
 fn next(watch: &mut ChangeStream) -> Option<Result<Changes>> {
     watch.next().now_or_never().map(|item| item.expect("the stream has not ended"))
 }

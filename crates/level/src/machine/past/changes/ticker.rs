@@ -1,4 +1,4 @@
-//! Timer that all watchers of a feed share. A timer for each of them would cost as much as its changes.
+//! A timer shared by all watchers on a feed. A timer per watcher would cost as much as delivering its changes.
 
 use std::{
     collections::HashMap,
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 pub(super) struct Ticker {
     ticks: AtomicU64,
     is_running: AtomicBool,
-    /// Wakers of the watchers, by the watcher's number.
+    /// Wakers by watcher number.
     wakers: Mutex<HashMap<u64, Waker>>,
 }
 
@@ -42,12 +42,11 @@ impl Ticker {
         self.lock().remove(&watcher);
     }
 
-    /// Returns the number of ticks so far.
     pub(super) fn ticks(&self) -> u64 {
         self.ticks.load(Ordering::Acquire)
     }
 
-    /// Starts the timer unless it runs. Without a tokio runtime, there are no ticks.
+    /// Starts the timer if it is not running. Without a tokio runtime, there are no ticks.
     pub(super) fn keep_running(self: &Arc<Ticker>) {
         if self.is_running.load(Ordering::Acquire) || Handle::try_current().is_err() {
             return;
@@ -76,7 +75,7 @@ impl Ticker {
     }
 }
 
-/// The running timer. Its task may end with its runtime while watchers of other runtimes remain.
+/// The running timer. Its task may be dropped with its runtime while watchers on other runtimes remain.
 struct Running(Arc<Ticker>);
 
 impl Running {
@@ -90,7 +89,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.0.is_running.store(false, Ordering::Release);
-        // The next one that is polled starts the timer again.
+        // The next watcher to be polled restarts the timer.
         self.0.wake_all();
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// Kind of the rows.
+/// Row kind for blocks.
 const BLOCK: u8 = b'b';
 
 /// Number of keys in a new block. A block is split above twice this number, and merged below it.
@@ -35,7 +35,7 @@ const UNCOUNTED: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
-    /// Number of keys by first key. Unless the map is empty, it has the empty key.
+    /// Key count for each block, by its first key. A non-empty map always contains the empty key.
     counts: BTreeMap<Bytes, u64>,
     /// Blocks that may have to be split.
     large: BTreeSet<Bytes>,

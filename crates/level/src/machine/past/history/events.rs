@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// Work for one page, for which writes have to wait.
+/// Budget for one page. Writes are blocked while it is read.
 const PAGE: Budget = Budget { rows: if cfg!(test) { 8 } else { 2048 }, bytes: 1 << 20 };
 
 impl LevelMachine {
@@ -34,7 +34,7 @@ impl LevelMachine {
             if let Some(last) = self.unchanged_in_tail(&query.range, after.0)? {
                 return Ok(EventPage { next: Position::after(Revision(last)), more: true, ..page });
             }
-            // Deleted elements of Redis collections leave no trace but their head's new revision.
+            // Deleting a Redis collection's elements leaves no trace except the head's new revision.
             let is_tracked = query.range.start().is_none_or(is_client_key);
             let unchanged = Condition::Unchanged(query.range.clone(), after);
             return match self.check_conditions(slice::from_ref(&unchanged)) {

@@ -36,15 +36,15 @@ use crate::machine::{
     past::{KeyChange, Past},
 };
 
-/// Kind of the rows of changes.
+/// Row kind for changes.
 pub(crate) const CHANGE: u8 = b'j';
-/// Key of the extent's row, and its kind.
+/// Row key and kind for the extent.
 pub(crate) const EXTENT: u8 = b'y';
 const MARKS: &[u8] = &[EXTENT, b'm'];
 
-/// Number of steps in which automatic compaction passes through one retention.
+/// Number of marks per retention window, which is the granularity of automatic compaction.
 const MARKS_PER_RETENTION: u32 = 32;
-/// Approximate size of a change's rows, apart from its key and its replaced value.
+/// Approximate row overhead per change, excluding its key and replaced value.
 const CHANGE_BYTES: usize = 48;
 
 /// A change's effect on its key.
@@ -73,7 +73,7 @@ impl Kind {
 struct Extent {
     /// The oldest readable revision.
     floor: u64,
-    /// The revision of the last change, and at least `floor`.
+    /// The last revision that changed a key, but at least `floor`.
     last: u64,
     /// Size of all changes since history was enabled.
     bytes: u64,
@@ -97,7 +97,7 @@ struct Mark {
     bytes: u64,
 }
 
-/// The replicated state of the history, including changes that are not written to the store yet.
+/// The history's replicated state, including unwritten changes.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// `None` while history is disabled.
@@ -110,7 +110,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Returns the oldest readable revision and that of the last change, if history is enabled.
+    /// Returns the oldest readable revision and the last changed revision, if history is enabled.
     pub(crate) fn span(&self) -> Option<(u64, u64)> {
         self.extent.map(|extent| (extent.floor, extent.last))
     }
@@ -128,7 +128,7 @@ impl History {
         })
     }
 
-    /// Returns the revision of the last change, given the current one.
+    /// Returns the last revision that changed a key, given the current revision.
     pub(crate) fn latest(&self, current: u64) -> Revision {
         Revision(self.extent.map_or(current, |extent| extent.last))
     }
@@ -143,7 +143,6 @@ impl History {
         }
     }
 
-    /// Raises the floor.
     fn compact(&mut self, floor: u64) {
         let Some(extent) = &mut self.extent else { return };
         (extent.floor, self.is_extent_dirty) = (extent.floor.max(floor), true);
@@ -299,13 +298,13 @@ fn change_key(position: Position) -> Bytes {
     numbered_key(CHANGE, position.revision.0, &position.index.to_be_bytes())
 }
 
-/// Returns the rows of the changes from a position up to and including a revision.
+/// Returns the row range for the changes from a position through revision `last`.
 pub(crate) fn changes(from: Position, last: u64) -> ScanRange {
     let to = change_key(Position::after(Revision(last)));
     ScanRange { from: Bound::Included(change_key(from)), to: Bound::Excluded(to), reverse: false }
 }
 
-/// Decodes the row of a change: its position, its kind and its key.
+/// Decodes a change row into its position, kind and key.
 pub(crate) fn parse_change<'a>(row: &[u8], value: &'a [u8]) -> Result<(Position, Kind, &'a [u8])> {
     const KINDS: [Kind; 5] = [Kind::Created, Kind::Updated, Kind::Deleted, Kind::Expired, Kind::Collected];
     let ((revision, index), value) = (parse_numbered(row)?, after_version(row, value, 1)?);
@@ -315,7 +314,7 @@ pub(crate) fn parse_change<'a>(row: &[u8], value: &'a [u8]) -> Result<(Position,
     }
 }
 
-/// Returns the only row of a history that starts at `revision`.
+/// Returns the initial row for a history that starts at `revision`.
 pub(crate) fn first_row(revision: u64) -> (Bytes, Bytes) {
     (Bytes::from_static(&[EXTENT]), encode(&Extent::new(revision, Retention::default())))
 }
@@ -330,7 +329,7 @@ pub(crate) fn restart_at(revision: u64, rows: &mut Page) -> Result<()> {
     Ok(())
 }
 
-/// Returns the rows of the changes in `floor..=last`.
+/// Returns the row range for the changes in `floor..=last`.
 pub(crate) fn rows_from(floor: u64, last: u64) -> ScanRange {
     changes(Position::before(Revision(floor)), last)
 }

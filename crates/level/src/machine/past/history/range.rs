@@ -1,4 +1,4 @@
-//! Range queries and comparisons.
+//! Range queries and compare conditions.
 
 use std::{mem, ops::Bound};
 
@@ -24,9 +24,9 @@ use crate::{
 
 type Answer<T> = std::result::Result<T, Failure>;
 
-/// Approximate size of an encoded record, apart from its key and value.
+/// Approximate encoded size per record, excluding its key and value.
 const RECORD_BYTES: usize = 52;
-/// Maximum number of records in a page in key order. With the limit on its bytes, the page fits into a message.
+/// Maximum number of records per key-ordered page. Together with the byte limit, this makes a page fit in a message.
 const RECORDS_MAX: usize = 50_000;
 
 pub(super) fn record(key: Bytes, mut stored: StoredValue, values: bool) -> Record {
@@ -79,7 +79,7 @@ impl Selection {
             return Ok(false);
         }
         if !is_sorted || self.query.has_filters() {
-            // A slice would keep its whole page of the store in memory.
+            // A slice would keep its whole storage page in memory.
             record.key = Bytes::copy_from_slice(&record.key);
             record.value.value = Bytes::copy_from_slice(&record.value.value);
         }
@@ -183,7 +183,7 @@ impl RangeRead {
                 for (row, value) in &page {
                     let (_, kind, key) = parse_change(row, value)?;
                     if self.selection.query.range.contains(key) {
-                        // The order of the changes does not matter, although the sum may be negative in between.
+                        // The changes can be undone in any order, although the count may go negative in between.
                         self.count = self.count.wrapping_add_signed(-kind.growth());
                     }
                 }
@@ -203,7 +203,7 @@ fn keys_of(range: &KeyRange) -> Pager {
 }
 
 impl LevelMachine {
-    /// Prepares a query at a readable revision, or of the newest state.
+    /// Prepares a query at a readable revision, or at the latest state.
     pub(crate) fn range_read(&self, query: RangeQuery) -> Result<RangeRead> {
         let (range, latest) = (query.range.clone(), self.past.history.latest(self.applied.0));
         let (mut count, mut counting) = (0, Counting::Done);
@@ -228,8 +228,8 @@ impl LevelMachine {
         Ok(RangeRead { selection, pager, count, counting })
     }
 
-    /// Runs a query within the entry at `index`. Unless it reads one current key, the store must have all changes of
-    /// earlier entries.
+    /// Runs a query within the entry at `index`. Unless it reads one current key, all earlier entries must be in the
+    /// store.
     pub(crate) fn range_step(
         &self,
         index: u64,
@@ -275,14 +275,14 @@ impl LevelMachine {
             }
         }
         let page = selection.finish(count)?;
-        // A transaction cannot continue a page that is cut short.
+        // A transaction cannot resume a truncated page.
         let is_cut = page.more && (page.records.len() as u64) < query.limit;
         totals.add_returned(if is_cut { selection.bytes_max + 1 } else { page.records.iter().map(size).sum() })?;
         Ok(page)
     }
 
-    /// Evaluates a comparison, and adds the keys that it reads in a range to `checked`. Unless it reads one key, the
-    /// store must have all changes of earlier entries.
+    /// Evaluates a compare condition, and adds the keys that it reads in a range to `checked`. Unless it reads one key,
+    /// all earlier entries must be in the store.
     pub(crate) fn compare_keys(
         &self,
         (range, relation, operand): (&KeyRange, Relation, &Operand),

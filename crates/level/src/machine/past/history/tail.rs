@@ -1,10 +1,10 @@
-//! The keys of the last changes before a restart, which let watches resume without history.
+//! The keys changed just before a restart, which let watches resume without history.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
 //! | tail | `i` | version byte, [`Tail`] |
 //!
-//! The row is local, and is written when a replica that has had watchers is flushed, as it is when it stops.
+//! The row is local. A replica that has had watchers writes it on each flush, which includes shutdown.
 
 use bytes::Bytes;
 use coracle_storage::{KvOp, Result};
@@ -17,7 +17,7 @@ use crate::{
 };
 
 const TAIL: &[u8] = b"i";
-/// Approximate maximum size of the row.
+/// Approximate row size limit.
 const BYTES_MAX: usize = 256 << 10;
 
 /// All changed keys after `after`, up to and including `last`.

@@ -1,4 +1,4 @@
-//! Model of the owners of sessions, leases and pins, in formats 3 and 4 and across the switch.
+//! Models session, lease and pin ownership in formats 3 and 4, and across the switch.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ const NAMES: [&str; 2] = ["bob", "eve"];
 const PREFIXES: [&[&str]; 4] = [&[""], &["a"], &["b"], &["a", "b"]];
 const KEYS: [&str; 3] = ["a1", "a2", "b1"];
 const SESSIONS_MAX: usize = 2;
-/// Duration of leases and pins, in milliseconds.
+/// Lease and pin TTL, in milliseconds.
 const TTL: u64 = 900;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ enum Expected {
 struct Object {
     kind: Kind,
     owner: Option<UserId>,
-    /// Last use of a session, or the deadline of a lease or a pin.
+    /// A session's last use, or a lease's or pin's deadline.
     mark: u64,
 }
 
@@ -53,7 +53,6 @@ struct Model {
     keys: BTreeMap<&'static str, u64>,
 }
 
-/// Sender of a command.
 #[derive(Clone, Copy)]
 struct Sender {
     id: UserId,
@@ -118,7 +117,7 @@ impl Model {
         }
     }
 
-    /// Returns one of the newest IDs of a kind, or an unknown ID.
+    /// Returns a recent ID for this kind, or an unknown ID.
     fn pick(&self, kind: Kind, number: usize) -> u64 {
         let ids: Vec<u64> = self.created.iter().rev().filter(|it| it.0 == kind).map(|it| it.1).take(4).collect();
         ids.get(number % ids.len().max(1)).copied().unwrap_or(0)
@@ -183,7 +182,7 @@ impl Model {
         if sender.is_admin || is_open || object.owner == Some(sender.id) { Expected::Done } else { Expected::Denied }
     }
 
-    /// Ends or touches an object if `access` allows it. Ending an unknown object is not an error.
+    /// Removes or touches an object if `access` allows it. Removing an unknown object is not an error.
     fn finish(&mut self, id: u64, access: Expected, ends: bool, mark: u64) -> Expected {
         match (access, ends) {
             (Expected::Done, true) => drop(self.objects.remove(&id)),
@@ -235,7 +234,7 @@ impl Model {
         self.push(encode_update_of(Some(sender.id), &update, None), expected);
     }
 
-    /// Compares the replies and the final state of a machine that has applied the log.
+    /// Checks a machine's replies and final state after it has applied the log.
     fn check(&self, machine: &mut LevelMachine, replies: &[Bytes]) {
         assert_eq!(replies.iter().map(classify).collect::<Vec<_>>(), self.expected);
         machine.sessions.assert_charges();

@@ -9,12 +9,12 @@ use crate::api::collection::{owner, space};
 
 const KEYS: [&str; 4] = ["a", "b", "!redis!d2:a", "!a"];
 
-/// Generates a log that writes elements only together with their head, and never reuses an ended version.
+/// Generates a log that writes elements only together with their head, and never reuses a removed version.
 struct Workload {
     rng: Rng,
     now: u64,
     version: u64,
-    /// Number of elements in each collection, by the prefix of its rows.
+    /// Element count for each collection, by row prefix.
     lens: BTreeMap<Vec<u8>, usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Model of the state machine: plain maps, and every earlier state.
+//! The reference model: plain maps, and every earlier state.
 
 use super::*;
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     machine::command::{decode_command, decode_update, encode_updated},
 };
 
-/// Interval of time entries, which a deadline allows for.
+/// Interval between time entries, which deadlines allow for.
 const RESOLUTION: u64 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,10 +24,10 @@ pub(super) struct Model {
     /// Changes at each revision, by key.
     changes: Vec<BTreeMap<Bytes, Change>>,
     deletions: Vec<(u64, Bytes)>,
-    /// Time of the log, and the one that the leader has reached.
+    /// The log time, and the time that the leader has reached.
     time: u64,
     pub(super) clock: u64,
-    /// Times to live and deadlines.
+    /// TTLs and deadlines.
     leases: BTreeMap<u64, (u64, u64)>,
     /// Deadlines.
     pub(super) pins: BTreeMap<u64, u64>,
@@ -218,7 +218,7 @@ impl Model {
             Condition::Unchanged(range, revision) => {
                 let is_later =
                     |(key, (value, _)): (&Bytes, &(Value, Ends))| range.contains(key) && value.modified > *revision;
-                // The cluster has format 3 since the first entry.
+                // The cluster has been at format 3 since the first entry.
                 revision.0 >= 1
                     && !state.iter().any(is_later)
                     && !self.deletions.iter().any(|(at, key)| *at > revision.0 && range.contains(key))
@@ -337,7 +337,7 @@ fn trim(index: u64, state: &mut State, list: Bytes, (first, last): (i64, i64), v
     if values { StepResult::Elements(elements) } else { StepResult::Removed(count) }
 }
 
-/// Sets the score of a member. Returns the value before, if it was a score.
+/// Sets a member's score. Returns the previous value, if it was a score.
 fn rank(
     index: u64,
     state: &mut State,
