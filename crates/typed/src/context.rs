@@ -57,7 +57,7 @@ impl ApplyContext {
 
     /// Requests a call to [`wake`](crate::TypedMachine::wake) once the log time reaches `deadline`.
     ///
-    /// Requests are part of the state, so they survive restarts and elections. They add up rather than replace each
+    /// Requests are part of the state, so they survive restarts and elections. They accumulate rather than replace each
     /// other, and deadlines that pass together share one call.
     pub fn wake_at(&mut self, deadline: LogTime) {
         self.deadlines.push(deadline);

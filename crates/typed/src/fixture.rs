@@ -1,7 +1,7 @@
 //! A log and a snapshot from one release of an application, with which to test later ones.
 //!
-//! The file consists of the mark, the snapshot's length (u64), the snapshot, the entries, and the XXH3 of all that
-//! (u64). Integers are big-endian.
+//! The file contains the magic bytes, the snapshot's length (u64), the snapshot, the entries, and an XXH3 checksum
+//! (u64) over all that. Integers are big-endian.
 
 use bytes::{Buf, Bytes};
 use coracle_core::{EntryBatch, decode_runs, encode_runs};
@@ -12,7 +12,7 @@ use crate::{Typed, TypedMachine};
 
 const MARK: &[u8] = b"\xc1fixture\x00\x01";
 
-/// A whole log, and a snapshot of the state after its last entry.
+/// A whole log, and a snapshot taken after its last entry.
 #[derive(Debug)]
 pub struct Fixture {
     /// The entries, from index 1.
@@ -33,7 +33,7 @@ impl Fixture {
     /// Decodes a fixture.
     ///
     /// # Errors
-    /// Returns a description of the problem.
+    /// Returns an error message.
     pub fn decode(bytes: &[u8]) -> Result<Fixture, String> {
         if !bytes.starts_with(MARK) {
             return Err("not a fixture, or changed by a conversion of its text encoding".to_owned());

@@ -1,4 +1,4 @@
-//! The latest changes to a state, with the replies that the log lacks. They are local to a replica.
+//! A replica-local buffer of recent state changes, including the replies that the log lacks.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use coracle_core::{Index, LogTime};
 
 use crate::{ApplyContext, codec::Encoding};
 
-/// Limits of one read.
+/// Limits for a single read.
 const READ_CHANGES_MAX: usize = 256;
 const READ_BYTES_MAX: usize = 256 << 10;
 /// Capacity up to which a buffer is kept for the next batch.
@@ -41,7 +41,7 @@ pub struct Record {
 /// A change, with its encoded command and [`Response`](crate::wire::Response).
 pub type RawChange = (Record, Vec<u8>, Vec<u8>);
 
-/// The changes of a batch that is not committed yet.
+/// The changes from an uncommitted batch.
 #[derive(Default)]
 pub(crate) struct Staged {
     records: Vec<Record>,
@@ -71,7 +71,7 @@ impl Staged {
 
 #[derive(Default)]
 pub(crate) struct History {
-    /// Each record comes with the offset of its bytes, counted from the first record ever.
+    /// Each record is paired with its byte offset, counted from the first record ever.
     records: VecDeque<(u64, Record)>,
     bytes: VecDeque<u8>,
     end: u64,
@@ -80,12 +80,12 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Creates the history of a state whose last change was at index `changed`.
+    /// Creates an empty buffer for a state whose last change was at index `changed`.
     pub(crate) fn after(changed: Index) -> History {
         History { known_from: if changed == Index::ZERO { changed } else { changed.next() }, ..History::default() }
     }
 
-    /// Appends a batch. The older changes are first reduced to `bytes_max`, so the latest batch is always complete.
+    /// Appends a batch. Older changes are first evicted down to `bytes_max`, so the latest batch is always complete.
     pub(crate) fn append(&mut self, staged: &mut Staged, bytes_max: usize) {
         let mut evicted = 0;
         while self.bytes.len() - evicted + self.records.len() * size_of::<(u64, Record)>() > bytes_max
@@ -107,8 +107,8 @@ impl History {
         }
     }
 
-    /// Returns some of the first changes in `from..below`, and never only a part of an entry's. Fails with the first
-    /// available index.
+    /// Returns a prefix of the changes in `from..below`, never splitting an entry. Fails with the first available
+    /// index.
     pub(crate) fn read(&self, from: Index, below: Index) -> Result<Vec<RawChange>, Index> {
         if from < self.known_from {
             return Err(self.known_from);

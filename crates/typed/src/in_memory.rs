@@ -1,4 +1,4 @@
-//! Typed state machines in memory.
+//! In-memory typed state machines.
 
 use std::{
     any::{Any, type_name},
@@ -28,9 +28,9 @@ use crate::{
     wire::Response,
 };
 
-/// Initial room for each reply in a batch.
+/// Initial buffer capacity per reply in a batch.
 const REPLY_BYTES: usize = 16;
-/// Bytes of state that a test sends through a snapshot for each call into the application, on average.
+/// Average number of state bytes that a test round-trips through a snapshot per application call.
 const REHEARSAL_BYTES: usize = 4096;
 
 /// Turns a [`TypedMachine`] into a [`StateMachine`] that executes each command exactly once.
@@ -43,7 +43,7 @@ pub struct Typed<M> {
     sample: Sample,
     applied: Applied,
     is_inline: bool,
-    /// Number of calls into the application since a test last sent the state through a snapshot, and its size then.
+    /// Number of application calls since the last test round trip through a snapshot, and the state's size then.
     rehearsed: (usize, usize),
 }
 
@@ -94,7 +94,7 @@ impl<M: TypedMachine> Typed<M> {
         (self.ledger.version(), self.ledger.encoding())
     }
 
-    /// Returns a snapshot, and the offset of the application's state in it.
+    /// Returns a snapshot, and the offset at which the application's state starts.
     fn encode(&self) -> Result<(Vec<u8>, usize)> {
         let mut out = snapshot::write_head(&self.ledger, self.sample.rows::<M>());
         let offset = out.len();
@@ -139,7 +139,7 @@ impl<M: TypedMachine> Typed<M> {
         Ok(())
     }
 
-    /// Replaces the state with its snapshot if a test asks for that, and records the first fault.
+    /// Round-trips the state through a snapshot if a test has enabled that, and records the first fault.
     fn rehearse(&mut self, is_forced: bool) {
         let (link, (calls, size)) = (self.ledger.link(), self.rehearsed);
         let is_due = calls > 0 && (is_forced || calls.saturating_mul(REHEARSAL_BYTES) >= size);
@@ -213,7 +213,7 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
-        // The application only gets a shared reference, so its state is as it was.
+        // The application only gets a shared reference, so a panic leaves its state unchanged.
         Ok(catch_unwind(AssertUnwindSafe(|| self.answer(query))).unwrap_or_else(|payload| {
             let (index, message) = (self.applied.applied, panic_message(&*payload));
             Response::Panicked(&format!("{} panicked in a query at index {index}: {message}", type_name::<M>()))

@@ -53,12 +53,12 @@ impl Versions {
     }
 }
 
-/// The part of the applied state on which a node acts.
+/// The applied state that a node acts on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     /// The versions.
     pub versions: Versions,
-    /// Entries that this replica has skipped, although the log does not say so yet.
+    /// Entries that this replica has skipped, but whose skip is not in the log yet.
     pub unconfirmed: BTreeSet<Index>,
     /// The range of undecodable commands that keeps the log from being compacted.
     pub held: Option<(Index, Index)>,
@@ -82,7 +82,7 @@ pub struct Link {
     pub(crate) history_changed: watch::Sender<()>,
     unreported: Mutex<Vec<(Index, String)>>,
     pub(crate) observer: OnceLock<Observer>,
-    /// Whether a test wants the state to pass through snapshots, and the first fault that this has found.
+    /// Whether a test has enabled snapshot round trips, and the first fault that they found.
     pub(crate) is_rehearsing: AtomicBool,
     pub(crate) fault: OnceLock<String>,
     pub(crate) is_recovering: AtomicBool,
@@ -110,7 +110,7 @@ impl Link {
         })
     }
 
-    /// Returns the link of a typed state machine.
+    /// Returns a state machine's link, if it is a typed state machine.
     pub fn of(machine: &dyn StateMachine) -> Option<Arc<Link>> {
         machine.typed_link()?.downcast().ok()
     }
@@ -125,7 +125,7 @@ impl Link {
         self.type_id == other.type_id
     }
 
-    /// Returns the name of the state machine's type.
+    /// Returns the state machine's type name.
     pub fn type_name(&self) -> &'static str {
         self.type_name
     }
@@ -145,7 +145,7 @@ impl Link {
         self.command_check
     }
 
-    /// Returns the feed through which the replica takes part in comparisons.
+    /// Returns the feed through which the replica takes part in replica comparisons.
     pub fn comparisons(&self) -> &ComparisonFeed {
         &self.comparisons
     }
@@ -176,7 +176,7 @@ impl Link {
         }
     }
 
-    /// Queues the report of a skipped command. The status changes afterwards.
+    /// Queues a report about a skipped command. The status changes afterwards.
     pub(crate) fn report(&self, index: Index, reason: impl FnOnce() -> String) {
         let mut unreported = self.unreported.lock();
         // The latest report stays, because it names the index to accept.
@@ -204,7 +204,7 @@ impl Link {
         history.read(from, self.status.borrow().unconfirmed.first().copied().unwrap_or(Index::MAX))
     }
 
-    /// Declares that this replica is about to become a new cluster. No other state counts then, so it may keep an
+    /// Declares that this replica is about to become a new cluster. No other state matters then, so it may keep an
     /// entry that the old cluster has skipped.
     pub fn set_recovering(&self) {
         self.is_recovering.store(true, Ordering::Relaxed);
@@ -215,7 +215,7 @@ impl Link {
         self.observer.get_or_init(|| Box::new(observer));
     }
 
-    /// Makes an in-memory state replace itself with its snapshot after commands, as a test.
+    /// Makes an in-memory state round-trip through a snapshot after commands, for testing.
     pub fn set_rehearsing(&self, is_on: bool) {
         self.is_rehearsing.store(is_on, Ordering::Relaxed);
     }
@@ -226,7 +226,7 @@ impl Link {
     }
 }
 
-/// Checks that bytes are a command which no replica would reject or stop at.
+/// Checks that the bytes are a command that no replica would reject or stop on.
 fn check_command<P: Protocol>(bytes: &[u8]) -> Result<(), String> {
     match Command::decode(bytes) {
         Some(Command::Apply { encoding, payload, .. }) => encoding.decode::<P::Command>(payload).map(drop),

@@ -18,11 +18,11 @@ use crate::ApplyContext;
 pub trait TypedMachine: Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;
-    /// The result of a command. Use a `Result` if commands can be invalid.
+    /// A command's result. Use a `Result` if commands can be invalid.
     type Reply: Serialize + DeserializeOwned;
     /// A request that reads the state.
     type Query: Serialize + DeserializeOwned;
-    /// The result of a query.
+    /// A query's result.
     type Answer: Serialize + DeserializeOwned;
 
     /// The highest version that this code supports, starting at 1. Raise it when you add a command or change what one
@@ -94,8 +94,8 @@ pub trait CustomSnapshot {
     }
 }
 
-/// The requests and responses of a typed state machine, wherever it keeps its state. Every [`TypedMachine`] implements
-/// this trait.
+/// A typed state machine's requests and responses, wherever it keeps its state. Every [`TypedMachine`] implements this
+/// trait.
 #[diagnostic::on_unimplemented(note = "use a type that implements `TypedMachine`, or `TypedExternal<YourState>`")]
 pub trait Protocol: 'static {
     /// See [`TypedMachine::Command`].

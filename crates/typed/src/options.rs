@@ -7,7 +7,7 @@ use coracle_core::Index;
 /// One node's options for a typed state machine.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Entries whose calls into the application are left out.
+    /// Entries for which the application is not called.
     pub skips: BTreeSet<Index>,
     /// Last index up to which undecodable commands may be compacted.
     pub accepted: Index,
@@ -15,7 +15,7 @@ pub struct Options {
     pub migrates_early: bool,
     /// Whether any difference between replicas raises the alarm.
     pub is_exact: bool,
-    /// Size of the recent changes that are kept in memory.
+    /// Memory budget for recent changes, in bytes.
     pub history_bytes: usize,
 }
 
@@ -26,7 +26,7 @@ impl Default for Options {
     }
 }
 
-/// Defines the setters for [`Options`], in a type that has a method `configure`.
+/// Defines the setters for [`Options`], on a type that has a `configure` method.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! option_setters {
@@ -40,9 +40,9 @@ macro_rules! option_setters {
 
         /// Makes replica comparisons treat every difference as a divergence. Set it on all nodes.
         ///
-        /// By default, a difference in the order of a sequence is only a warning, because serde cannot tell a `Vec`
-        /// from a `HashSet` or a `BinaryHeap`. The same goes for the bytes of a custom or external snapshot. The order
-        /// of a map never matters.
+        /// By default, a difference in sequence order is only a warning, because serde cannot tell a `Vec` from a
+        /// `HashSet` or a `BinaryHeap`. The same goes for the bytes in a custom or external snapshot. Map order never
+        /// matters.
         #[must_use]
         pub fn compare_exactly(self) -> Self {
             self.configure(|options| options.is_exact = true)
@@ -69,9 +69,9 @@ macro_rules! option_setters {
             self.configure(|options| options.skips.extend([index]))
         }
 
-        /// Accepts the loss of the data up to `index` that this code has skipped: commands from before cluster format
-        /// 10 that it cannot decode, and fields that seem to have been renamed. Until then, such data raises an alarm,
-        /// and keeps the log from being compacted.
+        /// Accepts losing the data up to `index` that this code has skipped: commands from before cluster format 10
+        /// that it cannot decode, and fields that seem to have been renamed. Until then, such data raises an alarm, and
+        /// blocks log compaction.
         #[must_use]
         pub fn accept_undecodable_up_to(self, index: $crate::internal::Index) -> Self {
             self.configure(|options| options.accepted = index)

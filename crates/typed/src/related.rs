@@ -1,4 +1,4 @@
-//! Recognizes the snapshot of an unrelated state machine, which serde may well load as an empty state (C28).
+//! Detects a snapshot from an unrelated state machine, which serde may well load as an empty state (C28).
 //!
 //! A type's name proves nothing by itself, because it changes with every refactoring.
 
@@ -20,12 +20,12 @@ use crate::{
     ledger::Rows,
 };
 
-/// Keys of a snapshot's rows with the writer's `VERSION` (u32) and type name, and with a recent command.
+/// Snapshot row keys: one for the writer's `VERSION` (u32) and type name, and one for a recent command.
 const WRITER: &[u8] = b"N";
 const SAMPLE: &[u8] = b"L";
 const SAMPLE_BYTES_MAX: usize = 4096;
 
-/// A recent command, which shows whose state this is even after the log has been compacted.
+/// A recent command, which identifies the state's owner even after the log has been compacted.
 #[derive(Default)]
 pub(crate) struct Sample(Vec<u8>);
 
@@ -73,7 +73,7 @@ pub(crate) fn check_fields<T: Serialize + DeserializeOwned>(state: &[u8], loaded
     Err(format!("it has the fields {:?}, and none of {fields:?}", field_names(state).take(8).collect::<Vec<_>>()))
 }
 
-/// Returns the keys of a map, as far as they are strings.
+/// Returns a map's keys, up to the first that is not a string.
 fn field_names(mut map: &[u8]) -> impl Iterator<Item = &str> {
     let len = if let Some(Token::Map(len)) = Token::take(&mut map) { len } else { 0 };
     (0..len).map_while(move |at| {

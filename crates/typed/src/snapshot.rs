@@ -1,7 +1,7 @@
-//! Snapshots: the head that precedes the application's state, and the check that the state loads.
+//! Snapshots: the header that precedes the application's state, and the check that the state loads.
 //!
-//! The head consists of the mark, the state's version (u32), the number of rows (u32), and each row's key and value,
-//! both prefixed with their length (u32). Integers are big-endian.
+//! The header contains the magic bytes, the state's version (u32), the row count (u32), and each row's key and value,
+//! both length-prefixed (u32). Integers are big-endian.
 
 use std::{
     io::{self, Read},
@@ -16,14 +16,14 @@ use crate::{
     state_storage::Trial,
 };
 
-/// First bytes of a snapshot. The last one numbers the layout.
+/// Magic bytes that start a snapshot. The last byte is the layout version.
 pub(crate) const MARK: [u8; 8] = *b"\xc1typed\x00\x01";
 
-/// A snapshot that is loaded once before it is stored. That happens at the first read, on the node's snapshot thread,
-/// so commands do not wait for it and a process holds only one extra state at a time.
+/// A snapshot that is test-loaded once before it is stored. That happens on the first read, on the node's snapshot
+/// thread, so commands do not wait for it and a process holds only one extra state at a time.
 pub(crate) struct CheckedSnapshot {
     pub(crate) bytes: Bytes,
-    /// Offset of the application's state.
+    /// Offset at which the application's state starts.
     pub(crate) offset: usize,
     pub(crate) trial: Option<Trial>,
     pub(crate) type_name: &'static str,
@@ -44,7 +44,7 @@ impl SnapshotSource for CheckedSnapshot {
     }
 }
 
-/// Encodes the head of a snapshot, with the ledger's rows and `extra`.
+/// Encodes a snapshot header with the ledger's rows and `extra`.
 pub fn write_head(ledger: &Ledger, extra: Vec<(Bytes, Bytes)>) -> Vec<u8> {
     let rows = [ledger.rows(), extra].concat();
     let mut out = MARK.to_vec();
@@ -57,7 +57,7 @@ pub fn write_head(ledger: &Ledger, extra: Vec<(Bytes, Bytes)>) -> Vec<u8> {
     out
 }
 
-/// Reads the head of a snapshot, and leaves the reader at the application's state.
+/// Reads a snapshot header, and leaves the reader at the application's state.
 ///
 /// # Errors
 /// Fails if the snapshot is corrupt, or its version is above `supported`.

@@ -12,7 +12,7 @@ use crate::{
     related,
 };
 
-/// The version and the encoding of a serialized state.
+/// A serialized state's version and encoding.
 pub(crate) type Form = (u32, Encoding);
 /// The form of an initial state.
 pub(crate) const INITIAL: Form = (1, Encoding::Lossless);

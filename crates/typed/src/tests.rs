@@ -212,7 +212,7 @@ fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
     assert_eq!(other.rebuild(), Rebuild::Before(Index(3)));
 }
 
-/// An external state does not replay the log, so its records have to keep the hold.
+/// An external state does not replay the log, so the hold must be persisted in its records.
 #[test]
 fn c20_stored_ledger_holds_the_log_until_the_loss_is_accepted() {
     let load = |rows| Ledger::load(Link::new::<Diary<1>>(1), rows, true).unwrap();

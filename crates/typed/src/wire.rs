@@ -9,11 +9,11 @@ use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
 
 use crate::codec::Encoding;
 
-/// First bytes of a command or query.
+/// Magic bytes that start a command or query.
 const MARK: [u8; 2] = [0xc1, b'T'];
-/// Maximum size of the envelope around an application's command.
+/// Maximum envelope overhead for an application's command.
 const ENVELOPE_BYTES: usize = MARK.len() + 1 + 24 + 4;
-/// Maximum size of an encoded reply. Sessions keep replies until the client has them.
+/// Maximum size of an encoded reply. Sessions cache replies until the client has received them.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a reply that the leader returns directly. A larger one might not fit in a frame.
 pub(crate) const DIRECT_REPLY_BYTES_MAX: usize = 1 << 20;
@@ -27,7 +27,7 @@ pub enum Command<'a> {
         once: Option<IdempotencyKey>,
         /// The version that the command requires.
         version: u32,
-        /// The encoding of the command and its reply. With [`Encoding::Lossless`], the command is checked: its
+        /// The encoding for the command and its reply. With [`Encoding::Lossless`], the command is checked: its
         /// proposer has decoded it, and a replica that cannot do so stops.
         encoding: Encoding,
         /// The encoded command.
@@ -140,13 +140,13 @@ pub enum Query<'a> {
     Reply(SessionId, u64),
     /// Lists the commands between two indexes, inclusive, that had no effect. The answer is an [`Ineffective`].
     Ineffective(Index, Index),
-    /// Asks for a [`Dump`](crate::internal::Dump) of the state, for tests.
+    /// Requests a state [`Dump`](crate::internal::Dump), for tests.
     Dump,
     /// Asks for the applied index (u64) and a snapshot that is not stored, for tests.
     Snapshot,
 }
 
-/// The first index for which the record of commands without an effect is complete, and their indexes.
+/// The first index from which no-op commands are fully recorded, and those commands' indexes.
 pub type Ineffective = (u64, Vec<u64>);
 
 impl<'a> Query<'a> {
@@ -206,7 +206,7 @@ pub enum Response<'a> {
     Unconfirmed,
     /// The query cannot be decoded, for this reason.
     Invalid(&'a str),
-    /// The query has panicked, with this description.
+    /// The query panicked, with this message.
     Panicked(&'a str),
 }
 
@@ -274,7 +274,7 @@ pub fn is_command(data: &[u8]) -> bool {
     Command::decode(data).is_some()
 }
 
-/// Returns whether `head` is the start of a typed state machine's snapshot.
+/// Returns whether `head` starts a typed state machine's snapshot.
 pub fn is_snapshot(head: &[u8]) -> bool {
     // An external state's position comes first.
     let head = head.strip_prefix(b"external").and_then(|rest| rest.get(16..)).unwrap_or(head);

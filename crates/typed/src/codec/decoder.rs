@@ -18,14 +18,15 @@ use super::{
 type Result<T> = std::result::Result<T, Error>;
 type Scalar<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
 
-/// Maximum number of nested options for each level of containers. Options take no bytes, so they need their own limit.
+/// Maximum number of nested options per container level. Options take no bytes, so they need their own limit.
 const OPTIONS_PER_LEVEL: usize = 4;
-/// Stands for the buffers behind `tag`, `untagged` and `flatten`, which hide the types that they are read into.
+/// Placeholder visitor name for serde's `tag`, `untagged` and `flatten` buffers, which hide the target types.
 const BUFFERED: &str = "marks";
-/// Stands for binary data in those buffers, which JSON has as a list. A `String` would accept it as text.
+/// Placeholder name for binary data in those buffers, which JSON represents as a list. A `String` would accept it as
+/// text.
 const BINARY: &str = "binary";
 
-/// Decodes a value with up to `depth_max` levels.
+/// Decodes a value nested up to `depth_max` levels deep.
 ///
 /// A field like `Option<Option<T>>` is often read with a `deserialize_with` function that handles only the inner
 /// option, because JSON drops the outer one. Such a type misreads a marked `nil`: it fails, or yields a value with
@@ -100,16 +101,16 @@ struct Decoder<'de> {
     bytes: &'de [u8],
     levels_left: usize,
     options_left: usize,
-    /// The bytes from the latest map key on.
+    /// The input starting at the most recent map key.
     key: &'de [u8],
-    /// The number of fields that the current struct has no place for, and the first of them that has a value.
+    /// The number of unknown fields in the current struct, and the first such field that has a value.
     unread: (usize, Option<&'de str>),
     ignored: Option<Ignored>,
     /// The visitors that read a marked `nil` as a plain one.
     unmarked: Vec<&'static str>,
-    /// The other visitors that have met a mark.
+    /// The other visitors that have encountered a mark.
     marked: Vec<&'static str>,
-    /// The visitor to ignore the marks for if this attempt fails.
+    /// The visitor whose marks to ignore if this attempt fails.
     blamed: Option<&'static str>,
 }
 
@@ -119,7 +120,7 @@ impl<'de> Decoder<'de> {
         Token::take(&mut self.bytes).ok_or_else(|| Error::custom("the value is truncated"))
     }
 
-    /// Removes the next value if it is a scalar.
+    /// Consumes the next value if it is a scalar.
     #[inline]
     fn scalar(&mut self) -> Option<Scalar<'de>> {
         let mut rest = self.bytes;
@@ -128,8 +129,8 @@ impl<'de> Decoder<'de> {
         Some(Scalar::from_read_ref(scalar))
     }
 
-    /// Removes the next value if it is a map key that `convert` accepts. JSON stores all keys as strings, so a type may
-    /// write numbers and read strings, or the reverse.
+    /// Consumes the next value if it is a map key that `convert` accepts. JSON stores all keys as strings, so a type
+    /// may write numbers and read strings, or the reverse.
     #[inline]
     fn key<T>(&mut self, convert: impl FnOnce(&'de [u8]) -> Option<T>) -> Option<T> {
         let mut rest = Some(self.bytes).filter(|bytes| self.key.len() == bytes.len())?;
@@ -137,7 +138,7 @@ impl<'de> Decoder<'de> {
         convert(scalar).inspect(|_| self.bytes = rest)
     }
 
-    /// Visits the `len` elements or pairs of a container.
+    /// Visits a container's `len` elements or pairs.
     #[inline]
     fn nested<T>(&mut self, len: u32, visit: impl FnOnce(&mut Elements<'_, 'de>) -> Result<T>) -> Result<T> {
         let levels = usize::from(len > 0);
@@ -158,7 +159,7 @@ impl<'de> Decoder<'de> {
         value
     }
 
-    /// Records that a visitor has met a mark, and returns the one that did before.
+    /// Records that a visitor has encountered a mark, and returns the previously blamed visitor.
     fn blame(&mut self, visitor: &'static str) -> Option<&'static str> {
         if !self.marked.contains(&visitor) {
             self.marked.push(visitor);
@@ -166,7 +167,7 @@ impl<'de> Decoder<'de> {
         self.blamed.replace(visitor)
     }
 
-    /// Removes the marks before a `nil` if they are ignored for `visitor`.
+    /// Skips the marks before a `nil` if they are ignored for `visitor`.
     fn skip_marks(&mut self, visitor: &'static str) {
         if self.bytes.first() == Some(&MARK) && self.unmarked.contains(&visitor) {
             self.bytes = &self.bytes[self.bytes.iter().take_while(|byte| **byte == MARK).count()..];
@@ -245,7 +246,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value> {
-        // These names stand for MessagePack extensions, and for `serde_json`'s `RawValue`, which writes a struct.
+        // These names denote MessagePack extensions, and `serde_json`'s `RawValue`, which writes a struct.
         if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME || name.starts_with("$serde_json::") {
             return self.deserialize_any(visitor);
         }
@@ -323,7 +324,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 }
 
-/// The remaining elements of an array, or pairs of a map.
+/// An array's remaining elements, or a map's remaining pairs.
 struct Elements<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
     left: u32,

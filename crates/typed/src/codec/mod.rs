@@ -1,4 +1,4 @@
-//! The encodings of applications' values. Both are MessagePack with field and variant names.
+//! Encodings for application values. Both are MessagePack with field and variant names.
 
 mod decoder;
 mod encoder;
@@ -10,20 +10,20 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use self::{encoder::Encoder, token::Token};
 
-/// Maximum nesting depth of a value. Deserializers recurse, so a deeper command could overflow every replica's stack.
+/// Maximum nesting depth. Deserializers recurse, so a deeper command could overflow every replica's stack.
 const DEPTH_MAX: usize = 128;
-/// Initial room for an encoded request.
+/// Initial buffer capacity for an encoded request.
 const REQUEST_BYTES: usize = 128;
 
 /// First cluster format with [`Encoding::Lossless`], and with all entries and rows that version 0.1.2 lacks.
 pub const CHECKED_FORMAT: u32 = 10;
 
-/// An encoding of values.
+/// A value encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// The defaults of `rmp-serde`, as in version 0.1.2.
+    /// The `rmp-serde` defaults, as in version 0.1.2.
     Legacy,
-    /// Differs in what serde needs to restore every value:
+    /// Deviates from the defaults where serde needs it to round-trip every value:
     ///
     /// - Types use their human-readable form, which serde assumes inside `tag`, `untagged` and `flatten`.
     /// - A `Some` whose contents encode as `nil` is marked.
@@ -31,14 +31,13 @@ pub enum Encoding {
     Lossless,
 }
 
-/// A decoded value.
 pub(crate) struct Decoded<T> {
     pub(crate) value: T,
     /// Unknown for the legacy encoding, and inside `tag`, `untagged` and `flatten`.
     pub(crate) ignored: Option<Ignored>,
 }
 
-/// A field whose contents are lost, because the type has no place for it.
+/// A field whose contents are lost, because the target type does not know it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Ignored {
     pub(crate) field: String,
@@ -47,7 +46,7 @@ pub(crate) struct Ignored {
 }
 
 impl Encoding {
-    /// Returns the encoding that all members of a cluster with this format can read.
+    /// Returns the encoding that all members can read at this cluster format.
     pub fn of_format(format: u32) -> Encoding {
         if format >= CHECKED_FORMAT { Encoding::Lossless } else { Encoding::Legacy }
     }
@@ -64,10 +63,10 @@ impl Encoding {
         encoded.map_err(|error| error.to_string())
     }
 
-    /// Encodes a request, and checks that it decodes again.
+    /// Encodes a request, and checks that it can be decoded.
     ///
     /// # Errors
-    /// Returns a description of the problem.
+    /// Returns an error message.
     pub fn encode_checked<T: Serialize + DeserializeOwned>(self, value: &T) -> Result<Vec<u8>, String> {
         let mut out = Vec::with_capacity(REQUEST_BYTES);
         self.encode(value, &mut out)?;
@@ -78,7 +77,7 @@ impl Encoding {
     /// Decodes a request or a response.
     ///
     /// # Errors
-    /// Returns a description of the problem. It depends on the application's version, so it must not reach the state.
+    /// Returns an error message. It depends on the application's version, so it must not reach the state.
     pub fn decode<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
         self.decode_command(bytes).map(|decoded| decoded.value)
     }
@@ -104,7 +103,7 @@ impl Encoding {
     }
 }
 
-/// Encodes a state for a comparison: like [`Encoding::Lossless`], with a mark before each tuple. The order of a tuple
+/// Encodes a state for replica comparison: like [`Encoding::Lossless`], with a mark before each tuple. A tuple's order
 /// always matters, whereas any other sequence may be a set.
 pub(crate) fn encode_comparable<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     let mut out = Vec::new();
@@ -122,7 +121,7 @@ fn check_depth(mut bytes: &[u8]) -> Result<(), String> {
     if bytes.len() <= DEPTH_MAX {
         return Ok(());
     }
-    // The number of values left at the current level, and at each level around it.
+    // The number of values left at the current level, and at each enclosing level.
     let (mut left, mut outer, mut depth) = (1, [0; DEPTH_MAX], 0);
     loop {
         while left == 0 {

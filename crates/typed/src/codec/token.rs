@@ -2,7 +2,6 @@
 
 use bytes::Buf;
 
-/// MessagePack's `nil`.
 pub(crate) const NIL: u8 = 0xc0;
 /// The one byte that MessagePack leaves unused. Before `nil` or itself, it means `Some`.
 pub(crate) const MARK: u8 = 0xc1;
@@ -19,7 +18,7 @@ pub(crate) enum Token<'a> {
 }
 
 impl<'a> Token<'a> {
-    /// Removes the next token from `bytes`. Returns `None` if it is truncated.
+    /// Consumes the next token from `bytes`. Returns `None` if it is truncated.
     #[inline]
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Token<'a>> {
         let whole = *bytes;
@@ -51,7 +50,7 @@ impl<'a> Token<'a> {
         Some(Token::Scalar(&whole[..whole.len() - bytes.len()]))
     }
 
-    /// Returns the number of values that belong to the token, and follow it.
+    /// Returns the number of child values that follow the token.
     #[inline]
     pub(crate) fn children(self) -> u64 {
         match self {
@@ -63,7 +62,7 @@ impl<'a> Token<'a> {
     }
 }
 
-/// Removes the next value from `bytes`, and returns it.
+/// Consumes and returns the next value from `bytes`.
 pub(crate) fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (whole, mut left) = (*bytes, 1_u64);
     while left > 0 {

@@ -1,4 +1,4 @@
-//! Describes the first place in which two encoded values differ.
+//! Describes the first difference between two encoded values.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::hasher::hash;
 use crate::codec::token::{MARK, NIL, Token, take_value};
 
-/// Length at which a value's text is cut off.
+/// Length at which a displayed value is truncated.
 const TEXT_BYTES_MAX: usize = 160;
 
 /// A value, with its children still encoded.
@@ -74,7 +74,7 @@ pub(super) fn first<'a>(mut left: &'a [u8], mut right: &'a [u8], is_ordered: boo
     Some(describe(&path, [Some(left), Some(right)]))
 }
 
-/// A value on both sides, unless it is absent there.
+/// The value on each side, or `None` where it is absent.
 type Pair<'a> = [Option<&'a [u8]>; 2];
 
 /// Returns the first of `elements` that has no counterpart in `others`, with its position.

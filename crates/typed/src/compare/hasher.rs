@@ -1,4 +1,4 @@
-//! Hashes an encoded value, once with and once without the order of its sequences. The order of a map never counts.
+//! Hashes an encoded value twice: with and without regard to sequence order. Map order never counts.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -33,13 +33,12 @@ enum Kind {
     Map,
 }
 
-/// Returns the hashes of a whole value.
 pub(super) fn hash(bytes: &[u8]) -> Hashes {
     ValueHasher::default().advance(bytes, usize::MAX).unwrap_or_default()
 }
 
 impl ValueHasher {
-    /// Hashes about `budget` more bytes, and returns the result at the end of the value.
+    /// Hashes about `budget` more bytes. Returns the result once the value is complete.
     pub(super) fn advance(&mut self, bytes: &[u8], budget: usize) -> Option<Hashes> {
         let mut rest = &bytes[self.offset..];
         let pause_at = rest.len().saturating_sub(budget);

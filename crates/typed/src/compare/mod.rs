@@ -1,4 +1,4 @@
-//! Copies of a replica's state that can be compared with other replicas' (C29).
+//! State copies for replica comparison (C29).
 
 mod difference;
 mod hasher;
@@ -13,12 +13,12 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_64_with_seed};
 use self::hasher::{Hashes, ValueHasher};
 use crate::wire::Response;
 
-/// Amount of state that is hashed at a time.
+/// Number of state bytes hashed per step.
 const PIECE_BYTES: usize = 256 << 10;
-/// Version of the hash function and its input, in the top byte of a reported hash version.
+/// Identifies the hash function and its input format. Reported in the hash version's top byte.
 const HASH_VERSION: u32 = 1;
 
-/// The application's part of a state.
+/// A copy of the application's own state.
 pub enum StateCopy {
     /// A value from `encode_comparable`.
     Value(Vec<u8>),
@@ -31,9 +31,9 @@ pub(crate) fn hash_version(supported: u32, is_exact: bool) -> u32 {
     (HASH_VERSION << 24) | (u32::from(is_exact) << 23) | (supported % (1 << 23))
 }
 
-/// Returns a function that hashes the next piece of a state, and returns its digest after the last piece.
+/// Returns a function that hashes one state chunk per call, and returns the digest after the last chunk.
 ///
-/// The high half is equal on correct replicas. The low half also covers the order of sequences and opaque bytes.
+/// The high half is equal on correct replicas. The low half also covers sequence order and opaque bytes.
 pub(crate) fn in_pieces(copy: StateCopy, ledger: u64, is_exact: bool) -> impl FnMut() -> Result<Option<u128>> + Send {
     let mut next: Box<dyn FnMut() -> Result<Option<Hashes>> + Send> = match copy {
         StateCopy::Value(bytes) => {
@@ -58,8 +58,8 @@ pub(crate) fn in_pieces(copy: StateCopy, ledger: u64, is_exact: bool) -> impl Fn
     }
 }
 
-/// Returns the hash that the simulator compares after every step. A difference in the order of opaque bytes is ignored,
-/// but no other.
+/// Returns the hash that the simulator compares after every step. Unless `is_exact` is set, it ignores the order of
+/// sequences and opaque bytes.
 pub(crate) fn simulated_hash(copy: StateCopy, ledger: u64, is_exact: bool) -> Option<u64> {
     let dump = Dump::new(Index::ZERO, copy, is_exact).ok()?;
     let hash = match (dump.is_value, is_exact) {
@@ -86,12 +86,12 @@ pub struct Dump {
 pub struct Difference {
     /// Whether correct replicas may differ in this way.
     pub is_warning: bool,
-    /// The place, and both values.
+    /// The difference's path, and both values.
     pub description: String,
 }
 
 impl Dump {
-    /// Reads a copy of the state at `index`.
+    /// Reads a state copy taken at `index`.
     ///
     /// # Errors
     /// Fails if the copy cannot be read.

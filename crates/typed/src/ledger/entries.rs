@@ -16,12 +16,12 @@ use crate::{
     wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response},
 };
 
-/// Number of commands without an effect that are remembered for change data capture.
+/// Number of no-op commands to remember for change data capture.
 const INEFFECTIVE_MAX: usize = 1 << 16;
 
 /// The work that an entry leaves to the caller.
 pub enum Step<'a, C> {
-    /// The entry is not a command, and is done.
+    /// The entry is not a command, and needs no further work.
     Nothing,
     /// The entry is a command with this reply.
     Reply(Bytes),
@@ -106,7 +106,7 @@ impl Ledger {
     ) -> Result<Step<'a, C>> {
         let done = || Response::Done(&[]).encode();
         let has_format = self.encoding == Encoding::Lossless;
-        // Before its format, a new kind of entry gets the response that version 0.1.2 gives.
+        // Before its cluster format is active, a new entry kind gets the same response as in version 0.1.2.
         let reply = match Command::decode(data).filter(|command| has_format || command.is_legacy()) {
             Some(Command::Apply { once, version, encoding, payload }) => {
                 let rejection = match once.and_then(|once| self.admit(index, once)) {
@@ -163,7 +163,7 @@ impl Ledger {
         })
     }
 
-    /// Returns the rejection of an entry that requires `version`, if there is one.
+    /// Returns the rejection, if any, for an entry that requires `version`.
     fn check_accepted(&self, index: Index, version: u32, is_skipped: bool) -> Result<Option<Response<'static>>> {
         if version > self.version() {
             let (supported, node) = self.status.versions.accepted();
@@ -208,7 +208,7 @@ impl Ledger {
         Ok(Err(Response::Undecodable))
     }
 
-    /// The session keeps a rejection, so that it holds for every attempt.
+    /// The session caches the rejection, so that every retry gets the same result.
     fn reject(&mut self, index: Index, once: Option<IdempotencyKey>, response: Response<'_>) -> Bytes {
         let reply = response.encode();
         if let Some(once) = once {
@@ -230,7 +230,8 @@ impl Ledger {
     }
 
     fn confirm_skip(&mut self, index: Index, skipped: Index) -> Result<()> {
-        // In a recovery, the option without an effect means that the only state left already includes the entry.
+        // During recovery, a skip option that had no effect means that the only surviving state already includes the
+        // entry.
         let is_unavoidable = self.link.is_recovering.load(Ordering::Relaxed) && self.options.skips.contains(&skipped);
         if self.status.unconfirmed.remove(&skipped) || is_unavoidable {
             self.confirmed.insert(skipped);
@@ -247,7 +248,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Withholds a reply that depends on a skip which the log may never confirm. The client retries.
+    /// Withholds a reply that depends on a skip that the log may never confirm. The client retries.
     #[inline]
     fn unless_unconfirmed(&self, reply: Bytes) -> Bytes {
         if self.status.unconfirmed.is_empty() { reply } else { Response::Unconfirmed.encode() }
@@ -265,7 +266,7 @@ impl Ledger {
         }
     }
 
-    /// Records an executed command, and returns its encoded reply. The replies of a batch share `buffer`.
+    /// Records an executed command, and returns its encoded reply. Replies in a batch share `buffer`.
     pub fn finish(&mut self, call: Call<'_>, reply: &impl Serialize, buffer: &mut BytesMut) -> Bytes {
         let (index, bytes_max) = (call.context.index(), call.once.map_or(DIRECT_REPLY_BYTES_MAX, |_| REPLY_BYTES_MAX));
         let reply = self.respond(call.encoding, reply, bytes_max, buffer);

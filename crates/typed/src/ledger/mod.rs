@@ -1,5 +1,5 @@
-//! The replicated state around an application's own: sessions (C22), time and deadlines (C27), versions and skips
-//! (C20), and comparisons (C29).
+//! The replicated state that wraps the application's state: sessions (C22), time and deadlines (C27), versions and
+//! skips (C20), and replica comparisons (C29).
 //!
 //! `rows.rs` stores it, `entries.rs` applies the log, `queries.rs` answers queries, and `publish.rs` passes the results
 //! to the node.
@@ -35,7 +35,7 @@ use crate::{
     wire::Response,
 };
 
-/// Capacity up to which the buffer for encoding a reply is kept.
+/// Maximum capacity to retain for the reply encoding buffer.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 /// Decides which entries reach the application, and records what they did.
@@ -47,21 +47,21 @@ pub struct Ledger {
     encoding: Encoding,
     sessions: SessionTable,
     time: LogTime,
-    /// Number of requests for each deadline, or 0 if it cannot be withdrawn because they were not counted.
+    /// Request count per deadline, or 0 if its requests were not counted and so cannot be withdrawn.
     deadlines: BTreeMap<u64, u64>,
-    /// Indexes of the commands from `ineffective_from` on that had no effect.
+    /// Indexes from `ineffective_from` on whose commands had no effect.
     ineffective: BTreeSet<u64>,
     ineffective_from: u64,
-    /// Entries that the log says are skipped.
+    /// Entries whose skip is recorded in the log.
     confirmed: BTreeSet<Index>,
-    /// An entry that this replica has applied, although the log says that it is skipped.
+    /// An entry that this replica applied, although the log records it as skipped.
     wrongly_applied: Option<Index>,
     comparisons: AlarmOnlyComparisons,
     /// The last entry that has called the application, or else the switch to cluster format 10.
     changed: Index,
     /// Changed rows, or `None` if the ledger is stored only in snapshots.
     changes: Option<BTreeMap<Bytes, Option<Bytes>>>,
-    /// Results that the node does not know yet.
+    /// Results not yet published to the node.
     staged: Staged,
     has_new_comparisons: bool,
     has_ignored_field: bool,
@@ -71,7 +71,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Creates the ledger of an empty state. With `tracks_changes`, it collects rows for [`Ledger::take_changes`].
+    /// Creates the ledger for an empty state. With `tracks_changes`, it collects rows for [`Ledger::take_changes`].
     pub(crate) fn new(link: Arc<Link>, tracks_changes: bool) -> Ledger {
         Ledger {
             options: link.options(),
@@ -109,22 +109,21 @@ impl Ledger {
         &self.link
     }
 
-    /// Returns the state's version.
     pub(crate) fn version(&self) -> u32 {
         self.status.versions.state
     }
 
-    /// Returns the encoding of snapshots.
+    /// Returns the snapshot encoding.
     pub(crate) fn encoding(&self) -> Encoding {
         self.encoding
     }
 
-    /// Returns whether any difference between replicas counts.
+    /// Returns whether every difference between replicas counts as a divergence.
     pub fn is_exact(&self) -> bool {
         self.options.is_exact
     }
 
-    /// Returns the time of the last time entry.
+    /// Returns the log time as of the last time entry.
     pub fn time(&self) -> LogTime {
         self.time
     }
@@ -134,7 +133,7 @@ impl Ledger {
         self.deadlines.first_key_value().map(|(at, _)| LogTime::from_millis(*at))
     }
 
-    /// Returns the entry without which this replica has to rebuild its state.
+    /// Returns a skipped entry that this replica has applied, which forces it to rebuild its state.
     pub(crate) fn wrongly_applied(&self) -> Option<Index> {
         self.wrongly_applied
     }
@@ -145,10 +144,10 @@ impl Ledger {
         held.min().map_or(applied, |first| first.prev().min(applied))
     }
 
-    /// Checks that a snapshot would not make the loss of a command permanent, or spread it.
+    /// Checks that a snapshot would not make a command's loss permanent, or spread it to other replicas.
     ///
     /// # Errors
-    /// Refuses the snapshot.
+    /// Fails if it would.
     pub fn check_snapshot(&self) -> Result<()> {
         let reason = match (self.status.held, self.status.unconfirmed.first()) {
             (Some((first, last)), _) => self.describe_held(first, last),
@@ -167,8 +166,8 @@ impl Ledger {
         )
     }
 
-    /// Keeps the log from `index` on, unless the application has accepted what was lost there. Returns whether it has
-    /// not.
+    /// Blocks log compaction from `index` on, unless the application has accepted the loss there. Returns whether
+    /// compaction is blocked.
     fn hold(&mut self, index: Index) -> bool {
         if index > self.options.accepted {
             self.status.held = Some((self.status.held.map_or(index, |(first, _)| first), index));
@@ -178,7 +177,7 @@ impl Ledger {
     }
 
     /// Reports a field that serde has ignored in `what`. Removing a field is an ordinary change, and so is reading one
-    /// from a newer release, so only a field that looks renamed keeps the log.
+    /// from a newer release, so only a field that looks renamed blocks compaction.
     pub(crate) fn note_ignored(&mut self, index: Index, what: &str, Ignored { field, is_renamed }: Ignored) {
         let (name, was_held) = (self.link.type_name(), self.status.held.is_some());
         if is_renamed && self.hold(index) {
@@ -202,7 +201,7 @@ impl Ledger {
         ))
     }
 
-    /// Encodes a result as a response. The responses of a batch share `buffer`.
+    /// Encodes a result as a response. Responses in a batch share `buffer`.
     fn respond(
         &mut self,
         encoding: Encoding,

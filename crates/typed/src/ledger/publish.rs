@@ -13,8 +13,8 @@ use crate::{
 };
 
 impl Ledger {
-    /// Splits entries so that each comparison which still needs a hash starts at the end of a part. A replay thus
-    /// copies the state for none of the finished ones.
+    /// Splits entries after each command that starts a replica comparison and still needs a hash. A replay therefore
+    /// never copies the state for a finished comparison.
     pub fn parts(entries: &[EntryBatch]) -> impl Iterator<Item = Cow<'_, [EntryBatch]>> {
         let mut ends = Vec::new();
         for (index, entry) in entries.iter().flat_map(EntryBatch::iter).filter(|it| it.1.kind == EntryKind::Command) {
@@ -35,27 +35,27 @@ impl Ledger {
         whole.into_iter().chain(parts).filter(|part| !part.is_empty())
     }
 
-    /// Returns whether the entry at `applied` has started a comparison, for which [`Ledger::publish`] needs a copy.
+    /// Returns whether the entry at `applied` started a replica comparison, for which [`Ledger::publish`] needs a copy.
     pub fn needs_copy(&self, applied: Index) -> bool {
         self.comparisons.open_round() == Some(applied)
             && self.status.unconfirmed.is_empty()
             && self.link.comparisons().node().is_some()
     }
 
-    /// Returns whether an operator has requested the comparison in progress.
+    /// Returns whether an operator requested the running replica comparison.
     pub fn is_comparison_requested(&self) -> bool {
         self.comparisons.is_requested()
     }
 
-    /// Gives up hashing the state, and drops the copy.
+    /// Abandons hashing, and drops the state copy.
     pub fn drop_copy(&self) {
         if self.link.comparisons().hashing().is_some() {
             self.comparisons.publish_without_hash(self.link.comparisons());
         }
     }
 
-    /// Publishes the results of the entries since the last call. Without `copy`, the replica reports no hash in a
-    /// comparison that has started.
+    /// Publishes the results from entries applied since the last call. Without `copy`, the replica reports no hash for
+    /// a newly started replica comparison.
     pub fn publish(&mut self, copy: Option<StateCopy>) {
         let is_changed = self.publish_status() || !self.staged.is_empty();
         if !self.staged.is_empty() {

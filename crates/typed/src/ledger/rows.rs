@@ -5,14 +5,15 @@
 //! | `C` | log time (u64), first index covered by the `K` rows (u64) |
 //! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 10 |
 //! | `F` | last index that has changed the application's state (u64); exists from cluster format 10 on |
-//! | `K`, index of a command that had no effect (u64) | empty |
+//! | `K`, index (u64) at which a command had no effect | empty |
 //! | `R` | the table of replica comparisons |
-//! | `S`, index of a skipped entry (u64) | 1 if the log confirms the skip, or else 0 (u8) |
+//! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
 //! | `z` | first and last index with undecodable data whose loss is not accepted (u64 each) |
-//! | another lowercase letter, and more | a row of the session table |
+//! | any other key that starts with a lowercase letter | a session table row |
 //!
-//! `z` and unconfirmed `S` rows are local, and in no snapshot. Version 0.1.2 ignores `z`, and refuses a state with `S`.
+//! `z` and unconfirmed `S` rows are local, and excluded from snapshots. Version 0.1.2 ignores `z`, and refuses a state
+//! with `S`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,7 +29,7 @@ use crate::{codec::Encoding, link::Link};
 /// A ledger's rows, by key.
 pub type Rows = BTreeMap<Bytes, Bytes>;
 
-/// A row that is not the session table's.
+/// A row outside the session table.
 #[derive(Clone, Copy)]
 pub(super) enum Row {
     Clock,
@@ -130,7 +131,7 @@ impl Ledger {
         rows.filter_map(|row| Some((row.key(), self.value(row)?)))
     }
 
-    /// Returns the rows of a snapshot.
+    /// Returns the rows to include in a snapshot.
     pub(crate) fn rows(&self) -> Vec<(Bytes, Bytes)> {
         self.own_rows().chain(self.sessions.rows()).collect()
     }
@@ -141,7 +142,7 @@ impl Ledger {
         self.own_rows().fold(0, |hash, (key, value)| xxh3_64_with_seed(&value, xxh3_64_with_seed(&key, hash)))
     }
 
-    /// Hashes the sessions regardless of the order of their bytes, because a reply may contain a `HashMap`.
+    /// Hashes the sessions' bytes in an order-independent way, because a reply may contain a `HashMap`.
     pub(crate) fn session_hash(&self) -> u64 {
         let bytes = self.sessions.rows().into_iter().flat_map(|(key, value)| key.into_iter().chain(value));
         bytes.fold(0, |hash, byte| xxh3_64(&[byte]).wrapping_add(hash))
@@ -170,7 +171,7 @@ impl Ledger {
         }
     }
 
-    /// Stops holding the undecodable commands whose loss the application has accepted.
+    /// Stops retaining the undecodable commands whose loss the application has accepted.
     pub(super) fn release_accepted(&mut self) {
         let accepted = self.options.accepted;
         if let Some((_, last)) = self.status.held.filter(|(first, _)| *first <= accepted) {
