@@ -75,7 +75,6 @@ impl Members {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // No code under this lock panics halfway through a change.
         self.state.lock()
     }
 

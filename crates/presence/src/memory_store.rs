@@ -47,7 +47,6 @@ struct MemorySession {
 impl Session for MemorySession {
     async fn call(&mut self, request: &Request) -> Result<Reply> {
         let millis = |duration: std::time::Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-        // No code under this lock panics halfway through a change.
         let mut clusters = self.clusters.lock();
         let table = clusters.entry(self.options.cluster_id.clone()).or_default();
         Ok(table.call(millis(self.started.elapsed()), millis(self.options.timeout), &mut self.seen, request))
