@@ -43,7 +43,6 @@ impl Renewal {
     ///
     /// This blocks on the file system, but reads little, and rarely.
     pub(super) fn latest(&self) -> Option<Tls> {
-        // A panic under this lock leaves the last valid certificates in place.
         let mut state = self.state.lock();
         if state.checked_at.elapsed() >= CHECK_INTERVAL {
             state.checked_at = Instant::now();
