@@ -34,7 +34,6 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, HoldDeadlines> {
-        // Each call leaves the table consistent.
         self.deadlines.lock()
     }
 }
