@@ -15,12 +15,12 @@ use super::{
     LevelMachine, hash,
     layout::{VERSION, after_version, damaged, numbered_key},
 };
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::{
     api::{Committed, Revision},
     machine::{
         command::{CommandReply, encode_reply},
-        comparison::{COMPARISON_FORMAT, ComparisonFeed, Message, Table as Rounds, is_comparison},
+        comparison::{COMPARISON_FORMAT, ComparisonFeed, Message, Rounds, is_comparison},
     },
 };
 
@@ -38,7 +38,7 @@ pub(super) struct Comparisons {
 }
 
 impl Table for Comparisons {
-    const KINDS: &[u8] = &[COMPARISON];
+    const MIRRORED_KINDS: &[u8] = &[COMPARISON];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         self.table = kv.get(&[COMPARISON])?.map_or_else(|| Ok(Rounds::default()), |bytes| parse(&bytes))?;
@@ -53,7 +53,7 @@ impl Table for Comparisons {
             .into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [COMPARISON] => {
                 snapshot.since(COMPARISON_FORMAT, row, parse(value)?.newest_round() <= snapshot.revision)?

@@ -18,6 +18,9 @@ use crate::api::{
     procedure::Notice,
 };
 
+/// Room that a session reserves for the reply to a plain write, besides its integers. An error fits.
+const REPLY_BYTES: usize = 512;
+
 impl LevelMachine {
     /// Executes the command in the entry at `index`. Returns the encoded reply.
     pub(super) fn execute(&mut self, index: u64, entry: &Bytes) -> Result<Bytes> {
@@ -42,13 +45,17 @@ impl LevelMachine {
         match admitted {
             Ok(Request::Update(update, once)) => self.execute_update(index, &update, once, fail),
             Ok(Request::Plain(steps, once)) => {
-                // Reserve room in the reply for an error, plus an integer for each increment.
-                let reply_bytes = 512 + 8 * steps.iter().filter(|step| matches!(step, Step::Increment(..))).count();
-                self.execute_once(index, once, reply_bytes, fail, |machine| {
-                    let committed = separate(machine.write_plain(index, &steps))?;
-                    Ok((encode_reply(&committed.map(CommandReply::Committed)), true))
+                let increments = steps.iter().filter(|step| matches!(step, Step::Increment(..))).count();
+                self.execute_once(index, once, REPLY_BYTES + 8 * increments, fail, |machine| {
+                    plain_reply(machine.write_plain(index, &steps, Cause::Steps))
                 })
             }
+            Ok(Request::Put(key, value, once)) => self.execute_once(index, once, REPLY_BYTES, fail, |machine| {
+                plain_reply(match machine.put_directly(index, key, value)? {
+                    true => Ok(Committed { revision: Revision(index), integers: Vec::new() }),
+                    false => machine.write_plain(index, &[command::put_step(entry, key, value)], Cause::Put),
+                })
+            }),
             Ok(Request::OpenSession(limits)) => {
                 self.sessions.open(index, limits, self.actor.owner(), &mut self.batch);
                 Ok(encode_reply(&Ok(CommandReply::SessionOpened(SessionId(index)))))
@@ -118,7 +125,7 @@ impl LevelMachine {
     }
 
     /// Executes a plain write. Unlike a transaction's, its revision is the entry's even if nothing changes.
-    fn write_plain(&mut self, index: u64, steps: &[Step]) -> std::result::Result<Committed, Failure> {
+    fn write_plain(&mut self, index: u64, steps: &[Step], cause: Cause) -> std::result::Result<Committed, Failure> {
         Limits::CEILING.check_lengths(steps.iter().map(|step| {
             let value_bytes = if let Step::Put { value, .. } = step { value.len() } else { 0 };
             (step.written_key().map_or(&[][..], |key| key), value_bytes)
@@ -126,16 +133,13 @@ impl LevelMachine {
         if self.format >= format::PROCEDURES {
             first_layout::check(steps.iter())?;
         }
-        let revision = Revision(index);
-        let cause = match steps {
-            [Step::Put { key, value, .. }] if self.put_directly(index, key, value)? => {
-                return Ok(Committed { revision, integers: Vec::new() });
-            }
-            [Step::Put { .. }] => Cause::Put,
-            _ => Cause::Steps,
-        };
         let (results, _) = self.transact(index, cause, |machine, it| machine.run_steps(index, it, steps))?;
         let integer = |result: &StepResult| if let StepResult::Integer(sum) = result { Some(*sum) } else { None };
-        Ok(Committed { revision, integers: results.iter().filter_map(integer).collect() })
+        Ok(Committed { revision: Revision(index), integers: results.iter().filter_map(integer).collect() })
     }
+}
+
+/// Encodes the reply to a plain write, which its session always keeps.
+fn plain_reply(result: std::result::Result<Committed, Failure>) -> Result<(Bytes, bool)> {
+    Ok((encode_reply(&separate(result)?.map(CommandReply::Committed)), true))
 }

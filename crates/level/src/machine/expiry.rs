@@ -31,7 +31,7 @@ use super::{
     transaction::{Changes, Failure, Transaction},
 };
 use crate::api::{Error, LeaseId, Revision, limits::within};
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 
 /// Row kind for the log time.
 pub(super) const TIME: u8 = b't';
@@ -271,7 +271,7 @@ impl Expiry {
 }
 
 impl Table for Expiry {
-    const KINDS: &[u8] = &[TIME, SUMMARY, leases::LEASE, leases::LEASE_OWNER];
+    const MIRRORED_KINDS: &[u8] = &[TIME, SUMMARY, leases::LEASE, leases::LEASE_OWNER];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
@@ -320,7 +320,7 @@ impl Table for Expiry {
         time.into_iter().chain(self.summary().map(Summary::row)).chain(self.leases.rows())
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [TIME] => decode_time(value).map(|_| true)?,
             [SUMMARY] => snapshot.since(format::MASS_EXPIRY, row, Summary::decode(value).map(|_| true)?)?,

@@ -56,7 +56,7 @@ pub(super) fn decode(value: &[u8]) -> Result<u32> {
 }
 
 /// Rejects a command that `format` does not allow. Older replicas cannot decode it, so it has no effect on them either.
-pub(super) fn check(format: u32, command: &[u8], request: api::Result<Request>) -> api::Result<Request> {
+pub(super) fn check<'a>(format: u32, command: &[u8], request: api::Result<Request<'a>>) -> api::Result<Request<'a>> {
     if format < UPDATES && command::is_update(command) {
         return Err(command::unsupported());
     }

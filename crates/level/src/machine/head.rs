@@ -167,7 +167,7 @@ impl ValueHead {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct StoredValue {
+pub(crate) struct StoredValue {
     pub(super) head: ValueHead,
     pub(super) value: Bytes,
 }

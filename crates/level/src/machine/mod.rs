@@ -192,6 +192,8 @@ impl LevelMachine {
             tables::kinds().try_for_each(|kind| layout::delete_all(&*self.kv, kind, index))?;
         }
         (self.applied, self.flushed) = (index, index);
+        // The users come first: a format that supports them would admit anyone while their table is empty.
+        self.users.publish();
         self.restore_format(format, index.0);
         Ok(())
     }
@@ -271,7 +273,7 @@ impl StateMachine for LevelMachine {
             }
             self.past.changes.end_run(entry_batch, self.expiry.time());
         }
-        self.past.collect(&*self.kv, written, &mut self.batch)?;
+        self.past.collect_garbage(&*self.kv, written, &mut self.batch)?;
         self.write()?;
         self.past.blocks.split(&*self.kv)?;
         // After a crash, a node without a quorum authenticates clients with the stored table.
@@ -377,7 +379,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn maintain(&mut self) -> Result<()> {
-        self.past.collect_idle(&*self.kv, self.applied.0, &mut self.batch)?;
+        self.past.collect_garbage_idle(&*self.kv, self.applied.0, &mut self.batch)?;
         self.garbage.trim(&*self.kv, layout::DELETED_ROWS as u64, &mut self.batch)?;
         self.write_pending()
     }

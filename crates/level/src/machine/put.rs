@@ -8,7 +8,7 @@ use super::{
     head::{KeyExpiry, ValueHead},
     layout, size,
 };
-use crate::api::Revision;
+use crate::api::{Limits, Revision};
 
 impl LevelMachine {
     /// Writes a put directly to the store, which looks up the key only once. Returns `false`, without any change, if
@@ -21,10 +21,13 @@ impl LevelMachine {
     /// - The batch already changes the key.
     /// - A pinned revision needs the old value, which then becomes history.
     /// - The key expires or holds a collection, so that other rows change with it.
-    /// - The put exceeds the quota, and needs an error.
+    /// - The put may need an error, because it exceeds the quota or a limit, or writes a collection's element.
     /// - Procedures are reading, and would see the put before the batch's earlier changes.
     pub(super) fn put_directly(&mut self, index: u64, key: &[u8], value: &[u8]) -> Result<bool> {
         if self.past.history.is_enabled() || self.batch.has_data() && self.procedures.is_used() {
+            return Ok(false);
+        }
+        if self.is_element(key) || Limits::CEILING.check_lengths([(key, value.len())].into_iter()).is_err() {
             return Ok(false);
         }
         let stores_size = self.format >= format::QUOTA && self.batch.keeps_tables();

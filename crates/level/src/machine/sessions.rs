@@ -16,7 +16,7 @@ use crate::api::{
     Error, IdempotencyKey, SessionId, SessionLimits, UserId,
     limits::{SESSION_PENDING, SESSION_PENDING_BYTES, within},
 };
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 
 /// Maximum cached reply bytes per session in cluster format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
@@ -247,7 +247,7 @@ impl Sessions {
 }
 
 impl Table for Sessions {
-    const KINDS: &[u8] = &[layout::SESSION, layout::REPLY];
+    const MIRRORED_KINDS: &[u8] = &[layout::SESSION, layout::REPLY];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let (mut sessions, mut uses) = (Sessions::default(), BTreeSet::new());
@@ -294,7 +294,7 @@ impl Table for Sessions {
         rows.into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [layout::SESSION, ..] => {
                 let (id, last_used) = (layout::parse_session(row)?, SessionRow::decode(row, value)?.last_used);

@@ -23,7 +23,7 @@ use super::{
     layout::{self, RowScan},
     transaction::Changes,
 };
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::{api::Error, machine::command};
 
 pub(super) const SIZE: u8 = b'z';
@@ -144,7 +144,7 @@ impl Size {
 }
 
 impl Table for Size {
-    const KINDS: &[u8] = &[SIZE];
+    const MIRRORED_KINDS: &[u8] = &[SIZE];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         *self = kv.get(&[SIZE])?.map(|value| Size::decode(&value)).transpose()?.unwrap_or_default();
@@ -164,7 +164,7 @@ impl Table for Size {
         (format >= format::QUOTA).then(|| self.row()).into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [SIZE] => snapshot.since(format::QUOTA, row, Size::decode(value).map(|_| true)?)?,
             _ => return Ok(None),

@@ -27,7 +27,7 @@ use super::{
     layout::{self, SCAN_BYTES, SCAN_ROWS},
     past::{history, pins::SnapshotPin},
     read::{self, PageLimits, PinnedRevision},
-    tables::{self, Origin},
+    tables::{self, SnapshotInfo},
 };
 use crate::api::KeyRange;
 
@@ -442,7 +442,7 @@ fn check_row(row: &[u8], value: &Bytes, revision: u64, format: u32) -> Result<()
             is_value(replaced)? && replaced <= revision
         }
         [format::ROW] => format::decode(value).map(|_| true)?,
-        _ => tables::check(row, value, Origin { revision, format })?
+        _ => tables::check(row, value, SnapshotInfo { revision, format })?
             .ok_or_else(|| layout::damaged(row, "row type not allowed in a snapshot"))?,
     };
     if is_consistent { Ok(()) } else { Err(layout::damaged(row, "its revisions are inconsistent with the snapshot")) }

@@ -25,8 +25,8 @@ pub(crate) type Row = (Bytes, Bytes);
 
 /// A state machine subsystem. Each is registered in the `tables!` list below.
 pub(crate) trait Table {
-    /// The row kinds that [`load`](Table::load) reads. A non-durable store does not keep them.
-    const KINDS: &[u8];
+    /// The kinds of rows that the table holds completely in memory. A non-durable store deletes them after loading.
+    const MIRRORED_KINDS: &[u8];
 
     /// Replaces the contents with the stored rows, when a state is opened or installed.
     fn load(&mut self, kv: &dyn KvStore) -> Result<()>;
@@ -41,17 +41,17 @@ pub(crate) trait Table {
     fn rows(&self, format: u32) -> impl Iterator<Item = Row> + Send + use<Self>;
 
     /// Returns whether a snapshot's row is consistent with its revision, or `None` if the row is not this table's.
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>>;
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>>;
 }
 
 /// The revision and cluster format for the snapshot being read.
 #[derive(Clone, Copy)]
-pub(crate) struct Origin {
+pub(crate) struct SnapshotInfo {
     pub(crate) revision: u64,
     pub(crate) format: u32,
 }
 
-impl Origin {
+impl SnapshotInfo {
     /// Rejects a row that only exists from `format` on. Otherwise passes `is_consistent` through.
     pub(crate) fn since(self, format: u32, row: &[u8], is_consistent: bool) -> Result<bool> {
         if self.format < format {
@@ -84,11 +84,11 @@ macro_rules! tables {
         }
 
         pub(super) fn kinds() -> impl Iterator<Item = u8> {
-            [$(<$table>::KINDS),+].into_iter().flatten().copied()
+            [$(<$table>::MIRRORED_KINDS),+].into_iter().flatten().copied()
         }
 
         /// Calls [`Table::check`] on the table that owns the row, if any.
-        pub(super) fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+        pub(super) fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
             $(if let checked @ Some(_) = <$table as Table>::check(row, value, snapshot)? {
                 return Ok(checked);
             })+
@@ -110,4 +110,12 @@ tables! {
     past.history: History,
     past.blocks: Blocks,
     expiry: Expiry,
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn c29_tables_keep_the_released_order() {
+        assert!(super::kinds().collect::<Vec<u8>>().starts_with(b"zvnwsrpguoybtxlm"));
+    }
 }

@@ -207,6 +207,7 @@ impl LevelMachine {
         let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
         let result = run(self, &mut transaction)?;
         let changes = transaction.into_changes();
+        // Plain writes and effects always pass: they attach no lease, and add expiring keys only without a limit.
         self.expiry.check_room(&changes, self.actor)?;
         self.size.check(&changes)?;
         let is_changed = self.commit(index, changes, cause)?;

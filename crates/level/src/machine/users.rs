@@ -23,7 +23,7 @@ use super::{
     owners::{self, Actor, OWNER},
     past::Past,
 };
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::{
     api::{
         Error, Expiry, IdempotencyKey, Limits, PasswordChange, Step, User, UserChange, UserCommand, UserId, UserRole,
@@ -198,7 +198,7 @@ impl Users {
 }
 
 impl Table for Users {
-    const KINDS: &[u8] = &[USER, OWNER];
+    const MIRRORED_KINDS: &[u8] = &[USER, OWNER];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let mut table = UserTable::new();
@@ -211,7 +211,6 @@ impl Table for Users {
         let owners = owners.map(|row| row.and_then(|(row, bytes)| owners::parse(&row, &bytes)));
         self.owners = owners.collect::<Result<_>>()?;
         self.set_table(table);
-        self.publish();
         Ok(())
     }
 
@@ -225,7 +224,7 @@ impl Table for Users {
         users.chain(owners).collect::<Page>().into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [USER, ..] => parse_user(row, value)?.1.id.0 <= snapshot.revision,
             [OWNER, ..] => owners::parse(row, value)?.0 <= snapshot.revision,
@@ -263,7 +262,7 @@ impl LevelMachine {
         &mut self,
         index: u64,
         user: Option<UserId>,
-        request: &crate::api::Result<Request>,
+        request: &crate::api::Result<Request<'_>>,
     ) -> crate::api::Result<()> {
         (self.actor, self.author) = (Actor::Anyone, user.unwrap_or(UserId::ANYONE));
         let Some(id) = user else {
@@ -287,6 +286,10 @@ impl LevelMachine {
             Request::Update(update, once) => self.check_update(user, update, *once)?,
             Request::Plain(steps, once) => {
                 steps.iter().filter_map(Step::written_key).try_for_each(|key| user.check_key(key, true))?;
+                self.check_session(user, *once).map(|()| false)?
+            }
+            Request::Put(key, _, once) => {
+                user.check_key(key, true)?;
                 self.check_session(user, *once).map(|()| false)?
             }
             Request::OpenSession(_) => user.check_writer().map(|()| true)?,

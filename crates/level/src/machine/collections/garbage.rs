@@ -21,7 +21,7 @@ use crate::api::{
     KeyRange,
     collection::{ELEMENTS, GUARDS, elements_prefix},
 };
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     LevelMachine,
     batch::Batch,
@@ -148,7 +148,7 @@ impl Garbage {
 }
 
 impl Table for Garbage {
-    const KINDS: &[u8] = &[QUEUE];
+    const MIRRORED_KINDS: &[u8] = &[QUEUE];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let queue = kv.get(&[QUEUE])?.map_or(Ok(Queue::default()), |value| Queue::decode(&value))?;
@@ -167,7 +167,7 @@ impl Table for Garbage {
         (self.queue.end > 0).then(|| self.queue.row()).into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [ENDED, ..] => parse(row, value).map(|_| true)?,
             [QUEUE] => snapshot.since(format::PROCEDURES, row, Queue::decode(value).map(|_| true)?)?,

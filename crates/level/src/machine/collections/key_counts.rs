@@ -15,7 +15,7 @@ use crate::api::{
     collection::{SPACES_MAX, client_ranges, space},
     procedure::KeyCount,
 };
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     LevelMachine,
     batch::Batch,
@@ -103,7 +103,7 @@ impl KeyCounts {
 }
 
 impl Table for KeyCounts {
-    const KINDS: &[u8] = &[KEY_COUNTS];
+    const MIRRORED_KINDS: &[u8] = &[KEY_COUNTS];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         *self = kv.get(&[KEY_COUNTS])?.map(|value| KeyCounts::decode(&value)).transpose()?.unwrap_or_default();
@@ -123,7 +123,7 @@ impl Table for KeyCounts {
         (format >= format::PROCEDURES).then(|| self.row()).into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [KEY_COUNTS] => snapshot.since(format::PROCEDURES, row, KeyCounts::decode(value).map(|_| true)?)?,
             _ => return Ok(None),

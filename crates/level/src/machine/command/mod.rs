@@ -24,7 +24,7 @@ pub(crate) use borrowed::{ValueRef, encode_value, read_command, read_key, read_p
 pub use call::{Decode, EncodedCall, encode_call};
 pub use order::encode_ordered;
 pub(crate) use order::split_previous;
-pub(crate) use request::{Request, decode_request};
+pub(crate) use request::{Request, decode_request, put_step};
 pub(crate) use space::{decode_quota, is_quota};
 pub use space::{encode_quota, may_grow};
 pub(crate) use update::{Outline, is_update, outline, unsupported};

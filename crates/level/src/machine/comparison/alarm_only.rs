@@ -4,7 +4,7 @@ use bytes::Bytes;
 use coracle_core::{Index, LogTime};
 
 use super::{
-    ComparisonFeed, Message, StateHash, Table, is_comparison,
+    ComparisonFeed, Message, Rounds, StateHash, is_comparison,
     protocol::{Policy, Trigger},
 };
 use crate::{
@@ -19,12 +19,12 @@ const VERSION: u8 = 1;
 /// Only a digest's high 64 bits decide the verdict. The low bits may also cover details on which correct replicas can
 /// differ, and only cause a [warning](super::Comparison::differs_in_order).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AlarmOnlyComparisons(Table);
+pub struct AlarmOnlyComparisons(Rounds);
 
 impl AlarmOnlyComparisons {
     /// Decodes the table.
     pub fn decode(bytes: &[u8]) -> Option<AlarmOnlyComparisons> {
-        Table::decode(VERSION, bytes).ok().map(AlarmOnlyComparisons)
+        Rounds::decode(VERSION, bytes).ok().map(AlarmOnlyComparisons)
     }
 
     /// Encodes the table, or returns `None` if there has been no comparison yet.

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::{
     COMPARISON_FORMAT, Comparison, StateHash,
-    protocol::{Report, Table, Trigger},
+    protocol::{Report, Rounds, Trigger},
 };
 
 /// Hashes the next chunk of a pinned state. Returns the hash after the last chunk.
@@ -43,7 +43,7 @@ struct Shared {
 pub(super) struct State {
     /// The node's ID, and the next state copy ID.
     attached: Option<(NodeId, u64)>,
-    pub(super) table: Table,
+    pub(super) table: Rounds,
     /// The latest verdict. Unlike `table`, it does not roll back while the replica is rebuilt.
     latest: Option<Comparison>,
     /// This replica's report for the open round, complete unless `is_hashing`.
@@ -151,13 +151,13 @@ impl ComparisonFeed {
     }
 
     /// Publishes the table after an entry that has left the open round in place.
-    pub(crate) fn update(&self, table: &Table) {
+    pub(crate) fn update(&self, table: &Rounds) {
         self.state().table = table.clone();
         self.0.changed.send_replace(());
     }
 
     /// Publishes the table after a round has started or ended. `job` hashes the copy with the given ID.
-    pub(crate) fn switch_round(&self, table: &Table, job: Option<(u64, Hashing)>) {
+    pub(crate) fn switch_round(&self, table: &Rounds, job: Option<(u64, Hashing)>) {
         let mut hashing = self.0.hashing.lock();
         let mut state = self.state();
         state.report = job.as_ref().map(|(copy, _)| Report { hash: None, copy: *copy });
@@ -172,7 +172,7 @@ impl ComparisonFeed {
 
     /// Stops hashing and forgets the current state copy, which is being replaced or closed.
     pub fn forget_copy(&self) {
-        self.switch_round(&Table::default(), None);
+        self.switch_round(&Rounds::default(), None);
         let mut state = self.state();
         (state.is_hashed, state.damage) = (false, None);
     }

@@ -22,7 +22,7 @@ pub use self::{
 };
 pub(crate) use self::{
     feed::Hashing,
-    protocol::{Message, Table, is_comparison},
+    protocol::{Message, Rounds, is_comparison},
 };
 use crate::api::Revision;
 

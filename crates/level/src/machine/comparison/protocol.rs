@@ -64,7 +64,7 @@ pub(super) enum Policy {
 
 /// The protocol's replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Table {
+pub(crate) struct Rounds {
     pub(crate) open: Option<Round>,
     pub(super) last: Option<Comparison>,
     /// Log time at the last verdict, in milliseconds.
@@ -120,13 +120,13 @@ impl Member {
     }
 }
 
-impl Table {
+impl Rounds {
     pub(crate) fn encode(&self, version: u8) -> Bytes {
         command::encode(version, self, 512)
     }
 
-    pub(crate) fn decode(version: u8, bytes: &[u8]) -> Result<Table> {
-        let table: Table = command::decode(version, "comparison table", bytes)?;
+    pub(crate) fn decode(version: u8, bytes: &[u8]) -> Result<Rounds> {
+        let table: Rounds = command::decode(version, "comparison table", bytes)?;
         if table.encode(version) != bytes {
             return Err(Error::Protocol("invalid comparison table: its members are not sorted".to_owned()));
         }

@@ -32,7 +32,7 @@ fn voters(count: u64) -> Membership {
 }
 
 /// Runs a round in which node `n` reports `digests[n - 1]`. 0 is no report, and the hundreds are the hash version.
-fn judge(table: &mut Table, membership: &Membership, leader: u64, trusts: bool, digests: &[u32]) -> Comparison {
+fn judge(table: &mut Rounds, membership: &Membership, leader: u64, trusts: bool, digests: &[u32]) -> Comparison {
     let round = table.last_round() + 10;
     let mut apply = |message| table.apply(round, LogTime::ZERO, message);
     apply(Message::Start(Trigger::Operator { trusts_majority: trusts }));
@@ -48,8 +48,8 @@ fn judge(table: &mut Table, membership: &Membership, leader: u64, trusts: bool, 
 }
 
 /// Returns a table after a comparison in which all members agreed.
-fn confirmed(membership: &Membership) -> Table {
-    let mut table = Table::default();
+fn confirmed(membership: &Membership) -> Rounds {
+    let mut table = Rounds::default();
     assert_eq!(judge(&mut table, membership, 1, false, &vec![1; membership.nodes.len()]).verdict, Verdict::Agreed);
     table
 }
@@ -87,7 +87,7 @@ fn c29_only_a_majority_of_voters_with_equal_hash_versions_condemns_a_replica() {
 fn c29_disagreement_in_the_first_comparison_waits_for_the_operator() {
     // A replica that misses the first comparison may still be the only healthy one.
     for first in [[1, 1, 2], [1, 1, 0]] {
-        let (mut table, members) = (Table::default(), voters(3));
+        let (mut table, members) = (Rounds::default(), voters(3));
         assert_ne!(judge(&mut table, &members, 1, false, &first).verdict, Verdict::Rebuilding);
         assert_eq!(judge(&mut table, &members, 1, false, &[1, 1, 2]).verdict, Verdict::Unconfirmed);
         assert_eq!(judge(&mut table, &members, 1, false, &[1, 1, 0]).suspects, [3], "the alarm stays");

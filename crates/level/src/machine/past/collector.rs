@@ -160,14 +160,14 @@ impl Trim {
 
 impl Past {
     /// Adds the next deletions to the batch. The store must have all entries up to `written`.
-    pub(crate) fn collect(&mut self, kv: &dyn KvStore, written: u64, batch: &mut Batch) -> Result<()> {
+    pub(crate) fn collect_garbage(&mut self, kv: &dyn KvStore, written: u64, batch: &mut Batch) -> Result<()> {
         self.sweep.step(kv, &self.pins, batch)?;
         self.trim_history(kv, written, batch).map(drop)
     }
 
     /// Runs several steps between entry batches. An idle node would otherwise keep data that was deleted while a
     /// revision was pinned.
-    pub(crate) fn collect_idle(&mut self, kv: &dyn KvStore, applied: u64, batch: &mut Batch) -> Result<()> {
+    pub(crate) fn collect_garbage_idle(&mut self, kv: &dyn KvStore, applied: u64, batch: &mut Batch) -> Result<()> {
         for _ in 0..IDLE_STEPS_MAX {
             self.sweep.step(kv, &self.pins, batch)?;
             if self.sweep.next.is_none() && !self.sweep.is_pass_needed {

@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_storage::{KvStore, Page, Result};
 
 use crate::api::KeyRange;
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     batch::Batch,
     layout::{self, RowScan, VERSION, after_version, damaged},
@@ -65,7 +65,7 @@ impl Deletions {
 }
 
 impl Table for Deletions {
-    const KINDS: &[u8] = &[DELETION];
+    const MIRRORED_KINDS: &[u8] = &[DELETION];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let mut deletions = Deletions::default();
@@ -110,7 +110,7 @@ impl Table for Deletions {
         beginning.into_iter().chain(deletions).collect::<Page>().into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [DELETION, ..] => revision_in(row, value)? <= snapshot.revision,
             _ => return Ok(None),

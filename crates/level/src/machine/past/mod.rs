@@ -120,7 +120,7 @@ impl Past {
         Ok(())
     }
 
-    /// Records a change by the entry at `index`. With `tracks_deletion`, a deletion enters [`Deletions`].
+    /// Records a change by the entry at `index`. With `tracks_deletion`, it also enters [`Deletions`].
     pub(super) fn record(
         &mut self,
         index: u64,
@@ -149,7 +149,7 @@ impl Past {
             (None, Cause::Expiry) => self.watched.push(Change::Expired { key: key() }),
             (None, _) => self.watched.push(Change::Deleted { key: key() }),
         }
-        if change.after.is_none() && tracks_deletion {
+        if tracks_deletion {
             self.deletions.add(index, key());
         }
     }

@@ -12,7 +12,7 @@ use coracle_storage::{KvStore, Page, Result};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::api::{Error, Revision, UserId};
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     batch::Batch,
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
@@ -278,7 +278,7 @@ impl Pins {
 }
 
 impl Table for SharedPins {
-    const KINDS: &[u8] = &[PIN];
+    const MIRRORED_KINDS: &[u8] = &[PIN];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let rows = RowScan::new(kv, layout::all(PIN)).map(|row| row.and_then(|(row, bytes)| parse(&row, &bytes)));
@@ -294,7 +294,7 @@ impl Table for SharedPins {
             .into_iter()
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [PIN, ..] => parse(row, value)?.0 <= snapshot.revision,
             _ => return Ok(None),

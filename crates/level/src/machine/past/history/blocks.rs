@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use coracle_storage::{KvStore, Result};
 
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::{
     api::KeyRange,
     machine::{
@@ -139,7 +139,7 @@ impl Blocks {
 }
 
 impl Table for Blocks {
-    const KINDS: &[u8] = &[BLOCK];
+    const MIRRORED_KINDS: &[u8] = &[BLOCK];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let mut blocks = Blocks::default();
@@ -167,7 +167,7 @@ impl Table for Blocks {
         std::iter::empty()
     }
 
-    fn check(_: &[u8], _: &Bytes, _: Origin) -> Result<Option<bool>> {
+    fn check(_: &[u8], _: &Bytes, _: SnapshotInfo) -> Result<Option<bool>> {
         Ok(None)
     }
 }

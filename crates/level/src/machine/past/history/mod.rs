@@ -26,7 +26,7 @@ use crate::api::{
     Error, Revision,
     history::{HISTORY_DISABLED, HistoryCommand, HistoryStatus, Position, Retention},
 };
-use crate::machine::tables::{Origin, Row, Table};
+use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     batch::Batch,
     command,
@@ -183,7 +183,7 @@ impl History {
 }
 
 impl Table for History {
-    const KINDS: &[u8] = &[EXTENT];
+    const MIRRORED_KINDS: &[u8] = &[EXTENT];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let extent = kv.get(&[EXTENT])?.map(|value| decode(&[EXTENT], &value)).transpose()?;
@@ -205,7 +205,7 @@ impl Table for History {
         [self.extent_row(), self.marks_row()].into_iter().filter_map(|(row, value)| Some((row, value?)))
     }
 
-    fn check(row: &[u8], value: &Bytes, snapshot: Origin) -> Result<Option<bool>> {
+    fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [CHANGE, ..] => parse_change(row, value)?.0.revision.0 <= snapshot.revision,
             [EXTENT] => {
