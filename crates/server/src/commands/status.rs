@@ -201,7 +201,7 @@ fn missing_leader(views: &[NodeView]) -> Vec<&'static str> {
         "These nodes have no leader, and nodes with a full disk cannot elect one. Free some space or grow the disks, and the cluster will recover on its own. Never delete files from a node's data directory.",
     );
     let missing = (!is_any_full || !members.iter().any(reaches_majority)).then_some(
-        "These nodes have no leader and are rejecting writes. Start the missing nodes: a majority of the voters must be up and connected. If too many are lost for good, see `coracle recover --help`.",
+        "These nodes have no leader and are rejecting writes. Start the missing nodes, or check the network: a majority of the voters must be up and connected. If too many are lost for good, see `coracle recover --help`.",
     );
     full.into_iter().chain(missing).collect()
 }

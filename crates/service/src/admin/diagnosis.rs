@@ -9,11 +9,12 @@ use std::{
 use coracle::{
     Detail, Metric, NodeEvent, Observation, Samples,
     client::pb,
-    core::{Event, NodeId},
+    core::{Event, Index, NodeId, Term},
 };
+use coracle_etcd::LeaderStatus;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::LocalNode;
 
@@ -24,12 +25,36 @@ const PINGS_MAX: usize = 5;
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 const SYNC_TIME_MAX: Duration = Duration::from_millis(500);
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
+/// Time for which a member may lack a committed entry. Its linearizable reads wait as long.
+const LAG_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct Diagnostics {
     pings: Mutex<BTreeMap<NodeId, VecDeque<pb::PeerTiming>>>,
     /// Members for which this node has stopped keeping its log, and whether that was due to low disk space.
     abandoned: Mutex<BTreeMap<NodeId, bool>>,
+    commits: Mutex<RecentCommits>,
+    /// The term whose leader did not answer the last ping.
+    silent_leader: Mutex<Option<Term>>,
+}
+
+/// Samples of the commit index, back to the latest one that is older than [`LAG_MAX`].
+#[derive(Default)]
+struct RecentCommits(VecDeque<(Instant, Index)>);
+
+impl RecentCommits {
+    fn record(&mut self, now: Instant, commit_index: Index) {
+        self.0.push_back((now, commit_index));
+        while self.0.get(1).is_some_and(|(at, _)| *at + LAG_MAX <= now) {
+            self.0.pop_front();
+        }
+    }
+
+    /// Returns whether a member that has the log up to `match_index` lags by more than [`LAG_MAX`].
+    fn is_lagging(&self, now: Instant, match_index: Index) -> bool {
+        // A new leader starts at zero for every member.
+        self.0.front().is_some_and(|(at, index)| *at + LAG_MAX <= now && (Index(1)..*index).contains(&match_index))
+    }
 }
 
 fn micros(duration: Duration) -> u64 {
@@ -61,7 +86,10 @@ impl LocalNode {
             let status = self.node.raft_status();
             self.diagnostics.pings.lock().retain(|id, _| status.membership.node(*id).is_some());
             let others = status.membership.nodes.iter().filter(|member| member.id != status.id);
+            self.diagnostics.commits.lock().record(Instant::now(), status.commit_index);
             join_all(others.map(|member| self.ping(member.id))).await;
+            let is_silent = |leader| leader != status.id && self.diagnostics.timing(leader).is_none();
+            *self.diagnostics.silent_leader.lock() = status.leader.is_some_and(is_silent).then_some(status.term);
             // A member that is waiting for a snapshot, or has just received one, is at or before the log start.
             let status = self.node.raft_status();
             let is_behind = |id| status.peers.iter().any(|peer| peer.id == id && peer.match_index <= status.base_index);
@@ -97,7 +125,29 @@ impl LocalNode {
         let mut diagnosis = pb::Diagnosis { sync_time_us: micros(self.node.write_time()), peers, warnings: Vec::new() };
         let name = |id: NodeId| self.name_of(id).unwrap_or_else(|| id.to_string());
         diagnosis.warnings = warnings(&diagnosis, &self.diagnostics.abandoned.lock().clone(), name);
+        diagnosis.warnings.extend(self.replication_warnings(name));
         diagnosis
+    }
+
+    /// Explains why this node, or a member that it leads, cannot serve linearizable reads.
+    fn replication_warnings(&self, name: impl Fn(NodeId) -> String) -> Vec<String> {
+        let (status, now) = (self.node.raft_status(), Instant::now());
+        let is_member = status.membership.node(status.id).is_some();
+        let own = match status.leader {
+            None if is_member && *self.leader_status.borrow() == LeaderStatus::Lost => {
+                Some("no leader: if other nodes have one, check the network to this node".to_owned())
+            }
+            Some(leader) if *self.diagnostics.silent_leader.lock() == Some(status.term) => {
+                Some(format!("the leader {} does not respond to this node; check the network", name(leader)))
+            }
+            _ => None,
+        };
+        let is_lagging = |index| self.diagnostics.commits.lock().is_lagging(now, index);
+        let lagging = status.peers.iter().filter(|peer| peer.is_active && is_lagging(peer.match_index));
+        let advice = "if this lasts, its link or its disk is slower than the writes";
+        own.into_iter()
+            .chain(lagging.map(|peer| format!("{} is over {LAG_MAX:?} behind; {advice}", name(peer.id))))
+            .collect()
     }
 }
 
@@ -163,6 +213,19 @@ mod tests {
     #[test]
     fn three_continents_cause_no_warning() {
         assert_eq!(warn(40_000, 300_000, -1_100_000, &[]), [""; 0]);
+    }
+
+    #[test]
+    fn a_member_lags_once_it_lacks_an_entry_that_was_committed_ten_seconds_ago() {
+        let (mut commits, start) = (RecentCommits::default(), Instant::now());
+        let mut lagging = |seconds: u64| {
+            let now = start + Duration::from_secs(seconds);
+            commits.record(now, Index(100 + seconds));
+            [0, 99, 100, 110].map(|index| commits.is_lagging(now, Index(index)))
+        };
+        assert_eq!([lagging(0), lagging(8)], [[false; 4]; 2]);
+        assert_eq!(lagging(10), [false, true, false, false]);
+        assert_eq!(lagging(18), [false, true, true, false]);
     }
 
     #[test]
