@@ -4,7 +4,7 @@
 //! range queries, and sends other unary requests and watches to these services. That way it never has to detect a
 //! node's version or resend a unary request.
 
-use coracle_level::{
+use coracle_kv::{
     Error, Revision, Versioned,
     store::{Answer, Call, SessionId},
 };

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::{
+use coracle_kv::{
     Error,
     store::{Answer, Call, ReadRequest},
 };

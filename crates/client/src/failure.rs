@@ -2,7 +2,7 @@
 
 use std::error::Error as _;
 
-use coracle_level::Error;
+use coracle_kv::Error;
 use tonic::{Code, Status};
 
 use crate::{routing::RequestKind, status};

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use coracle_level::{
+use coracle_kv::{
     Error, ReadAt, Result, Revision, Versioned,
     store::{self, Answer, Call, ChangeStream, ReadRequest, ScanPage, ScanSpec, WatchSpec, WriteRequest},
 };

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_level::{Error, Result, Revision};
+use coracle_kv::{Error, Result, Revision};
 
 use crate::{endpoint::Endpoint, routing::DURATION_MAX};
 

@@ -1,7 +1,7 @@
 //! The gRPC client for Coracle clusters.
 //!
 //! [`Client`] connects to any of the cluster's nodes, finds the leader, and fails over when a node goes down.
-//! Most applications wrap it in a [`coracle_level::Level`], which applies retried writes exactly once:
+//! Most applications wrap it in a [`coracle_kv::Level`], which applies retried writes exactly once:
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -26,7 +26,7 @@
 //! nodes.
 //!
 //! To write your own client or server, use the generated messages and stubs in [`pb`].
-//! [`wire`] and [`status`] convert them to and from [`coracle_level`] types.
+//! [`wire`] and [`status`] convert them to and from [`coracle_kv`] types.
 
 mod bootstrap;
 mod client;

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{Error, Result};
+use coracle_kv::{Error, Result};
 use tonic::{Response, Streaming};
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 /// Time that a leaderless node needs to check whether the client is an admin, plus a margin.
 const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A streaming cluster backup at one revision. [`read_backup`](coracle_level::machine::read_backup) parses its
+/// A streaming cluster backup at one revision. `read_backup` parses its
 /// contents.
 pub struct Backup {
     node: Arc<Endpoint>,

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::{Error, ReadAt, Result, internal::Backoff, store::Call};
+use coracle_kv::{Error, ReadAt, Result, internal::Backoff, store::Call};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{self, Instant};
 use tonic::Status;

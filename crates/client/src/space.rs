@@ -1,6 +1,6 @@
 //! The data size, its quota, and disk space.
 
-use coracle_level::Error;
+use coracle_kv::Error;
 use tonic::Status;
 
 use crate::{

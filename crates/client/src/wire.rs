@@ -1,4 +1,4 @@
-//! Conversions between gRPC messages and [`coracle_level`] types, for writing your own client or server.
+//! Conversions between gRPC messages and [`coracle_kv`] types, for writing your own client or server.
 //!
 //! Either side may be newer than the other, so an unknown or empty oneof is an error, never a default.
 
@@ -12,7 +12,7 @@ pub(crate) mod transaction;
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Change, Changes, Error, KeyRange, ReadAt, Result, Revision, Value, Versioned, handle::LeaseStatus, store::WatchSpec,
 };
 

@@ -77,7 +77,7 @@ pub trait Cluster: Send + Sync {
     }
 }
 
-/// A single-member cluster without addresses, for a store such as [`MemoryKv`](coracle_level::MemoryKv).
+/// A single-member cluster without addresses, for a store such as `MemoryKv`.
 #[derive(Clone, Copy, Debug)]
 pub struct SingleNode;
 

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Change, Condition, KeyRange, LeaseId, Revision, Value,
     history::{Event, Operand, RangePage, RangeQuery, Record, Relation, SortBy},
 };

@@ -1,6 +1,6 @@
 //! etcd API errors. Clients match on their exact text.
 
-use coracle_level::{
+use coracle_kv::{
     Error,
     history::{KEY_NOT_FOUND, LEASE_EXISTS},
 };

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use coracle_level::{
+use coracle_kv::{
     Error, ReadAt, Revision,
     history::{HistoryCommand, HistoryStatus, RangePage, RangeQuery, Record, SortBy},
     internal::simulation::Bug,
@@ -45,7 +45,7 @@ pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<pb
 }
 
 /// Runs a query, and fetches further pages at the same revision if the store truncates the result.
-async fn read_all(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_level::Result<RangePage> {
+async fn read_all(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_kv::Result<RangePage> {
     let (mut all, limit) = (store.range(at, query.clone()).await?, query.limit);
     let size = |records: &[Record]| records.iter().map(|it| it.key.len() + it.value.value.len()).sum::<usize>();
     let mut bytes = size(&all.records);
@@ -70,7 +70,7 @@ async fn read_all(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_l
 }
 
 /// Runs a sorted query whose result is too large for a single store response.
-async fn read_and_sort(store: &Store, at: ReadAt, query: &RangeQuery) -> coracle_level::Result<RangePage> {
+async fn read_and_sort(store: &Store, at: ReadAt, query: &RangeQuery) -> coracle_kv::Result<RangePage> {
     let values = query.values || query.sort_by == SortBy::Value;
     let by_key = RangeQuery { limit: u64::MAX, sort_by: SortBy::Key, descending: false, values, ..query.clone() };
     let mut page = read_all(store, at, by_key).await?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_level::{
+use coracle_kv::{
     LeaseId, ReadAt,
     handle::LeaseStatus,
     store::{ReadRequest, WriteRequest},

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, fmt, future::ready, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use coracle_level::{
+use coracle_kv::{
     Error, HandleOptions, ReadAt,
     auth::UserId,
     handle::Sessions,
@@ -63,13 +63,13 @@ const LEADER_HEADERS: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
 pub trait Login: Send + Sync {
     /// Returns a request's user, and a store that enforces the user's permissions. Without a token, the connection
     /// itself may identify the user.
-    async fn log_in(&self, token: Option<&str>) -> coracle_level::Result<(UserId, Arc<dyn Kv>)>;
+    async fn log_in(&self, token: Option<&str>) -> coracle_kv::Result<(UserId, Arc<dyn Kv>)>;
 
     /// Checks a password. Returns a token that all nodes accept, or `None` if the store has no users.
-    async fn authenticate(&self, name: &str, password: &str) -> coracle_level::Result<Option<String>>;
+    async fn authenticate(&self, name: &str, password: &str) -> coracle_kv::Result<Option<String>>;
 }
 
-/// Serves etcd requests. Enables the store's [history](coracle_level::history) if necessary.
+/// Serves etcd requests. Enables the store's [history](coracle_kv::history) if necessary.
 pub struct Server {
     /// The store, without permission checks.
     root: Store,
@@ -122,7 +122,7 @@ impl Server {
         self.is_stopped.send_replace(true);
     }
 
-    async fn enable_history(&self) -> coracle_level::Result<()> {
+    async fn enable_history(&self) -> coracle_kv::Result<()> {
         let status = |at| self.root.read::<Option<HistoryStatus>>(at, ReadRequest::History);
         if status(ReadAt::Stale).await?.is_none() && status(ReadAt::Linearizable).await?.is_none() {
             let enable = WriteRequest::History(HistoryCommand::Enable(Retention::default()));
@@ -132,7 +132,7 @@ impl Server {
         Ok(())
     }
 
-    async fn require_history(&self) -> coracle_level::Result<()> {
+    async fn require_history(&self) -> coracle_kv::Result<()> {
         self.has_history.get_or_try_init(|| self.enable_history()).await.copied()
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_level::{
+use coracle_kv::{
     Error, HandleOptions, KeyRange, ReadAt, Revision,
     handle::Sessions,
     history::{EventPage, EventQuery, RangePage, RangeQuery},
@@ -51,19 +51,19 @@ impl Store {
         Ok(self.header(self.latest().await?))
     }
 
-    pub(crate) async fn read<T>(&self, at: ReadAt, request: ReadRequest) -> coracle_level::Result<T>
+    pub(crate) async fn read<T>(&self, at: ReadAt, request: ReadRequest) -> coracle_kv::Result<T>
     where
         T: TryFrom<ReadResponse, Error = Error>,
     {
         Sessions::retry(&HandleOptions::default(), || self.kv.lookup(at, request.clone())).await?.value.try_into()
     }
 
-    pub(crate) async fn range(&self, at: ReadAt, query: RangeQuery) -> coracle_level::Result<RangePage> {
+    pub(crate) async fn range(&self, at: ReadAt, query: RangeQuery) -> coracle_kv::Result<RangePage> {
         self.read(at, ReadRequest::Range(Box::new(query))).await
     }
 
     /// Reads this node's events, in whole revisions.
-    pub(crate) async fn revisions(&self, query: &EventQuery) -> coracle_level::Result<EventPage> {
+    pub(crate) async fn revisions(&self, query: &EventQuery) -> coracle_kv::Result<EventPage> {
         Sessions::retry(&HandleOptions::default(), || read_revisions(&*self.kv, query.clone())).await
     }
 

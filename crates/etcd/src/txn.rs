@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Condition, Expiry, KeyRange, Outcome, Revision, Step, StepResult, Transaction,
     history::{RangePage, RangeQuery},
     store::WriteRequest,

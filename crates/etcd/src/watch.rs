@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Change, Changes, Error, ReadAt, Revision,
     history::{Event, EventPage, EventQuery, Position},
     internal::simulation::Bug,
@@ -76,7 +76,7 @@ struct Watchers {
     permits: Arc<Semaphore>,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    signals: SelectAll<BoxStream<'static, (i64, coracle_level::Result<Changes>)>>,
+    signals: SelectAll<BoxStream<'static, (i64, coracle_kv::Result<Changes>)>>,
     queue: VecDeque<i64>,
     /// A pending progress request: the revision to report, and the watchers that have not reached it.
     progress: Option<(Revision, Vec<i64>)>,
@@ -219,7 +219,7 @@ impl Watchers {
     }
 
     /// Handles an item from the store's watch.
-    async fn receive(&mut self, id: i64, signal: coracle_level::Result<Changes>) -> Result<()> {
+    async fn receive(&mut self, id: i64, signal: coracle_kv::Result<Changes>) -> Result<()> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let Changes { revision, changes } = match signal {
             Ok(changes) => changes,
@@ -286,7 +286,7 @@ impl Watchers {
     }
 
     /// Sends the events in a page, up to the revision `last`. Returns whether more follow.
-    async fn send(&mut self, id: i64, page: coracle_level::Result<EventPage>, last: Option<Revision>) -> Result<bool> {
+    async fn send(&mut self, id: i64, page: coracle_kv::Result<EventPage>, last: Option<Revision>) -> Result<bool> {
         let EventPage { events, next, more, latest } = match page {
             Ok(page) => page,
             Err(error) => return self.cancel(id, Some(error)).await.map(|()| false),

@@ -1,8 +1,6 @@
 //! Names and paths from earlier releases. They are re-exports, because a type alias cannot construct or match every
 //! type.
 
-use crate::{api::Transaction, db::WriteBatch};
-
 #[doc(hidden)]
 #[deprecated(since = "0.1.2", note = "renamed to `IdempotencyKey`")]
 pub use crate::api::IdempotencyKey as Once;
@@ -73,15 +71,6 @@ pub use crate::wire::{
 #[doc(hidden)]
 #[deprecated(since = "0.1.2", note = "use `Step` and `Transaction`")]
 pub use crate::wire::{Op, Txn};
-
-/// # Panics
-/// If the batch contains an expiry or a range delete. Convert such a batch to a `Transaction`.
-#[doc(hidden)]
-impl From<WriteBatch> for Txn {
-    fn from(batch: WriteBatch) -> Txn {
-        Txn::from_plain(Transaction::from(batch).then)
-    }
-}
 
 // Auto traits that these types had in earlier releases, and that their fields no longer imply.
 impl std::panic::UnwindSafe for crate::machine::BackupFeed {}

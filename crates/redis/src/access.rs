@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Error, KeyRange, Result, auth::User, store::Kv};
+use coracle_kv::{Error, KeyRange, Result, auth::User, store::Kv};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::{
+use coracle_kv::{
     Error, Level, ReadAt,
     auth::{UserId, UserTable},
     handle::Sessions,

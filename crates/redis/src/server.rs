@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use coracle_level::store::Kv;
+use coracle_kv::store::Kv;
 use coracle_listener::Activity;
 use tokio::{
     io::AsyncWriteExt,
@@ -85,7 +85,7 @@ impl Server {
     /// It must run within a tokio runtime.
     ///
     /// A connection pipelines its writes only if the store [supports
-    /// ordering](coracle_level::store::Pipeline::supports_order), as a node's store does.
+    /// ordering](coracle_kv::store::Pipeline::supports_order), as a node's store does.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
         let port = listener.local_addr().map_or(0, |address| address.port());
         let node = Arc::new(Node::new(self.kv, Setup { port, ..self.setup }));

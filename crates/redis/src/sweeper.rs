@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, ops::Bound, sync::Weak, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Change, Condition, Error, Expiry, KeyRange, ReadAt, Result, Step, StepResult, Transaction,
     store::{ScanSpec, WriteRequest},
 };
@@ -148,7 +148,7 @@ impl Sweeper {
         let transaction = Transaction { conditions, then: Vec::new(), otherwise: vec![clear, mark] };
         loop {
             let updated = self.0.caller.db.kv().update(WriteRequest::Transaction(transaction.clone()), None).await?;
-            let results = coracle_level::Outcome::try_from(updated)?.results;
+            let results = coracle_kv::Outcome::try_from(updated)?.results;
             if results.first() != Some(&StepResult::Removed(PAGE_LEN.into())) {
                 return Ok(());
             }

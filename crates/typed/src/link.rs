@@ -10,8 +10,8 @@ use std::{
 };
 
 use coracle_core::{Index, NodeId};
-use coracle_level::{internal::ComparisonFeed, store::IdempotencyKey};
 use coracle_storage::StateMachine;
+use coracle_tables::{comparison::ComparisonFeed, session::IdempotencyKey};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

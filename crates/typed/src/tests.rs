@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Membership, NodeId, Term};
-use coracle_level::{
-    store::{IdempotencyKey, SessionId, SessionLimits},
-    wire::encode_comparison_start,
-};
 use coracle_storage::{KvOp, Rebuild, Result, StateMachine, StorageError};
+use coracle_tables::{
+    comparison::encode_comparison_start,
+    session::{IdempotencyKey, SessionId, SessionLimits},
+};
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
 

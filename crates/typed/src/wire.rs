@@ -5,7 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{Index, NodeId};
-use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
+use coracle_tables::session::{IdempotencyKey, SessionId, SessionLimits};
 
 use crate::codec::Encoding;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_level::{
+use coracle_kv::{
     Error, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, StepResult, Transaction, Versioned,
     handle::Committed,
     store::{

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use coracle_level::{
+use coracle_kv::{
     Error, LeaseId, Outcome, ReadAt, Result, Revision, Versioned,
+    api::{Op, Txn},
     handle::Committed,
     store::{
         Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WriteRequest,
         WriteResponse,
     },
-    wire::{Op, Txn},
 };
 use prost::Message;
 

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    compare, expiry, format,
+    comparison, expiry, format,
     head::{KeyExpiry, StoredValue},
     layout, leases,
     past::{deletions, history},
@@ -225,7 +225,7 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
             deletions::restart_at(revision.0, &mut rows);
             history::restart_at(revision.0, &mut rows)?;
             // The new cluster has different members, and starts its own replica comparisons.
-            rows.retain(|(row, _)| row[..] != [compare::COMPARISON]);
+            rows.retain(|(row, _)| row[..] != [comparison::COMPARISON]);
             writer.write_rows(&rows, &mut out);
             write(&out)?;
             out.clear();

@@ -11,7 +11,9 @@ use super::{
     collections::garbage,
     format,
     layout::{self, FIRST_SCAN_ROWS},
+    unknown_variant,
 };
+use crate::machine::layout::RangeRows;
 use crate::{
     api::{Condition, KeyRange, LeaseId, Ranked, RankingKeys, ReadRequest, Step, WriteRequest},
     machine::command::{self, Outline, Query, decode_lookup, decode_query, decode_update},
@@ -77,6 +79,7 @@ impl Estimate<'_> {
                 }
                 Ok((_, ReadRequest::Leases { limit, .. })) => self.charge(limit as usize),
                 Ok((None, ReadRequest::Open { .. }) | (_, ReadRequest::History)) | Err(_) => Some(()),
+                _ => unknown_variant(),
             };
         }
         match decode_query(query) {
@@ -96,7 +99,7 @@ impl Estimate<'_> {
             return self.charge(1 + data.len() / COPIED_BYTES);
         }
         // Removing a user releases everything that it holds, and starting a comparison copies the tables.
-        if command::is_user_command(data) || crate::machine::comparison::is_comparison(data) {
+        if command::is_user_command(data) || coracle_tables::comparison::is_comparison(data) {
             return None;
         }
         self.charge(1 + data.len() / REQUEST_BYTES)?;
@@ -146,6 +149,7 @@ impl Estimate<'_> {
         self.charge(writes.saturating_add(key_bytes / COPIED_BYTES).saturating_add(expected))
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn step(&mut self, step: &Step) -> Option<()> {
         let only_adds = matches!(
             step,
@@ -175,6 +179,7 @@ impl Estimate<'_> {
                 Ranked::Ranks(..) => self.range(&KeyRange::prefix(ranking)),
                 Ranked::Scores(from, to) => self.range(&RankingKeys(ranking).entries(from, to)),
             },
+            _ => unknown_variant(),
         }
     }
 

@@ -10,7 +10,7 @@ use super::{
     commit::Cause,
     format,
     owners::Actor,
-    sessions::Admission,
+    sessions::{self, Admission},
     transaction::{Failure, separate},
 };
 use crate::api::{
@@ -38,7 +38,9 @@ impl LevelMachine {
         }
         let request = command::decode_request(entry, command);
         let admitted = previous
-            .map_or(Ok(()), |(session, previous)| self.sessions.check_previous(session, previous))
+            .map_or(Ok(()), |(session, previous)| {
+                self.sessions.check_previous(session, previous).map_err(sessions::error)
+            })
             .and_then(|()| self.admit(index, user, &request))
             .and_then(|()| format::check(self.format, command, request));
         let fail = |error| encode_failure(command, error);
@@ -110,7 +112,7 @@ impl LevelMachine {
         }
         match self.sessions.admit(index, once, reply_bytes, &mut self.batch) {
             Admission::Repeated(reply) => Ok(reply),
-            Admission::Rejected(error) => Ok(fail(error)),
+            Admission::Rejected(error) => Ok(fail(sessions::error(error))),
             Admission::Execute => {
                 let (reply, is_final) = execute(self)?;
                 if is_final {

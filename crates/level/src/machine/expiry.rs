@@ -29,6 +29,7 @@ use super::{
     leases::{self, Leases},
     owners::{self, Actor},
     transaction::{Changes, Failure, Transaction},
+    unknown_variant,
 };
 use crate::api::{Error, LeaseId, Revision, limits::within};
 use crate::machine::tables::{Row, SnapshotInfo, Table};
@@ -146,6 +147,7 @@ impl Expiry {
     }
 
     /// Resolves the expiry for a key that a transaction writes. `before` returns the key's current expiry.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn key_expiry(
         &self,
         expiry: crate::api::Expiry,
@@ -160,6 +162,7 @@ impl Expiry {
             },
             crate::api::Expiry::Keep => Ok(before()?),
             crate::api::Expiry::At(deadline) => Ok(KeyExpiry::At(LogTime::ZERO.after(deadline))),
+            _ => unknown_variant(),
         }
     }
 

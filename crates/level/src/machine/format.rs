@@ -10,7 +10,7 @@ use coracle_storage::{KvStore, Result};
 use super::{
     LevelMachine,
     command::{self, Request},
-    layout, size,
+    layout, size, unknown_variant,
 };
 use crate::api::{self, Condition, Error, Expiry, Step, UserCommand, UserRole, WriteRequest};
 
@@ -107,11 +107,13 @@ pub(super) fn needs_history(update: &WriteRequest) -> bool {
 }
 
 /// Returns whether format 8 replicas cannot decode a user command.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn needs_accounts(command: &UserCommand) -> bool {
     match command {
         UserCommand::Set { change, .. } => change.roles.iter().flatten().any(|role| *role == UserRole::Backup),
         UserCommand::Remove { .. } => false,
         UserCommand::ReplacePassword(_) | UserCommand::RemoveAll => true,
+        _ => unknown_variant(),
     }
 }
 

@@ -2,18 +2,18 @@
 
 use bytes::Bytes;
 use coracle_core::LogTime;
+use coracle_tables::session::replies;
 
 use super::{
-    compare, expiry,
+    comparison, expiry,
     head::StoredValue,
     layout::{self, ReplyRow, SessionRow},
     leases,
     past::{deletions, pins},
-    replies,
     size::Size,
     users,
 };
-use crate::machine::comparison::Message;
+use coracle_tables::comparison::Message;
 
 /// Snapshot header length: magic, version, revision.
 const HEAD: usize = 4 + 1 + 8;
@@ -43,7 +43,7 @@ pub fn rows(data: &[u8]) {
         10 => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
         12 => Size::decode(row).map(|size| size.row().1),
         13 => expiry::Summary::decode(row).map(|summary| summary.row().1),
-        14 => compare::parse(row).map(|table| table.encode(layout::VERSION)),
+        14 => comparison::parse(row).map(|table| table.encode(layout::VERSION)),
         15 => Message::decode(row).map(|message| message.encode()).or(Ok(bytes)),
         _ => replies::decode_shared(b"q", row).map(|replies| {
             let mut value = Vec::new();

@@ -10,7 +10,7 @@ use super::{
     past::history,
     snapshot::Source,
 };
-use crate::machine::{StateHash, comparison::Hashing};
+use coracle_tables::comparison::{Hashing, StateHash};
 
 /// Hash version for replica comparison. Bump it whenever the same log can produce different snapshot rows.
 const VERSION: u32 = 1;
@@ -23,7 +23,7 @@ pub(super) fn in_pieces(source: Source) -> Hashing {
     let mut source = source.with_digest();
     Box::new(move || {
         let is_complete = source.read(PIECE_BYTES)?.is_none();
-        Ok(source.digest().filter(|_| is_complete).map(|digest| StateHash { version: VERSION, digest }))
+        Ok(source.digest().filter(|_| is_complete).map(|digest| StateHash::new(VERSION, digest)))
     })
 }
 

@@ -17,25 +17,18 @@
 
 use std::ops::Bound;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::Index;
-use coracle_storage::{KvOp, KvStore, Page, Result, ScanRange, StorageError};
+use coracle_storage::{KvOp, KvStore, Page, Result, ScanRange};
 use smallvec::SmallVec;
+
+pub(super) use coracle_tables::rows::*;
 
 use super::head::{HEAD_BYTES_MAX, ValueHead};
 use crate::api::KeyRange;
 
-/// Row kind for current values.
-pub(super) const DATA: u8 = b'd';
 /// Row kind for overwritten and deleted values that are visible at a pinned revision or in the history.
 pub(super) const HISTORY: u8 = b'h';
-/// Row kind for sessions.
-pub(super) const SESSION: u8 = b's';
-/// Row kind for cached replies.
-pub(super) const REPLY: u8 = b'r';
-
-/// The version byte that starts a row value, unless the row's module defines another.
-pub(super) const VERSION: u8 = 2;
 /// Terminates an escaped key, and sorts before any continuation of that key.
 const END: [u8; 2] = [0, 0];
 /// Upper bound of an escaped key's rows: after `END` with any revision, and before every longer key.
@@ -51,26 +44,17 @@ pub(super) const DELETED_ROWS: usize = 4096;
 /// rows.
 pub(super) const FIRST_SCAN_ROWS: usize = 16;
 
-impl KeyRange {
-    pub(super) const ALL: KeyRange = KeyRange { from: Bound::Unbounded, to: Bound::Unbounded };
-
-    pub(super) const NONE: KeyRange =
-        KeyRange { from: Bound::Excluded(Bytes::new()), to: Bound::Excluded(Bytes::new()) };
-
-    /// Splits the range after `key`, in scan order, into the visited part, including `key`, and the rest.
-    pub(super) fn split(&self, key: &Bytes, reverse: bool) -> (KeyRange, KeyRange) {
-        let (upto, after) = (Bound::Included(key.clone()), Bound::Excluded(key.clone()));
-        if reverse {
-            let seen = KeyRange { from: upto, to: self.to.clone() };
-            (seen, KeyRange { from: self.from.clone(), to: after })
-        } else {
-            let seen = KeyRange { from: self.from.clone(), to: upto };
-            (seen, KeyRange { from: after, to: self.to.clone() })
-        }
-    }
-
+/// The rows that belong to a key range.
+pub(super) trait RangeRows {
     /// Returns the row range for these keys' current values.
-    pub(super) fn data(&self, reverse: bool) -> ScanRange {
+    fn data(&self, reverse: bool) -> ScanRange;
+
+    /// Returns the row range for these keys' old versions.
+    fn history(&self, reverse: bool) -> ScanRange;
+}
+
+impl RangeRows for KeyRange {
+    fn data(&self, reverse: bool) -> ScanRange {
         let from = match &self.from {
             Bound::Unbounded => Bound::Included(Bytes::from_static(&[DATA])),
             Bound::Included(key) => Bound::Included(data_key(key)),
@@ -84,8 +68,7 @@ impl KeyRange {
         ScanRange { from, to, reverse }
     }
 
-    /// Returns the row range for these keys' old versions.
-    pub(super) fn history(&self, reverse: bool) -> ScanRange {
+    fn history(&self, reverse: bool) -> ScanRange {
         let from = match &self.from {
             Bound::Unbounded => Bytes::from_static(&[HISTORY]),
             Bound::Included(key) => escaped(key, END).freeze(),
@@ -100,7 +83,7 @@ impl KeyRange {
     }
 }
 
-/// Returns the range that covers one row kind.
+/// Returns the range of all rows of a kind
 pub(super) fn all(kind: u8) -> ScanRange {
     let (from, to) = (Bytes::copy_from_slice(&[kind]), Bytes::copy_from_slice(&[kind + 1]));
     ScanRange { from: Bound::Included(from), to: Bound::Excluded(to), reverse: false }
@@ -264,35 +247,6 @@ pub(super) fn history_key(key: &[u8], replaced: u64) -> Bytes {
     row.freeze()
 }
 
-/// Builds a row key from a kind, a number and a suffix.
-pub(super) fn numbered_key(kind: u8, number: u64, rest: &[u8]) -> Bytes {
-    let mut row = BytesMut::with_capacity(9 + rest.len());
-    row.put_u8(kind);
-    row.put_u64(number);
-    row.put_slice(rest);
-    row.freeze()
-}
-
-/// Decodes a row key from [`numbered_key`] into its number and suffix.
-pub(super) fn parse_numbered(row: &[u8]) -> Result<(u64, &[u8])> {
-    match row.get(1..).and_then(<[u8]>::split_first_chunk) {
-        Some((number, rest)) => Ok((u64::from_be_bytes(*number), rest)),
-        None => Err(damaged(row, "its key has no number")),
-    }
-}
-
-pub(super) fn session_key(id: u64) -> Bytes {
-    numbered_key(SESSION, id, &[])
-}
-
-pub(super) fn reply_key(id: u64, sequence: u64) -> Bytes {
-    let mut row = BytesMut::with_capacity(17);
-    row.put_u8(REPLY);
-    row.put_u64(id);
-    row.put_u64(sequence);
-    row.freeze()
-}
-
 /// Returns the prefix for a key's history rows, ending with `end`.
 fn escaped(key: &[u8], end: [u8; 2]) -> BytesMut {
     let mut row = BytesMut::with_capacity(1 + key.len() + 2 + 8);
@@ -325,86 +279,6 @@ pub(super) fn parse_history(row: &[u8]) -> Result<(Bytes, u64)> {
         key.put_u8(byte);
         rest = after;
     }
-}
-
-/// Decodes a session row key into the session ID.
-pub(super) fn parse_session(row: &[u8]) -> Result<u64> {
-    match row {
-        [SESSION, id @ ..] if id.len() == 8 => Ok((&id[..]).get_u64()),
-        _ => Err(damaged(row, "its key is not a session ID")),
-    }
-}
-
-/// Decodes a reply row key into the session ID and sequence number.
-pub(super) fn parse_reply(row: &[u8]) -> Result<(u64, u64)> {
-    match row {
-        [REPLY, rest @ ..] if rest.len() == 16 => {
-            let mut rest = rest;
-            Ok((rest.get_u64(), rest.get_u64()))
-        }
-        _ => Err(damaged(row, "its key is not a session ID and a sequence number")),
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SessionRow {
-    pub(super) floor: u64,
-    pub(super) last_used: u64,
-    pub(super) pending_max: u32,
-}
-
-impl SessionRow {
-    pub(super) fn encode(self) -> Bytes {
-        let mut out = BytesMut::with_capacity(21);
-        out.put_u8(VERSION);
-        out.put_u64(self.floor);
-        out.put_u64(self.last_used);
-        out.put_u32(self.pending_max);
-        out.freeze()
-    }
-
-    pub(super) fn decode(row: &[u8], bytes: &[u8]) -> Result<SessionRow> {
-        let mut bytes = after_version(row, bytes, 20)?;
-        let decoded = SessionRow { floor: bytes.get_u64(), last_used: bytes.get_u64(), pending_max: bytes.get_u32() };
-        if bytes.is_empty() { Ok(decoded) } else { Err(damaged(row, "trailing bytes after the session")) }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ReplyRow {
-    /// The write's log index.
-    pub(super) index: u64,
-    pub(super) reply: Bytes,
-}
-
-impl ReplyRow {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(9 + self.reply.len());
-        out.put_u8(VERSION);
-        out.put_u64(self.index);
-        out.put_slice(&self.reply);
-        out.freeze()
-    }
-
-    pub(super) fn decode(row: &[u8], mut bytes: Bytes) -> Result<ReplyRow> {
-        after_version(row, &bytes, 8)?;
-        bytes.advance(1);
-        Ok(ReplyRow { index: bytes.get_u64(), reply: bytes })
-    }
-}
-
-/// Checks a row value's version byte. Returns the rest, which must be at least `len` bytes.
-pub(super) fn after_version<'a>(row: &[u8], bytes: &'a [u8], len: usize) -> Result<&'a [u8]> {
-    match bytes.split_first() {
-        Some((&VERSION, rest)) if rest.len() >= len => Ok(rest),
-        Some((&VERSION, _)) | None => Err(damaged(row, "it is truncated")),
-        Some((other, _)) => Err(damaged(row, &format!("unsupported version {other}, expected {VERSION}"))),
-    }
-}
-
-pub(super) fn damaged(row: &[u8], what: &str) -> StorageError {
-    let shown = &row[..row.len().min(64)];
-    StorageError::damaged(format!("the row \"{}\"", shown.escape_ascii()), what)
 }
 
 pub(super) fn delete_all(kv: &dyn KvStore, kind: u8, applied: Index) -> Result<()> {

@@ -4,12 +4,10 @@
 
 pub(crate) mod backup;
 mod backup_writer;
-mod batch;
 mod collections;
 pub(crate) mod command;
 mod commit;
-mod compare;
-pub(crate) mod comparison;
+mod comparison;
 mod cost;
 pub(crate) mod deadlines;
 mod effects;
@@ -34,9 +32,6 @@ mod queries;
 mod read;
 mod rebuild;
 mod recognize;
-mod replies;
-#[doc(hidden)]
-pub mod session_table;
 mod sessions;
 pub(crate) mod size;
 mod snapshot;
@@ -57,11 +52,12 @@ use coracle_storage::{
     Applied, FlushJob, KvStore, Page, Queried, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine,
     StorageError,
 };
+use coracle_tables::batch;
+pub use coracle_tables::comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
 
 pub use self::{
     backup::{BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupSummary, read_backup},
     backup_writer::BackupWriter,
-    comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict},
     past::changes::ChangeFeed,
     size::DataSize,
     user_feed::UserFeed,
@@ -69,7 +65,7 @@ pub use self::{
 use self::{
     batch::Batch,
     collections::{garbage::Garbage, key_counts::KeyCounts},
-    compare::Comparisons,
+    comparison::Comparisons,
     expiry::Expiry,
     owners::Actor,
     past::Past,
@@ -237,6 +233,13 @@ impl LevelMachine {
     fn write_pending(&mut self) -> Result<()> {
         if self.batch.is_empty() && !self.sessions.is_dirty() { Ok(()) } else { self.write() }
     }
+}
+
+/// The last arm of a match on a non-exhaustive enum from `coracle-kv`, whose version is pinned to this crate's.
+///
+/// Such a match denies `clippy::wildcard_enum_match_arm`, so that a new variant cannot end up here unnoticed.
+fn unknown_variant() -> ! {
+    unreachable!("coracle-kv has a variant that coracle-level does not handle")
 }
 
 impl StateMachine for LevelMachine {

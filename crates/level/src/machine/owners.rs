@@ -10,24 +10,17 @@
 //! were no users have no owner. Neither do objects created in format 3 by admins, or by users with write access to all
 //! keys.
 
-use bytes::Bytes;
 use coracle_storage::Result;
 
-use super::{
-    LevelMachine,
-    batch::Batch,
-    layout::{VERSION, after_version, damaged, numbered_key, parse_numbered},
-    leases,
-    transaction::Failure,
-};
+pub(super) use coracle_tables::session::owners::{OWNER, delete_row, parse, row, write_row};
+
+use super::{LevelMachine, leases, transaction::Failure, unknown_variant};
 use crate::api::{
     Error, Expiry, LeaseId, UserId, WriteRequest,
     history::HistoryCommand,
     limits::{expiries, within},
 };
 
-/// Row kind for owners.
-pub(super) const OWNER: u8 = b'o';
 /// Admins may exceed a shared limit by this fraction of it: one eighth.
 const RESERVE_DIVISOR: usize = 8;
 
@@ -129,6 +122,7 @@ impl LevelMachine {
     }
 
     /// Checks that the actor may use the leases and the pin that an update names.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn check_owners(&mut self, update: &WriteRequest) -> std::result::Result<(), Failure> {
         if self.actor == Actor::Anyone {
             return Ok(());
@@ -160,7 +154,7 @@ impl LevelMachine {
             }
             // Effects cannot attach a key to a lease.
             WriteRequest::Effects(_) => {}
-            WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } | WriteRequest::Signal(_) => {}
+            WriteRequest::Grant(_) | WriteRequest::Pin { .. } | WriteRequest::Signal(_) => {}
             WriteRequest::GrantWithId(..) | WriteRequest::History(HistoryCommand::Compact(_)) => {}
             WriteRequest::History(_) => {
                 if let Actor::Writer(_) | Actor::Limited(_) = self.actor {
@@ -169,6 +163,7 @@ impl LevelMachine {
                     );
                 }
             }
+            _ => unknown_variant(),
         }
         Ok(())
     }
@@ -222,35 +217,4 @@ impl LevelMachine {
 
 fn foreign(kind: &str, id: u64) -> Error {
     Error::PermissionDenied(format!("{kind} {id} belongs to another user"))
-}
-
-/// Encodes an owner row.
-pub(super) fn row(id: u64, owner: UserId) -> (Bytes, Bytes) {
-    (numbered_key(OWNER, id, &[]), numbered_key(VERSION, owner.0, &[]))
-}
-
-/// Writes a new object's owner row, if it has an owner.
-pub(super) fn write_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
-    if let Some(owner) = owner {
-        batch.set_table(|| {
-            let (row, value) = row(id, owner);
-            (row, Some(value))
-        });
-    }
-}
-
-/// Deletes a removed object's owner row, if it had an owner.
-pub(super) fn delete_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
-    if owner.is_some() {
-        batch.set_table(|| (numbered_key(OWNER, id, &[]), None));
-    }
-}
-
-/// Decodes an owner row into the object ID and user ID.
-pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, UserId)> {
-    let (id, rest) = parse_numbered(row)?;
-    match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
-        Ok(owner) if rest.is_empty() => Ok((id, UserId(owner))),
-        _ => Err(damaged(row, "trailing bytes after the owner")),
-    }
 }

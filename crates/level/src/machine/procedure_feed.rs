@@ -29,6 +29,7 @@ use crate::api::{
     Error, KeyRange, Result, Revision, ScanPage,
     procedure::{KeyCount, Notice, StateReader, StoredKey},
 };
+use crate::machine::layout::RangeRows;
 
 /// Number of applied batches whose notices a slow subscriber can still receive.
 const BATCHES_MAX: usize = 4096;

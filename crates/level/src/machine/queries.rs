@@ -13,6 +13,7 @@ use super::{
     long_read::Task,
     read::{PageLimits, Pager, PinnedRevision, View},
     transaction::{Failure, separate},
+    unknown_variant,
 };
 use crate::{
     api::{
@@ -142,6 +143,7 @@ impl LevelMachine {
         Pager::new(KeyRange { from, to }, reverse, limits)
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn look_up(&self, user: UserId, at: Option<Revision>, lookup: ReadRequest) -> Answer<Queried> {
         if self.format < format::UPDATES {
             return Err(command::unsupported().into());
@@ -185,6 +187,7 @@ impl LevelMachine {
                 let (pager, actor, holds_max) = (self.pager(scan), self.users.actor(user), self.options.holds_max);
                 return Ok(self.begin_read(at, Task::Open { pager, user, actor, holds_max })?);
             }
+            _ => unknown_variant(),
         };
         Ok(Queried::Answer(command::encode_found(&Ok(Versioned { value, revision }))))
     }

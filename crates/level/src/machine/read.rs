@@ -12,6 +12,7 @@ use super::{
     past::pins::Pins,
 };
 use crate::api::KeyRange;
+use crate::machine::layout::RangeRows;
 
 /// A non-empty page ends once this many bytes have been read from the store.
 const WORK_BYTES: usize = 16 << 20;

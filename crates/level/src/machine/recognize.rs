@@ -15,7 +15,7 @@ impl LevelMachine {
             || command::decode_update(data).is_ok()
             || command::decode_user_command(data).is_ok()
             || command::decode_quota(data).is_ok()
-            || crate::machine::comparison::Message::decode(data).is_ok()
+            || coracle_tables::comparison::Message::decode(data).is_ok()
     }
 
     /// Returns `true` if `head` starts a key-value snapshot.

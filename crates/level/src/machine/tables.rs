@@ -7,7 +7,7 @@ use super::{
     LevelMachine,
     batch::Batch,
     collections::{garbage::Garbage, key_counts::KeyCounts},
-    compare::Comparisons,
+    comparison::Comparisons,
     expiry::Expiry,
     layout,
     past::{

@@ -1,6 +1,7 @@
 //! Tests for the whole state machine.
 
 mod backup;
+mod comparison;
 mod history;
 mod limits;
 mod long_reads;

@@ -12,6 +12,7 @@ use super::{
     layout,
 };
 use crate::api::{Error, KeyRange, Revision};
+use crate::machine::layout::RangeRows;
 
 /// Maximum number of key bytes shown in an error.
 const SHOWN_KEY_BYTES: usize = 64;

@@ -14,6 +14,7 @@ use super::{
     head::{StoredValue, ValueHead},
     layout::{self, FIRST_SCAN_ROWS},
     transaction::{self, Failure, Transaction},
+    unknown_variant,
 };
 use crate::api::{
     Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
@@ -21,6 +22,7 @@ use crate::api::{
     limits::within,
     procedure::Notice,
 };
+use crate::machine::layout::RangeRows;
 
 /// Maximum number of keys that a transaction's conditions read in ranges.
 pub(super) const CHECKED_KEYS_MAX: usize = 100_000;
@@ -97,6 +99,7 @@ impl Checked {
 }
 
 impl LevelMachine {
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn update(&mut self, index: u64, update: &WriteRequest) -> std::result::Result<WriteResponse, Failure> {
         Limits::CEILING.check_update(update)?;
         self.check_owners(update)?;
@@ -126,6 +129,7 @@ impl LevelMachine {
                 self.procedures.notify(|| Notice::Signal { author: self.author, data: data.clone() });
                 WriteResponse::Signaled
             }
+            _ => unknown_variant(),
         })
     }
 
@@ -231,6 +235,7 @@ impl LevelMachine {
     }
 
     /// Returns whether a condition holds. Adds the keys that it reads to `checked`.
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn holds(&self, condition: &Condition, checked: &mut Checked) -> std::result::Result<bool, Failure> {
         let modified = |key: &Bytes| self.current(key, |found| found.map(|(head, _)| head.modified));
         Ok(match condition {
@@ -252,6 +257,7 @@ impl LevelMachine {
                         None => self.is_none_written_after(*revision, range, checked)?,
                     }
             }
+            _ => unknown_variant(),
         })
     }
 
@@ -339,6 +345,7 @@ impl LevelMachine {
         Ok(true)
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn run_step(
         &self,
         index: u64,
@@ -392,6 +399,7 @@ impl LevelMachine {
                 let holds = |held: bool, it| Ok::<_, Failure>(held && self.holds(it, &mut totals.checked)?);
                 StepResult::Branch(conditions.iter().try_fold(true, holds)? && totals.checked.expired.is_empty())
             }
+            _ => unknown_variant(),
         })
     }
 }

@@ -22,6 +22,7 @@ use super::{
     layout::{self, RowScan, VERSION, damaged},
     owners::{self, Actor, OWNER},
     past::Past,
+    unknown_variant,
 };
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::{
@@ -123,6 +124,7 @@ impl Users {
     }
 
     /// Executes a user administration command. Returns the user IDs that it changed or removed.
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn administer(&mut self, index: u64, command: UserCommand, batch: &mut Batch) -> crate::api::Result<Vec<UserId>> {
         let (name, user) = match command {
             UserCommand::Set { name, change } => {
@@ -145,6 +147,7 @@ impl Users {
                 self.set_table(UserTable::new());
                 return Ok(removed);
             }
+            _ => unknown_variant(),
         };
         let mut table = UserTable::clone(&self.table);
         let before = table.remove(&name);
@@ -302,6 +305,7 @@ impl LevelMachine {
     }
 
     /// Checks an update. Returns whether it creates something.
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn check_update(
         &self,
         user: &User,
@@ -323,10 +327,11 @@ impl LevelMachine {
             WriteRequest::Pin { revision: Some(revision), .. } | WriteRequest::Unpin(revision) => {
                 self.check_owner(user, revision.0)?;
             }
-            WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } => return Ok(true),
+            WriteRequest::Grant(_) | WriteRequest::Pin { .. } => return Ok(true),
             WriteRequest::Effects(_) | WriteRequest::Signal(_) => {}
             // These require a format that records owners during execution.
             WriteRequest::GrantWithId(..) | WriteRequest::History(_) => {}
+            _ => unknown_variant(),
         }
         Ok(false)
     }
@@ -359,7 +364,7 @@ impl LevelMachine {
         let LevelMachine { users, sessions, expiry, past: Past { pins, .. }, batch, .. } = self;
         let table = &mut users.owners;
         // Replicas must remove the same rows at the same entry, so this depends on the replicated state alone.
-        if table.len() > ENDED_KEPT + 2 * (sessions.len() + expiry.leases.len()) {
+        if table.len() > ENDED_KEPT + 2 * (sessions.count() + expiry.leases.len()) {
             table.retain(|id, owner| {
                 let is_live = sessions.contains(*id) || expiry.leases.contains(*id) || pins.is_replicated(*id);
                 if !is_live {

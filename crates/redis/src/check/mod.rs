@@ -12,7 +12,7 @@ mod stream;
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Error, KeyRange, Level, Result, Revision, Snapshot,
     collections::ListPositions,
     procedure::{SPACES, elements_prefix},

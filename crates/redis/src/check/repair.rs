@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Condition, Error, Expiry, KeyRange, Level, ReadAt, Result, Snapshot, Step, Transaction, internal::Backoff,
 };
 use tokio::{

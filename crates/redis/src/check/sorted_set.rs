@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, mem, ops::Range};
 
 use bytes::Bytes;
-use coracle_level::collections::Score;
+use coracle_kv::collections::Score;
 
 use super::{
     RowMap, Stored,

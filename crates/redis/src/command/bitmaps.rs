@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use coracle_level::Expiry;
+use coracle_kv::Expiry;
 
 use super::{Arguments, Keys, Outcome, Spec, keys, strings::padded};
 use crate::{

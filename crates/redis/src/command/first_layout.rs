@@ -6,7 +6,7 @@
 use std::iter;
 
 use bytes::Bytes;
-use coracle_level::{Expiry, KeyRange, Step, StepResult, collections::Score};
+use coracle_kv::{Expiry, KeyRange, Step, StepResult, collections::Score};
 
 use super::{
     Arguments, Spec,

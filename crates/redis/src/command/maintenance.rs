@@ -4,7 +4,7 @@
 //! idempotent and check the current state themselves, so a spurious run is harmless.
 
 use bytes::Bytes;
-use coracle_level::{Expiry, procedure::Effect};
+use coracle_kv::{Expiry, procedure::Effect};
 
 use super::{Arguments, Flags, Keys, Outcome, Spec};
 use crate::{

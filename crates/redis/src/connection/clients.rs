@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::auth::{UserId, UserTable};
+use coracle_kv::auth::{UserId, UserTable};
 use coracle_listener::Activity;
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -6,7 +6,7 @@ use std::{
     time::SystemTime,
 };
 
-use coracle_level::KeyRange;
+use coracle_kv::KeyRange;
 
 use crate::{
     command::{self, Arguments},

@@ -26,7 +26,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use coracle_level::Error;
+use coracle_kv::Error;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     task::coop::{consume_budget, unconstrained},

@@ -3,7 +3,7 @@
 use std::{mem, ops::Bound};
 
 use bytes::Bytes;
-use coracle_level::{Condition, Error, KeyRange, Level, ReadAt};
+use coracle_kv::{Condition, Error, KeyRange, Level, ReadAt};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Connection;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Condition, Error, Expiry, KeyRange, Level, Result, Revision, Step, Transaction,
     collections::{ListPositions, RankingKeys, Score},
     procedure::{CollectionHead, GUARDS, SPACES},

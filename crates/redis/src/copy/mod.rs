@@ -9,7 +9,7 @@ mod copier;
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     KeyRange,
     collections::{ListPositions, RankingKeys},
     procedure::{CollectionHead, ELEMENTS, GUARDS, SPACES, elements_prefix},

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use coracle_level::{
+use coracle_kv::{
     Error, Expiry, ReadAt,
     store::{Kv, ReadRequest, ReadResponse, WriteRequest},
 };

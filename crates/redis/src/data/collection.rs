@@ -1,7 +1,7 @@
 //! Code shared by all collection types. Only this module knows the differences between the two layouts.
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Expiry,
     collections::ListPositions,
     procedure::{Effect, elements_prefix},

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Error, Expiry, KeyRange,
     auth::User,
     procedure::{Effect, Expected, Patch, fingerprint},
@@ -54,7 +54,7 @@ pub(crate) struct Settings<'a> {
     /// Whether keys can be scanned and counted. If not, the attempt ends with a conflict and [`Changes::has_scan`].
     pub(crate) may_scan: bool,
     /// Returns a log clock reading taken after the procedure was requested, if the procedure can commit a deadline.
-    pub(crate) read_clock: &'a dyn Fn() -> coracle_level::Result<Option<ClockReading>>,
+    pub(crate) read_clock: &'a dyn Fn() -> coracle_kv::Result<Option<ClockReading>>,
 }
 
 /// A message published by a command.

@@ -1,7 +1,7 @@
 //! The value under a collection's key.
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_level::procedure::{CollectionHead, fingerprint};
+use coracle_kv::procedure::{CollectionHead, fingerprint};
 use serde::{Deserialize, Serialize};
 
 const IS_IN_PLACE: u8 = 1;

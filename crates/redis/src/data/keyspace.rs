@@ -3,7 +3,7 @@
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Error, Expiry, KeyRange,
     internal::simulation::Bug,
     procedure::{CollectionHead, Effect, KeyCount, elements_prefix},

@@ -4,7 +4,7 @@
 use std::{iter, ops::Range};
 
 use bytes::Bytes;
-use coracle_level::{Expiry, KeyRange};
+use coracle_kv::{Expiry, KeyRange};
 
 use super::{Collection, Db, Failure, Kind, Layout, Result, Scan};
 

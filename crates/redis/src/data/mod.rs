@@ -17,7 +17,7 @@ pub(crate) mod stream;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_level::Error;
+use coracle_kv::Error;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Expiry, KeyRange, Result, Revision,
     procedure::{Effect, KeyCount},
     store::ScanPage,

@@ -3,7 +3,7 @@
 use std::{ops::Bound, vec};
 
 use bytes::Bytes;
-use coracle_level::{Expiry, KeyRange, procedure::Effect};
+use coracle_kv::{Expiry, KeyRange, procedure::Effect};
 
 use super::{Db, Result, db::ROW_BYTES};
 

@@ -3,7 +3,7 @@
 use std::{slice, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Error, Expiry, KeyRange, ReadAt, Result, Revision,
     procedure::{KeyCount, StateReader},
     store::{Kv, ReadRequest, ReadResponse, ScanPage, ScanSpec},

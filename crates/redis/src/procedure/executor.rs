@@ -32,7 +32,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Condition, Error, Result,
     internal::simulation::Bug,
     procedure::{Effects, Expected},

@@ -2,7 +2,7 @@
 //!
 //! A procedure deletes only the keys that it has seen, so it misses those that are written before it commits.
 
-use coracle_level::{Error, Result, Step, Transaction, store::WriteRequest};
+use coracle_kv::{Error, Result, Step, Transaction, store::WriteRequest};
 
 use super::{Caller, Invocation, Outcome, portable};
 use crate::{command, data::database_ranges, resp::Reply};

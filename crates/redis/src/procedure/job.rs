@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use coracle_level::{Result, auth::UserId};
+use coracle_kv::{Result, auth::UserId};
 
 use super::{
     Invocation, Outcome,

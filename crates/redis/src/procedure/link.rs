@@ -15,7 +15,7 @@ use std::{
     thread::Thread,
 };
 
-use coracle_level::{
+use coracle_kv::{
     Result,
     store::{Call, Pipeline, WriteResponse},
 };

@@ -25,7 +25,7 @@ mod waiting;
 
 use std::{collections::VecDeque, sync::Arc};
 
-use coracle_level::{
+use coracle_kv::{
     Error, HandleOptions, Level, ReadAt,
     handle::Sessions,
     procedure::{LocalReplica, StateReader},

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Error, Expiry, Result,
     auth::UserId,
     internal::simulation::limit,

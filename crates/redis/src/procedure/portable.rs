@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Condition, Error, KeyRange, Level, ReadAt, Result, Revision, Step, Transaction,
     internal::Backoff,
     procedure::Effect,
@@ -146,7 +146,7 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
     if !changes.writes.is_empty() {
         let transaction = transaction(changes, watched.clone(), revision, layout);
         let committed =
-            coracle_level::Outcome::try_from(caller.writer.update(WriteRequest::Transaction(transaction)).await?)?;
+            coracle_kv::Outcome::try_from(caller.writer.update(WriteRequest::Transaction(transaction)).await?)?;
         if committed.held {
             if matches!(outcome, Outcome::Replies { has_messages: true, .. }) {
                 caller.procedures.services.hub.record(committed.revision);

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use coracle_level::{
+use coracle_kv::{
     Error, ReadAt, Result, Revision,
     procedure::{Expected, StateReader, fingerprint},
 };

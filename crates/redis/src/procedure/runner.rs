@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use coracle_level::{
+use coracle_kv::{
     Error, Level, ReadAt, Result, Revision,
     internal::simulation::Bug,
     procedure::{LocalReplica, StateReader},

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_level::{Revision, internal::simulation::Bug, procedure::Effect};
+use coracle_kv::{Revision, internal::simulation::Bug, procedure::Effect};
 
 use super::outbox;
 use crate::data::Overlay;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Error, Key, Level, ReadAt};
+use coracle_kv::{Error, Key, Level, ReadAt};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Change, Changes, Error, KeyRange, Level, ReadAt, Watch, store::WatchSpec};
+use coracle_kv::{Change, Changes, Error, KeyRange, Level, ReadAt, Watch, store::WatchSpec};
 use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
-use coracle_level::{
+use coracle_kv::{
     Change,
     procedure::{ELEMENTS, GUARDS, is_client_key},
 };

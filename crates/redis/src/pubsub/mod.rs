@@ -26,7 +26,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Error, Level, Revision, Step, procedure::Effect};
+use coracle_kv::{Error, Level, Revision, Step, procedure::Effect};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},

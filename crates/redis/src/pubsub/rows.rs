@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_level::{Expiry, procedure::Effect};
+use coracle_kv::{Expiry, procedure::Effect};
 
 use super::Topic;
 use crate::data::{

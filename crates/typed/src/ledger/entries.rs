@@ -4,8 +4,8 @@ use std::{any::type_name, collections::btree_map, ops::RangeInclusive, sync::ato
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::{Entry, EntryKind, Index, LogTime, Membership};
-use coracle_level::{Error, machine::session_table::Admission, store::IdempotencyKey};
 use coracle_storage::{Result, StorageError};
+use coracle_tables::session::{Admission, IdempotencyKey, Rejection};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Ledger, accept_hint, check_version, rows::Row, skip_hint};
@@ -157,8 +157,8 @@ impl Ledger {
         Some(match self.sessions.admit(index, once) {
             Admission::Execute => return None,
             Admission::Repeated(reply) => direct(reply),
-            Admission::Rejected(Error::SessionExpired(_)) => Response::SessionExpired.encode(),
-            Admission::Rejected(Error::LimitExceeded { .. }) => Response::SessionFull.encode(),
+            Admission::Rejected(Rejection::Expired(_)) => Response::SessionExpired.encode(),
+            Admission::Rejected(Rejection::Full { .. }) => Response::SessionFull.encode(),
             Admission::Rejected(_) => Response::Undecodable.encode(),
         })
     }

@@ -17,8 +17,8 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::{Index, LogTime};
-use coracle_level::{internal::AlarmOnlyComparisons, machine::session_table::SessionTable};
 use coracle_storage::{Result, StorageError};
+use coracle_tables::{comparison::AlarmOnlyComparisons, session::SessionTable};
 use serde::Serialize;
 
 use self::rows::Row;

@@ -3,7 +3,7 @@
 use std::{borrow::Cow, sync::atomic::Ordering};
 
 use coracle_core::{EntryBatch, EntryKind, Index};
-use coracle_level::internal::AlarmOnlyComparisons;
+use coracle_tables::comparison::AlarmOnlyComparisons;
 
 use super::Ledger;
 use crate::{

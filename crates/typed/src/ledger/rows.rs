@@ -19,8 +19,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{Index, LogTime, NodeId};
-use coracle_level::{internal::AlarmOnlyComparisons, machine::session_table::SessionTable};
 use coracle_storage::{KvBatch, KvOp, Result, StorageError};
+use coracle_tables::{comparison::AlarmOnlyComparisons, session::SessionTable};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Ledger, check_version};

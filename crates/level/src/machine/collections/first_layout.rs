@@ -7,8 +7,10 @@ use crate::api::{
     Error, KeyRange, Result, Step,
     collection::{CollectionHead, is_first_layout, split_element},
 };
+use crate::machine::unknown_variant;
 
 /// Checks every step in a transaction.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>) -> Result<()> {
     let (mut writes_element, mut puts_head) = (false, false);
     for step in steps {
@@ -35,6 +37,7 @@ pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>) -> Result<()> {
                     return Err(rejected());
                 }
             }
+            _ => unknown_variant(),
         }
     }
     if writes_element && !puts_head { Err(rejected()) } else { Ok(()) }

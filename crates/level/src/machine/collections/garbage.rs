@@ -21,6 +21,7 @@ use crate::api::{
     KeyRange,
     collection::{ELEMENTS, GUARDS, elements_prefix},
 };
+use crate::machine::layout::RangeRows;
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     LevelMachine,

@@ -15,6 +15,7 @@ use crate::api::{
     collection::{SPACES_MAX, client_ranges, space},
     procedure::KeyCount,
 };
+use crate::machine::layout::RangeRows;
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     LevelMachine,

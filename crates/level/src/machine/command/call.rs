@@ -7,6 +7,7 @@ use super::{
     encode_command_of, encode_lookup_of, encode_query, encode_query_of, encode_update_of,
 };
 use crate::api::{Answer, Call, Error, ReadAt, Result, SessionLimits, UserId, WriteRequest};
+use crate::machine::unknown_variant;
 
 /// Decodes the state machine's response to an [`EncodedCall`].
 pub type Decode = fn(&[u8]) -> Result<Answer>;
@@ -24,6 +25,7 @@ pub enum EncodedCall {
 ///
 /// # Errors
 /// [`Error::Unsupported`] for [`Call::After`], which needs [`encode_ordered`](super::encode_ordered).
+#[deny(clippy::wildcard_enum_match_arm)]
 pub fn encode_call(call: Call, author: Option<UserId>, holder: UserId, limits: SessionLimits) -> Result<EncodedCall> {
     let command = |command| EncodedCall::Command(encode_command_of(author, &command), command_answer);
     let read = |at, query| EncodedCall::Query(encode_query(&query), at, query_answer);
@@ -45,14 +47,16 @@ pub fn encode_call(call: Call, author: Option<UserId>, holder: UserId, limits: S
         Call::OpenSession => command(Command::OpenSession { limits }),
         Call::CloseSession(session) => command(Command::CloseSession { session }),
         Call::Update { update, once } => {
-            let author = match &update {
-                WriteRequest::Effects(effects) if author == Some(UserId::PROGRAM) => Some(effects.author),
-                _ => author,
+            let author = if let (WriteRequest::Effects(effects), Some(UserId::PROGRAM)) = (&update, author) {
+                Some(effects.author)
+            } else {
+                author
             };
             let command = encode_update_of(author, &update, once);
             EncodedCall::Command(command, |bytes| decode_updated(bytes).map(Answer::Updated))
         }
         Call::After { .. } => return Err(Error::not_implemented("ordered writes")),
+        _ => unknown_variant(),
     })
 }
 

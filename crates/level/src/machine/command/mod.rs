@@ -2,8 +2,10 @@
 //!
 //! Each encoding is a version byte followed by bincode with fixed-size little-endian integers, with no trailing bytes.
 
-use bincode::config::{self, Configuration, Fixint, Limit, LittleEndian};
 use bytes::Bytes;
+pub use coracle_tables::encoding::MESSAGE_BYTES_MAX;
+pub(crate) use coracle_tables::encoding::encode;
+use coracle_tables::encoding::{self, append, format};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
@@ -36,9 +38,6 @@ pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_us
 pub(crate) use user::{
     decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, split_user,
 };
-
-/// Maximum size of an encoded command, query, reply or answer. It fits messages with every limit at its ceiling.
-pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Initial buffer size for messages whose length is not computed in advance.
 const BUFFER_BYTES: usize = 64;
@@ -217,39 +216,8 @@ pub fn decode_answer(bytes: &[u8]) -> Result<QueryReply> {
     decode::<Result<QueryReply>>(VERSION, "answer", bytes)?
 }
 
-fn format() -> Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> {
-    config::legacy().with_limit::<MESSAGE_BYTES_MAX>()
-}
-
-/// Encodes a message into a buffer with initial capacity `bytes`.
-pub(crate) fn encode<T: Serialize>(version: u8, message: &T, bytes: usize) -> Bytes {
-    append(Vec::with_capacity(bytes), version, message)
-}
-
-fn append<T: Serialize>(mut out: Vec<u8>, version: u8, message: &T) -> Bytes {
-    out.push(version);
-    // Writing to memory cannot fail, and neither can these types' serializers.
-    if let Err(error) = bincode::serde::encode_into_std_write(message, &mut out, format()) {
-        unreachable!("a message does not encode: {error}");
-    }
-    out.into()
-}
-
-pub(crate) fn decode<'a, T: Deserialize<'a>>(expected: u8, what: &str, bytes: &'a [u8]) -> Result<T> {
-    let invalid = |why: String| Error::Protocol(format!("invalid {what}: {why}"));
-    if bytes.len() > MESSAGE_BYTES_MAX {
-        return Err(invalid(format!("it has {} bytes, expected at most {MESSAGE_BYTES_MAX}", bytes.len())));
-    }
-    let (version, rest) = bytes.split_first().ok_or_else(|| invalid("it is empty".to_owned()))?;
-    if *version != expected {
-        return Err(invalid(format!("it has version {version}, expected {expected}")));
-    }
-    let (message, used) =
-        bincode::serde::borrow_decode_from_slice(rest, format()).map_err(|error| invalid(error.to_string()))?;
-    if used != rest.len() {
-        return Err(invalid(format!("{} bytes follow its end", rest.len() - used)));
-    }
-    Ok(message)
+pub(crate) fn decode<'a, T: Deserialize<'a>>(version: u8, what: &str, bytes: &'a [u8]) -> Result<T> {
+    encoding::decode(version, what, bytes).map_err(Error::Protocol)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use super::{
     BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
     split_user,
 };
+use crate::machine::unknown_variant;
 use crate::{
     api::{Result, Step, WriteRequest},
     machine::collections::effects_may_grow,
@@ -54,6 +55,7 @@ pub fn may_grow(command: &[u8]) -> bool {
 }
 
 /// Each removal may come with one short put, because that is how clients shrink a collection.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn steps_may_grow(steps: &[Step]) -> bool {
     let (mut removals, mut short_puts) = (0, 0);
     for step in steps {
@@ -75,6 +77,7 @@ fn steps_may_grow(steps: &[Step]) -> bool {
             | Step::Rank { .. } => {
                 return true;
             }
+            _ => unknown_variant(),
         }
     }
     short_puts > removals

@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use self::watch::ExpiringWatch;
+use crate::machine::unknown_variant;
 use crate::{
     api::{
         Answer, Call, ChangeStream, Effect, Error, Expiry, Kv, Limits, LocalReplica, ReadRequest, Result, Revision,
@@ -246,6 +247,7 @@ impl Users for MemoryKv {
 }
 
 /// Returns whether an update sets a deadline, which depends on the log's time.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn has_deadline(update: &WriteRequest) -> bool {
     match update {
         WriteRequest::Transaction(transaction) => {
@@ -260,6 +262,7 @@ fn has_deadline(update: &WriteRequest) -> bool {
             .iter()
             .any(|(_, effect)| matches!(effect, Effect::Put(_, Expiry::After(_)) | Effect::Expire(Expiry::After(_)))),
         WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) | WriteRequest::History(_) => false,
+        _ => unknown_variant(),
     }
 }
 

@@ -43,6 +43,7 @@ fn arrived(watch: &mut ChangeStream) -> Vec<String> {
         Change::Put { key, value } => format!("{}={}", key.escape_ascii(), value.value.escape_ascii()),
         Change::Deleted { key } => format!("-{}", key.escape_ascii()),
         Change::Expired { key } => format!("x{}", key.escape_ascii()),
+        _ => crate::machine::unknown_variant(),
     };
     let mut all = Vec::new();
     while let Some(Some(changes)) = watch.next().now_or_never() {

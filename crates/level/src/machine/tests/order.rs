@@ -1,5 +1,7 @@
 //! Tests of writes that name their predecessor, and of replies that share a row.
 
+use coracle_tables::session::replies;
+
 use super::*;
 use crate::machine::command::encode_ordered;
 

@@ -6,7 +6,7 @@ mod flush;
 mod object;
 
 use bytes::Bytes;
-use coracle_level::KeyRange;
+use coracle_kv::KeyRange;
 
 pub(crate) use self::flush::flushed_databases;
 use super::{Arguments, Flags, Keys, Outcome, Spec};

@@ -10,7 +10,7 @@
 //! A script stays in the node's local cache if its command cannot write, or if the cluster does not have format 7 yet.
 
 use bytes::Bytes;
-use coracle_level::{Error, KeyRange};
+use coracle_kv::{Error, KeyRange};
 use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, read, rows};

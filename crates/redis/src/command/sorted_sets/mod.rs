@@ -7,7 +7,7 @@ mod ranges;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coracle_level::collections::Score;
+use coracle_kv::collections::Score;
 
 use super::{Arguments, Flags, Keys, Outcome, Spec};
 use crate::{

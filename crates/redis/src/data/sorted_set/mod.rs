@@ -12,7 +12,7 @@ mod tests;
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-use coracle_level::collections::{RankingKeys, Score};
+use coracle_kv::collections::{RankingKeys, Score};
 
 use self::index::{BUCKET_MAX, Index};
 use super::{Collection, Db, Failure, Kind, Result, Scan, db::ROW_BYTES};

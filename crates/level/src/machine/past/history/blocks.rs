@@ -15,6 +15,7 @@ use std::{
 use bytes::Bytes;
 use coracle_storage::{KvStore, Result};
 
+use crate::machine::layout::RangeRows;
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::{
     api::KeyRange,

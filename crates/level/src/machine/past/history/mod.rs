@@ -27,6 +27,7 @@ use crate::api::{
     history::{HISTORY_DISABLED, HistoryCommand, HistoryStatus, Position, Retention},
 };
 use crate::machine::tables::{Row, SnapshotInfo, Table};
+use crate::machine::unknown_variant;
 use crate::machine::{
     batch::Batch,
     command,
@@ -252,6 +253,7 @@ impl Past {
                 history.check(revision, index)?;
                 history.compact(revision.0);
             }
+            _ => unknown_variant(),
         }
         history.is_extent_dirty = true;
         history.write(batch);

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use coracle_storage::{Result, ScanRange};
 
 use super::{parse_change, rows_from};
+use crate::machine::layout::RangeRows;
 use crate::{
     api::{
         KeyRange, LeaseId, Limits, Revision,

@@ -182,6 +182,7 @@ impl Model {
                 self.pins.remove(&revision.0);
                 WriteResponse::Unpinned
             }
+            _ => crate::machine::unknown_variant(),
         })
     }
 
@@ -223,6 +224,7 @@ impl Model {
                     && !state.iter().any(is_later)
                     && !self.deletions.iter().any(|(at, key)| *at > revision.0 && range.contains(key))
             }
+            _ => crate::machine::unknown_variant(),
         }
     }
 
@@ -284,6 +286,7 @@ impl Model {
                 let removed = unrank(index, state, &ranking, members)?;
                 if values { StepResult::Members(removed) } else { StepResult::Removed(removed.len() as u64) }
             }
+            _ => crate::machine::unknown_variant(),
         })
     }
 
@@ -295,6 +298,7 @@ impl Model {
             Expiry::Lease(lease) => return Err(Error::LeaseExpired(lease)),
             Expiry::Keep => state.get(key).map_or(Ends::Never, |(_, ends)| *ends),
             Expiry::At(deadline) => Ends::At(deadline.as_millis() as u64),
+            _ => crate::machine::unknown_variant(),
         })
     }
 }

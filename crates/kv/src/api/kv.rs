@@ -1,0 +1,186 @@
+//! The object-safe key-value store interface, and its request and response types.
+
+use std::{ops::Bound, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use coracle_storage::SnapshotSource;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{
+    Answer, Call, ChangeStream, Committed, Error, IdempotencyKey, LocalReplica, Pipeline, ReadRequest, ReadResponse,
+    Result, Revision, SessionId, Txn, Users, WatchSpec, WriteRequest, WriteResponse, ended_watch,
+};
+
+/// Read consistency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ReadAt {
+    /// Sees every write that any node acknowledged before the read started.
+    #[default]
+    Linearizable,
+    /// Like `Linearizable`, but a leader that holds a leader lease responds without contacting its followers.
+    ///
+    /// This is linearizable only while clock drift stays within the configured bound and no machine is suspended.
+    /// Falls back to `Linearizable` if the leader has no lease or lease reads are disabled.
+    Lease,
+    /// Bounded staleness: sees every write acknowledged at least this long before the read started.
+    /// A node that cannot guarantee the bound asks the leader, and fails if there is none.
+    Bounded(Duration),
+    /// Reads the serving node's local state, which may be stale.
+    Stale,
+    /// Reads at a revision returned by [`Kv::snapshot`] or [`WriteRequest::Pin`], or at any revision in the
+    /// [history](crate::history). A lagging node catches up first.
+    Revision(Revision),
+}
+
+impl ReadAt {
+    /// Returns the pinned revision to read at, or `None` for the latest.
+    pub fn revision(self) -> Option<Revision> {
+        match self {
+            ReadAt::Revision(revision) => Some(revision),
+            ReadAt::Linearizable | ReadAt::Lease | ReadAt::Bounded(_) | ReadAt::Stale => None,
+        }
+    }
+}
+
+/// A read result and the revision it was read at.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Versioned<T> {
+    /// The result.
+    pub value: T,
+    /// The store's revision at the time of the read.
+    pub revision: Revision,
+}
+
+/// A stored value with its MVCC metadata.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Value {
+    /// The value's bytes.
+    pub value: Bytes,
+    /// The revision that created the key.
+    pub created: Revision,
+    /// The revision that last modified the key.
+    pub modified: Revision,
+    /// Number of writes since the key was created, starting at 1.
+    pub version: u64,
+}
+
+/// The range, direction and size of one scan page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanSpec {
+    /// Lower bound.
+    pub from: Bound<Bytes>,
+    /// Upper bound.
+    pub to: Bound<Bytes>,
+    /// Whether to scan in descending order, starting at the upper bound.
+    pub reverse: bool,
+    /// Maximum number of keys in the page. The server's own limit also applies.
+    pub limit: u32,
+    /// Whether to return values as well as keys.
+    pub values: bool,
+}
+
+/// One page of a scan.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ScanPage {
+    /// Key-value pairs in scan order. Values are empty unless the scan requested them.
+    pub entries: Vec<(Bytes, Bytes)>,
+    /// Whether more entries may follow. Request the next page starting after this page's last key.
+    pub more: bool,
+}
+
+/// An ordered key-value store, as a trait object. Most applications use it through [`Level`](crate::Level).
+///
+/// Failed calls are not necessarily retried; [`Error`] tells whether a retry is safe.
+/// To write a new store, implement [`Backend`](crate::store::Backend), which provides this trait.
+#[async_trait]
+pub trait Kv: Send + Sync {
+    /// Executes any call. The typed methods below are shorthands for it.
+    async fn call(&self, call: Call) -> Result<Answer> {
+        // This default serves stores that implement the typed methods directly instead of `Backend`.
+        match call {
+            Call::GetMany { at, keys } => self.get_many(at, keys).await.map(Answer::Values),
+            Call::ContainsMany { at, keys } => self.contains_many(at, keys).await.map(Answer::Contained),
+            Call::Page { at, scan } => self.page(at, scan).await.map(Answer::Page),
+            Call::Commit { txn, once } => self.commit(txn, once).await.map(Answer::Committed),
+            Call::Update { update, once } => self.update(update, once).await.map(Answer::Updated),
+            Call::Lookup { at, lookup } => self.lookup(at, lookup).await.map(Answer::Found),
+            Call::Snapshot { hold } => self.snapshot(hold).await.map(Answer::Snapshot),
+            Call::Release(revision) => self.release(revision).await.map(|()| Answer::Done),
+            Call::OpenSession => self.open_session().await.map(Answer::Session),
+            Call::CloseSession(session) => self.close_session(session).await.map(|()| Answer::Done),
+            Call::After { .. } => Err(Error::not_implemented("ordered writes")),
+        }
+    }
+
+    /// Reads several keys at one revision. Results are in the same order as `keys`.
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>>;
+
+    /// Checks whether several keys exist at one revision. Results are in the same order as `keys`.
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>>;
+
+    /// Returns one page of a scan.
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>>;
+
+    /// Applies an unconditional write. With `once`, a retry returns the first attempt's result.
+    #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `call` with `Call::write`"))]
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed>;
+
+    /// Takes a snapshot of the latest revision, for reads with [`ReadAt::Revision`].
+    /// The snapshot expires once it has been idle for `hold`.
+    async fn snapshot(&self, hold: Duration) -> Result<Revision>;
+
+    /// Releases a snapshot taken with [`Kv::snapshot`]. Release each snapshot only once.
+    /// Only an admin can release another user's snapshot.
+    async fn release(&self, revision: Revision) -> Result<()>;
+
+    /// Opens a session, for writes with an [`IdempotencyKey`].
+    async fn open_session(&self) -> Result<SessionId>;
+
+    /// Closes a session.
+    async fn close_session(&self, session: SessionId) -> Result<()>;
+
+    /// Returns a pipeline, which keeps many calls in flight more cheaply than one future per call.
+    /// Returns `None` if the store does not support pipelining.
+    fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
+        None
+    }
+
+    /// Executes a transaction, or changes a lease or a pin. With `once`, a retry returns the first attempt's result.
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
+        let _ = (update, once);
+        Err(Error::not_implemented("transactions"))
+    }
+
+    /// Reads key or lease metadata, or opens a scan.
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
+        let _ = (at, lookup);
+        Err(Error::not_implemented("lookups"))
+    }
+
+    /// Watches a key range for changes.
+    fn watch(&self, spec: WatchSpec) -> ChangeStream {
+        let _ = spec;
+        ended_watch(Error::not_implemented("watches"))
+    }
+
+    /// Returns a backup of all keys, leases and users, in the format that `read_backup`
+    /// reads. It includes every write acknowledged before the call. The store retains old versions until the result is
+    /// dropped.
+    async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
+        Err(Error::not_implemented("backups"))
+    }
+
+    /// Returns the store's users, or `None` if the store is remote or does not support users.
+    fn users(&self) -> Option<Arc<dyn Users>> {
+        None
+    }
+
+    /// Returns the replica behind the store, or `None` if it does not run in this process. Its state can be read
+    /// without calling the store, so a wrapper that restricts reads should keep the default.
+    #[doc(hidden)]
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        None
+    }
+}

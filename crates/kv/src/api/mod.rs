@@ -1,0 +1,36 @@
+//! Types and traits shared by callers and stores. This folder depends on neither `machine` nor `db`.
+
+pub mod backend;
+mod backoff;
+mod call;
+pub mod collection;
+mod compat;
+mod error;
+pub mod history;
+mod kv;
+pub mod limits;
+mod list;
+pub mod packed;
+mod pipeline;
+pub mod procedure;
+mod range;
+mod ranking;
+pub mod resume;
+mod steps;
+mod transaction;
+mod user;
+mod watch;
+
+pub use coracle_tables::{
+    Revision, UserId,
+    session::{IdempotencyKey, SessionId, SessionLimits},
+};
+
+pub use self::{
+    backoff::*, call::*, compat::*, error::*, kv::*, limits::Limits, list::*, pipeline::*, range::*, ranking::*,
+    transaction::*, user::*, watch::*,
+};
+pub use self::{
+    procedure::{Effect, Effects, LocalReplica},
+    steps::copy,
+};

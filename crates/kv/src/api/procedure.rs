@@ -1,0 +1,256 @@
+//! Procedures: code that one node runs against its replica, and whose effects go through the log. They require cluster
+//! format 7, and are available only in the process that runs the replica.
+//!
+//! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on its read set. Safety
+//! therefore does not depend on which node runs it, or on how stale that node's state is (C33).
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::api::{Condition, Expiry, IdempotencyKey, KeyRange, Result, Revision, ScanPage, UserId};
+
+/// A procedure's writes, and the state they depend on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Effects {
+    /// The user whose roles and session apply, if the embedding application proposes the effects.
+    #[serde(skip, default = "program")]
+    pub author: UserId,
+    /// The writes, at most one per key. They are smallest and fastest in key order, and cannot attach a key to a lease.
+    #[serde(with = "super::packed")]
+    pub writes: Vec<(Bytes, Effect)>,
+    /// Preconditions other than `expected`.
+    pub conditions: Vec<Condition>,
+    /// The keys that the procedure has read.
+    pub expected: Vec<Expected>,
+    /// Partial updates to expected keys that are not in `writes`.
+    pub patches: Vec<Patch>,
+    /// The procedure's reply, which the session caches for retries.
+    pub reply: Bytes,
+    /// Whether every replica publishes the reply as a [`Notice::Completed`].
+    pub is_announced: bool,
+}
+
+fn program() -> UserId {
+    UserId::PROGRAM
+}
+
+/// Overwrites part of a value or extends it, keeping its expiry. An append then replicates only the new bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Patch {
+    /// The key.
+    pub key: Bytes,
+    /// Offset of the first new byte, at most the value's length.
+    pub at: u16,
+    /// The new bytes.
+    pub bytes: Bytes,
+}
+
+impl Patch {
+    /// Value sizes that may be patched. A larger value would make a small entry slow to apply.
+    const VALUE_BYTES: Range<usize> = 128..1 << 16;
+
+    /// Returns the patch that turns `old` into `new`, if it is much smaller than `new`.
+    pub fn between(key: &Bytes, old: &[u8], new: &Bytes) -> Option<Patch> {
+        if !Patch::VALUE_BYTES.contains(&new.len()) || new.len() < old.len() {
+            return None;
+        }
+        let is_same = |(one, other): &(&u8, &u8)| one == other;
+        let start = if new.starts_with(old) { old.len() } else { old.iter().zip(new).take_while(is_same).count() };
+        let kept = if new.len() == old.len() {
+            old[start..].iter().zip(&new[start..]).rev().take_while(is_same).count()
+        } else {
+            0
+        };
+        let bytes = Some(new.slice(start..new.len() - kept)).filter(|bytes| bytes.len() <= new.len() / 2)?;
+        Some(Patch { key: key.clone(), at: u16::try_from(start).ok()?, bytes })
+    }
+
+    /// Returns the patched value, or `None` if the patch does not fit.
+    #[doc(hidden)]
+    pub fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
+        let (start, end) = (usize::from(self.at), self.end());
+        let new = [old.get(..start)?, &self.bytes, old.get(end..).unwrap_or_default()];
+        (end.max(old.len()) < Patch::VALUE_BYTES.end).then(|| new.concat())
+    }
+
+    #[doc(hidden)]
+    pub fn end(&self) -> usize {
+        usize::from(self.at) + self.bytes.len()
+    }
+}
+
+/// A key's state as a procedure read it.
+///
+/// It is compared by content, because an uncommitted write has no revision yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expected {
+    /// The key.
+    pub key: Bytes,
+    /// The value's [`fingerprint`], or `None` if the key was absent.
+    pub value: Option<u64>,
+    /// The key's expiry, if the procedure has read it. [`Expiry::After`] matches the deadline that it would set now.
+    pub expiry: Option<Expiry>,
+}
+
+/// Returns the hash by which [`Expected`] identifies a value.
+pub fn fingerprint(value: &[u8]) -> u64 {
+    xxh3_64(value)
+}
+
+/// A procedure's write to one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Effect {
+    /// Sets the value and the expiry.
+    Put(Bytes, Expiry),
+    /// Changes the expiry of an existing key.
+    Expire(Expiry),
+    /// Deletes the key.
+    Delete,
+    /// Deletes a collection's head or guard without garbage-collecting any elements.
+    Release,
+}
+
+/// A key in the replica's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredKey {
+    /// The value.
+    pub value: Bytes,
+    /// The revision that last modified the key.
+    pub modified: Revision,
+    /// [`Expiry::Never`], [`Expiry::At`] or [`Expiry::Lease`].
+    pub expiry: Expiry,
+}
+
+/// Number of keys in a key space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyCount {
+    /// All keys.
+    pub keys: u64,
+    /// Keys with a deadline or a lease.
+    pub expiring: u64,
+}
+
+/// An applied entry that concerns procedures.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// A [`WriteRequest::Signal`](crate::store::WriteRequest::Signal).
+    Signal {
+        /// The user who proposed it.
+        author: UserId,
+        /// Its content.
+        data: Bytes,
+    },
+    /// Announced [`Effects`] were applied, by this entry or by an earlier attempt.
+    Completed {
+        /// Their idempotency key.
+        once: IdempotencyKey,
+        /// The revision at which they were applied.
+        revision: Revision,
+        /// The procedure's reply.
+        reply: Bytes,
+    },
+    /// [`Effects`] were rejected because this key differed from what they expected.
+    Conflict(Bytes),
+}
+
+/// Synchronous reads of a replica's state from any thread, while entries continue to be applied.
+///
+/// Without a revision, each read sees the latest state, so two reads may see different revisions. Once a read has seen
+/// one write from an entry, later reads see them all. After the first call to [`StateReader::subscribe`], they also see
+/// all earlier entries. Reads are not checked against any user's roles.
+pub trait StateReader: Send + Sync {
+    /// Returns whether the replica has applied the switch to cluster format 7.
+    fn is_supported(&self) -> bool;
+
+    /// Returns a number that changes whenever the state is replaced, or `None` while it is incomplete. Reads are valid
+    /// only if it is the same before and after them.
+    fn epoch(&self) -> Option<u64>;
+
+    /// Returns a number that changes with the latest state. Reads are mutually consistent if it is the same before and
+    /// after them.
+    fn generation(&self) -> u64;
+
+    /// Returns a revision up to which later reads at the latest state see every entry.
+    fn applied(&self) -> Revision {
+        Revision(0)
+    }
+
+    /// Returns `true` if the next read will not block on I/O.
+    fn is_quick(&self) -> bool;
+
+    /// Reads a key, optionally at a pinned revision.
+    ///
+    /// # Errors
+    /// Fails on a storage error, or if the revision is not pinned.
+    fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<StoredKey>>;
+
+    /// Reads up to `limit` key-value pairs from a range, and at most about 1 MiB. A full page may report more entries
+    /// even if there are none.
+    ///
+    /// # Errors
+    /// Same as [`StateReader::get`].
+    fn page(&self, range: &KeyRange, reverse: bool, limit: usize, at: Option<Revision>) -> Result<ScanPage>;
+
+    /// Returns the number of keys in a key space, or `None` if they have not been counted yet. An expired key counts
+    /// until it is deleted.
+    fn key_count(&self, space: u32) -> Option<KeyCount>;
+
+    /// Returns the log time as of the last time entry. Only this clock decides whether a deadline has passed (C27).
+    fn log_time(&self) -> Duration;
+
+    /// Returns an estimate of the current log time, since an idle group rarely writes time entries.
+    fn probable_time(&self) -> Duration;
+
+    /// Subscribes to notices, which arrive once their entries are readable. Entries covered by an installed snapshot
+    /// produce none.
+    fn subscribe(&self) -> broadcast::Receiver<Arc<[Notice]>>;
+}
+
+/// A node's view of the current leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leadership {
+    /// The current term.
+    pub term: u64,
+    /// Whether this node is the leader in that term.
+    pub is_leader: bool,
+}
+
+/// The replica behind a store that runs in this process. Returned by [`Kv::replica`](crate::store::Kv::replica).
+#[async_trait]
+pub trait LocalReplica: Send + Sync {
+    /// Returns the replica's state.
+    fn state(&self) -> Arc<dyn StateReader>;
+
+    /// Returns the user on whose behalf the store acts.
+    fn user(&self) -> UserId;
+
+    /// Returns the term and this node's role in it.
+    fn leadership(&self) -> Leadership;
+
+    /// Waits until procedures are supported, if the cluster is new and about to switch its format.
+    async fn wait_for_support(&self);
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn patch_reproduces_a_small_change(old in vec(0..3_u8, 128..300), at in 0..=300_usize, bytes in vec(0..3_u8, 0..40)) {
+            let (at, mut new) = (at.min(old.len()), old.clone());
+            new.splice(at..old.len().min(at + bytes.len()), bytes.clone());
+            let patch = Patch::between(&Bytes::new(), &old, &new.clone().into()).unwrap();
+            prop_assert!(patch.bytes.len() <= bytes.len());
+            prop_assert_eq!(patch.apply(&old), Some(new));
+            prop_assert_eq!(Patch { at: 301, ..patch }.apply(&old), None);
+        }
+    }
+}

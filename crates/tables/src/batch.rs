@@ -1,0 +1,91 @@
+//! Buffers the changes from applied entries until they are written to the store as one batch.
+
+use bytes::Bytes;
+use coracle_storage::{KvBatch, KvOp};
+use indexmap::IndexMap;
+
+use crate::rows::DATA;
+
+/// Approximate per-row memory overhead.
+const ROW_BYTES: usize = 64;
+/// Maximum row capacity to retain for the next batch.
+const ROWS_KEPT_MAX: usize = 8192;
+
+/// Unwritten changes, in order. They are visible to later entries.
+#[derive(Debug)]
+pub struct Batch {
+    /// Whether to persist rows for in-memory tables, such as sessions. A state that is rebuilt at each start recovers
+    /// its tables from a snapshot and the log instead.
+    keeps_tables: bool,
+    /// New row values, where `None` is a delete.
+    rows: IndexMap<Bytes, Option<Bytes>>,
+    bytes: usize,
+    /// Whether `rows` changes a current value.
+    has_data: bool,
+}
+
+impl Batch {
+    pub fn new(keeps_tables: bool) -> Batch {
+        Batch { keeps_tables, rows: IndexMap::new(), bytes: 0, has_data: false }
+    }
+
+    pub fn keeps_tables(&self) -> bool {
+        self.keeps_tables
+    }
+
+    /// Sets or deletes an in-memory table's row, if such rows are persisted.
+    pub fn set_table(&mut self, row: impl FnOnce() -> (Bytes, Option<Bytes>)) {
+        if self.keeps_tables {
+            let (row, value) = row();
+            self.set(row, value);
+        }
+    }
+
+    /// Returns the pending change to a row, if any.
+    pub fn row(&self, row: &[u8]) -> Option<&Option<Bytes>> {
+        // An empty map would still hash the key.
+        if self.rows.is_empty() { None } else { self.rows.get(row) }
+    }
+
+    pub fn set(&mut self, row: Bytes, value: Option<Bytes>) {
+        self.bytes += ROW_BYTES + row.len() + value.as_ref().map_or(0, Bytes::len);
+        self.has_data |= row.first() == Some(&DATA);
+        self.rows.insert(row, value);
+    }
+
+    /// Counts a row that the store already holds for this batch.
+    pub fn count_staged(&mut self, bytes: usize) {
+        self.bytes += ROW_BYTES + bytes;
+    }
+
+    /// Returns whether the batch has neither rows nor staged puts.
+    pub fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Returns whether the batch changes a key, apart from its staged puts.
+    pub fn has_data(&self) -> bool {
+        self.has_data
+    }
+
+    /// Returns the approximate size of all changes, including overwritten ones.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Drains all changes into a batch for the store.
+    pub fn take(&mut self) -> KvBatch {
+        (self.bytes, self.has_data) = (0, false);
+        let operations = self.rows.drain(..).map(|(row, value)| match value {
+            Some(value) => KvOp::Put(row, value),
+            None => KvOp::Delete(row),
+        });
+        let operations = operations.collect();
+        self.rows.shrink_to(ROWS_KEPT_MAX);
+        operations
+    }
+}

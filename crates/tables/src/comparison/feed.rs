@@ -1,0 +1,189 @@
+//! The comparison state that a state machine shares with its node.
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use coracle_core::{LogTime, NodeId};
+use coracle_storage::{Result, StorageError};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+
+use super::{
+    COMPARISON_FORMAT, Comparison, StateHash,
+    protocol::{Report, Rounds, Trigger},
+};
+
+/// Hashes the next chunk of a pinned state. Returns the hash after the last chunk.
+pub type Hashing = Box<dyn FnMut() -> Result<Option<StateHash>> + Send>;
+
+/// Access to replica comparisons for a `LevelMachine` that a replica owns. Clones share
+/// their state.
+#[derive(Clone, Default)]
+pub struct ComparisonFeed(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// Held while a chunk is hashed, and always locked before `state`. It keeps the store open, so the machine clears
+    /// it on drop.
+    hashing: Mutex<Option<Hashing>>,
+    state: Mutex<State>,
+    changed: watch::Sender<()>,
+    /// The last non-comparison command's index and log time.
+    written: (AtomicU64, AtomicU64),
+    /// First cluster format with comparisons, if it differs from the key-value store's.
+    format: Option<u32>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The node's ID, and the next state copy ID.
+    attached: Option<(NodeId, u64)>,
+    pub(super) table: Rounds,
+    /// The latest verdict. Unlike `table`, it does not roll back while the replica is rebuilt.
+    latest: Option<Comparison>,
+    /// This replica's report for the open round, complete unless `is_hashing`.
+    pub(super) report: Option<Report>,
+    pub(super) is_hashing: bool,
+    /// Whether the current state copy has been hashed since it was opened or installed.
+    pub(super) is_hashed: bool,
+    /// Damage that hashing has found, for the state machine to report.
+    damage: Option<StorageError>,
+}
+
+/// Speed at which a replica hashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    /// An operator is waiting.
+    Full,
+    /// The comparison is periodic, and should leave most of the CPU and the disk to clients.
+    Background,
+}
+
+impl ComparisonFeed {
+    /// Creates the feed for a state machine that compares its replicas from cluster format `format` on.
+    pub fn from_format(format: u32) -> ComparisonFeed {
+        ComparisonFeed(Arc::new(Shared { format: Some(format), ..Shared::default() }))
+    }
+
+    /// Returns the first cluster format in which the state machine compares its replicas.
+    pub fn format(&self) -> u32 {
+        self.0.format.unwrap_or(COMPARISON_FORMAT)
+    }
+
+    /// Makes the state machine take part in comparisons as `node`. Until then, it neither hashes nor obeys a verdict.
+    ///
+    /// Call this before the first entry is applied, and run a [`Comparer`](super::Comparer). `nonce` must be
+    /// random.
+    pub fn attach(&self, node: NodeId, nonce: u64) {
+        self.state().attached = Some((node, nonce));
+    }
+
+    /// Returns the latest verdict that this replica has applied.
+    pub fn latest(&self) -> Option<Comparison> {
+        self.state().latest.clone()
+    }
+
+    /// Returns a channel that changes whenever a comparison makes progress on this replica.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.0.changed.subscribe()
+    }
+
+    /// Returns the pace at which to call [`hash_piece`](Self::hash_piece), or `None` if there is nothing to hash.
+    pub fn hashing(&self) -> Option<Pace> {
+        let state = self.state();
+        let round = state.table.open.as_ref().filter(|_| state.is_hashing)?;
+        Some(if let Trigger::Operator { .. } = round.trigger { Pace::Full } else { Pace::Background })
+    }
+
+    /// Hashes the next chunk while the state machine keeps applying entries. May block on disk I/O.
+    ///
+    /// # Errors
+    /// Describes why the state could not be read. The replica then reports that it has no hash.
+    pub fn hash_piece(&self) -> std::result::Result<(), String> {
+        let mut hashing = self.0.hashing.lock();
+        let Some(result) = hashing.as_mut().and_then(|next| next().transpose()) else { return Ok(()) };
+        *hashing = None;
+        let mut state = self.state();
+        state.is_hashing = false;
+        state.is_hashed |= result.is_ok();
+        state.report = state.report.map(|report| Report { hash: result.as_ref().ok().copied(), ..report });
+        let outcome = result.as_ref().map(drop).map_err(ToString::to_string);
+        state.damage = result.err().filter(|error| matches!(error, StorageError::Damaged { .. }));
+        self.0.changed.send_replace(());
+        outcome
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock()
+    }
+
+    /// Returns the last non-comparison command's index and log time.
+    pub(super) fn written(&self) -> (u64, u64) {
+        (self.0.written.0.load(Ordering::Relaxed), self.0.written.1.load(Ordering::Relaxed))
+    }
+
+    /// Records the last command that was not part of a comparison.
+    pub fn set_written(&self, index: u64, time: LogTime) {
+        self.0.written.0.store(index, Ordering::Relaxed);
+        self.0.written.1.store(time.as_millis(), Ordering::Relaxed);
+    }
+
+    /// Returns the attached node.
+    pub fn node(&self) -> Option<NodeId> {
+        self.state().attached.map(|(node, _)| node)
+    }
+
+    /// Allocates a state copy ID, or returns `None` if no node is attached.
+    #[doc(hidden)]
+    pub fn new_copy_id(&self) -> Option<u64> {
+        let mut state = self.state();
+        let (_, next) = state.attached.as_mut()?;
+        *next = next.wrapping_add(1);
+        Some(*next)
+    }
+
+    #[doc(hidden)]
+    pub fn take_damage(&self) -> Option<StorageError> {
+        self.state().damage.take()
+    }
+
+    /// Publishes the table after an entry that has left the open round in place.
+    #[doc(hidden)]
+    pub fn update(&self, table: &Rounds) {
+        self.state().table = table.clone();
+        self.0.changed.send_replace(());
+    }
+
+    /// Publishes the table after a round has started or ended. `job` hashes the copy with the given ID.
+    #[doc(hidden)]
+    pub fn switch_round(&self, table: &Rounds, job: Option<(u64, Hashing)>) {
+        let mut hashing = self.0.hashing.lock();
+        let mut state = self.state();
+        state.report = job.as_ref().map(|(copy, _)| Report { hash: None, copy: *copy });
+        state.is_hashing = job.is_some();
+        *hashing = job.map(|(_, job)| job);
+        if state.latest.as_ref().is_none_or(|latest| latest.revision.0 < table.last_round()) {
+            state.latest.clone_from(&table.last);
+        }
+        state.table = table.clone();
+        self.0.changed.send_replace(());
+    }
+
+    /// Stops hashing and forgets the current state copy, which is being replaced or closed.
+    pub fn forget_copy(&self) {
+        self.switch_round(&Rounds::default(), None);
+        let mut state = self.state();
+        (state.is_hashed, state.damage) = (false, None);
+    }
+}
+
+impl fmt::Debug for ComparisonFeed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ComparisonFeed").field("latest", &self.latest()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,291 @@
+//! The log entries for replica comparison, and the replicated table that turns them into a verdict.
+//!
+//! A comparison is a `Start`, a `Report` from each member, and the leader's `Finish`. Entries that are late or
+//! duplicated change nothing, so nodes retry them freely.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use coracle_core::{LogTime, Membership, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
+use crate::{Revision, encoding};
+
+/// Tag byte for these commands. Nodes encode client requests themselves, and never with this tag.
+const ENVELOPE: u8 = 6;
+/// Consecutive rebuilds after which a replica is left to the operator, because more are unlikely to help.
+pub const REBUILDS_MAX: u8 = 3;
+/// Maximum number of reports in a round, far above the size of any cluster.
+const REPORTS_MAX: usize = 4096;
+
+/// A replica comparison command. A round is identified by its `Start` entry's index.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Message {
+    Start(Trigger),
+    Report { round: u64, node: u64, report: Report },
+    Finish { round: u64, leader: u64, members: Vec<Member> },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Trigger {
+    /// Starts a round only if none is open and the last one was `after`.
+    Periodic { after: u64 },
+    /// Joins an operator's open round, and replaces a periodic one, which hashes slowly.
+    Operator { trusts_majority: bool },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// `None` if the replica no longer has the round's state.
+    pub hash: Option<StateHash>,
+    /// Identifies the state copy that was hashed. A rebuilt replica has a new ID.
+    pub copy: u64,
+}
+
+/// A member, and the halves of a joint configuration in which it votes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub(super) id: u64,
+    pub(super) is_incoming: bool,
+    pub(super) is_outgoing: bool,
+}
+
+/// Determines how a state machine responds to divergent replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Policy {
+    Rebuild,
+    /// See [`AlarmOnlyComparisons`](super::AlarmOnlyComparisons).
+    AlarmOnly,
+}
+
+/// The protocol's replicated state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rounds {
+    pub open: Option<Round>,
+    pub last: Option<Comparison>,
+    /// Log time at the last verdict, in milliseconds.
+    pub(super) finished_at: u64,
+    /// Members that are not rebuilt until they have agreed with a majority, because they may be the healthy side.
+    unconfirmed: BTreeSet<u64>,
+    /// The state copy with which each member last agreed.
+    agreed_copies: BTreeMap<u64, u64>,
+    /// Members that disagree, with the number of rebuilds since they last agreed.
+    suspects: BTreeMap<u64, u8>,
+    /// Member that was told to rebuild and has not reported a hash since.
+    pub(super) rebuilding: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Round {
+    pub index: u64,
+    pub(super) trigger: Trigger,
+    pub(super) reports: BTreeMap<u64, Report>,
+}
+
+/// Encodes the command that starts an operator's comparison. Its reply is a
+/// `CommandReply::Committed` with the comparison's revision.
+///
+/// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would otherwise be
+/// [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
+pub fn encode_comparison_start(trusts_majority: bool) -> Bytes {
+    Message::Start(Trigger::Operator { trusts_majority }).encode()
+}
+
+/// Encodes the reply to a comparison's command, which the key-value store decodes as a committed write at `round`.
+pub fn encode_reply(round: u64) -> Bytes {
+    // The variants `Ok` and `Committed`, the revision, and no integers.
+    encoding::encode(1, &(0_u32, 0_u32, round, 0_u64), 25)
+}
+
+pub fn is_comparison(command: &[u8]) -> bool {
+    command.first() == Some(&ENVELOPE)
+}
+
+impl Message {
+    pub fn encode(&self) -> Bytes {
+        encoding::encode(ENVELOPE, self, 64)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Message, String> {
+        encoding::decode(ENVELOPE, "comparison command", bytes)
+    }
+}
+
+impl Member {
+    pub fn all(membership: &Membership) -> Vec<Member> {
+        let member = |id: NodeId| Member {
+            id: id.0,
+            is_incoming: membership.voters().any(|voter| voter == id),
+            is_outgoing: membership.outgoing.contains(&id),
+        };
+        membership.nodes.iter().map(|node| member(node.id)).collect()
+    }
+}
+
+impl Rounds {
+    pub fn encode(&self, version: u8) -> Bytes {
+        encoding::encode(version, self, 512)
+    }
+
+    pub fn decode(version: u8, bytes: &[u8]) -> Result<Rounds, String> {
+        let table: Rounds = encoding::decode(version, "comparison table", bytes)?;
+        if table.encode(version) != bytes {
+            return Err("invalid comparison table: its members are not sorted".to_owned());
+        }
+        Ok(table)
+    }
+
+    /// Returns the last finished round's index, or 0.
+    pub fn last_round(&self) -> u64 {
+        self.last.as_ref().map_or(0, |last| last.revision.0)
+    }
+
+    /// Returns the latest round's index, finished or not, or 0.
+    pub fn newest_round(&self) -> u64 {
+        self.open.as_ref().map_or_else(|| self.last_round(), |round| round.index)
+    }
+
+    /// Applies the entry at `index`. Returns the node and state copy that must be rebuilt, if any.
+    pub fn apply(&mut self, index: u64, time: LogTime, message: Message) -> Option<(u64, u64)> {
+        self.apply_with(index, time, message, Policy::Rebuild)
+    }
+
+    pub(super) fn apply_with(
+        &mut self,
+        index: u64,
+        time: LogTime,
+        message: Message,
+        policy: Policy,
+    ) -> Option<(u64, u64)> {
+        match message {
+            Message::Start(trigger) => self.start(index, trigger),
+            Message::Report { round, node, report } => {
+                let open = self.open.as_mut().filter(|open| open.index == round && open.reports.len() < REPORTS_MAX)?;
+                open.reports.entry(node).or_insert(report);
+            }
+            Message::Finish { round, leader, members } => {
+                let round = self.open.take_if(|open| open.index == round)?;
+                self.finished_at = time.as_millis();
+                let node = self.finish(&round, leader, &members, policy)?;
+                return round.reports.get(&node).map(|report| (node, report.copy));
+            }
+        }
+        None
+    }
+
+    fn start(&mut self, index: u64, trigger: Trigger) {
+        let last = self.last_round();
+        match (trigger, self.open.as_mut().map(|open| &mut open.trigger)) {
+            (Trigger::Periodic { after }, open) if open.is_some() || after != last => {}
+            (Trigger::Operator { trusts_majority }, Some(Trigger::Operator { trusts_majority: open })) => {
+                *open |= trusts_majority;
+            }
+            _ => self.open = Some(Round { index, trigger, reports: BTreeMap::new() }),
+        }
+    }
+
+    /// Records the verdict. Returns the node that must rebuild.
+    fn finish(&mut self, round: &Round, leader: u64, members: &[Member], policy: Policy) -> Option<u64> {
+        let hash_of = |id: u64| round.reports.get(&id).and_then(|report| report.hash);
+        let is_member = |id: &u64| members.iter().any(|member| member.id == *id);
+        if self.last.is_none() {
+            self.unconfirmed = members.iter().map(|member| member.id).collect();
+        }
+        self.unconfirmed.retain(is_member);
+        self.suspects.retain(|id, _| is_member(id));
+        self.agreed_copies.retain(|id, _| is_member(id));
+        self.rebuilding = self.rebuilding.filter(|id| is_member(id) && hash_of(*id).is_none());
+
+        let deciding_bits = if policy == Policy::AlarmOnly { u128::MAX << 64 } else { u128::MAX };
+        let deciding = |id| hash_of(id).map(|hash| StateHash { digest: hash.digest & deciding_bits, ..hash });
+        let mut replicas = standings(members, deciding);
+        replicas.iter_mut().for_each(|replica| replica.hash = hash_of(replica.id));
+        let with = |standing| replicas.iter().filter(move |it| it.standing == standing).map(|it| it.id);
+        let (agreeing, differing): (Vec<u64>, Vec<u64>) =
+            (with(Standing::Agrees).collect(), with(Standing::Differs).collect());
+        self.confirm(&agreeing, round);
+        for id in &differing {
+            self.suspects.entry(*id).or_default();
+        }
+        let choice = match (&agreeing[..], &differing[..]) {
+            (_, []) if agreeing.len() == members.len() => Err(Verdict::Agreed),
+            (_, []) => Err(Verdict::Incomplete),
+            _ if policy == Policy::AlarmOnly => Err(Verdict::Diverged),
+            ([], _) => Err(Verdict::NoMajority),
+            _ => self.choose(&differing, leader, round.trigger),
+        };
+        if let Some(replica) = replicas.iter_mut().find(|replica| Ok(replica.id) == choice) {
+            replica.standing = Standing::Rebuilds;
+            self.rebuilding = Some(replica.id);
+            self.suspects.entry(replica.id).and_modify(|rebuilds| *rebuilds += 1);
+        }
+        let (verdict, suspects) =
+            (choice.err().unwrap_or(Verdict::Rebuilding), self.suspects.keys().copied().collect());
+        self.last = Some(Comparison { revision: Revision(round.index), verdict, replicas, suspects });
+        choice.ok()
+    }
+
+    /// Marks the members in the majority as confirmed and no longer suspect.
+    fn confirm(&mut self, agreeing: &[u64], round: &Round) {
+        let copies = agreeing.iter().filter_map(|id| Some((*id, round.reports.get(id)?.copy)));
+        let is_suspect = |id: &u64| self.suspects.contains_key(id);
+        let has_witness =
+            copies.clone().any(|(id, copy)| !is_suspect(&id) && self.agreed_copies.get(&id) == Some(&copy));
+        // A suspect may have gained its majority by sending snapshots, which proves nothing against the other suspects.
+        if !has_witness && agreeing.iter().any(is_suspect) {
+            self.unconfirmed.extend(self.suspects.keys());
+        }
+        self.agreed_copies.extend(copies);
+        self.unconfirmed.retain(|id| !agreeing.contains(id));
+        self.suspects.retain(|id, _| !agreeing.contains(id));
+    }
+
+    /// Picks the replica to rebuild among those that disagree with the majority, or returns the reason to pick none.
+    fn choose(&mut self, differing: &[u64], leader: u64, trigger: Trigger) -> Result<u64, Verdict> {
+        if trigger == (Trigger::Operator { trusts_majority: true }) {
+            self.unconfirmed.retain(|id| !differing.contains(id));
+            self.suspects.values_mut().for_each(|rebuilds| *rebuilds = 0);
+        }
+        // The leader supplies the snapshot, so a suspect leader goes first.
+        let is_leader_suspect = self.suspects.contains_key(&leader);
+        let mut reason = Verdict::Deferred;
+        for &id in differing.iter().filter(|id| !is_leader_suspect || **id == leader) {
+            if self.unconfirmed.contains(&id) {
+                reason = Verdict::Unconfirmed;
+            } else if self.suspects.get(&id).is_some_and(|rebuilds| *rebuilds >= REBUILDS_MAX) {
+                reason = Verdict::RebuildFailed;
+            } else {
+                return if self.rebuilding.is_some() { Err(Verdict::Deferred) } else { Ok(id) };
+            }
+        }
+        Err(reason)
+    }
+}
+
+/// Compares each member's hash with the hash reported by a majority in each half of a joint configuration.
+fn standings(members: &[Member], hash_of: impl Fn(u64) -> Option<StateHash>) -> Vec<ComparedReplica> {
+    let count = |hash: StateHash, votes: fn(&&Member) -> bool| {
+        let voters = members.iter().filter(votes);
+        (voters.clone().filter(|member| hash_of(member.id) == Some(hash)).count(), voters.count())
+    };
+    let mut hashes = members.iter().filter_map(|member| hash_of(member.id));
+    let all = hashes.clone();
+    let majority = hashes.find(|hash| {
+        let (incoming, outgoing) = (count(*hash, |it| it.is_incoming), count(*hash, |it| it.is_outgoing));
+        2 * incoming.0 > incoming.1 && (outgoing.1 == 0 || 2 * outgoing.0 > outgoing.1)
+    });
+    let conflict = |a: StateHash, b: StateHash| a.version == b.version && a.digest != b.digest;
+    let compare = |member: &Member| {
+        let hash = hash_of(member.id);
+        let standing = match (hash, majority) {
+            (None, _) => Standing::Missing,
+            (Some(hash), Some(majority)) if hash == majority => Standing::Agrees,
+            (Some(hash), Some(majority)) if conflict(hash, majority) => Standing::Differs,
+            (Some(hash), None) if all.clone().any(|other| conflict(hash, other)) => Standing::Differs,
+            (Some(_), _) => Standing::Undecided,
+        };
+        ComparedReplica { id: member.id, is_voter: member.is_incoming || member.is_outgoing, hash, standing }
+    };
+    members.iter().map(compare).collect()
+}

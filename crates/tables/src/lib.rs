@@ -1,0 +1,42 @@
+//! The replicated tables that Coracle's key-value and typed state machines share: client [sessions](session) and replica
+//! [comparisons](comparison).
+//!
+//! Applications use them through `coracle-level` or `coracle-typed`, which re-export the public types.
+
+#[doc(hidden)]
+pub mod batch;
+pub mod comparison;
+#[doc(hidden)]
+pub mod encoding;
+#[doc(hidden)]
+pub mod rows;
+pub mod session;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A store version: the index of the log entry that produced it. Revisions increase with every write, but are not
+/// contiguous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Revision(pub u64);
+
+impl fmt::Display for Revision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Identifies a user. The ID is the revision that added the user, so a user that is removed and added again gets a new
+/// ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct UserId(pub u64);
+
+impl UserId {
+    /// An unauthenticated client. It has full access while there are no users, and none otherwise.
+    pub const ANYONE: UserId = UserId(0);
+    /// The application that embeds the node or store. It always has full access.
+    pub const PROGRAM: UserId = UserId(u64::MAX);
+}

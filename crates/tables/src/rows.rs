@@ -1,0 +1,125 @@
+//! Row keys and values. `docs/internals/level-layout.md` has the full layout.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle_storage::{Result, StorageError};
+
+/// Row kind for current values.
+pub const DATA: u8 = b'd';
+
+/// The version byte that starts a row value, unless the row's module defines another.
+pub const VERSION: u8 = 2;
+
+/// Builds a row key from a kind, a number and a suffix.
+pub fn numbered_key(kind: u8, number: u64, rest: &[u8]) -> Bytes {
+    let mut row = BytesMut::with_capacity(9 + rest.len());
+    row.put_u8(kind);
+    row.put_u64(number);
+    row.put_slice(rest);
+    row.freeze()
+}
+
+/// Decodes a row key from [`numbered_key`] into its number and suffix.
+pub fn parse_numbered(row: &[u8]) -> Result<(u64, &[u8])> {
+    match row.get(1..).and_then(<[u8]>::split_first_chunk) {
+        Some((number, rest)) => Ok((u64::from_be_bytes(*number), rest)),
+        None => Err(damaged(row, "its key has no number")),
+    }
+}
+
+/// Checks a row value's version byte. Returns the rest, which must be at least `len` bytes.
+pub fn after_version<'a>(row: &[u8], bytes: &'a [u8], len: usize) -> Result<&'a [u8]> {
+    match bytes.split_first() {
+        Some((&VERSION, rest)) if rest.len() >= len => Ok(rest),
+        Some((&VERSION, _)) | None => Err(damaged(row, "it is truncated")),
+        Some((other, _)) => Err(damaged(row, &format!("unsupported version {other}, expected {VERSION}"))),
+    }
+}
+
+pub fn damaged(row: &[u8], what: &str) -> StorageError {
+    let shown = &row[..row.len().min(64)];
+    StorageError::damaged(format!("the row \"{}\"", shown.escape_ascii()), what)
+}
+
+/// Row kind for sessions.
+pub const SESSION: u8 = b's';
+
+/// Row kind for cached replies.
+pub const REPLY: u8 = b'r';
+
+pub fn session_key(id: u64) -> Bytes {
+    numbered_key(SESSION, id, &[])
+}
+
+pub fn reply_key(id: u64, sequence: u64) -> Bytes {
+    let mut row = BytesMut::with_capacity(17);
+    row.put_u8(REPLY);
+    row.put_u64(id);
+    row.put_u64(sequence);
+    row.freeze()
+}
+
+/// Decodes a session row key into the session ID.
+pub fn parse_session(row: &[u8]) -> Result<u64> {
+    match row {
+        [SESSION, id @ ..] if id.len() == 8 => Ok((&id[..]).get_u64()),
+        _ => Err(damaged(row, "its key is not a session ID")),
+    }
+}
+
+/// Decodes a reply row key into the session ID and sequence number.
+pub fn parse_reply(row: &[u8]) -> Result<(u64, u64)> {
+    match row {
+        [REPLY, rest @ ..] if rest.len() == 16 => {
+            let mut rest = rest;
+            Ok((rest.get_u64(), rest.get_u64()))
+        }
+        _ => Err(damaged(row, "its key is not a session ID and a sequence number")),
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionRow {
+    pub floor: u64,
+    pub last_used: u64,
+    pub pending_max: u32,
+}
+
+impl SessionRow {
+    pub fn encode(self) -> Bytes {
+        let mut out = BytesMut::with_capacity(21);
+        out.put_u8(VERSION);
+        out.put_u64(self.floor);
+        out.put_u64(self.last_used);
+        out.put_u32(self.pending_max);
+        out.freeze()
+    }
+
+    pub fn decode(row: &[u8], bytes: &[u8]) -> Result<SessionRow> {
+        let mut bytes = after_version(row, bytes, 20)?;
+        let decoded = SessionRow { floor: bytes.get_u64(), last_used: bytes.get_u64(), pending_max: bytes.get_u32() };
+        if bytes.is_empty() { Ok(decoded) } else { Err(damaged(row, "trailing bytes after the session")) }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplyRow {
+    /// The write's log index.
+    pub index: u64,
+    pub reply: Bytes,
+}
+
+impl ReplyRow {
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(9 + self.reply.len());
+        out.put_u8(VERSION);
+        out.put_u64(self.index);
+        out.put_slice(&self.reply);
+        out.freeze()
+    }
+
+    pub fn decode(row: &[u8], mut bytes: Bytes) -> Result<ReplyRow> {
+        after_version(row, &bytes, 8)?;
+        bytes.advance(1);
+        Ok(ReplyRow { index: bytes.get_u64(), reply: bytes })
+    }
+}

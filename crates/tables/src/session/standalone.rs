@@ -1,0 +1,75 @@
+//! The store's session table (C22), for state machines that keep their data elsewhere.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use coracle_core::Index;
+use coracle_storage::{KvBatch, Page, Result};
+
+use super::{
+    IdempotencyKey, SessionId, SessionLimits,
+    table::{Admission, ORDER_FORMAT, Sessions},
+};
+use crate::batch::Batch;
+
+/// A session table without users. Its row keys start with a lowercase letter.
+#[derive(Debug)]
+pub struct SessionTable {
+    sessions: Sessions,
+    batch: Batch,
+}
+
+impl SessionTable {
+    /// Creates an empty table. With `tracks_changes`, it collects changed rows for [`SessionTable::take_changes`].
+    pub fn new(tracks_changes: bool) -> SessionTable {
+        SessionTable::of(Sessions::default(), tracks_changes)
+    }
+
+    /// Loads a table from its rows, and ignores all other rows.
+    ///
+    /// # Errors
+    /// Fails if a row is corrupt.
+    pub fn load(rows: BTreeMap<Bytes, Bytes>, tracks_changes: bool) -> Result<SessionTable> {
+        let scan = |kind| rows.iter().filter(move |(row, _)| row.first() == Some(&kind));
+        let sessions = Sessions::load(|kind| scan(kind).map(|(row, value)| Ok((row.clone(), value.clone()))))?;
+        Ok(SessionTable::of(sessions, tracks_changes))
+    }
+
+    fn of(mut sessions: Sessions, tracks_changes: bool) -> SessionTable {
+        // From this format on, a session always admits its oldest write, so large replies cannot block it.
+        sessions.set_format(ORDER_FORMAT);
+        SessionTable { sessions, batch: Batch::new(tracks_changes) }
+    }
+
+    /// Opens the session that the entry at `index` requests, and evicts others beyond the limit.
+    pub fn open(&mut self, index: Index, limits: SessionLimits) {
+        self.sessions.open(index.0, limits, None, &mut self.batch);
+    }
+
+    /// Decides whether to execute the command at `index`. The size of its reply is not known in advance, so a session
+    /// may exceed its byte limit by one reply.
+    pub fn admit(&mut self, index: Index, once: IdempotencyKey) -> Admission {
+        self.sessions.admit(index.0, once, 0, &mut self.batch)
+    }
+
+    /// Caches the reply to an executed command.
+    pub fn keep_reply(&mut self, index: Index, once: IdempotencyKey, reply: &[u8]) {
+        self.sessions.keep_reply(index.0, once, reply, &mut self.batch);
+    }
+
+    /// Returns a session's cached reply to a command.
+    pub fn reply(&self, session: SessionId, sequence: u64) -> Option<&[u8]> {
+        self.sessions.reply(session.0, sequence)
+    }
+
+    /// Returns the rows that have changed since the last call.
+    pub fn take_changes(&mut self) -> KvBatch {
+        self.sessions.write(&mut self.batch);
+        self.batch.take()
+    }
+
+    /// Returns all rows, which are the same on every replica.
+    pub fn rows(&self) -> Page {
+        self.sessions.rows()
+    }
+}
