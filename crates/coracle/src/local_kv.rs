@@ -12,7 +12,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::RejectReason;
+use coracle_core::{ClusterFormat, RejectReason};
 use coracle_level::{
     Error, ReadAt, Result, Revision,
     auth::{UserId, Users},
@@ -44,7 +44,7 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
 const NEW_LOG_MAX: u64 = 100;
 
 /// First cluster format with [`Call::After`].
-const ORDER_FORMAT: u32 = 4;
+const ORDER_FORMAT: u32 = ClusterFormat::V0_1_2.number();
 
 /// Number of maximum-size answers that a pipeline may buffer.
 const ANSWERS_MAX: usize = 8;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use coracle_core::ClusterFormat;
 use coracle_level::{
     Error, ReadAt, Result,
     auth::{UserCommand, UserId, UserTable, Users},
@@ -14,7 +15,7 @@ use coracle_level::{
 use crate::LocalKv;
 
 /// First cluster format with users.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = ClusterFormat::V0_1_1.number();
 
 impl LocalKv {
     /// Returns the user to record as a command's author. Commands have no author until this node has applied the switch

@@ -193,7 +193,7 @@ impl Node {
         self.parts.space.directory.as_deref()
     }
 
-    /// Returns this node's data size and the quota. Returns `None` before cluster format 5, or with a custom state
+    /// Returns this node's data size and the quota. Returns `None` before cluster format 9, or with a custom state
     /// machine.
     pub fn data_size(&self) -> Option<DataSize> {
         self.parts.space.data_size()
@@ -211,7 +211,7 @@ impl Node {
     /// size deletes nothing.
     ///
     /// # Errors
-    /// Returns [`Error::Unsupported`] before cluster format 5, or with a custom state machine. Otherwise fails like a
+    /// Returns [`Error::Unsupported`] before cluster format 9, or with a custom state machine. Otherwise fails like a
     /// write.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
         let unsupported = |why: &str| Error::Unsupported(format!("a quota needs {why}"));
@@ -219,7 +219,7 @@ impl Node {
         // A linearizable read waits until this node has applied a format switch that is already committed.
         kv.get_many(ReadAt::Linearizable, Vec::new()).await?;
         while self.data_size().is_none() {
-            kv.wait_for_switch(unsupported("cluster format 5, which starts once all members support it")).await?;
+            kv.wait_for_switch(unsupported("cluster format 9, which starts once all members support it")).await?;
         }
         decode_administered(&kv.written(self.propose(encode_quota(bytes)).await)?)
     }

@@ -97,8 +97,12 @@ pub enum ConfigError {
         /// Name of the option.
         limit: &'static str,
     },
-    /// The recovered log requires a newer cluster format.
-    #[error("unsupported cluster format {format}: this version supports up to {supported}; use a newer version")]
+    /// The recovered log requires a newer cluster format, or one that no release writes.
+    #[error("unsupported cluster format {format}: this version supports up to {supported}; {}", if format > supported {
+        "use a newer version"
+    } else {
+        "no release writes this format, so open the data with the build that wrote it"
+    })]
     Format {
         /// Format that the data may require.
         format: u32,

@@ -84,36 +84,6 @@ pub struct Membership {
 /// Version of the encoding, which is its first byte.
 const VERSION: u8 = 1;
 
-/// Highest cluster format that this build supports.
-///
-/// The cluster format versions the contents of the log, snapshots and state. Version 0.1.0 uses format 1. A feature
-/// that writes anything new increments this number, and uses the new format only at log positions where
-/// [`Membership::format`] allows it.
-///
-/// Format 2 adds time entries ([`Entry::log_time`](crate::Entry::log_time)), and key-value commands, rows and snapshot
-/// contents for conditional updates, TTLs, leases and pins.
-///
-/// Format 3 adds key-value commands, rows and snapshot contents for users, and transaction steps for collections, lists
-/// and rankings.
-///
-/// Format 4 adds ordered writes within a session to the key-value store, and gives sessions, leases and pins an owner
-/// with a quota.
-///
-/// Format 5 adds replica comparison and a size quota to the key-value store, lifts its limit on expiring keys, and lets
-/// stores add page checksums.
-///
-/// Format 6 adds the messages for hibernation and leader priorities, and replicas that rejoin after a deletion.
-///
-/// Format 7 adds procedures to the key-value store, and collections whose elements it garbage-collects.
-///
-/// Format 8 adds MVCC history, range queries, comparisons and chosen lease IDs to the key-value store.
-///
-/// Format 9 adds the backup role, and key-value commands that replace a password and remove all users.
-///
-/// Format 10 adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica
-/// comparison to typed state machines.
-pub const FORMAT_MAX: u32 = 10;
-
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
 /// continues after this ID.
 const FORMAT_MARK: NodeId = NodeId(u64::MAX);

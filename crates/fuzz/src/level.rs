@@ -52,7 +52,7 @@ pub(crate) fn messages(data: &[u8]) {
             // Commands about users and comparisons, and commands and queries of users.
             let (mut machine, message) = (machine(usize::MAX), source.rest());
             let command = || Entry::command(message.to_vec());
-            apply_all(&mut machine, &[switch(3), command(), switch(4), command(), switch(5), command()]);
+            apply_all(&mut machine, &[switch(3), command(), switch(8), command(), switch(9), command()]);
             coracle_level::wire::may_grow(message);
             assert!(machine.query(message).is_ok(), "an invalid query gets a response");
         }
@@ -192,14 +192,14 @@ fn some_updates() -> Vec<WriteRequest> {
     ]
 }
 
-/// Returns the beginning of a log: the switch to format 2, and a state with a lease, expiring keys, a pin, history and
+/// Returns the beginning of a log: the switch to format 3, and a state with a lease, expiring keys, a pin, history and
 /// a deletion.
 fn some_entries() -> Vec<Entry> {
     let updates = some_updates().into_iter().take(3);
     let delete = Command::Txn { txn: Txn { ops: vec![Op::Delete { key: Bytes::from_static(b"c") }] }, once: None };
     let entries = updates.map(|update| Entry::command(encode_update(&update, None)));
     let end = [Entry::command(encode_command(&delete)), Entry::time(LogTime::from_millis(500))];
-    std::iter::once(switch(2)).chain(entries).chain(end).collect()
+    std::iter::once(switch(3)).chain(entries).chain(end).collect()
 }
 
 /// Returns the entry that switches the cluster to this format.

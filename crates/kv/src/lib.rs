@@ -49,7 +49,7 @@ pub mod handle {
     };
 }
 
-/// MVCC history, range queries and compare conditions. They require cluster format 8.
+/// MVCC history, range queries and compare conditions. They require cluster format 9.
 pub mod history {
     pub use crate::api::history::*;
 }

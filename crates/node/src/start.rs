@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{ConfigError, GroupId};
+use coracle_core::{ClusterFormat, ConfigError, GroupId, Index};
 use coracle_replica::{Founder, Replica, Start, recover};
 use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
@@ -215,6 +215,10 @@ impl Starting {
         let (engine, incarnation) = (process.store.engine, process.identity.incarnation);
         tracing::info!(seed = boot_nonce, boot_nonce, %incarnation, engine, "starting the replica");
         let mut replica = Replica::new(options.replica.clone(), recovered, clock.now()).map_err(Configuration::from)?;
+        let (format, supported) = (replica.raft().format_at(Index::MAX), options.replica.format_max);
+        if format < supported && ClusterFormat::of(format).is_none() {
+            return Err(Configuration::from(ConfigError::Format { format, supported }).into());
+        }
         let snapshots = identity::format_snapshots(&resources.store, &resources.identity, options.group)?;
         let storage = Storage::new(&resources.threads, options.group, snapshots, machine, inbox.clone())
             .map_err(|source| StartError::Environment { what: "cannot start a thread", source })?;

@@ -28,7 +28,7 @@ use crate::{
 const TICK: Duration = Duration::from_secs(1);
 /// Minimum time between two passes over the first layout.
 const PASS_INTERVAL: Duration = Duration::from_secs(60);
-/// From cluster format 7 on, the time between passes is at least this multiple of a pass's duration.
+/// From cluster format 9 on, the time between passes is at least this multiple of a pass's duration.
 const PASS_SPACING: u32 = 20;
 /// Interval at which all timers are checked, to remove those of deleted hashes.
 const TIMER_INTERVAL: Duration = Duration::from_secs(600);
@@ -139,7 +139,7 @@ impl Sweeper {
         Ok(selected)
     }
 
-    /// Deletes a collection's rows unless its key has the marker, before cluster format 7.
+    /// Deletes a collection's rows unless its key has the marker, before cluster format 9.
     async fn delete_rows(&self, kind: Kind, key: &Bytes) -> Result<()> {
         let range = KeyRange::prefix(keys::first_layout_prefix(kind, key));
         let clear = Step::Clear { range, limit: Some(PAGE_LEN), reverse: false };

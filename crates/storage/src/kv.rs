@@ -225,7 +225,7 @@ pub trait KvStore: Send + Sync {
     }
 
     /// Allows the store to add page checksums to its files in the background, after which versions older than cluster
-    /// format 5 cannot open them. A state machine calls this whenever it finds that it has applied format 5 or later.
+    /// format 9 cannot open them. A state machine calls this whenever it finds that it has applied format 9 or later.
     fn enable_checksums(&self) {}
 
     /// Moves the current data aside under another name, and continues with empty data at applied index 0; existing

@@ -5,10 +5,9 @@ use std::{
     fs,
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
 };
 
-use coracle::{MemoryNetwork, Node};
+use coracle::{MemoryNetwork, Node, StorageUrl};
 use coracle_core::FORMAT_MAX;
 use coracle_tests::{
     cli::coracle,
@@ -20,19 +19,14 @@ use coracle_tests::{
 
 /// Creates the directory of a single node whose cluster has the first format that this version does not support.
 async fn create_switched(data: &Path) {
-    let node = Node::builder()
-        .address("/memory/1")
-        .network(&MemoryNetwork::new())
-        .storage(format!("file:{}", data.display()))
-        .options(|options| options.replica.format_max = FORMAT_MAX + 1);
-    let node = node.build().await.unwrap();
+    let node = Node::builder().address("/memory/1").network(&MemoryNetwork::new());
+    let node = node.storage(format!("file:{}", data.display())).build().await.unwrap();
     node.db().put("key", "value").await.unwrap();
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-    while node.format() <= FORMAT_MAX {
-        assert!(tokio::time::Instant::now() < deadline, "deadline missed: the cluster did not switch in time");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
     node.shutdown().await;
+    let store = coracle::open_store(&StorageUrl::of_directory(data).unwrap()).unwrap();
+    let mut identity = store.identity().unwrap().unwrap();
+    identity.raise_format(FORMAT_MAX + 1);
+    store.set_identity(&identity).unwrap();
 }
 
 fn arguments(data: &Path) -> [String; 6] {

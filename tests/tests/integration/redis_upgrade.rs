@@ -68,7 +68,7 @@ fn start_client(
     let client = thread::spawn(move || {
         let (mut journal, mut connection, mut last_round) = (Journal::default(), None, Duration::ZERO);
         for job in (node..).step_by(3).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-            // Before format 7, LMOVE starves beside clients that pause for less than a round takes.
+            // Before format 9, LMOVE starves beside clients that pause for less than a round takes.
             thread::sleep(Duration::from_millis(10) + 3 * last_round);
             let _turn = turn.lock();
             let started = Instant::now();

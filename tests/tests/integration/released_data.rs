@@ -213,20 +213,20 @@ async fn write_base(single: &Single) {
     single.admin(&["snapshot"]);
 }
 
-/// Writes the end of the log, with entries that would have other results in cluster format 4.
+/// Writes the end of the log, with entries that would have other results in cluster format 9.
 async fn write_tail(single: &Single) {
     let db = Level::new(single.client(Some("admin")));
     let [demoted, removed] = ["demoted", "removed"].map(|user| single.client(Some(user)));
     let lease = grant(&demoted).await;
     db.put_with("app:revoked", "1", Expiry::Lease(lease)).await.unwrap();
     single.admin(&["user", "change", "demoted", "--role", "write:other:"]);
-    // Format 4 denies this, because the user may no longer write the key.
+    // Format 9 denies this, because the user may no longer write the key.
     assert_eq!(demoted.update(WriteRequest::Revoke(lease), None).await, Ok(WriteResponse::Revoked(1)));
 
     let pin = WriteRequest::Pin { hold: Duration::from_secs(86_400), revision: None };
     let Ok(WriteResponse::Pinned(pin)) = removed.update(pin, None).await else { panic!("no pin") };
     let session = removed.open_session().await.unwrap();
-    // In format 4, this releases the pin and the session.
+    // In format 9, this releases the pin and the session.
     single.admin(&["user", "remove", "removed"]);
     let (txn, once) = visit(session);
     db.kv().commit(txn, once).await.unwrap();

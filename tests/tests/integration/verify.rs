@@ -111,7 +111,7 @@ fn c26_cluster_mixed_with_0_1_1_starts_no_comparison() {
         nodes[..2].iter_mut().for_each(|node| node.extra.extend(["--verify-interval".into(), "100ms".into()]));
     });
     cluster.cli(&["put", "a", "boat"]).expect(0);
-    let refused = cluster.cli(&["verify"]).stderr_has(&["cluster format 5"]);
+    let refused = cluster.cli(&["verify"]).stderr_has(&["cluster format 9"]);
     assert_ne!(refused.code, Some(0));
     assert_eq!(cluster.status(0)["comparison"], Value::Null);
 }

@@ -18,10 +18,10 @@ fn has_checksums(path: &Path) -> bool {
 }
 
 #[test]
-fn c26_database_is_migrated_only_when_format_5_is_applied() {
+fn c26_database_is_migrated_only_when_format_9_is_applied() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("state.redb");
-    for (index, format) in [(1, 4), (2, 5)] {
+    for (index, format) in [(1, 3), (2, 9)] {
         let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GroupId(1)).unwrap();
         let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default()).unwrap();
         let data = Membership::of_voters([NodeId(1)]).with_format(format).encode();
@@ -30,7 +30,7 @@ fn c26_database_is_migrated_only_when_format_5_is_applied() {
         kv.flush().unwrap();
         // Closing completes the migration of a small file.
         drop((machine, kv));
-        assert_eq!(has_checksums(&path), format == 5);
+        assert_eq!(has_checksums(&path), format == 9);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Collections: keys that own a range of element rows, from cluster format 7 on.
+//! Collections: keys that own a range of element rows, from cluster format 9 on.
 //!
 //! A collection's key holds its head, which names a version. The element rows are keyed by the collection's key and
 //! that version, so a recreated key never sees earlier elements. When a head is deleted, replaced or expires, the state
@@ -96,7 +96,7 @@ pub fn split_element(row: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&row[..row.len() - name.len()], key))
 }
 
-/// Returns whether a row is an element in the layout from before cluster format 7, whose lengths are canonical.
+/// Returns whether a row is an element in the layout from before cluster format 9, whose lengths are canonical.
 pub fn is_first_layout(row: &[u8]) -> bool {
     matches!(row.strip_prefix(RESERVED), Some([_, b'1'..=b'9', ..] | [_, b'0', b':', ..]))
         && split_element(row).is_some()

@@ -7,9 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{LeaseId, Revision, SessionId};
 
-/// The state machine's reason for rejecting a request in cluster format 1. It is part of the replicated results, so it
-/// must not change.
-pub const NEEDS_FORMAT_2: &str = "the cluster has format 1: conditional updates, expiry, leases, pins, lookups and watches need format 2, to which it switches once all members run a version that supports it";
+/// The state machine's reasons for rejecting a request in an older cluster format. They are replicated results, so they
+/// never change, although some name format numbers that no cluster uses.
+#[expect(missing_docs, reason = "the texts say it all")]
+pub mod unsupported {
+    pub const UPDATES: &str = "the cluster has format 1: conditional updates, expiry, leases, pins, lookups and watches need format 2, to which it switches once all members run a version that supports it";
+    pub const USERS: &str =
+        "users need cluster format 3, to which the cluster switches once all members run a version that supports it";
+    pub const PROCEDURES: &str = "procedures require cluster format 7; upgrade all members";
+    pub const HISTORY: &str = "the request requires cluster format 8; upgrade all members";
+    pub const ACCOUNTS: &str = "this change requires cluster format 9; upgrade all members";
+    pub const FIRST_LAYOUT: &str = "cannot write a Redis collection in the layout from before cluster format 7; \
+                                    use the Redis port or a current version of `coracle load`";
+}
 
 /// An error from a key-value operation.
 ///
@@ -198,15 +208,12 @@ fn reword(reason: &str) -> &str {
         "the last admin must stay one: make another user an admin first" => {
             "cannot remove or demote the last admin; make another user an admin first"
         }
-        "users need cluster format 3, to which the cluster switches once all members run a version that supports it" => {
-            "users require cluster format 3; upgrade all members"
+        unsupported::UPDATES => {
+            "transactions, TTLs, leases, pins, lookups and watches require cluster format 3, but the cluster has format 1; upgrade all members"
         }
-        "steps for collections need cluster format 3, to which the cluster switches once all members run a version that supports it" => {
-            "collections require cluster format 3; upgrade all members"
-        }
-        NEEDS_FORMAT_2 => {
-            "transactions, TTLs, leases, pins, lookups and watches require cluster format 2, but the cluster has format 1; upgrade all members"
-        }
+        unsupported::USERS => "users require cluster format 3; upgrade all members",
+        unsupported::PROCEDURES => "procedures require cluster format 9; upgrade all members",
+        unsupported::HISTORY => "the request requires cluster format 9; upgrade all members",
         other => other,
     }
 }

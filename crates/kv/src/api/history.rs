@@ -1,4 +1,4 @@
-//! MVCC history, range queries and compare conditions, which require cluster format 8.
+//! MVCC history, range queries and compare conditions, which require cluster format 9.
 
 use std::{cmp::Ordering, time::Duration};
 

@@ -1,5 +1,5 @@
 //! Procedures: code that one node runs against its replica, and whose effects go through the log. They require cluster
-//! format 7, and are available only in the process that runs the replica.
+//! format 9, and are available only in the process that runs the replica.
 //!
 //! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on its read set. Safety
 //! therefore does not depend on which node runs it, or on how stale that node's state is (C33).
@@ -164,7 +164,7 @@ pub enum Notice {
 /// one write from an entry, later reads see them all. After the first call to [`StateReader::subscribe`], they also see
 /// all earlier entries. Reads are not checked against any user's roles.
 pub trait StateReader: Send + Sync {
-    /// Returns whether the replica has applied the switch to cluster format 7.
+    /// Returns whether the replica has applied the switch to cluster format 9.
     fn is_supported(&self) -> bool;
 
     /// Returns a number that changes whenever the state is replaced, or `None` while it is incomplete. Reads are valid

@@ -1,4 +1,4 @@
-//! Transactions, leases and pins, which require cluster format 2.
+//! Transactions, leases and pins, which require cluster format 3.
 //!
 //! [`Step::Expire`], [`Step::Create`], [`Step::DeleteEmpty`], [`Expiry::Keep`] and [`Expiry::At`] need format 3.
 
@@ -59,7 +59,7 @@ pub enum Condition {
     /// Replicas track only the last 10,000 deletions, so the condition fails if more have happened since the revision.
     /// It also fails for any revision from before a restore.
     Unchanged(KeyRange, Revision),
-    /// Compares a field with the operand, for every key in the range. Requires cluster format 8.
+    /// Compares a field with the operand, for every key in the range. Requires cluster format 9.
     ///
     /// An empty range counts as one key whose numeric fields are all 0, and for which every value compare fails.
     Compare(KeyRange, Relation, Operand),
@@ -172,13 +172,13 @@ pub enum Step {
         values: bool,
     },
     /// Like [`Step::Increment`], but returns [`StepResult::Value`] instead of failing the transaction. Requires cluster
-    /// format 7 and a store in this process.
+    /// format 9 and a store in this process.
     #[doc(hidden)]
     TryIncrement(Bytes, i64),
     /// Reads a key range, including the effects of earlier steps. Returns [`StepResult::Range`]. Put it before a write
     /// to get the previous values.
     ///
-    /// This step and those below require cluster format 8.
+    /// This step and those below require cluster format 9.
     Range(Box<RangeQuery>),
     /// Writes a key that must exist, and otherwise fails the transaction. Returns [`StepResult::Done`].
     /// Requires a store in this process.
@@ -291,7 +291,7 @@ pub enum WriteRequest {
     /// Grants a lease with a chosen ID, or like [`WriteRequest::Grant`] if that is 0. Returns
     /// [`WriteResponse::Granted`].
     ///
-    /// This request and the one below require cluster format 8.
+    /// This request and the one below require cluster format 9.
     GrantWithId(LeaseId, Duration),
     /// Enables, disables or compacts the history. Returns [`WriteResponse::History`].
     History(HistoryCommand),

@@ -170,7 +170,7 @@ impl BackupSummary {
                     self.leases.insert(LeaseId(id), BackupLease { ttl: lease.ttl, deadline: lease.deadline });
                 }
                 Some(&expiry::TIME) => self.time = expiry::decode_time(value)?,
-                Some(&format::ROW) => self.format = format::decode(value)?,
+                Some(&format::ROW) => self.format = format::decode(value)?.1,
                 _ => {}
             }
         }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use coracle_core::LogTime;
+use coracle_core::{ClusterFormat::V0_1_2, LogTime};
 use coracle_storage::Page;
 
 use super::{
@@ -71,7 +71,7 @@ impl BackupWriter {
     pub fn finish(mut self, ttls: &BTreeMap<LeaseId, Duration>) -> Bytes {
         let (mut leased, revision) = (std::mem::take(&mut self.leased), self.revision);
         let summary = Summary::of_keys(leased.values().sum());
-        let tables = [format::row(format::HISTORY), Some(deletions::first_row(revision)), summary.map(Summary::row)];
+        let tables = [format::row(V0_1_2.number()), Some(deletions::first_row(revision)), summary.map(Summary::row)];
         tables.into_iter().flatten().chain([history::first_row(revision)]).for_each(|row| self.push(row));
         for id in ttls.keys() {
             leased.entry(id.0).or_default();

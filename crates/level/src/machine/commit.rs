@@ -1,10 +1,11 @@
 //! Commits a transaction to the state: rows, old versions for pinned revisions, expiry, deletion tracking and watch
 //! events.
 
+use coracle_core::ClusterFormat::V0_1_1;
 use coracle_storage::Result;
 
 use super::{
-    LevelMachine, format,
+    LevelMachine,
     head::{KeyExpiry, ValueHead},
     layout,
     past::KeyChange,
@@ -50,7 +51,7 @@ impl LevelMachine {
             let has_expired = change.before.is_some_and(|head| head.is_expired(self.expiry.expired_at()));
             let cause = if has_expired && after.is_none() && cause != Cause::Garbage { Cause::Expiry } else { cause };
             // Elements would evict all other keys from the deletion ring, and their head already shows the change.
-            let tracks_deletion = after.is_none() && self.format >= format::UPDATES && !self.is_element(key);
+            let tracks_deletion = after.is_none() && self.format >= V0_1_1 && !self.is_element(key);
             let recorded = KeyChange { row: &row, before: change.before, after: after.as_ref(), cause };
             self.past.record(index, self.expiry.time(), &recorded, tracks_deletion, &mut self.batch);
             self.batch.set(row, after.map(|(_, bytes)| bytes));

@@ -9,8 +9,9 @@
 //! survives a restart with the same data, and has no effect when a rebuilt replica replays it.
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::{self, V0_1_2};
 use coracle_storage::{KvStore, Result, StorageError};
-use coracle_tables::comparison::{self, COMPARISON_FORMAT, ComparisonFeed, Hashing, Message, Rounds, is_comparison};
+use coracle_tables::comparison::{self, ComparisonFeed, Hashing, Message, Rounds, is_comparison};
 
 use super::{
     LevelMachine, hash,
@@ -47,7 +48,7 @@ impl Table for Comparisons {
         Ok(())
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         (self.table.newest_round() > 0)
             .then(|| (Bytes::from_static(&[COMPARISON]), self.table.encode(VERSION)))
             .into_iter()
@@ -55,9 +56,7 @@ impl Table for Comparisons {
 
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
-            [COMPARISON] => {
-                snapshot.since(COMPARISON_FORMAT, row, parse(value)?.newest_round() <= snapshot.revision)?
-            }
+            [COMPARISON] => snapshot.since(V0_1_2, row, parse(value)?.newest_round() <= snapshot.revision)?,
             _ => return Ok(None),
         }))
     }
@@ -77,7 +76,7 @@ impl LevelMachine {
 
     /// Executes the entry at `index` if it belongs to a replica comparison, and returns its reply.
     pub(super) fn execute_comparison(&mut self, index: u64, data: &[u8]) -> Result<Option<Bytes>> {
-        if self.format < COMPARISON_FORMAT || !is_comparison(data) {
+        if self.format < V0_1_2 || !is_comparison(data) {
             self.comparisons.feed.set_written(index, self.expiry.time());
             return Ok(None);
         }

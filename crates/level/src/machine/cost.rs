@@ -3,13 +3,12 @@
 //! A request's size says little about its cost: a few bytes can count or delete a large range. An estimate only selects
 //! the thread, and never changes a result.
 
-use coracle_core::{EntryBatch, EntryKind, LogTime};
+use coracle_core::{ClusterFormat::V0_1_2, EntryBatch, EntryKind, LogTime};
 use coracle_storage::ScanRange;
 
 use super::{
     LevelMachine,
     collections::garbage,
-    format,
     layout::{self, FIRST_SCAN_ROWS},
     unknown_variant,
 };
@@ -202,7 +201,7 @@ impl Estimate<'_> {
             return None;
         }
         // Any earlier work in the batch, even a put, may have removed a large collection.
-        if self.machine.format >= format::PROCEDURES && self.remaining < BUDGET {
+        if self.machine.format >= V0_1_2 && self.remaining < BUDGET {
             self.charge(garbage::STEP as usize)?;
         }
         let expiry = &self.machine.expiry;

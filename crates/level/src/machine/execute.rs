@@ -1,6 +1,7 @@
 //! Executes a log entry's command, at most once per session.
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::V0_1_2;
 use coracle_storage::Result;
 
 use super::{
@@ -27,11 +28,10 @@ impl LevelMachine {
         if let Some(reply) = self.execute_comparison(index, entry)? {
             return Ok(reply);
         }
-        if self.format >= format::QUOTA && command::is_quota(entry) {
+        if self.format >= V0_1_2 && command::is_quota(entry) {
             return Ok(self.execute_quota(entry));
         }
-        let (previous, data) =
-            if self.format >= format::ORDER { command::split_previous(entry) } else { (None, &entry[..]) };
+        let (previous, data) = if self.format >= V0_1_2 { command::split_previous(entry) } else { (None, &entry[..]) };
         let (user, command) = command::split_user(data);
         if user.is_none() && command::is_user_command(command) {
             return Ok(self.execute_user_command(index, command));
@@ -132,7 +132,7 @@ impl LevelMachine {
             let value_bytes = if let Step::Put { value, .. } = step { value.len() } else { 0 };
             (step.written_key().map_or(&[][..], |key| key), value_bytes)
         }))?;
-        if self.format >= format::PROCEDURES {
+        if self.format >= V0_1_2 {
             first_layout::check(steps.iter())?;
         }
         let (results, _) = self.transact(index, cause, |machine, it| machine.run_steps(index, it, steps))?;

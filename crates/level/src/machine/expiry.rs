@@ -4,18 +4,21 @@
 //! |---|---|---|
 //! | time | `t` | version byte, log time as of the last time entry |
 //! | expiring key | `e`, deadline, key | version byte |
-//! | summary, from format 5 on | `x` | version byte, number of expiring keys, and during a backlog the number added since the last time entry |
+//! | summary, from format 9 on | `x` | version byte, number of expiring keys, and during a backlog the number added since the last time entry |
 //!
 //! A value's header holds its key's expiry. The rows for expiring and leased keys are only secondary indexes, so
 //! snapshots omit them.
 //!
-//! From format 5 on, a time entry deletes only a few keys, so that commands never wait long. If more are due, they form
+//! From format 9 on, a time entry deletes only a few keys, so that commands never wait long. If more are due, they form
 //! a backlog: the leader writes time entries back to back, and due keys read as absent until they are deleted.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_core::{Index, LogTime, TIME_RESOLUTION};
+use coracle_core::{
+    ClusterFormat::{self, V0_1_2},
+    Index, LogTime, TIME_RESOLUTION,
+};
 use coracle_storage::{KvStore, Page, Result, ScanRange};
 use tokio::time::Instant;
 
@@ -27,7 +30,7 @@ use super::{
     head::{EXPIRING, KeyExpiry, ValueHead},
     layout::{self, FIRST_SCAN_ROWS, VERSION, after_version, damaged, numbered_key, parse_numbered},
     leases::{self, Leases},
-    owners::{self, Actor},
+    owners,
     transaction::{Changes, Failure, Transaction},
     unknown_variant,
 };
@@ -41,20 +44,20 @@ pub(super) const EXPIRING_KEY: u8 = b'e';
 /// Row kind for the [`Summary`].
 pub(super) const SUMMARY: u8 = b'x';
 
-/// Maximum number of keys with a deadline or lease, before format 5.
+/// Maximum number of keys with a deadline or lease, before format 9.
 const EXPIRING_KEYS_MAX: usize = 1_000_000;
 /// Maximum number of keys per lease, which bounds the cost of revoking it.
 const LEASED_KEYS_MAX: usize = 100_000;
-/// Maximum number of keys and leases deleted per time entry before format 5. From then on, it applies to each lease's
+/// Maximum number of keys and leases deleted per time entry before format 9. From then on, it applies to each lease's
 /// keys.
 const EXPIRED_MAX: usize = 10_000;
-/// Number of keys with a deadline deleted per time entry, from format 5 on. Leases have a separate budget of the same
+/// Number of keys with a deadline deleted per time entry, from format 9 on. Leases have a separate budget of the same
 /// size.
 pub(super) const EXPIRED_STEP: usize = 1000;
 /// Maximum number of extra keys that a time entry deletes to keep up with writes since the previous time entry.
 const CATCH_UP_MAX: u64 = 100_000;
 
-/// Counters that cluster format 5 stores.
+/// Counters that cluster format 9 stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Summary {
     keys: u64,
@@ -98,7 +101,7 @@ pub(super) struct Expiry {
     /// The number of expiring keys added since the last time entry, if that entry left due keys or leases behind. The
     /// next time entry deletes that many more, so clients cannot add keys faster than they are deleted.
     backlog: Option<u64>,
-    /// Whether cluster format 5 is active.
+    /// Whether cluster format 9 is active.
     is_unlimited: bool,
     /// The summary as last written to the store.
     written: Option<Summary>,
@@ -175,7 +178,7 @@ impl Expiry {
     }
 
     /// Checks a transaction's changes against the limits on expiring keys.
-    pub(super) fn check_room(&self, changes: &Changes, actor: Actor) -> crate::api::Result<()> {
+    pub(super) fn check_room(&self, changes: &Changes) -> crate::api::Result<()> {
         let (mut added, mut removed) = (0, 0);
         let mut leased = BTreeMap::<u64, usize>::new();
         for (_, change) in changes.iter() {
@@ -193,10 +196,9 @@ impl Expiry {
         if added == 0 {
             return Ok(());
         }
-        // While admins use their reserve, users can still replace their expiring keys, for example to renew a lock.
-        if !self.is_unlimited && (actor == Actor::Anyone || added > removed) {
+        if !self.is_unlimited {
             let total = self.keys.saturating_add(added).saturating_sub(removed);
-            within("expiring_keys_max", actor.with_reserve(EXPIRING_KEYS_MAX), total)?;
+            within("expiring_keys_max", EXPIRING_KEYS_MAX, total)?;
         }
         leased.into_iter().try_for_each(|(id, keys)| {
             let owned = self.leases.live(id, self.time).map_or(0, |lease| lease.keys);
@@ -278,10 +280,10 @@ impl Table for Expiry {
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
-        let is_unlimited = format::load(kv)? >= format::MASS_EXPIRY;
+        let is_unlimited = format::load(kv)?.0 >= V0_1_2;
         let written = kv.get(&[SUMMARY])?.map(|value| Summary::decode(&value)).transpose()?;
         if written.is_some() && !is_unlimited {
-            return Err(damaged(&[SUMMARY], "it needs cluster format 5"));
+            return Err(damaged(&[SUMMARY], "it needs cluster format 9"));
         }
         let mut leases = Leases::load(kv, is_unlimited)?;
         let keys = match written {
@@ -312,13 +314,13 @@ impl Table for Expiry {
         }
     }
 
-    fn set_format(&mut self, format: u32, batch: &mut Batch) {
-        if format >= format::MASS_EXPIRY && !std::mem::replace(&mut self.is_unlimited, true) {
+    fn set_format(&mut self, format: ClusterFormat, batch: &mut Batch) {
+        if format >= V0_1_2 && !std::mem::replace(&mut self.is_unlimited, true) {
             self.leases.store_keys(batch);
         }
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         let time = (self.time > LogTime::ZERO).then(|| time_row(self.time));
         time.into_iter().chain(self.summary().map(Summary::row)).chain(self.leases.rows())
     }
@@ -326,14 +328,10 @@ impl Table for Expiry {
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [TIME] => decode_time(value).map(|_| true)?,
-            [SUMMARY] => snapshot.since(format::MASS_EXPIRY, row, Summary::decode(value).map(|_| true)?)?,
-            // From format 8 on, a client may choose any ID.
-            [leases::LEASE, ..] => {
-                leases::parse(row, value)?.0 <= snapshot.revision || snapshot.format >= format::HISTORY
-            }
-            [leases::LEASE_OWNER, ..] => {
-                snapshot.since(format::HISTORY, row, owners::parse(row, value).map(|_| true)?)?
-            }
+            [SUMMARY] => snapshot.since(V0_1_2, row, Summary::decode(value).map(|_| true)?)?,
+            // From format 9 on, a client may choose any ID.
+            [leases::LEASE, ..] => leases::parse(row, value)?.0 <= snapshot.revision || snapshot.format >= V0_1_2,
+            [leases::LEASE_OWNER, ..] => snapshot.since(V0_1_2, row, owners::parse(row, value).map(|_| true)?)?,
             _ => return Ok(None),
         }))
     }

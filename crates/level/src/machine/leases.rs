@@ -2,8 +2,8 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | lease | `l`, ID | version byte, TTL in ms, deadline, and from format 5 on the key count unless it is 0 |
-//! | owner, for a lease whose ID is not its revision, from format 8 on | `m`, ID | version byte, user ID |
+//! | lease | `l`, ID | version byte, TTL in ms, deadline, and from format 9 on the key count unless it is 0 |
+//! | owner, for a lease whose ID is not its revision, from format 9 on | `m`, ID | version byte, user ID |
 //! | leased key | `k`, ID, key | version byte |
 
 use std::{
@@ -67,7 +67,7 @@ impl Leases {
             let (row, bytes) = row?;
             let (id, lease) = parse(&row, &bytes)?;
             if lease.keys > 0 && !stores_keys {
-                return Err(damaged(&row, "a key count needs cluster format 5"));
+                return Err(damaged(&row, "a key count needs cluster format 9"));
             }
             leases.table.insert(id, lease);
             leases.by_deadline.insert((lease.deadline, id));

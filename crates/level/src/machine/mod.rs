@@ -47,7 +47,10 @@ mod tests;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_core::{EntryBatch, EntryKind, Index, LogTime};
+use coracle_core::{
+    ClusterFormat::{self, V0_1_0, V0_1_1},
+    EntryBatch, EntryKind, Index, LogTime,
+};
 use coracle_storage::{
     Applied, FlushJob, KvStore, Page, Queried, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine,
     StorageError,
@@ -111,7 +114,9 @@ pub struct LevelMachine {
     applied: Index,
     flushed: Index,
     /// The cluster format at `applied`.
-    format: u32,
+    format: ClusterFormat,
+    /// Its number, which snapshots and hashes include.
+    format_number: u32,
     // The replicated state, which `tables` lists.
     sessions: Sessions,
     expiry: Expiry,
@@ -154,7 +159,8 @@ impl LevelMachine {
             options: LevelOptions { limits: options.limits.clamped(), ..options },
             applied: flushed,
             flushed,
-            format: 1,
+            format: V0_1_0,
+            format_number: 1,
             sessions: Sessions::default(),
             expiry: Expiry::default(),
             users: Users::default(),
@@ -263,7 +269,7 @@ impl StateMachine for LevelMachine {
                     EntryKind::Membership => self.apply_membership(index, &entry.data)?,
                     EntryKind::Noop => {
                         // Older versions ignore the time, so it counts only where the format allows it.
-                        if let Some(time) = entry.log_time().filter(|_| self.format >= format::UPDATES) {
+                        if let Some(time) = entry.log_time().filter(|_| self.format >= V0_1_1) {
                             self.apply_time(index.0, time)?;
                         }
                     }

@@ -1,4 +1,4 @@
-//! Session, lease and pin ownership from cluster format 4 on: access checks, quotas, and cleanup when a user is
+//! Session, lease and pin ownership from cluster format 9 on: access checks, quotas, and cleanup when a user is
 //! removed.
 //!
 //! | Row | Key | Value |
@@ -27,7 +27,7 @@ const RESERVE_DIVISOR: usize = 8;
 /// A request's sender, classified for ownership and quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Actor {
-    /// Ownership does not apply, because the store has no users, or the entry precedes format 4.
+    /// Ownership does not apply, because the store has no users, or the entry precedes format 9.
     Anyone,
     /// An admin, or the application that embeds the node.
     Admin(UserId),
@@ -50,7 +50,7 @@ impl Actor {
     pub(super) fn may_use(self, owner: impl FnOnce() -> Option<UserId>) -> bool {
         match self {
             Actor::Anyone | Actor::Admin(_) => true,
-            // An object without an owner may be this user's, from before the switch to format 4.
+            // An object without an owner may be this user's, from before the switch to format 9.
             Actor::Writer(id) => owner().is_none_or(|owner| owner == id),
             Actor::Limited(id) => owner() == Some(id),
         }
@@ -106,7 +106,7 @@ impl LevelMachine {
     /// Releases a removed user's sessions, pins and snapshots. Its leases stay until their deadlines, because other
     /// clients may rely on a lock lasting that long.
     ///
-    /// Before format 4, these tables have no owners, so only this replica's snapshots are affected.
+    /// Before format 9, these tables have no owners, so only this replica's snapshots are affected.
     pub(super) fn release_all_of(&mut self, user: UserId) {
         self.sessions.close_all_of(user, &mut self.batch);
         self.past.pins.release_all_of(user, &mut self.batch);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{LogTime, TIME_RESOLUTION};
+use coracle_core::{ClusterFormat::V0_1_2, LogTime, TIME_RESOLUTION};
 use coracle_storage::{KvStore, ScanRange, StorageError};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -19,7 +19,6 @@ use tokio::{sync::broadcast, time::Instant};
 use super::{
     LevelMachine,
     collections::SPACES_MAX,
-    format,
     head::ValueHead,
     layout,
     past::pins::Pins,
@@ -251,7 +250,7 @@ impl LevelMachine {
         if self.health.is_hidden() {
             return;
         }
-        feed.is_supported.store(self.format >= format::PROCEDURES, Ordering::Release);
+        feed.is_supported.store(self.format >= V0_1_2, Ordering::Release);
         if feed.epoch().is_none() {
             feed.epoch.fetch_add(1, Ordering::SeqCst);
         }

@@ -1,10 +1,10 @@
 //! Fast path for single-put transactions, the most common command.
 
-use coracle_core::Index;
+use coracle_core::{ClusterFormat::V0_1_2, Index};
 use coracle_storage::Result;
 
 use super::{
-    LevelMachine, format,
+    LevelMachine,
     head::{KeyExpiry, ValueHead},
     layout, size,
 };
@@ -30,7 +30,7 @@ impl LevelMachine {
         if self.is_element(key) || Limits::CEILING.check_lengths([(key, value.len())].into_iter()).is_err() {
             return Ok(false);
         }
-        let stores_size = self.format >= format::QUOTA && self.batch.keeps_tables();
+        let stores_size = self.format >= V0_1_2 && self.batch.keeps_tables();
         let is_staged = stores_size || !self.batch.is_empty() || self.sessions.is_dirty();
         let mut row = std::mem::take(&mut self.row);
         layout::write_data_key(key, &mut row);

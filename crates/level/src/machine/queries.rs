@@ -3,11 +3,11 @@
 use std::{mem, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::LogTime;
+use coracle_core::{ClusterFormat::V0_1_1, LogTime};
 use coracle_storage::{Queried, Result};
 
 use super::{
-    LevelMachine, format,
+    LevelMachine,
     head::{KeyExpiry, ValueHead},
     layout, leases,
     long_read::Task,
@@ -145,7 +145,7 @@ impl LevelMachine {
 
     #[deny(clippy::wildcard_enum_match_arm)]
     fn look_up(&self, user: UserId, at: Option<Revision>, lookup: ReadRequest) -> Answer<Queried> {
-        if self.format < format::UPDATES {
+        if self.format < V0_1_1 {
             return Err(command::unsupported().into());
         }
         let revision = self.read_revision(at)?;

@@ -6,10 +6,10 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, Bytes, BytesMut};
-use coracle_core::Index;
+use coracle_core::{ClusterFormat::V0_1_1, Index};
 use coracle_storage::{Rebuild, Result, SnapshotSource, StateMachine, StorageError};
 
-use super::{LevelMachine, format, snapshot};
+use super::{LevelMachine, snapshot};
 
 /// Tracks damage in the current state, and rebuild progress.
 #[derive(Default)]
@@ -108,10 +108,10 @@ impl LevelMachine {
         }
         let feed = self.users.feed();
         feed.set_paused(false);
-        feed.set_format(self.format);
+        feed.set_format(self.format_number);
         self.users.publish_again();
         let keeps_buffer = !std::mem::take(&mut self.health.are_changes_suspect);
-        self.past.changes.resume((self.format >= format::UPDATES).then_some(self.applied.0), keeps_buffer);
+        self.past.changes.resume((self.format >= V0_1_1).then_some(self.applied.0), keeps_buffer);
         self.publish_for_procedures();
     }
 }

@@ -32,7 +32,8 @@ impl LevelMachine {
     pub fn is_state(kv: &dyn KvStore) -> Result<bool> {
         let first = layout::scan(kv, &layout::all(layout::DATA), 1, 1)?;
         let has_value = first.iter().any(|(row, bytes)| ValueHead::decode(row, bytes).is_ok());
-        Ok(has_value || kv.get(&[format::ROW])?.is_some_and(|row| format::decode(&row).is_ok()))
+        Ok(has_value
+            || kv.get(&[format::ROW])?.is_some_and(|row| !format::decode(&row).is_err_and(|error| error.is_damage())))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Connects the shared session table to the state machine (C22).
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat;
 use coracle_storage::{KvStore, Result};
 use coracle_tables::session::Rejection;
 pub(super) use coracle_tables::session::{Admission, Sessions};
@@ -24,11 +25,11 @@ impl Table for Sessions {
         Sessions::write(self, batch);
     }
 
-    fn set_format(&mut self, format: u32, _: &mut Batch) {
+    fn set_format(&mut self, format: ClusterFormat, _: &mut Batch) {
         Sessions::set_format(self, format);
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         Sessions::rows(self).into_iter()
     }
 

@@ -1,4 +1,4 @@
-//! The data size and its quota (C30), from cluster format 5 on.
+//! The data size and its quota (C30), from cluster format 9 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
@@ -12,13 +12,13 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
+use coracle_core::ClusterFormat::{self, V0_1_2};
 use coracle_storage::{KvStore, Result, ScanRange};
 use parking_lot::Mutex;
 
 use super::{
     LevelMachine,
     batch::Batch,
-    format,
     head::ValueHead,
     layout::{self, RowScan},
     transaction::Changes,
@@ -41,12 +41,12 @@ pub(super) const TIME_STEP: (usize, usize) = (20_000, 8 << 20);
 pub struct DataSize {
     /// Total length of all keys and values. Storage overhead, sessions, leases and old revisions do not count.
     pub bytes: u64,
-    /// Whether data written before the upgrade to cluster format 5 is still being counted. Until then, `bytes` is a
+    /// Whether data written before the upgrade to cluster format 9 is still being counted. Until then, `bytes` is a
     /// lower bound.
     pub is_counting: bool,
     /// The storage quota in bytes, if one is set.
     pub quota: Option<u64>,
-    /// The number of keys, where a Redis collection counts as one. `None` before cluster format 7, and while older keys
+    /// The number of keys, where a Redis collection counts as one. `None` before cluster format 9, and while older keys
     /// are being counted.
     pub keys: Option<u64>,
     /// The number of leases.
@@ -58,7 +58,7 @@ pub struct DataSize {
 pub struct SizeFeed(Arc<Mutex<Option<DataSize>>>);
 
 impl SizeFeed {
-    /// Returns the size after the last applied entry, or `None` before the switch to cluster format 5.
+    /// Returns the size after the last applied entry, or `None` before the switch to cluster format 9.
     pub fn get(&self) -> Option<DataSize> {
         *self.0.lock()
     }
@@ -69,7 +69,7 @@ impl SizeFeed {
 pub(super) struct Size {
     bytes: u64,
     quota: u64,
-    /// First row not yet counted in `bytes`, or `None` once all are. Before format 5, no row is counted.
+    /// First row not yet counted in `bytes`, or `None` once all are. Before format 9, no row is counted.
     uncounted: Option<Bytes>,
     /// Whether the stored row is outdated.
     is_dirty: bool,
@@ -160,13 +160,13 @@ impl Table for Size {
         }
     }
 
-    fn rows(&self, format: u32) -> impl Iterator<Item = Row> + Send + use<> {
-        (format >= format::QUOTA).then(|| self.row()).into_iter()
+    fn rows(&self, format: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
+        (format >= V0_1_2).then(|| self.row()).into_iter()
     }
 
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
-            [SIZE] => snapshot.since(format::QUOTA, row, Size::decode(value).map(|_| true)?)?,
+            [SIZE] => snapshot.since(V0_1_2, row, Size::decode(value).map(|_| true)?)?,
             _ => return Ok(None),
         }))
     }
@@ -193,19 +193,19 @@ impl LevelMachine {
             keys: self.key_counts.totals().map(|spaces| spaces.iter().map(|space| space.keys).sum()),
             leases: self.expiry.leases.len() as u64,
         };
-        let size = (self.format >= format::QUOTA).then_some(size);
+        let size = (self.format >= V0_1_2).then_some(size);
         *self.size_feed.0.lock() = size;
     }
 
     /// Returns whether older keys remain to be counted, for the size or the key counts. The leader keeps writing time
     /// entries meanwhile.
     pub(super) fn is_counting(&self) -> bool {
-        (self.format >= format::QUOTA && self.size.uncounted.is_some()) || self.is_counting_keys()
+        (self.format >= V0_1_2 && self.size.uncounted.is_some()) || self.is_counting_keys()
     }
 
     /// Counts the next rows. All earlier entries must be in the store, and this entry may only have deleted keys.
     pub(super) fn count_size(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
-        let Some(first) = self.size.uncounted.take_if(|_| self.format >= format::QUOTA) else { return Ok(()) };
+        let Some(first) = self.size.uncounted.take_if(|_| self.format >= V0_1_2) else { return Ok(()) };
         let (mut rows, mut bytes) = (0, 0);
         for found in RowScan::new(&*self.kv, ScanRange { from: Bound::Included(first), ..layout::all(layout::DATA) }) {
             let (row, value) = found?;

@@ -17,6 +17,7 @@
 use std::{io::Read, iter::Peekable, ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle_core::ClusterFormat::{self, V0_1_0, V0_1_1, V0_1_2};
 use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotReader, SnapshotSource, StorageError};
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -83,7 +84,7 @@ impl Source {
     pub(super) fn new(
         kv: Arc<dyn KvStore>,
         pin: SnapshotPin,
-        format: u32,
+        format: ClusterFormat,
         tables: impl Iterator<Item = (Bytes, Bytes)> + Send + 'static,
         garbage: Option<QueuedRows>,
     ) -> Source {
@@ -91,7 +92,7 @@ impl Source {
         Source {
             kv,
             pin,
-            version: if format < format::UPDATES { FIRST_VERSION } else { VERSION },
+            version: if format < V0_1_1 { FIRST_VERSION } else { VERSION },
             rest: Some(Rest::Values(KeyRange::ALL)),
             tables: tables.peekable(),
             garbage,
@@ -298,13 +299,14 @@ pub(super) struct Reader<'a, 'b> {
     /// Last key with a current value.
     last_key: Option<Bytes>,
     /// The state's cluster format. Its row precedes the other tables.
-    format: u32,
+    format: ClusterFormat,
 }
 
 impl<'a, 'b> Reader<'a, 'b> {
     pub(super) fn open(from: &'a mut SnapshotReader<'b>) -> Result<Reader<'a, 'b>> {
         let checksum = crc32fast::Hasher::new();
-        let mut reader = Reader { from, checksum, version: VERSION, revision: 0, rows: 0, last_key: None, format: 1 };
+        let mut reader =
+            Reader { from, checksum, version: VERSION, revision: 0, rows: 0, last_key: None, format: V0_1_0 };
         let mut head = reader.take(MAGIC.len() + 1 + 8)?;
         let magic = head.split_to(MAGIC.len());
         if magic[..] != MAGIC[..] {
@@ -366,7 +368,7 @@ impl<'a, 'b> Reader<'a, 'b> {
             check_row(&key, &value, self.revision, self.format)?;
             self.check_order(&key)?;
             if key[..] == [format::ROW] {
-                self.format = format::decode(&value)?;
+                self.format = format::decode(&value)?.0;
             }
             page.push((key, value));
         }
@@ -431,7 +433,7 @@ fn is_in_first_version(key: &[u8], value: &[u8]) -> bool {
 }
 
 /// Checks that the state at `revision` can contain a row.
-fn check_row(row: &[u8], value: &Bytes, revision: u64, format: u32) -> Result<()> {
+fn check_row(row: &[u8], value: &Bytes, revision: u64, format: ClusterFormat) -> Result<()> {
     let is_value = |replaced: u64| {
         ValueHead::decode(row, value).map(|(head, _)| head.created <= head.modified && head.modified.0 < replaced)
     };
@@ -475,10 +477,10 @@ mod tests {
         };
         let reply = |index| (layout::reply_key(1, 2), layout::ReplyRow { index, reply: Bytes::new() }.encode());
         for (key, row) in [value(1, 7), value(7, 7), session(1, 7), session(7, 7), reply(7)] {
-            assert!(check_row(&key, &row, 7, format::PROCEDURES).is_ok(), "{key:?}");
-            assert!(check_row(&key, &row, 6, format::PROCEDURES).is_err(), "{key:?}");
+            assert!(check_row(&key, &row, 7, V0_1_2).is_ok(), "{key:?}");
+            assert!(check_row(&key, &row, 6, V0_1_2).is_err(), "{key:?}");
         }
-        assert!(check_row(&value(7, 6).0, &value(7, 6).1, 7, format::PROCEDURES).is_err());
-        assert!(check_row(&session(7, 6).0, &session(7, 6).1, 7, format::PROCEDURES).is_err());
+        assert!(check_row(&value(7, 6).0, &value(7, 6).1, 7, V0_1_2).is_err());
+        assert!(check_row(&session(7, 6).0, &session(7, 6).1, 7, V0_1_2).is_err());
     }
 }

@@ -1,6 +1,7 @@
 //! The in-memory tables that are mirrored in rows, and the single list that registers them.
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat;
 use coracle_storage::{KvStore, Result};
 
 use super::{
@@ -35,10 +36,10 @@ pub(crate) trait Table {
     fn write(&mut self, _batch: &mut Batch) {}
 
     /// Follows the cluster format, after [`load`](Table::load) and at each upgrade.
-    fn set_format(&mut self, _format: u32, _batch: &mut Batch) {}
+    fn set_format(&mut self, _format: ClusterFormat, _batch: &mut Batch) {}
 
     /// Returns the rows for a snapshot or a hash. They must be the same on all replicas.
-    fn rows(&self, format: u32) -> impl Iterator<Item = Row> + Send + use<Self>;
+    fn rows(&self, format: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<Self>;
 
     /// Returns whether a snapshot's row is consistent with its revision, or `None` if the row is not this table's.
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>>;
@@ -48,12 +49,12 @@ pub(crate) trait Table {
 #[derive(Clone, Copy)]
 pub(crate) struct SnapshotInfo {
     pub(crate) revision: u64,
-    pub(crate) format: u32,
+    pub(crate) format: ClusterFormat,
 }
 
 impl SnapshotInfo {
     /// Rejects a row that only exists from `format` on. Otherwise passes `is_consistent` through.
-    pub(crate) fn since(self, format: u32, row: &[u8], is_consistent: bool) -> Result<bool> {
+    pub(crate) fn since(self, format: ClusterFormat, row: &[u8], is_consistent: bool) -> Result<bool> {
         if self.format < format {
             return Err(layout::damaged(row, "row type not allowed in the snapshot's cluster format"));
         }
@@ -79,7 +80,7 @@ macro_rules! tables {
 
             /// Returns the cluster format row, followed by every table's rows.
             pub(super) fn table_rows(&self) -> impl Iterator<Item = Row> + Send + use<> {
-                super::format::row(self.format).into_iter()$(.chain(<$table as Table>::rows(&self.$($field).+, self.format)))+
+                super::format::row(self.format_number).into_iter()$(.chain(<$table as Table>::rows(&self.$($field).+, self.format)))+
             }
         }
 

@@ -97,19 +97,40 @@ fn c26_cluster_format_follows_the_log() {
         Entry { kind: EntryKind::Membership, data: membership.encode() }
     };
     let mut formats = Vec::new();
-    for format in [1, 2, 3] {
+    for format in [1, 3, 9] {
         apply(&mut machine, vec![membership(format), Entry::noop()]);
         formats.push((machine.format(), kv.get(b"f").unwrap().is_some()));
     }
-    assert_eq!(formats, [(1, false), (2, true), (3, true)]);
+    assert_eq!(formats, [(1, false), (3, true), (9, true)]);
     let mut other = self::machine();
     other.apply(&[EntryBatch::new(Index(1), Term(1), vec![Entry::noop(); 6])], &mut Vec::new()).unwrap();
     assert_ne!(other.state_hash(), machine.state_hash(), "the hash includes the format");
     let snapshot = read_all(&mut *machine.snapshot().unwrap(), 1 << 20);
     install(&mut other, Index(6), &snapshot).unwrap();
-    assert_eq!((other.format(), other.state_hash()), (3, machine.state_hash()));
+    assert_eq!((other.format(), other.state_hash()), (9, machine.state_hash()));
     drop(machine);
-    assert_eq!(format::load(&*kv).unwrap(), 3);
+    assert_eq!(format::load(&*kv).unwrap().1, 9);
+}
+
+#[test]
+fn c26_format_that_no_release_writes_is_refused_everywhere() {
+    for number in [2, 4, 5, 6, 7] {
+        let is_refusal = |error: coracle_storage::StorageError| {
+            !error.is_damage() && error.to_string().contains(&format!("unsupported cluster format {number}"))
+        };
+        let switch = [EntryBatch::new(Index(1), Term(1), vec![limits::membership(number)])];
+        assert!(machine().apply(&switch, &mut Vec::new()).is_err_and(is_refusal));
+
+        let (row, kv) = (vec![format::row(number).unwrap()], Arc::new(MapStore::new()));
+        kv.replace_begin().and_then(|()| kv.replace_add(row.clone())).and_then(|()| kv.replace_end(Index(1))).unwrap();
+        assert!(LevelMachine::open(kv, LevelOptions::default()).is_err_and(is_refusal));
+
+        let (mut writer, mut out) = (snapshot::Writer::default(), bytes::BytesMut::new());
+        writer.write_header(snapshot::VERSION, 1, &mut out);
+        writer.write_rows(&row, &mut out);
+        writer.write_end(&mut out);
+        assert!(install(&mut machine(), Index(1), &out).is_err_and(is_refusal));
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::V0_1_2;
 use coracle_storage::Result;
 
 use super::{
@@ -10,7 +11,6 @@ use super::{
     collections::first_layout,
     commit::Cause,
     expiry::{EXPIRED_STEP, Expiry},
-    format,
     head::{StoredValue, ValueHead},
     layout::{self, FIRST_SCAN_ROWS},
     transaction::{self, Failure, Transaction},
@@ -184,7 +184,7 @@ impl LevelMachine {
         index: u64,
         transaction: &crate::api::Transaction,
     ) -> std::result::Result<Outcome, Failure> {
-        if self.format >= format::PROCEDURES {
+        if self.format >= V0_1_2 {
             first_layout::check(transaction.then.iter().chain(&transaction.otherwise))?;
         }
         let (held, expired) = self.check_conditions(&transaction.conditions)?;
@@ -212,7 +212,7 @@ impl LevelMachine {
         let result = run(self, &mut transaction)?;
         let changes = transaction.into_changes();
         // Plain writes and effects always pass: they attach no lease, and add expiring keys only without a limit.
-        self.expiry.check_room(&changes, self.actor)?;
+        self.expiry.check_room(&changes)?;
         self.size.check(&changes)?;
         let is_changed = self.commit(index, changes, cause)?;
         Ok((result, Revision(if is_changed { index } else { index - 1 })))

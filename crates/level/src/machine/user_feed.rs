@@ -5,10 +5,10 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
 };
 
+use coracle_core::ClusterFormat::V0_1_1;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::format;
 use crate::api::UserTable;
 
 /// A replica's user table, republished after each change. Clones share the same table.
@@ -52,7 +52,7 @@ impl UserFeed {
 
     /// Returns `true` once the replica has applied the upgrade to a cluster format that supports users.
     pub fn is_supported(&self) -> bool {
-        self.format() >= format::USERS
+        self.format() >= V0_1_1.number()
     }
 
     /// Returns the cluster format that the replica has applied, which is therefore committed.

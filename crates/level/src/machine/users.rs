@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | user | `u`, name | version byte, encoded [`User`] |
 //!
-//! This module also implements format 3's ownership rules, which [`owners`] replaces from format 4 on. In format 3,
+//! This module also implements format 3's ownership rules, which [`owners`] replaces from format 9 on. In format 3,
 //! only users whose roles are limited to some keys are owners, and they cannot use anything that others created.
 
 use std::{
@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::{self, V0_1_1, V0_1_2};
 use coracle_storage::{KvStore, Page, Result};
 
 use super::{
@@ -30,6 +31,7 @@ use crate::{
         Error, Expiry, IdempotencyKey, Limits, PasswordChange, Step, User, UserChange, UserCommand, UserId, UserRole,
         UserTable, WriteRequest,
         limits::{expiries, within},
+        unsupported,
     },
     machine::{
         UserFeed,
@@ -54,7 +56,7 @@ const ENDED_KEPT: usize = 1000;
 pub(super) struct Users {
     table: Arc<UserTable>,
     by_id: HashMap<UserId, Arc<User>>,
-    /// Owners by object ID. From format 4 on, this is empty except while the state is being loaded.
+    /// Owners by object ID. From format 9 on, this is empty except while the state is being loaded.
     owners: BTreeMap<u64, UserId>,
     feed: UserFeed,
     /// Whether the table differs from the published one.
@@ -217,11 +219,7 @@ impl Table for Users {
         Ok(())
     }
 
-    fn set_format(&mut self, format: u32, _: &mut Batch) {
-        self.feed.set_format(format);
-    }
-
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         let users = self.table.iter().map(|(name, user)| (user_key(name), encode_user(user)));
         let owners = self.owners.iter().map(|(id, owner)| owners::row(*id, *owner));
         users.chain(owners).collect::<Page>().into_iter()
@@ -239,13 +237,12 @@ impl Table for Users {
 impl LevelMachine {
     /// Executes the user administration command at `index`. Returns the encoded reply.
     pub(super) fn execute_user_command(&mut self, index: u64, data: &[u8]) -> Bytes {
-        let reply = if self.format < format::USERS {
-            Err(format::unsupported("users"))
+        let reply = if self.format < V0_1_1 {
+            Err(Error::Unsupported(unsupported::USERS.to_owned()))
         } else {
             command::decode_user_command(data).and_then(|command| {
-                if self.format < format::ACCOUNTS && format::needs_accounts(&command) {
-                    let why = format!("this change requires cluster format {}; upgrade all members", format::ACCOUNTS);
-                    return Err(Error::Unsupported(why));
+                if self.format_number < V0_1_2.number() && format::needs_accounts(&command) {
+                    return Err(Error::Unsupported(unsupported::ACCOUNTS.to_owned()));
                 }
                 self.users.administer(index, command, &mut self.batch)
             })
@@ -276,11 +273,11 @@ impl LevelMachine {
             // client.
             return Err(Error::Unavailable("the node was behind: repeat the request".to_owned()));
         };
-        if self.format < format::USERS {
-            return Err(format::unsupported("users"));
+        if self.format < V0_1_1 {
+            return Err(Error::Unsupported(unsupported::USERS.to_owned()));
         }
         let actor = self.users.actor(id)?;
-        if self.format >= format::OWNERS {
+        if self.format >= V0_1_2 {
             self.actor = actor;
         }
         let Actor::Limited(_) = actor else { return Ok(()) };
@@ -298,7 +295,7 @@ impl LevelMachine {
             Request::OpenSession(_) => user.check_writer().map(|()| true)?,
             Request::CloseSession(session) => self.check_owner(user, session.0).map(|()| false)?,
         };
-        if creates && self.format < format::OWNERS {
+        if creates && self.format < V0_1_2 {
             self.add_owner(index, id);
         }
         Ok(())
@@ -347,7 +344,7 @@ impl LevelMachine {
     /// Checks that a session, a lease or a pin belongs to the user, or does not exist. Later formats check this during
     /// execution.
     fn check_owner(&self, user: &User, id: u64) -> crate::api::Result<()> {
-        if self.format >= format::OWNERS {
+        if self.format >= V0_1_2 {
             return Ok(());
         }
         let exists = self.sessions.contains(id)

@@ -3,15 +3,12 @@
 //! A tombstone stays in the side log forever. The replica counts as deleted while the group's log is empty, and as
 //! rejoined once it is not.
 
-use coracle_core::GroupId;
+use coracle_core::{ClusterFormat, GroupId};
 use coracle_replica::{Tombstone, Wire};
 use coracle_storage::{LogStore, StorageError};
 use serde::{Deserialize, Serialize};
 
 use crate::{bootstrap::side_log::SideLog, io::resources::Resources};
-
-/// First cluster format with tombstones. Earlier versions would take a deleted replica for a lost log.
-const FORMAT: u32 = 6;
 
 /// A deleted replica's tombstone and cleanup progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +30,8 @@ pub(crate) fn read(log: &dyn LogStore, group: GroupId) -> Result<Option<(Deletio
 
 /// Persists the decision to delete a replica, after which the replica cannot start.
 pub(crate) fn begin(resources: &Resources, group: GroupId, deletion: Deletion) -> Result<(), StorageError> {
-    resources.identity.raise_format(&*resources.store, FORMAT)?;
+    // Earlier versions would take a deleted replica for a lost log.
+    resources.identity.raise_format(&*resources.store, ClusterFormat::V0_1_2.number())?;
     write(resources, group, Deletion { is_finished: false, ..deletion })
 }
 

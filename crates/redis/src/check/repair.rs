@@ -83,7 +83,7 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
     // The gRPC API cannot preserve a deadline. With the remaining TTL, the key expires slightly later, never earlier.
     let expiry = ttls.pop().flatten().flatten().map_or(Expiry::Never, |ttl| Expiry::After(ttl.max(TTL_MIN)));
     let mut head = located.head.clone();
-    // From cluster format 7 on, any change replaces a marker with a head.
+    // From cluster format 9 on, any change replaces a marker with a head.
     if head.is_none() && Destination::probe(db, key).await?.is_versioned {
         head = Some(new_head(located.kind, true));
     }
@@ -118,7 +118,7 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
         match db.transact(Transaction { conditions, then, otherwise: Vec::new() }).await {
             Ok(outcome) if outcome.succeeded() => (revision, modified) = (outcome.revision, outcome.revision),
             Ok(_) => return Ok(false),
-            // The cluster has switched to format 7.
+            // The cluster has switched to format 9.
             Err(Error::Rejected(_)) if head.is_none() => return Ok(false),
             Err(error) => return Err(error),
         }

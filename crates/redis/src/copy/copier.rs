@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_kv::{
     Condition, Error, Expiry, KeyRange, Level, Result, Revision, Step, Transaction,
+    api::unsupported::FIRST_LAYOUT,
     collections::{ListPositions, RankingKeys, Score},
     procedure::{CollectionHead, GUARDS, SPACES},
 };
@@ -27,7 +28,7 @@ const LONG_NAMES: &[u8] = b"#";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Destination {
-    /// Whether the cluster has format 7, and so requires the versioned layout.
+    /// Whether the cluster has format 9, and so requires the versioned layout.
     pub is_versioned: bool,
     /// Whether the user may write only its own keys, and no guards or timers.
     pub is_restricted: bool,
@@ -48,7 +49,7 @@ impl Destination {
         let is_versioned = match check(keys::first_layout_prefix(Kind::Hash, key)).await {
             Ok(_) => false,
             // Older nodes have no error code for a rejection. Its text never changes.
-            Err(Error::Rejected(why) | Error::Protocol(why)) if why.contains("before cluster format 7") => true,
+            Err(Error::Rejected(why) | Error::Protocol(why)) if why.contains(FIRST_LAYOUT) => true,
             Err(error) => return Err(error),
         };
         let is_restricted = is_versioned

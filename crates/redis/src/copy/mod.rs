@@ -1,7 +1,7 @@
 //! Building blocks for tools that copy or delete Redis collections through the key-value API.
 //!
 //! A collection is a head under its own key, plus rows under the reserved prefix `!redis!`. A key range therefore does
-//! not contain its collections' rows, and may contain rows from unrelated collections. Before cluster format 7, the key
+//! not contain its collections' rows, and may contain rows from unrelated collections. Before cluster format 9, the key
 //! holds a marker instead of a head, and the rows have another layout.
 
 mod copier;

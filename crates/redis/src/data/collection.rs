@@ -134,7 +134,7 @@ impl Collection {
         Rows { prefix, is_new: self.elements.is_new || !self.head.has_index, proof: Proof::Head }
     }
 
-    /// Returns the index rows for writing, or `None` before cluster format 7.
+    /// Returns the index rows for writing, or `None` before cluster format 9.
     pub(crate) fn index_mut(&mut self, db: &Db<'_>) -> Option<Rows> {
         if self.has_marker && db.settings.layout == Layout::First {
             return None;
@@ -193,7 +193,7 @@ impl Collection {
     }
 
     /// Stores the length and the metadata, which counts as a change for `WATCH`. An empty collection other than a
-    /// stream is deleted, and emits `del` if its key existed. From cluster format 7 on, this converts a marker.
+    /// stream is deleted, and emits `del` if its key existed. From cluster format 9 on, this converts a marker.
     pub(crate) fn save(mut self, db: &mut Db<'_>) -> Result<()> {
         db.check_access(&self.key, true)?;
         let keeps_marker = self.has_marker && db.settings.layout == Layout::First;

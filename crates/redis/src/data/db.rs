@@ -29,7 +29,7 @@ const READ_COST: usize = 10 * cpu::ITEM;
 /// The layout for collections that a procedure creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Layout {
-    /// Markers, as before cluster format 7.
+    /// Markers, as before cluster format 9.
     First,
     /// Heads with a size and a version.
     Versioned,
@@ -209,7 +209,7 @@ impl<'a> Db<'a> {
         match self.settings.layout {
             Layout::Versioned => Ok(()),
             Layout::First => {
-                Err(Reply::refusal(format!("ERR {what} require cluster format 7; upgrade all members")).into())
+                Err(Reply::refusal(format!("ERR {what} require cluster format 9; upgrade all members")).into())
             }
         }
     }

@@ -15,7 +15,7 @@ const PAGE_LENS: (usize, usize) = (8, 1024);
 pub(super) enum Proof {
     /// The collection's head, which changes with each of its rows.
     Head,
-    /// The ranges that were read, or from cluster format 7 on the marker, which the first change replaces.
+    /// The ranges that were read, or from cluster format 9 on the marker, which the first change replaces.
     Marker,
     /// The rows themselves. After a scan, only another row can prove that none was added.
     EachRow,

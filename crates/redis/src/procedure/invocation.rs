@@ -55,7 +55,7 @@ impl Watched {
             Some(modified) => Condition::RevisionIs(self.key.clone(), modified),
             None => Condition::Unchanged(KeyRange::key(&self.key), self.revision),
         };
-        // From cluster format 7 on, any change replaces the marker.
+        // From cluster format 9 on, any change replaces the marker.
         let elements = self.elements.clone().filter(|_| layout == Layout::First);
         [key].into_iter().chain(elements.map(|elements| Condition::Unchanged(elements, self.revision)))
     }

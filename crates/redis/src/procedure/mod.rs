@@ -1,7 +1,7 @@
 //! Runs procedures: single commands, transactions and scripts.
 //!
 //! A procedure that may write goes through the [router](router) to a serial [executor](executor), normally the
-//! leader's. A read-only procedure runs [on the client's node](query). Without cluster format 7, or on a store in
+//! leader's. A read-only procedure runs [on the client's node](query). Without cluster format 9, or on a store in
 //! another process, procedures run [optimistically](portable).
 
 mod blocking;

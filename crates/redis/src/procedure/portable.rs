@@ -1,4 +1,4 @@
-//! Runs procedures optimistically through the ordinary store API: before cluster format 7, and on stores without a
+//! Runs procedures optimistically through the ordinary store API: before cluster format 9, and on stores without a
 //! replica in this process.
 //!
 //! A procedure reads a pinned revision, commits on condition that nothing it has read has changed, and otherwise
@@ -87,7 +87,7 @@ pub(super) async fn run(caller: &Arc<Caller>, invocation: Invocation) -> Result<
     loop {
         let layout = layout(caller).await;
         let error = match async { attempt(caller, &invocation, layout.clone()?).await }.await {
-            // The cluster has switched to format 7 in the meantime.
+            // The cluster has switched to format 9 in the meantime.
             Err(Error::Rejected(_)) if layout == Ok(Layout::First) => {
                 caller.procedures.portable.rejects_first_layout.store(true, Ordering::Relaxed);
                 Error::Conflict

@@ -73,7 +73,7 @@ async fn no_sequence_of_commands_counts_as_damage() {
         XREADGROUP GROUP g# c# COUNT 2 STREAMS t >; XAUTOCLAIM t g# c# 0 0; XGROUP DELCONSUMER t g# c#; \
         XGROUP DESTROY t g#; XGROUP SETID t g# 0; COPY z k# REPLACE; COPY t k# REPLACE; COPY h k# DB 3 REPLACE; DEL k#";
     let requests: Vec<&str> = requests.split("; ").collect();
-    let old = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 6)).await;
+    let old = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 3)).await;
     for (kv, rounds) in [(Arc::new(MemoryKv::new()) as Arc<dyn Kv>, 30), (old.node(0).kv(), 5)] {
         let ((db, mut client), mut random) = (serve(kv).await, fastrand::Rng::with_seed(1));
         add_members(&mut client, 300).await;
@@ -156,7 +156,7 @@ async fn key_without_elements_is_removed_and_undecodable_rows_stay() {
 
 #[tokio::test]
 async fn first_layout_is_repaired_before_and_after_the_switch() {
-    let cluster = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 6)).await;
+    let cluster = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 3)).await;
     let (db, mut client) = serve(cluster.node(0).kv()).await;
     let damage = async |db: &Level| {
         let list = db.prefix("!redis!l1:l").keys().collect_all().await.unwrap();

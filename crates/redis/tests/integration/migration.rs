@@ -1,4 +1,4 @@
-//! The first layout before cluster format 7, and its conversion afterwards.
+//! The first layout before cluster format 9, and its conversion afterwards.
 
 use bytes::Bytes;
 use coracle::testing::TestCluster;
@@ -10,9 +10,9 @@ use crate::{
     lists::{ask_long, expect},
 };
 
-/// Starts a cluster with format 6.
+/// Starts a cluster with format 3.
 async fn start_old_cluster() -> (TestCluster, Client) {
-    let cluster = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 6)).await;
+    let cluster = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 3)).await;
     let client = Client::connect(start(cluster.node(0).kv()).await).await;
     (cluster, client)
 }
@@ -29,7 +29,7 @@ async fn both_layouts_give_the_same_replies() {
         assert_eq!(old.ask(request).await, new.ask(request).await, "{request}");
     }
     old.ask("HSET k a 1").await;
-    assert!(old.ask("HEXPIRE k 10 FIELDS 1 a").await.contains("require cluster format 7"));
+    assert!(old.ask("HEXPIRE k 10 FIELDS 1 a").await.contains("require cluster format 9"));
 }
 
 #[tokio::test]

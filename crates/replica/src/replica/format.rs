@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_core::{Index, NodeId};
+use coracle_core::{ClusterFormat, Index, NodeId};
 
 use super::Replica;
 
@@ -55,7 +55,7 @@ impl Replica {
         let peers = membership.nodes.iter().filter(|node| node.id != self.options.raft.id);
         let supported = peers.map(|node| self.formats.peers.get(&node.id).copied().unwrap_or(1));
         let format = supported.min().map_or(self.formats.own, |least| least.min(self.formats.own));
-        (format > current).then_some(format)
+        (format > current && ClusterFormat::of(format).is_some()).then_some(format)
     }
 }
 
@@ -73,19 +73,19 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(30);
 
     fn later(options: &mut ReplicaOptions) {
-        options.format_max = 2;
+        options.format_max = 3;
     }
 
     /// Node 3 runs an earlier build.
     fn mixed(options: &mut ReplicaOptions) {
-        options.format_max = if options.raft.id == NodeId(3) { 1 } else { 2 };
+        options.format_max = if options.raft.id == NodeId(3) { 1 } else { 3 };
     }
 
     /// Completes handshakes between all nodes, except those with `silent`.
     fn greet(cluster: &mut Cluster, silent: Option<NodeId>) {
         for (id, peer) in (1..=3).flat_map(|id| (1..=3).map(move |peer| (NodeId(id), NodeId(peer)))) {
             if id != peer && Some(peer) != silent {
-                cluster.set_peer_format(id, peer, 2);
+                cluster.set_peer_format(id, peer, 3);
             }
         }
     }
@@ -103,12 +103,21 @@ mod tests {
         cluster.run_for(LIMIT);
         assert_eq!(formats(&cluster), [1; 3], "node 3 has not reported its format");
         greet(&mut cluster, None);
-        assert!(cluster.run_until(LIMIT, |cluster| formats(cluster) == [2; 3]));
+        assert!(cluster.run_until(LIMIT, |cluster| formats(cluster) == [3; 3]));
         let index = cluster.replica(NodeId(1)).status().membership_index;
         for id in (1..=3).map(NodeId) {
             let raft = cluster.replica(id).raft();
-            assert_eq!((raft.format_at(index.prev()), raft.format_at(index)), (1, 2), "{id}");
+            assert_eq!((raft.format_at(index.prev()), raft.format_at(index)), (1, 3), "{id}");
         }
+    }
+
+    #[test]
+    fn c26_group_never_switches_to_a_format_that_no_release_has() {
+        let mut cluster = Cluster::new(3, true, 1, later);
+        let leader = cluster.elect();
+        (1..=3).map(NodeId).for_each(|peer| cluster.set_peer_format(leader, peer, 2));
+        cluster.run_for(LIMIT);
+        assert_eq!(formats(&cluster), [1; 3]);
     }
 
     /// Otherwise a client could not use the new format right after the bootstrap.
@@ -120,7 +129,7 @@ mod tests {
         assert!(cluster.run_until(LIMIT, |cluster| requests.iter().all(|request| cluster.reply(*request).is_some())));
         for request in requests {
             let index = cluster.reply(request).unwrap().as_ref().unwrap().index;
-            assert_eq!(cluster.replica(NodeId(1)).raft().format_at(index), 2, "{index}");
+            assert_eq!(cluster.replica(NodeId(1)).raft().format_at(index), 3, "{index}");
         }
     }
 
@@ -129,11 +138,11 @@ mod tests {
         let mut cluster = Cluster::new(3, true, 2, later);
         cluster.elect();
         greet(&mut cluster, None);
-        assert!(cluster.run_until(LIMIT, |cluster| formats(cluster) == [2; 3]));
+        assert!(cluster.run_until(LIMIT, |cluster| formats(cluster) == [3; 3]));
         cluster.run_for(Duration::from_secs(2));
         (1..=3).map(NodeId).for_each(|id| cluster.stop(id));
         (1..=3).map(NodeId).for_each(|id| cluster.start(id));
-        assert_eq!(formats(&cluster), [2; 3]);
+        assert_eq!(formats(&cluster), [3; 3]);
         let leader = cluster.elect();
         cluster.run_for(Duration::from_secs(2));
         let request = RequestId(1 << 40);
@@ -144,7 +153,7 @@ mod tests {
             let status = cluster.replica(leader).status();
             status.membership.nodes.len() == 2 && status.commit_index >= status.membership_index
         }));
-        assert_eq!(cluster.replica(leader).status().format(), 2);
+        assert_eq!(cluster.replica(leader).status().format(), 3);
     }
 
     /// The reported format may be outdated, because an earlier version was started since.
@@ -156,7 +165,7 @@ mod tests {
             cluster.run_for(Duration::from_secs(2));
         }
         greet(&mut cluster, None);
-        assert!(cluster.run_until(LIMIT, |cluster| formats(cluster)[..2] == [2; 2]));
+        assert!(cluster.run_until(LIMIT, |cluster| formats(cluster)[..2] == [3; 2]));
         cluster.propose(NodeId(1));
         cluster.run_for(LIMIT);
         let old = cluster.replica(NodeId(3)).status();

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use coracle_core::{Body, Index, NodeId, RejectReason, Term, Time};
+use coracle_core::{Body, ClusterFormat, Index, NodeId, RejectReason, Term, Time};
 
 use super::Replica;
 use crate::RequestError;
@@ -29,7 +29,7 @@ const QUORUM_AGE_MAX: Duration = Duration::from_millis(100);
 /// otherwise.
 const LOG_BYTES_MIN: u64 = 8 << 20;
 /// First cluster format in which all members understand the refusal of a forwarded command.
-pub(super) const FORMAT: u32 = 5;
+pub(super) const FORMAT: u32 = ClusterFormat::V0_1_2.number();
 
 /// This replica's knowledge of the members' disks.
 #[derive(Debug, Default)]

@@ -92,7 +92,7 @@ fn path(folder: &Path, name: &str) -> String {
     folder.join(name).display().to_string()
 }
 
-/// Returns the lines of a collection, in the layout from before cluster format 7.
+/// Returns the lines of a collection, in the layout from before cluster format 9.
 fn lines(key: &str, kind: &str, elements: impl IntoIterator<Item = (String, String)>) -> String {
     let line = |key: String, value: String| format!("{}\n", json!({ "key": key, "value": value }));
     let prefix = format!("!redis!{}{}:{key}", &kind[..1], key.len());

@@ -29,9 +29,9 @@ use self::history::without_estimates;
 use crate::linearizability::integer;
 
 /// First cluster format with updates, expiry, pins and watches.
-const UPDATES: u32 = 2;
+const UPDATES: u32 = 3;
 /// First cluster format with history.
-const HISTORY: u32 = 8;
+const HISTORY: u32 = 9;
 /// Number of later deletions up to which `Condition::Unchanged` can hold.
 const DELETIONS_MAX: usize = 10_000;
 

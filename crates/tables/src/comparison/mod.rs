@@ -24,7 +24,7 @@ pub use self::{
 use crate::Revision;
 
 /// First cluster format that can compare replicas.
-pub const COMPARISON_FORMAT: u32 = 5;
+pub const COMPARISON_FORMAT: u32 = coracle_core::ClusterFormat::V0_1_2.number();
 
 /// The result of a replica comparison, which checks the replicas' state hashes at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! The replies that a session caches for retried writes, and their rows in the store.
 //!
 //! A row per reply would triple the rows that a put touches: the value, the new reply, and the reply that the floor
-//! releases. From cluster format 4 on, a batch's small replies therefore share a row, keyed by their highest sequence
+//! releases. From cluster format 9 on, a batch's small replies therefore share a row, keyed by their highest sequence
 //! number. Replicas batch entries differently, so shared rows stay in the local store: snapshots and the state hash
 //! have one row per reply.
 

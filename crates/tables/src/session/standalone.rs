@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_core::Index;
+use coracle_core::{ClusterFormat, Index};
 use coracle_storage::{KvBatch, Page, Result};
 
 use super::{
     IdempotencyKey, SessionId, SessionLimits,
-    table::{Admission, ORDER_FORMAT, Sessions},
+    table::{Admission, Sessions},
 };
 use crate::batch::Batch;
 
@@ -37,7 +37,7 @@ impl SessionTable {
 
     fn of(mut sessions: Sessions, tracks_changes: bool) -> SessionTable {
         // From this format on, a session always admits its oldest write, so large replies cannot block it.
-        sessions.set_format(ORDER_FORMAT);
+        sessions.set_format(ClusterFormat::V0_1_2);
         SessionTable { sessions, batch: Batch::new(tracks_changes) }
     }
 

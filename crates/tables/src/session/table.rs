@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat;
 use coracle_storage::{Page, Result};
 
 use super::{
@@ -15,16 +16,11 @@ use crate::{
     rows::{self, SessionRow},
 };
 
-/// First cluster format in which replies can contain values.
-const VALUES_FORMAT: u32 = 2;
-/// First cluster format in which replies share rows, and a session always admits its oldest write.
-pub(super) const ORDER_FORMAT: u32 = 4;
-
 /// Maximum cached reply bytes per session in cluster format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
 /// Maximum cached reply bytes per session in later formats, where replies can contain values.
 const PENDING_VALUES_MAX: usize = 16 << 20;
-/// Reply budget across all of a non-admin user's sessions, from format 4 on.
+/// Reply budget across all of a non-admin user's sessions, from format 9 on.
 const USER_PENDING_BYTES_MAX: usize = 256 << 20;
 /// Charged to that budget for each reply on top of its length, so that many small replies cannot bypass it.
 const REPLY_OVERHEAD_BYTES: usize = 64;
@@ -39,7 +35,7 @@ pub struct Sessions {
     charges: BTreeMap<UserId, usize>,
     /// Sessions whose rows the next batch must write.
     dirty: BTreeSet<u64>,
-    format: u32,
+    format: ClusterFormat,
 }
 
 #[derive(Clone, Debug)]
@@ -51,7 +47,7 @@ struct Session {
     /// The value of `last_used` when the session was queued for eviction. Writes do not reorder the queue; eviction
     /// does that lazily.
     queued: u64,
-    /// Always `None` before format 4, so that all sessions share one queue.
+    /// Always `None` before format 9, so that all sessions share one queue.
     owner: Option<UserId>,
     /// Maximum number of cached replies.
     pending_max: u32,
@@ -117,7 +113,7 @@ impl Sessions {
         }
     }
 
-    pub fn set_format(&mut self, format: u32) {
+    pub fn set_format(&mut self, format: ClusterFormat) {
         self.format = format;
     }
 
@@ -262,10 +258,10 @@ impl Sessions {
         }
         // Later writes may have filled the session while the oldest one was lost, and only the oldest one can raise the
         // floor.
-        if self.format >= ORDER_FORMAT && once.sequence - 1 == session.floor {
+        if self.format >= ClusterFormat::V0_1_2 && once.sequence - 1 == session.floor {
             return Admission::Execute;
         }
-        let bytes_max = if self.format >= VALUES_FORMAT { PENDING_VALUES_MAX } else { PENDING_BYTES_MAX };
+        let bytes_max = if self.format >= ClusterFormat::V0_1_1 { PENDING_VALUES_MAX } else { PENDING_BYTES_MAX };
         match session.check_room(reply_bytes, bytes_max) {
             Ok(()) => Admission::Execute,
             Err(error) => Admission::Rejected(error),
@@ -275,7 +271,7 @@ impl Sessions {
     /// Caches the reply to an executed write.
     pub fn keep_reply(&mut self, index: u64, once: IdempotencyKey, reply: &[u8], batch: &mut Batch) {
         let Some(session) = self.table.get_mut(&once.session.0) else { return };
-        let may_share = self.format >= ORDER_FORMAT;
+        let may_share = self.format >= ClusterFormat::V0_1_2;
         let before = session.charge();
         session.replies.insert(once.session.0, Kept::new(once.sequence, index, reply), may_share, batch);
         recharge(&mut self.charges, session.owner, before, session.charge());

@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 128;
 const REQUEST_BYTES: usize = 128;
 
 /// First cluster format with [`Encoding::Lossless`], and with all entries and rows that version 0.1.2 lacks.
-pub const CHECKED_FORMAT: u32 = 10;
+pub const CHECKED_FORMAT: u32 = coracle_core::ClusterFormat::V0_1_3.number();
 
 /// A value encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Rejects writes in the first Redis collection layout, from cluster format 7 on.
+//! Rejects writes in the first Redis collection layout, from cluster format 9 on.
 //!
 //! Such a write may still be in flight when the format switches. It would change a collection's elements without its
 //! head, whose size would then be wrong.
@@ -48,9 +48,6 @@ fn is_within_collection(range: &KeyRange) -> bool {
     element.is_some_and(|(prefix, _)| range.has_prefix(prefix))
 }
 
-/// Sessions store this text, so it must never change.
 fn rejected() -> Error {
-    let why = "cannot write a Redis collection in the layout from before cluster format 7; \
-               use the Redis port or a current version of `coracle load`";
-    Error::Rejected(why.to_owned())
+    Error::Rejected(crate::api::unsupported::FIRST_LAYOUT.to_owned())
 }

@@ -1,4 +1,4 @@
-//! Garbage-collects elements whose collection was removed, from cluster format 7 on.
+//! Garbage-collects elements whose collection was removed, from cluster format 9 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
@@ -14,7 +14,10 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_core::{LogTime, TIME_RESOLUTION};
+use coracle_core::{
+    ClusterFormat::{self, V0_1_2},
+    LogTime, TIME_RESOLUTION,
+};
 use coracle_storage::{KvStore, Result, ScanRange};
 
 use crate::api::{
@@ -27,7 +30,6 @@ use crate::machine::{
     LevelMachine,
     batch::Batch,
     commit::Cause,
-    format,
     head::ValueHead,
     layout::{self, FIRST_SCAN_ROWS, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     transaction::Changes,
@@ -164,14 +166,14 @@ impl Table for Garbage {
         }
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         (self.queue.end > 0).then(|| self.queue.row()).into_iter()
     }
 
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [ENDED, ..] => parse(row, value).map(|_| true)?,
-            [QUEUE] => snapshot.since(format::PROCEDURES, row, Queue::decode(value).map(|_| true)?)?,
+            [QUEUE] => snapshot.since(V0_1_2, row, Queue::decode(value).map(|_| true)?)?,
             _ => return Ok(None),
         }))
     }

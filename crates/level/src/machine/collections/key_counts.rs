@@ -1,4 +1,4 @@
-//! Key counts per key space, from cluster format 7 on.
+//! Key counts per key space, from cluster format 9 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
@@ -9,6 +9,7 @@
 use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes};
+use coracle_core::ClusterFormat::{self, V0_1_2};
 use coracle_storage::{KvStore, Result, ScanRange};
 
 use crate::api::{
@@ -20,7 +21,6 @@ use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     LevelMachine,
     batch::Batch,
-    format,
     head::{KeyExpiry, ValueHead},
     layout::{self, FIRST_SCAN_ROWS, damaged},
 };
@@ -32,7 +32,7 @@ pub(crate) const KEY_COUNTS: u8 = b'n';
 pub(crate) struct KeyCounts {
     /// Counts by space, up to the highest space that has had a key.
     spaces: Vec<KeyCount>,
-    /// First row not yet counted, or `None` once all are. Before format 7, no row is counted.
+    /// First row not yet counted, or `None` once all are. Before format 9, no row is counted.
     uncounted: Option<Bytes>,
     /// Whether the stored row is outdated.
     is_dirty: bool,
@@ -120,13 +120,13 @@ impl Table for KeyCounts {
         }
     }
 
-    fn rows(&self, format: u32) -> impl Iterator<Item = Row> + Send + use<> {
-        (format >= format::PROCEDURES).then(|| self.row()).into_iter()
+    fn rows(&self, format: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
+        (format >= V0_1_2).then(|| self.row()).into_iter()
     }
 
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
-            [KEY_COUNTS] => snapshot.since(format::PROCEDURES, row, KeyCounts::decode(value).map(|_| true)?)?,
+            [KEY_COUNTS] => snapshot.since(V0_1_2, row, KeyCounts::decode(value).map(|_| true)?)?,
             _ => return Ok(None),
         }))
     }
@@ -135,13 +135,13 @@ impl Table for KeyCounts {
 impl LevelMachine {
     /// Returns whether older keys remain to be counted.
     pub(crate) fn is_counting_keys(&self) -> bool {
-        self.format >= format::PROCEDURES && self.key_counts.uncounted.is_some()
+        self.format >= V0_1_2 && self.key_counts.uncounted.is_some()
     }
 
     /// Counts the next keys. All earlier entries must be in the store, and this entry may only have deleted keys.
     pub(crate) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let LevelMachine { kv, batch, key_counts: counts, .. } = self;
-        let Some(first) = counts.uncounted.take_if(|_| self.format >= format::PROCEDURES) else { return Ok(()) };
+        let Some(first) = counts.uncounted.take_if(|_| self.format >= V0_1_2) else { return Ok(()) };
         let (mut rows, mut bytes) = (0, 0);
         for range in client_ranges() {
             let range = range.data(false);

@@ -1,7 +1,7 @@
 //! The state machine's support for Redis collections. Their key layout is in `api::collection`.
 //!
 //! [`garbage`] deletes removed collections' elements, and [`key_counts`] counts each collection as one key. [`steps`]
-//! and [`first_layout`] only serve the layout from before cluster format 7.
+//! and [`first_layout`] only serve the layout from before cluster format 9.
 
 pub(super) mod first_layout;
 pub(super) mod garbage;
@@ -9,8 +9,9 @@ pub(super) mod key_counts;
 mod steps;
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::V0_1_2;
 
-use super::{LevelMachine, format, head::ValueHead};
+use super::{LevelMachine, head::ValueHead};
 pub(super) use crate::api::collection::{SPACES_MAX, is_client_key};
 use crate::api::{
     Effect,
@@ -26,7 +27,7 @@ impl LevelMachine {
     /// Queues a collection for garbage collection if a change to `key` removes or replaces its head.
     pub(super) fn end_collection(&mut self, key: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         if let Some(version) = before.and_then(|before| before.collection)
-            && self.format >= format::PROCEDURES
+            && self.format >= V0_1_2
             && after.is_none_or(|head| head.collection != Some(version))
             && let Some(owner) = collection::owner(key)
         {
@@ -35,7 +36,7 @@ impl LevelMachine {
     }
 
     pub(super) fn is_element(&self, key: &[u8]) -> bool {
-        self.format >= format::PROCEDURES && collection::is_element(key)
+        self.format >= V0_1_2 && collection::is_element(key)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Encodes a command that must follow an earlier write in its session. Requires cluster format 4.
+//! Encodes a command that must follow an earlier write in its session. Requires cluster format 9.
 //!
 //! The encoding is the byte 5, the session ID (u64), the earlier write's sequence number (u64), and any other command.
 

@@ -1,4 +1,4 @@
-//! The quota command, from cluster format 5 on, and command classification for the disk reserve.
+//! The quota command, from cluster format 9 on, and command classification for the disk reserve.
 //!
 //! The command is the byte 7, then `Option<u64>`. Its reply is encoded like the reply to a user administration command.
 

@@ -1,4 +1,4 @@
-//! Encodings for updates and lookups, which require cluster format 2.
+//! Encodings for updates and lookups, which require cluster format 3.
 //!
 //! Each is a version byte, 2, then bincode as in the first version:
 //!
@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 
 use super::{BUFFER_BYTES, append, borrowed::split_bytes, decode, encode, user};
 use crate::api::{
-    Effect, Effects, Error, IdempotencyKey, NEEDS_FORMAT_2, ReadRequest, ReadResponse, Result, Revision, Transaction,
-    UserId, Versioned, WriteRequest, WriteResponse, limits::fields, packed,
+    Effect, Effects, Error, IdempotencyKey, ReadRequest, ReadResponse, Result, Revision, Transaction, UserId,
+    Versioned, WriteRequest, WriteResponse, limits::fields, packed,
 };
 
 /// Version byte that starts these encodings.
@@ -30,7 +30,7 @@ pub(crate) fn is_update(bytes: &[u8]) -> bool {
 
 /// Returns the error for operations that the cluster's format does not allow yet.
 pub(crate) fn unsupported() -> Error {
-    Error::Unsupported(NEEDS_FORMAT_2.to_owned())
+    Error::Unsupported(crate::api::unsupported::UPDATES.to_owned())
 }
 
 /// Encodes an update and its idempotency key, for the log.

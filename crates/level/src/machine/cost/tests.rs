@@ -1,7 +1,7 @@
 use std::{ops::Bound, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{Entry, Index, Term};
+use coracle_core::{ClusterFormat::V0_1_1, Entry, Index, Term};
 use coracle_storage::StateMachine;
 
 use super::*;
@@ -10,7 +10,6 @@ use crate::{
     machine::{
         LevelOptions,
         command::{Command, encode_command, encode_lookup, encode_query, encode_update},
-        format,
         map_store::MapStore,
     },
 };
@@ -39,7 +38,7 @@ fn run(machine: &LevelMachine, entries: Vec<Entry>) -> [EntryBatch; 1] {
 
 fn machine(entries: Vec<Entry>) -> LevelMachine {
     let mut machine = LevelMachine::open(Arc::new(MapStore::new()), LevelOptions::default()).unwrap();
-    machine.format = format::UPDATES;
+    (machine.format, machine.format_number) = (V0_1_1, 3);
     machine.apply(&run(&machine, entries), &mut Vec::new()).unwrap();
     machine
 }

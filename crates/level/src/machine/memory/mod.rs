@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{Entry, EntryBatch, LogTime, TIME_RESOLUTION, Term};
+use coracle_core::{ClusterFormat::V0_1_2, Entry, EntryBatch, LogTime, TIME_RESOLUTION, Term};
 use coracle_storage::{SnapshotSource, StateMachine, StorageError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -28,9 +28,6 @@ use crate::{
         map_store::MapStore,
     },
 };
-
-/// The store runs the latest cluster format, which supports all operations.
-const FORMAT: u32 = coracle_core::FORMAT_MAX;
 
 /// An in-memory [`Kv`], for tests and applications without a cluster. It runs the same state machine as a replica,
 /// without replication.
@@ -78,7 +75,7 @@ impl MemoryKv {
         let options = LevelOptions { limits: limits.clone(), ..LevelOptions::default() };
         let machine = LevelMachine::open(Arc::new(MapStore::new()), options);
         let Ok(mut machine) = machine else { unreachable!("opening an empty map in memory cannot fail") };
-        machine.restore_format(FORMAT, 0);
+        machine.restore_format((V0_1_2, V0_1_2.number()), 0);
         let users = machine.users();
         let inner = Inner { machine, deadlines: HoldDeadlines::new(), started: Instant::now(), time: LogTime::ZERO };
         MemoryKv { inner: Arc::new(Mutex::new(inner)), limits, session_limits, users, user: UserId::PROGRAM }

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle_core::ClusterFormat;
 use coracle_storage::{KvStore, Page, Result};
 
 use crate::api::KeyRange;
@@ -101,7 +102,7 @@ impl Table for Deletions {
         }
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         let beginning = (self.since > 0).then(|| (Bytes::from_static(&[DELETION]), number_row(self.since)));
         let deletions = (self.forgotten..).zip(&self.last).map(|(number, (revision, key))| {
             let row = encode(number, *revision, key);

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use coracle_core::LogTime;
+use coracle_core::{ClusterFormat, LogTime};
 use coracle_storage::{KvStore, Page, Result};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -286,7 +286,7 @@ impl Table for SharedPins {
         Ok(())
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         let table = self.table();
         let pins = table.replicated.iter().map(|(revision, deadline)| encode(*revision, *deadline));
         pins.chain(table.owners.iter().map(|(revision, owner)| owners::row(*revision, *owner)))

@@ -28,7 +28,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(60);
 
 fn voters(count: u64) -> Membership {
-    Membership::of_voters((1..=count).map(NodeId)).with_format(COMPARISON_FORMAT)
+    Membership::of_voters((1..=count).map(NodeId)).with_format(9)
 }
 
 /// Runs a round in which node `n` reports `digests[n - 1]`. 0 is no report, and the hundreds are the hash version.
@@ -347,12 +347,12 @@ fn dropped_machine_releases_its_store_while_hashing() {
 }
 
 #[test]
-fn c26_comparison_commands_need_format_5_and_no_client_envelope() {
+fn c26_comparison_commands_need_format_9_and_no_client_envelope() {
     let start = encode_comparison_start(false);
     let of_user = [&encode_query_of(UserId::ANYONE, &Query::Hold)[..9], &start].concat();
     let session = encode_command(&Command::OpenSession { limits: SessionLimits::default() });
     let write = put("a", Some(IdempotencyKey { session: SessionId(2), sequence: 1, floor: 0 }));
-    for (format, command) in [(4, start.clone()), (5, of_user.into()), (5, encode_ordered(SessionId(2), 1, &start))] {
+    for (format, command) in [(3, start.clone()), (9, of_user.into()), (9, encode_ordered(SessionId(2), 1, &start))] {
         let mut replica = Replica::open(1, Arc::new(MapStore::new()), Time::ZERO);
         let switch = Entry { kind: EntryKind::Membership, data: voters(3).with_format(format).encode() };
         let entries = [switch].into_iter().chain([session.clone(), write.clone(), command].map(Entry::command));

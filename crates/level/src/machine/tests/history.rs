@@ -49,10 +49,7 @@ fn look_up<T: TryFrom<ReadResponse, Error = Error>>(
 
 fn with_history(kv: Arc<dyn KvStore>, retention: Retention) -> LevelMachine {
     let mut machine = LevelMachine::open(kv, LevelOptions::default()).unwrap();
-    run(
-        &mut machine,
-        vec![membership(format::HISTORY), entry(WriteRequest::History(HistoryCommand::Enable(retention)))],
-    );
+    run(&mut machine, vec![membership(9), entry(WriteRequest::History(HistoryCommand::Enable(retention)))]);
     machine
 }
 
@@ -296,7 +293,7 @@ fn writes_compact_what_exceeds_the_retention() {
 
 #[test]
 fn count_of_a_large_range_reads_only_its_ends() {
-    let mut machine = in_format_8();
+    let mut machine = in_format_9();
     update(&mut machine, steps((0..=255).map(|number| Step::put([number], "")).collect())).unwrap();
     update(&mut machine, WriteRequest::History(HistoryCommand::Enable(Retention::default()))).unwrap();
     let range = KeyRange::new([10]..[201]);
@@ -309,15 +306,15 @@ fn count_of_a_large_range_reads_only_its_ends() {
     assert_eq!(look_up(&mut machine, ReadRequest::Count(range)), Ok(191_u64));
 }
 
-fn in_format_8() -> LevelMachine {
+fn in_format_9() -> LevelMachine {
     let mut machine = machine();
-    run(&mut machine, vec![membership(format::HISTORY)]);
+    run(&mut machine, vec![membership(9)]);
     machine
 }
 
 #[test]
 fn nested_conditions_see_the_state_before_the_transaction() {
-    let mut machine = in_format_8();
+    let mut machine = in_format_9();
     let is_new = |key| vec![Condition::Compare(KeyRange::key(key), Relation::Equal, Operand::Version(0))];
     let choose = |conditions, then, otherwise| Transaction { conditions, then, otherwise }.into_steps();
     let inner = choose(vec![Condition::Exists(key("a"))], vec![Step::put("x", "")], vec![Step::put("b", "")]);
@@ -331,7 +328,7 @@ fn nested_conditions_see_the_state_before_the_transaction() {
 
 #[test]
 fn chosen_lease_ids_survive_a_snapshot_and_are_skipped_by_automatic_ones() {
-    let (mut machine, ttl) = (in_format_8(), Duration::from_secs(9));
+    let (mut machine, ttl) = (in_format_9(), Duration::from_secs(9));
     for id in [u64::MAX, 5] {
         assert_eq!(
             update(&mut machine, WriteRequest::GrantWithId(LeaseId(id), ttl)),
@@ -351,9 +348,9 @@ fn chosen_lease_ids_survive_a_snapshot_and_are_skipped_by_automatic_ones() {
 }
 
 #[test]
-fn c26_format_7_rejects_the_new_requests() {
+fn c26_format_3_rejects_the_new_requests() {
     let mut machine = machine();
-    run(&mut machine, vec![membership(format::PROCEDURES)]);
+    run(&mut machine, vec![membership(3)]);
     let (hash, range) = (machine.state_hash(), Step::Range(Box::new(RangeQuery::new(..))));
     let enable = WriteRequest::History(HistoryCommand::Enable(Retention::default()));
     for request in
@@ -366,7 +363,7 @@ fn c26_format_7_rejects_the_new_requests() {
 
 #[test]
 fn without_history_events_are_known_only_for_an_unchanged_range() {
-    let mut machine = in_format_8();
+    let mut machine = in_format_9();
     for step in [Step::put("quiet", ""), Step::put("gone", ""), Step::put("busy", ""), Step::del("gone")] {
         update(&mut machine, steps(vec![step])).unwrap();
     }
@@ -407,7 +404,7 @@ fn written_backup_restores_with_its_revisions_and_a_new_history() {
 fn without_history_a_quiet_range_is_known_to_be_unchanged_up_to_a_restart() {
     let kv: Arc<dyn KvStore> = Arc::new(MapStore::new());
     let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default()).unwrap();
-    run(&mut machine, vec![membership(format::HISTORY)]);
+    run(&mut machine, vec![membership(9)]);
     drop(machine.changes().watch(crate::api::WatchSpec { range: KeyRange::all(), after: None, values: false }));
     run(&mut machine, ["quiet", "busy"].map(|key| entry(steps(vec![Step::put(key, "")]))).into());
     machine.flush().unwrap();

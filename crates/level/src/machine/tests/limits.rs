@@ -21,7 +21,7 @@ fn open(store: Arc<dyn KvStore>, write_bytes_max: usize) -> LevelMachine {
     let options = LevelOptions { write_bytes_max, ..LevelOptions::default() };
     let mut machine = LevelMachine::open(store, options).unwrap();
     if machine.format() == 1 {
-        apply(&mut machine, vec![membership(2)]);
+        apply(&mut machine, vec![membership(3)]);
     }
     machine
 }
@@ -71,39 +71,14 @@ fn c26_first_format_rejects_updates_and_keeps_its_bytes() {
     assert_eq!(decode_found(&machine.query(&lookup).unwrap()), Err(unsupported()));
     assert_eq!((store.read().rows.clone(), machine.state_hash()), before);
     assert_eq!(read_all(&mut *machine.snapshot().unwrap(), 1 << 20)[..5], *b"CLVL\x02");
-    apply(&mut machine, vec![membership(2)]);
+    apply(&mut machine, vec![membership(3)]);
     assert_eq!(update(&mut machine, WriteRequest::Grant(SECOND)), Ok(WriteResponse::Granted(LeaseId(6))));
     assert_eq!(read_all(&mut *machine.snapshot().unwrap(), 1 << 20)[..5], *b"CLVL\x03");
 }
 
 #[test]
-fn c26_second_format_rejects_steps_that_it_does_not_decode() {
-    let mut machine = open(Arc::new(MapStore::new()), 1 << 20);
-    transact(&mut machine, puts("a", 1, Expiry::Never)).unwrap();
-    let (key, value) = (Bytes::from_static(b"a000000"), Bytes::from_static(b"w"));
-    let steps = [
-        Step::Expire { key: key.clone(), expiry: Expiry::After(SECOND) },
-        Step::Create { key: Bytes::from_static(b"b"), value: value.clone(), elements: KeyRange::prefix("c") },
-        Step::DeleteEmpty { key: key.clone(), value: Bytes::from_static(b"v"), elements: KeyRange::prefix("c") },
-        Step::Put { key: key.clone(), value: value.clone(), expiry: Expiry::Keep },
-        Step::Put { key, value, expiry: Expiry::At(SECOND) },
-    ];
-    let before = machine.state_hash();
-    for step in &steps {
-        let refused = transact(&mut machine, vec![step.clone()]);
-        assert!(matches!(&refused, Err(Error::Unsupported(why)) if why.contains("format 3")), "{step:?}: {refused:?}");
-    }
-    assert_eq!(machine.state_hash(), before);
-    apply(&mut machine, vec![membership(3)]);
-    for step in steps {
-        transact(&mut machine, vec![step]).unwrap();
-    }
-}
-
-#[test]
 fn steps_write_no_elements_of_a_key_with_another_value() {
     let mut machine = open(Arc::new(MapStore::new()), 1 << 20);
-    apply(&mut machine, vec![membership(3)]);
     let put = |name: &'static str| Step::put(name, "v");
     let create = |name: &'static str| {
         let (key, value, elements) = (Bytes::from(name), Bytes::from("marker"), KeyRange::prefix(format!("{name}/")));

@@ -17,7 +17,7 @@ const KEYS: usize = 3000;
 
 fn filled() -> LevelMachine {
     let mut machine = machine();
-    apply(&mut machine, vec![membership(2)]);
+    apply(&mut machine, vec![membership(3)]);
     transact(&mut machine, puts("k", KEYS, Expiry::Never)).unwrap();
     machine
 }

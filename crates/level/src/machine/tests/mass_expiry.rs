@@ -1,4 +1,4 @@
-//! Tests of expiry with many keys, from cluster format 5 on and before.
+//! Tests of expiry with many keys, from cluster format 9 on and before.
 
 use std::time::Duration;
 
@@ -105,7 +105,7 @@ fn count(machine: &mut LevelMachine, at: Option<Revision>) -> ReadResponse {
 
 /// Returns a machine with 2,500 due keys, of which the first 1,000 are deleted.
 fn with_backlog(store: &Arc<Observed>) -> LevelMachine {
-    let mut machine = open(store, 5);
+    let mut machine = open(store, 9);
     transact(&mut machine, puts("k", 2500, TTL)).unwrap();
     pass(&mut machine, DUE);
     assert_eq!((machine.expiry.keys, machine.is_overdue()), (1500, true));
@@ -113,22 +113,22 @@ fn with_backlog(store: &Arc<Observed>) -> LevelMachine {
 }
 
 #[test]
-fn c26_expiring_keys_are_limited_only_before_format_5() {
+fn c26_expiring_keys_are_limited_only_before_format_9() {
     let store = Observed::new();
-    let mut machine = open(&store, 4);
+    let mut machine = open(&store, 3);
     machine.expiry.keys = 1_000_000;
     let refused = transact(&mut machine, puts("a", 1, TTL));
     assert!(matches!(refused, Err(Error::LimitExceeded { limit, .. }) if limit == "expiring_keys_max"));
     assert_eq!(store.get(b"x").unwrap(), None);
-    apply(&mut machine, vec![membership(5)]);
+    apply(&mut machine, vec![membership(9)]);
     machine.expiry.keys = 50_000_000;
     let lease = grant(&mut machine);
     transact(&mut machine, [puts("a", 1, TTL), puts("lock", 1, Expiry::Lease(lease))].concat()).unwrap();
 }
 
 #[test]
-fn c26_time_entry_before_format_5_deletes_as_many_keys_as_it_always_did() {
-    let mut machine = open(&Observed::new(), 4);
+fn c26_time_entry_before_format_9_deletes_as_many_keys_as_it_always_did() {
+    let mut machine = open(&Observed::new(), 3);
     transact(&mut machine, puts("k", 10_500, TTL)).unwrap();
     pass(&mut machine, DUE);
     assert_eq!((count(&mut machine, None), machine.is_overdue()), (ReadResponse::Count(500), false));
@@ -146,7 +146,7 @@ fn backlog_shrinks_however_fast_keys_are_added() {
 
 #[test]
 fn due_keys_are_absent_before_they_are_deleted() {
-    let mut machine = open(&Observed::new(), 5);
+    let mut machine = open(&Observed::new(), 9);
     transact(&mut machine, [puts("k", 2500, TTL), puts("stays", 1, Expiry::After(2 * SECOND))].concat()).unwrap();
     let before = pin(&mut machine);
     pass(&mut machine, DUE);
@@ -189,7 +189,7 @@ fn listed(machine: &mut LevelMachine, at: Option<Revision>) -> [usize; 2] {
 
 #[test]
 fn revision_in_the_history_has_one_content_during_a_backlog() {
-    let mut machine = open(&Observed::new(), 8);
+    let mut machine = open(&Observed::new(), 9);
     update(&mut machine, WriteRequest::History(HistoryCommand::Enable(Retention::default()))).unwrap();
     transact(&mut machine, puts("k", 2500, TTL)).unwrap();
     pass(&mut machine, DUE);
@@ -210,7 +210,7 @@ fn revision_in_the_history_has_one_content_during_a_backlog() {
 
 #[test]
 fn replicated_pin_has_one_content_during_a_backlog() {
-    let mut machine = open(&Observed::new(), 8);
+    let mut machine = open(&Observed::new(), 9);
     transact(&mut machine, puts("k", 2500, TTL)).unwrap();
     pass(&mut machine, DUE);
     assert_eq!(listed(&mut machine, None), [0; 2]);
@@ -242,7 +242,7 @@ fn key_that_expired_after_it_was_read_is_a_conflict_once() {
 
 #[test]
 fn lease_ends_at_once_beside_a_backlog_of_keys() {
-    let mut machine = open(&Observed::new(), 5);
+    let mut machine = open(&Observed::new(), 9);
     let lease = grant(&mut machine);
     transact(&mut machine, [puts("k", 2500, TTL), puts("leased", 1500, Expiry::Lease(lease))].concat()).unwrap();
     pass(&mut machine, DUE);
@@ -258,7 +258,7 @@ fn backlog_survives_a_restart_and_a_snapshot() {
     let copy = Arc::new(Observed { store: store.store.read().clone().into(), scans: Mutex::default() });
     let mut installed = machine();
     install(&mut installed, original.applied, &read_all(&mut *original.snapshot().unwrap(), 1 << 20)).unwrap();
-    let mut machines = [original, open(&copy, 5), installed];
+    let mut machines = [original, open(&copy, 9), installed];
     for (time, left) in [(DUE + 1, 500), (DUE + 2, 300), (3 * DUE, 0)] {
         let hashes = machines.each_mut().map(|machine| {
             assert_eq!(count(machine, None), ReadResponse::Count(300));
@@ -273,12 +273,12 @@ fn backlog_survives_a_restart_and_a_snapshot() {
 #[test]
 fn start_does_not_read_the_expiring_keys() {
     let store = Observed::new();
-    let mut machine = open(&store, 4);
+    let mut machine = open(&store, 3);
     let lease = grant(&mut machine);
     transact(&mut machine, [puts("k", 500, TTL), puts("leased", 500, Expiry::Lease(lease))].concat()).unwrap();
-    apply(&mut machine, vec![membership(5)]);
+    apply(&mut machine, vec![membership(9)]);
     store.take(b"");
-    let mut restarted = open(&store, 5);
+    let mut restarted = open(&store, 9);
     assert_eq!(store.take(b"dek").iter().map(|scan| scan.rows).sum::<usize>(), 2);
     assert_eq!((restarted.expiry.keys, restarted.state_hash()), (1000, machine.state_hash()));
     pass(&mut restarted, DUE);
@@ -290,7 +290,7 @@ fn start_leaves_a_long_history_to_later_batches() {
     let store = Arc::new(Recording::without_updates(MapStore::new()));
     let history = || store.scan(&layout::all(layout::HISTORY), 1, 1).unwrap().len();
     let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
-    apply(&mut machine, vec![membership(5)]);
+    apply(&mut machine, vec![membership(9)]);
     transact(&mut machine, puts("k", 1000, Expiry::Never)).unwrap();
     pin(&mut machine);
     transact(&mut machine, clear(None)).unwrap();
@@ -310,7 +310,7 @@ fn expiry_resumes_behind_the_rows_that_it_has_deleted() {
     pass(&mut machine, DUE + 1);
     assert!(store.take(b"e")[0].from.ends_with(b"k001000"));
 
-    let mut machine = open(&store, 5);
+    let mut machine = open(&store, 9);
     let lease = grant(&mut machine);
     transact(&mut machine, puts("leased", 10_005, Expiry::Lease(lease))).unwrap();
     pass(&mut machine, 3 * DUE);
@@ -323,7 +323,7 @@ fn expiry_resumes_behind_the_rows_that_it_has_deleted() {
 #[test]
 fn count_and_clear_copy_no_values() {
     let store = Observed::new();
-    let mut machine = open(&store, 5);
+    let mut machine = open(&store, 9);
     transact(&mut machine, puts("k", 2000, Expiry::Never)).unwrap();
     store.take(b"");
     assert_eq!(count(&mut machine, None), ReadResponse::Count(2000));

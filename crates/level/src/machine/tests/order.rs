@@ -44,7 +44,7 @@ fn reply_rows(store: &MapStore) -> usize {
 
 #[test]
 fn c22_write_does_not_overtake_its_predecessor() {
-    let mut machine = open_with(&Arc::new(MapStore::new()), 4, 9);
+    let mut machine = open_with(&Arc::new(MapStore::new()), 9, 9);
     let (first, second) = (increment(1, 0), after(1, &increment(2, 0)));
     let replies = sums(&mut machine, vec![second.clone(), first, second.clone(), second]);
     assert!(matches!(replies[..], [Err(Error::Unavailable(_)), Ok(1), Ok(2), Ok(2)]), "{replies:?}");
@@ -52,7 +52,7 @@ fn c22_write_does_not_overtake_its_predecessor() {
 
 #[test]
 fn c22_write_does_not_follow_a_predecessor_that_was_given_up() {
-    let mut machine = open_with(&Arc::new(MapStore::new()), 4, 9);
+    let mut machine = open_with(&Arc::new(MapStore::new()), 9, 9);
     let replies = sums(&mut machine, vec![increment(2, 1), after(1, &increment(3, 0)), increment(1, 0)]);
     assert!(matches!(replies[..], [Ok(1), Err(Error::Unavailable(_)), Err(Error::SessionExpired(_))]), "{replies:?}");
 }
@@ -65,8 +65,8 @@ fn c26_format_3_rejects_an_ordered_write_like_any_unknown_command() {
 }
 
 #[test]
-fn c22_full_session_admits_its_oldest_write_from_format_4_on() {
-    for (format, is_admitted) in [(3, false), (4, true)] {
+fn c22_full_session_admits_its_oldest_write_from_format_9_on() {
+    for (format, is_admitted) in [(3, false), (9, true)] {
         let mut machine = open_with(&Arc::new(MapStore::new()), format, 2);
         let replies = sums(&mut machine, vec![increment(2, 0), increment(3, 0), increment(4, 0), increment(1, 0)]);
         assert_eq!(replies.iter().map(|reply| reply.is_ok()).collect::<Vec<_>>(), [true, true, false, is_admitted]);
@@ -75,7 +75,7 @@ fn c22_full_session_admits_its_oldest_write_from_format_4_on() {
 
 #[test]
 fn c22_replies_in_a_shared_row_survive_a_restart_until_the_floor_passes_them() {
-    for (format, rows) in [(3, 3), (4, 2)] {
+    for (format, rows) in [(3, 3), (9, 2)] {
         let store = Arc::new(MapStore::new());
         let mut machine = open_with(&store, format, 9);
         sums(&mut machine, vec![increment(1, 0), increment(3, 0), increment(2, 0)]);
@@ -98,7 +98,7 @@ fn c22_replies_in_a_shared_row_survive_a_restart_until_the_floor_passes_them() {
 #[test]
 fn replicas_that_batch_differently_have_the_same_snapshot() {
     let writes = || (1..=3).map(|sequence| increment(sequence, 0));
-    let [mut together, mut apart] = [(); 2].map(|()| open_with(&Arc::new(MapStore::new()), 4, 9));
+    let [mut together, mut apart] = [(); 2].map(|()| open_with(&Arc::new(MapStore::new()), 9, 9));
     apply(&mut together, writes().collect());
     writes().for_each(|write| drop(apply(&mut apart, vec![write])));
     let snapshot = read_all(&mut *together.snapshot().unwrap(), 100);

@@ -1,4 +1,4 @@
-//! Tests of ownership and quotas, before and after the switch to cluster format 4.
+//! Tests of ownership and quotas, before and after the switch to cluster format 9.
 
 mod model;
 
@@ -109,7 +109,7 @@ impl Cluster {
 
 #[test]
 fn readers_leave_pins_for_each_other_and_for_admins() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = Cluster::new(9);
     for (number, share) in [512, 256, 128, 64, 32, 16, 8, 4, 2, 1, 1].into_iter().enumerate() {
         let reader = cluster.set(&format!("reader{number}"), vec![UserRole::Read(Bytes::new())]);
         let limit = if number < 10 { "user_pins_max" } else { "pins_max" };
@@ -140,14 +140,14 @@ fn c26_switch_frees_the_reserve_and_the_pins_of_removed_users() {
             cluster.remove("reader");
         }
         assert_eq!(cluster.fill_pins(cluster.admin).0, 0);
-        apply(&mut cluster.machine, vec![switch(4)]);
+        apply(&mut cluster.machine, vec![switch(9)]);
         assert_eq!(cluster.fill_pins(cluster.admin).0, if is_removed { 1152 } else { 128 });
     }
 }
 
 #[test]
 fn c22_sessions_of_one_user_never_evict_those_of_another() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = Cluster::new(9);
     let [bob, wes] = [("bob", "b/"), ("wes", "")].map(|(name, prefix)| cluster.set(name, writes(&[prefix])));
     let users = [cluster.admin, UserId::PROGRAM, bob, wes];
     for flooding in users {
@@ -162,7 +162,7 @@ fn c22_sessions_of_one_user_never_evict_those_of_another() {
 
 #[test]
 fn writer_of_all_keys_cannot_use_what_others_own() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = Cluster::new(9);
     let (ada, wes) = (cluster.admin, cluster.set("wes", writes(&[""])));
     let (lease, pin) = (LeaseId(cluster.create(ada, &WriteRequest::Grant(HOUR))), Revision(cluster.create(ada, &PIN)));
     let shorten = WriteRequest::Pin { hold: Duration::from_millis(1), revision: Some(pin) };
@@ -185,7 +185,7 @@ fn writer_of_all_keys_cannot_use_what_others_own() {
 
 #[test]
 fn lease_does_not_extend_a_lost_role() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = Cluster::new(9);
     let bob = cluster.set("bob", writes(&["a/", "b/"]));
     let [lost, kept] = ["a/1", "b/1"].map(|name| {
         let lease = LeaseId(cluster.create(bob, &WriteRequest::Grant(HOUR)));
@@ -209,7 +209,7 @@ fn lease_does_not_extend_a_lost_role() {
 #[test]
 fn removed_user_loses_sessions_and_pins_and_its_leases_run_out() {
     for prefix in ["", "b/"] {
-        let mut cluster = Cluster::new(4);
+        let mut cluster = Cluster::new(9);
         let bob = cluster.set("bob", writes(&[prefix]));
         let (session, pin) = (cluster.open_session(bob), Revision(cluster.create(bob, &PIN)));
         let lease = LeaseId(cluster.create(bob, &WriteRequest::Grant(HOUR)));
@@ -251,7 +251,7 @@ impl Cluster {
 fn c22_user_over_its_reply_budget_loses_its_least_recently_used_sessions() {
     let reply = Bytes::from(vec![0; 15 << 20]);
     let cases =
-        [(4, writes(&["b/"]), 2), (4, writes(&[""]), 2), (4, vec![UserRole::Admin], 0), (3, writes(&["b/"]), 0)];
+        [(9, writes(&["b/"]), 2), (9, writes(&[""]), 2), (9, vec![UserRole::Admin], 0), (3, writes(&["b/"]), 0)];
     for (format, roles, evicted) in cases {
         let mut cluster = Cluster::new(format);
         let (bob, eve) = (cluster.set("bob", roles), cluster.set("eve", writes(&["b/"])));
@@ -269,26 +269,4 @@ fn c22_user_over_its_reply_budget_loses_its_least_recently_used_sessions() {
         assert!(table.contains(foreign.0) && table.contains(newest.0));
         table.assert_charges();
     }
-}
-
-#[test]
-fn admins_have_a_reserve_of_expiring_keys_from_format_4_on() {
-    let put = |name| {
-        let then = vec![Step::Put { key: key(name), value: Bytes::new(), expiry: Expiry::After(HOUR) }];
-        WriteRequest::Transaction(Transaction { then, ..Transaction::default() })
-    };
-    let full = |max| Err(Error::LimitExceeded { limit: "expiring_keys_max".to_owned(), max, got: max + 1 });
-    let mut cluster = Cluster::new(3);
-    let (ada, bob) = (cluster.admin, cluster.set("bob", writes(&["b/"])));
-    cluster.machine.expiry.keys = 999_999;
-    cluster.update(bob, &put("b/lock")).unwrap();
-    assert_eq!(cluster.update(ada, &put("a")), full(1_000_000));
-
-    apply(&mut cluster.machine, vec![switch(4)]);
-    assert_eq!(cluster.update(bob, &put("b/new")), full(1_000_000));
-    cluster.update(ada, &put("a")).unwrap();
-    cluster.update(UserId::PROGRAM, &put("p")).unwrap();
-    cluster.update(bob, &put("b/lock")).expect("a renewal needs no room");
-    cluster.machine.expiry.keys = 1_125_000;
-    assert_eq!(cluster.update(ada, &put("c")), full(1_125_000));
 }

@@ -1,4 +1,4 @@
-//! Tests cluster format 7: effects, signals, the state reader, and rejection of writes in the first layout.
+//! Tests cluster format 9: effects, signals, the state reader, and rejection of writes in the first layout.
 
 mod garbage;
 mod model;
@@ -93,10 +93,10 @@ fn update_as(machine: &mut LevelMachine, user: UserId, update: &WriteRequest) ->
 }
 
 #[test]
-fn c26_format_6_has_no_procedures_and_no_rules_for_collections() {
+fn c26_format_3_has_no_procedures_and_no_rules_for_collections() {
     let store = Arc::new(MapStore::new());
     let mut machine = open(store.clone());
-    run(&mut machine, vec![membership(6)]);
+    run(&mut machine, vec![membership(3)]);
     let hash = machine.state_hash();
     let try_increment = steps(vec![Step::TryIncrement(key("a"), 1)]);
     for request in [effects(vec![set("a", "1")]), WriteRequest::Signal(key("s")), try_increment] {
@@ -118,7 +118,7 @@ fn c26_format_6_has_no_procedures_and_no_rules_for_collections() {
 
 #[test]
 fn c23_effects_are_applied_at_one_revision_or_not_at_all() {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     let (state, mut notices) = (machine.procedures(), machine.procedures().subscribe());
     transact(&mut machine, vec![Step::put_with("a", "1", SECOND)]).unwrap();
     let writes = || vec![set("b", "2"), (key("a"), Effect::Put(key("2"), Expiry::Keep))];
@@ -145,7 +145,7 @@ fn c23_effects_are_applied_at_one_revision_or_not_at_all() {
 
 #[test]
 fn c22_session_keeps_the_reply_of_applied_effects_but_not_a_conflict() {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     apply(&mut machine, vec![Entry::command(encode_command(&Command::OpenSession { limits: Default::default() }))]);
     let once = IdempotencyKey { session: SessionId(2), sequence: 1, floor: 0 };
     let attempt = |machine: &mut LevelMachine, reply: &'static str, value| {
@@ -172,7 +172,7 @@ fn c22_session_keeps_the_reply_of_applied_effects_but_not_a_conflict() {
 
 #[test]
 fn effects_cannot_attach_a_key_to_a_lease() {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     update(&mut machine, WriteRequest::Grant(SECOND)).unwrap();
     let lease = Expiry::Lease(LeaseId(2));
     transact(&mut machine, vec![Step::put("a", "1"), Step::put_with("b", "1", lease)]).unwrap();
@@ -186,7 +186,7 @@ fn effects_cannot_attach_a_key_to_a_lease() {
 
 #[test]
 fn effects_need_their_authors_roles_and_signals_name_it() {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     let (eve, mut notices) = (add_writer(&mut machine, "e"), machine.procedures().subscribe());
     let reads =
         effects_with(Vec::new(), |it| it.expected = vec![Expected { key: key("a"), value: None, expiry: None }]);
@@ -201,7 +201,7 @@ fn effects_need_their_authors_roles_and_signals_name_it() {
 }
 
 #[test]
-fn c26_first_layout_writes_are_rejected_from_format_7_on() {
+fn c26_first_layout_writes_are_rejected_from_format_9_on() {
     let (row, list, elements) = ("!redis!h1:af", key("!redis!l1:a"), KeyRange::prefix("!redis!h1:a"));
     let collection_steps = [
         Step::Create { key: key("a"), value: key("marker"), elements: elements.clone() },
@@ -212,7 +212,7 @@ fn c26_first_layout_writes_are_rejected_from_format_7_on() {
         Step::Unrank { ranking: key("!redis!z1:a"), members: Ranked::Ranks(0, 0), values: false },
     ];
     let row_steps = [Step::put(row, "1"), Step::del(row), Step::increment(row, 1), Step::clear(elements)];
-    let (mut old, mut machine) = (in_format(6), in_format(7));
+    let (mut old, mut machine) = (in_format(3), in_format(9));
     let hash = machine.state_hash();
     let is_rejected = |error: Option<Error>| matches!(error, Some(Error::Rejected(why)) if why.contains("format 7"));
     for step in collection_steps.iter().chain(&row_steps) {
@@ -255,7 +255,7 @@ fn c30_effects_that_shrink_a_collection_do_not_count_as_growing() {
 
 #[test]
 fn large_effects_and_garbage_collection_are_not_quick() {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     let is_quick = |machine: &LevelMachine, entries: Vec<Entry>| {
         machine.is_quick_apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries)])
     };
@@ -281,11 +281,11 @@ fn large_effects_and_garbage_collection_are_not_quick() {
 
 #[test]
 fn existing_keys_are_counted_in_steps_that_skip_elements() {
-    let mut machine = in_format(6);
+    let mut machine = in_format(3);
     transact(&mut machine, [puts("k", 20_500, Expiry::Never), puts("!redis!d3:", 10, SECOND.into())].concat()).unwrap();
     transact(&mut machine, [puts("!redis!h1:a", 30_000, Expiry::Never), puts("!a", 5, Expiry::Never)].concat())
         .unwrap();
-    run(&mut machine, vec![membership(7)]);
+    run(&mut machine, vec![membership(9)]);
     let state = machine.procedures();
     pass(&mut machine, 100);
     assert_eq!((state.key_count(0), machine.next_deadline()), (None, Some(LogTime::from_millis(100))));
@@ -301,7 +301,7 @@ fn existing_keys_are_counted_in_steps_that_skip_elements() {
 
 #[test]
 fn reader_pages_skip_expired_keys_and_respect_pins() {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     transact(&mut machine, [puts("a", 1500, SECOND.into()), puts("b", 3, Expiry::Never)].concat()).unwrap();
     let (state, pinned) = (machine.procedures(), pin(&mut machine));
     pass(&mut machine, 2000);
@@ -319,7 +319,7 @@ fn reader_pages_skip_expired_keys_and_respect_pins() {
 /// A plain put can reach the store ahead of its batch.
 #[test]
 fn c23_reader_never_sees_an_entry_before_the_earlier_ones() {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     let (state, _notices) = (machine.procedures(), machine.procedures().subscribe());
     let plain = |name| encode_command(&txn(vec![put(name, "1")]));
     for command in [plain("a"), encode_update(&effects(vec![set("b", "1"), set("c", "1")]), None), plain("d")] {
@@ -335,7 +335,7 @@ fn c23_reader_never_sees_an_entry_before_the_earlier_ones() {
 #[test]
 fn c31_epoch_changes_with_an_installation_and_is_absent_during_a_rebuild() {
     let mut machine = open(Arc::new(Recording::volatile(MapStore::new())));
-    let log = vec![membership(7), entry(&effects(vec![set("a", "1")]))];
+    let log = vec![membership(9), entry(&effects(vec![set("a", "1")]))];
     run(&mut machine, log.clone());
     let (state, snapshot) = (machine.procedures(), read_all(&mut *machine.snapshot().unwrap(), 100));
     let mut epochs = vec![state.epoch()];
@@ -357,7 +357,7 @@ fn c31_epoch_changes_with_an_installation_and_is_absent_during_a_rebuild() {
 async fn c27_probable_time_follows_the_leaders_clock_across_idleness_and_restarts() {
     let store = Arc::new(MapStore::new());
     let mut machine = open(store.clone());
-    run(&mut machine, vec![membership(7), Entry::time(LogTime::from_millis(5000))]);
+    run(&mut machine, vec![membership(9), Entry::time(LogTime::from_millis(5000))]);
     drop(machine);
     let mut machine = open(store);
     let state = machine.procedures();

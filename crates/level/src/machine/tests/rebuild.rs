@@ -13,7 +13,7 @@ use crate::{
 
 /// Returns a log that switches the format, writes two keys, and adds a user.
 fn log() -> Vec<Entry> {
-    let membership = Membership::of_voters([NodeId(1)]).with_format(4);
+    let membership = Membership::of_voters([NodeId(1)]).with_format(9);
     let write = |name| Entry::command(encode_command_of(Some(UserId::PROGRAM), &txn(vec![put(name, "v")])));
     let change = UserChange { roles: Some(vec![UserRole::Admin]), has_certificate: Some(true), ..Default::default() };
     let user = Entry::command(encode_user_command(&UserCommand::Set { name: "ada".to_owned(), change }));
@@ -48,7 +48,7 @@ async fn c31_users_and_watches_never_see_the_incomplete_state() {
     machine.set_aside("a test", Index(4)).unwrap();
     assert!(is_redirected(open.next().now_or_never()));
     for entry in log() {
-        assert!(users.table().contains_key("ada") && users.format() == 4, "anonymous clients would be admitted");
+        assert!(users.table().contains_key("ada") && users.format() == 9, "anonymous clients would be admitted");
         assert!(is_redirected(watch().next().now_or_never()));
         replay(&mut machine, &[entry]);
     }

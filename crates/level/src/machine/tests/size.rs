@@ -1,4 +1,4 @@
-//! Tests the data size and its quota, before and after the switch to cluster format 5.
+//! Tests the data size and its quota, before and after the switch to cluster format 9.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ fn scanned_bytes(machine: &mut LevelMachine) -> u64 {
 fn c30_quota_refuses_only_growth_and_clears_by_itself() {
     let mut machine = machine();
     let expiring = Step::Put { key: key("t"), value: key("1234"), expiry: Expiry::After(Duration::from_secs(1)) };
-    run(&mut machine, vec![switch(5), ops(vec![put("a", "1234")]), steps(vec![expiring]), quota(Some(12))]);
+    run(&mut machine, vec![switch(9), ops(vec![put("a", "1234")]), steps(vec![expiring]), quota(Some(12))]);
     assert_eq!(size(&machine), DataSize { bytes: 10, is_counting: false, quota: Some(12), ..size(&machine) });
     let exceeded = |size| Error::QuotaExceeded { quota: 12, size };
     assert_eq!(commit(&mut machine, vec![put("b", "12")]), Err(exceeded(13)));
@@ -78,14 +78,14 @@ fn c30_quota_refuses_only_growth_and_clears_by_itself() {
 }
 
 #[test]
-fn c26_quota_command_is_unknown_before_format_5() {
+fn c26_quota_command_is_unknown_before_format_9() {
     let store = Arc::new(MapStore::new());
     let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
-    let replies = apply(&mut machine, vec![switch(4), quota(Some(1)), ops(vec![put("a", "1234")])]);
+    let replies = apply(&mut machine, vec![switch(3), quota(Some(1)), ops(vec![put("a", "1234")])]);
     assert_eq!(replies[0], Err(Error::Protocol("invalid command: it has version 7, expected 1".to_owned())));
     assert!(replies[1].is_ok());
     assert_eq!((machine.size().get(), machine.next_deadline(), store.get(b"z").unwrap()), (None, None, None));
-    run(&mut machine, vec![switch(5)]);
+    run(&mut machine, vec![switch(9)]);
     assert_eq!(size(&machine), DataSize { bytes: 5, is_counting: false, quota: None, ..size(&machine) });
 }
 
@@ -112,7 +112,7 @@ fn c30_existing_data_is_counted_in_steps_that_survive_crashes_and_snapshots() {
     let open = |store: Arc<dyn KvStore>| LevelMachine::open(store, LevelOptions::default()).unwrap();
     let large = Bytes::from(vec![b'v'; 600_000]);
     let old = (0..40).map(|n| ops(vec![Op::Put { key: format!("{n:02}x").into(), value: large.clone() }]));
-    let mut log: Vec<Entry> = [switch(4)].into_iter().chain(old).chain([switch(5)]).collect();
+    let mut log: Vec<Entry> = [switch(3)].into_iter().chain(old).chain([switch(9)]).collect();
     let store = Arc::new(Recording::new(MapStore::new()));
     let mut machine = open(store.clone());
     run(&mut machine, log.clone());
@@ -152,7 +152,7 @@ fn c30_existing_data_is_counted_in_steps_that_survive_crashes_and_snapshots() {
 #[test]
 fn restored_backup_keeps_the_size_and_the_quota() {
     let mut original = machine();
-    run(&mut original, vec![switch(5), ops(vec![put("a", "1234")]), quota(Some(6))]);
+    run(&mut original, vec![switch(9), ops(vec![put("a", "1234")]), quota(Some(6))]);
     let backup = read_all(&mut *original.snapshot().unwrap(), 100);
     let mut copy = Vec::new();
     let write = |piece: &[u8]| {

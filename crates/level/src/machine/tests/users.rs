@@ -151,14 +151,18 @@ fn owners_of_closed_sessions_are_forgotten() {
         let session = open_session(&mut machine, bob);
         reply(&mut machine, encode_command_of(Some(bob), &Command::CloseSession { session }));
     }
-    assert!(machine.users.rows(3).count() < 1100, "{} rows remain", machine.users.rows(3).count());
+    assert!(
+        machine.users.rows(coracle_core::ClusterFormat::V0_1_2).count() < 1100,
+        "{} rows remain",
+        machine.users.rows(coracle_core::ClusterFormat::V0_1_2).count()
+    );
     let once = Some(IdempotencyKey { session: kept, sequence: 1, floor: 0 });
     put_as(&mut machine, bob, "b/1", once).unwrap();
 }
 
 #[test]
 fn c26_earlier_formats_have_no_users() {
-    let mut machine = open_with(Arc::new(MapStore::new()), 2);
+    let mut machine = open_with(Arc::new(MapStore::new()), 1);
     assert!(matches!(set(&mut machine, "ada", vec![UserRole::Admin]), Err(Error::Unsupported(_))));
     assert!(matches!(put_as(&mut machine, UserId::ANYONE, "a", None), Err(Error::Unsupported(_))));
     assert_eq!((machine.users().table().len(), scan_all(&mut machine, None).len()), (0, 0));
@@ -169,10 +173,10 @@ fn replace_password(name: &str, old: &str, new: &str) -> UserCommand {
 }
 
 #[test]
-fn c26_format_8_ignores_user_commands_that_its_replicas_cannot_decode() {
+fn c26_imported_format_rejects_the_user_commands_of_format_9() {
     let mut machine = open_with(Arc::new(MapStore::new()), 8);
     set(&mut machine, "ada", vec![UserRole::Admin]).unwrap();
-    let before = machine.users.rows(3);
+    let before = machine.users.rows(coracle_core::ClusterFormat::V0_1_2);
     for refused in [
         set(&mut machine, "cron", vec![UserRole::Backup]),
         administer(&mut machine, &replace_password("ada", "hash", "new")),
@@ -180,7 +184,7 @@ fn c26_format_8_ignores_user_commands_that_its_replicas_cannot_decode() {
     ] {
         assert!(matches!(refused, Err(Error::Unsupported(_))), "{refused:?}");
     }
-    assert!(machine.users.rows(3).eq(before));
+    assert!(machine.users.rows(coracle_core::ClusterFormat::V0_1_2).eq(before));
 }
 
 #[test]

@@ -7,7 +7,7 @@
 //! | `b`, digest | Its source code |
 //! | `q`, queue, position | Its digest |
 //!
-//! A script stays in the node's local cache if its command cannot write, or if the cluster does not have format 7 yet.
+//! A script stays in the node's local cache if its command cannot write, or if the cluster does not have format 9 yet.
 
 use bytes::Bytes;
 use coracle_kv::{Error, KeyRange};

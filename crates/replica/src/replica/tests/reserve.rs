@@ -39,7 +39,7 @@ impl Cluster {
 
 #[test]
 fn c30_leader_refuses_growth_only_while_no_majority_has_room() {
-    let (mut cluster, [leader, a, b]) = cluster(5);
+    let (mut cluster, [leader, a, b]) = cluster(9);
     for full in [leader, a] {
         cluster.set_rooms(&[(leader, AMPLE), (a, AMPLE), (b, AMPLE), (full, 0)]);
         assert!(cluster.write(a, 100).is_ok(), "one full node stops nothing");
@@ -72,7 +72,7 @@ fn c30_rejected_commands_use_no_room() {
 
 #[test]
 fn c30_room_of_a_silent_voter_does_not_count() {
-    let (mut cluster, [leader, a, b]) = cluster(5);
+    let (mut cluster, [leader, a, b]) = cluster(9);
     cluster.set_rooms(&[(leader, AMPLE), (a, 0), (b, AMPLE)]);
     cluster.stop(b);
     cluster.run_for(3 * SECOND);
@@ -81,7 +81,7 @@ fn c30_room_of_a_silent_voter_does_not_count() {
 
 #[test]
 fn c30_writes_cannot_outrun_the_reports() {
-    let (mut cluster, nodes @ [leader, ..]) = cluster(5);
+    let (mut cluster, nodes @ [leader, ..]) = cluster(9);
     let rooms = nodes.map(|id| (id, 30_000));
     cluster.set_rooms(&rooms);
     assert_eq!(cluster.write(leader, 2 << 20), Err(RequestError::LowSpace));
@@ -95,7 +95,7 @@ fn c30_writes_cannot_outrun_the_reports() {
 
 #[test]
 fn c30_tight_disk_compacts_the_log_early() {
-    let (mut cluster, [leader, ..]) = cluster(5);
+    let (mut cluster, [leader, ..]) = cluster(9);
     (0..10).for_each(|_| drop(cluster.write(leader, 1 << 20).unwrap()));
     cluster.set_rooms(&[(leader, AMPLE)]);
     assert_eq!(cluster.replica(leader).status().base_index, Index::ZERO);
@@ -105,7 +105,7 @@ fn c30_tight_disk_compacts_the_log_early() {
 
 #[test]
 fn c26_reserve_sends_nothing_that_an_older_version_would_misread() {
-    let (mut cluster, nodes @ [leader, a, _]) = cluster(4);
+    let (mut cluster, nodes @ [leader, a, _]) = cluster(3);
     cluster.delivered.clear();
     cluster.set_rooms(&nodes.map(|id| (id, 0)));
     // Older versions ignore a reading from a term that has not begun.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat;
 use coracle_storage::{KvStore, Result};
 
 use crate::machine::layout::RangeRows;
@@ -164,7 +165,7 @@ impl Table for Blocks {
         }
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         std::iter::empty()
     }
 

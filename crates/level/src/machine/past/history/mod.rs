@@ -1,4 +1,4 @@
-//! MVCC history on disk, from cluster format 8 on.
+//! MVCC history on disk, from cluster format 9 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
@@ -17,7 +17,10 @@ mod tail;
 use std::{collections::VecDeque, ops::Bound, time::Duration};
 
 use bytes::{BufMut, Bytes};
-use coracle_core::LogTime;
+use coracle_core::{
+    ClusterFormat::{self, V0_1_2},
+    LogTime,
+};
 use coracle_storage::{KvStore, Page, Result, ScanRange};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -32,7 +35,6 @@ use crate::machine::{
     batch::Batch,
     command,
     commit::Cause,
-    format,
     layout::{VERSION, after_version, damaged, numbered_key, parse_numbered, user_key},
     past::{KeyChange, Past},
 };
@@ -202,7 +204,7 @@ impl Table for History {
         }
     }
 
-    fn rows(&self, _: u32) -> impl Iterator<Item = Row> + Send + use<> {
+    fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         [self.extent_row(), self.marks_row()].into_iter().filter_map(|(row, value)| Some((row, value?)))
     }
 
@@ -211,12 +213,12 @@ impl Table for History {
             [CHANGE, ..] => parse_change(row, value)?.0.revision.0 <= snapshot.revision,
             [EXTENT] => {
                 let Extent { floor, last, .. } = decode(row, value)?;
-                snapshot.since(format::HISTORY, row, 0 < floor && floor <= last && last <= snapshot.revision)?
+                snapshot.since(V0_1_2, row, 0 < floor && floor <= last && last <= snapshot.revision)?
             }
             MARKS => {
                 let is_consistent =
                     decode::<Vec<Mark>>(row, value)?.iter().all(|mark| mark.revision <= snapshot.revision);
-                snapshot.since(format::HISTORY, row, is_consistent)?
+                snapshot.since(V0_1_2, row, is_consistent)?
             }
             _ => return Ok(None),
         }))

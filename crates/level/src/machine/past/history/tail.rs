@@ -7,14 +7,12 @@
 //! The row is local. A replica that has had watchers writes it on each flush, which includes shutdown.
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::V0_1_2;
 use coracle_storage::{KvOp, Result};
 use serde::{Deserialize, Serialize};
 
 use super::{decode, encode};
-use crate::{
-    api::KeyRange,
-    machine::{LevelMachine, format},
-};
+use crate::{api::KeyRange, machine::LevelMachine};
 
 const TAIL: &[u8] = b"i";
 /// Approximate row size limit.
@@ -30,7 +28,7 @@ pub(crate) struct Tail {
 
 impl LevelMachine {
     pub(crate) fn write_tail(&self) -> Result<()> {
-        if self.format < format::HISTORY || self.past.history.is_enabled() || !self.kv.is_durable() {
+        if self.format < V0_1_2 || self.past.history.is_enabled() || !self.kv.is_durable() {
             return Ok(());
         }
         let Some(tail) = self.past.changes.last_keys(BYTES_MAX) else { return Ok(()) };

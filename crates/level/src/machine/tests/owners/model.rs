@@ -1,4 +1,4 @@
-//! Models session, lease and pin ownership in formats 3 and 4, and across the switch.
+//! Models session, lease and pin ownership in formats 3 and 9, and across the switch.
 
 use std::collections::BTreeMap;
 
@@ -67,13 +67,13 @@ impl Sender {
 }
 
 impl Model {
-    /// Creates a log that switches to format 4 before the action `switch_at`.
+    /// Creates a log that switches to format 9 before the action `switch_at`.
     fn run(draws: &[Draw], switch_at: usize) -> Model {
         let mut model = Model { log: vec![switch(3)], ..Model::default() };
         model.push(set_user("ada", vec![UserRole::Admin]), Expected::Done);
         for (at, draw) in draws.iter().enumerate() {
             if at == switch_at {
-                model.log.push(switch(4));
+                model.log.push(switch(9));
                 model.is_switched = true;
                 model.release_removed();
             }

@@ -20,7 +20,7 @@ pub(super) fn settle(machine: &mut LevelMachine) -> usize {
 }
 
 fn with_collection(len: usize) -> LevelMachine {
-    let mut machine = in_format(7);
+    let mut machine = in_format(9);
     update(&mut machine, effects(collection("a", 1, len))).unwrap();
     machine
 }
@@ -131,7 +131,7 @@ fn c27_backlog_is_collected_in_consecutive_bounded_steps() {
 #[test]
 fn collection_keeps_up_with_writes_that_exceed_its_step() {
     for (collections, len) in [(1, 3000), (600, 2)] {
-        let mut machine = in_format(7);
+        let mut machine = in_format(9);
         for round in 1..=8 {
             let writes = (0..collections).flat_map(|name| collection(&format!("k{name}"), round, len));
             update(&mut machine, effects(writes.collect())).unwrap();
@@ -146,7 +146,7 @@ fn collection_keeps_up_with_writes_that_exceed_its_step() {
 fn backup_keeps_the_queue_that_is_drained_while_it_is_read() {
     let store = Arc::new(MapStore::new());
     let mut machine = open(store.clone());
-    run(&mut machine, vec![membership(7), entry(&effects([collection("a", 1, 3), collection("b", 1, 3)].concat()))]);
+    run(&mut machine, vec![membership(9), entry(&effects([collection("a", 1, 3), collection("b", 1, 3)].concat()))]);
     transact(&mut machine, vec![Step::clear("a"..)]).unwrap();
     let (mut source, hash) = (machine.snapshot().unwrap(), machine.state_hash());
     settle(&mut machine);

@@ -87,7 +87,7 @@ fn digest(machine: &LevelMachine) -> u128 {
 fn c7_collections_survive_crashes_snapshots_and_any_batching() {
     for seed in 0..6 {
         let mut workload = Workload { rng: Rng::new(seed), now: 0, version: 0, lens: BTreeMap::new() };
-        let mut log = vec![membership(6), entry(&steps(vec![Step::put("a", "old")])), membership(7)];
+        let mut log = vec![membership(3), entry(&steps(vec![Step::put("a", "old")])), membership(9)];
         log.extend((0..60).map(|_| workload.entry()));
 
         // Snapshots are read late, so that the queue moves on meanwhile.

@@ -1,0 +1,48 @@
+//! The cluster formats that releases use (C26).
+
+/// Highest cluster format that this build supports.
+pub const FORMAT_MAX: u32 = ClusterFormat::V0_1_3.number();
+
+/// A cluster format, named after the release that introduced it.
+///
+/// The format versions the contents of the log, snapshots and state. A release that writes anything new adds a format,
+/// and uses it only at log positions where [`Membership::format`](crate::Membership::format) allows it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ClusterFormat {
+    /// Plain writes and sessions.
+    #[default]
+    V0_1_0 = 1,
+    /// Adds [time entries](crate::Entry::log_time). The key-value store gains transactions, expiry, leases, pins,
+    /// watches, users and the first Redis collection layout.
+    V0_1_1 = 3,
+    /// Adds hibernation, leader priorities, replica deletion and the disk reserve. The key-value store gains ordered
+    /// writes, ownership and quotas, replica comparison, page checksums, unlimited expiring keys, procedures, the second
+    /// collection layout, MVCC history and the backup role.
+    V0_1_2 = 9,
+    /// Adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica comparison
+    /// to typed state machines.
+    V0_1_3 = 10,
+}
+
+impl ClusterFormat {
+    /// The number that version 0.1.2 gives data imported from etcd, until the restored node first becomes leader. It
+    /// differs from [`V0_1_2`](ClusterFormat::V0_1_2) only in rejecting the backup role and two user commands.
+    pub const IMPORTED: u32 = 8;
+
+    /// Returns the format with this number, or `None` if no release writes it.
+    pub const fn of(number: u32) -> Option<ClusterFormat> {
+        match number {
+            1 => Some(ClusterFormat::V0_1_0),
+            3 => Some(ClusterFormat::V0_1_1),
+            ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
+            10 => Some(ClusterFormat::V0_1_3),
+            _ => None,
+        }
+    }
+
+    /// Returns the number that memberships, handshakes and stores record.
+    pub const fn number(self) -> u32 {
+        self as u32
+    }
+}
