@@ -1,5 +1,6 @@
 //! Sessions as they run with versions 0.1.0 and 0.1.1, which list all their groups in each hello.
 
+use coracle_transport::{Frame, Transport};
 use std::time::Duration;
 
 use coracle_transport::{

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{GroupId, NodeId};
 use coracle_transport::{
-    Address, FaultCounters, Frame, Host, Peer, PeerStats, Route, Sent, Transport, TransportError,
+    Address, FaultCounters, Route,
     links::LinkLimits,
     session::{Adapter, Endpoint, Questions, Security, Server, SessionError, SessionOptions},
 };
@@ -63,44 +61,7 @@ impl TcpTransport {
     }
 }
 
-#[async_trait]
-impl Transport for TcpTransport {
-    async fn listen(&self, bind: &Address, host: Arc<dyn Host>) -> Result<Address, TransportError> {
-        self.endpoint.listen(bind, host).await
-    }
-
-    fn set_peer(&self, peer: Peer) {
-        self.endpoint.set_peer(peer);
-    }
-
-    fn remove_peer(&self, group: GroupId, id: NodeId) {
-        self.endpoint.remove_peer(group, id);
-    }
-
-    fn greet(&self, group: GroupId, id: NodeId) {
-        self.endpoint.greet(group, id);
-    }
-
-    fn send(&self, frame: Frame) -> Sent {
-        self.endpoint.send(frame)
-    }
-
-    fn send_urgent(&self, frame: Frame) -> Sent {
-        self.endpoint.send_urgent(frame)
-    }
-
-    async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
-        self.endpoint.ask(address, question).await
-    }
-
-    fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats {
-        self.endpoint.stats(group, peer)
-    }
-
-    async fn shutdown(&self) {
-        self.endpoint.shutdown().await;
-    }
-}
+coracle_transport::forward_to_endpoint!(TcpTransport);
 
 /// The adapter: sockets and MessagePack.
 struct TcpAdapter {

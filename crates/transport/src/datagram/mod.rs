@@ -1,8 +1,8 @@
 //! Builds a transport from two functions: send a datagram and receive a datagram.
 //!
-//! Implement [`Datagrams`], and [`DatagramTransport`] turns it into a [`Transport`]. It performs the handshake,
-//! fragments frames of any size, and reassembles them despite lost, duplicated or reordered datagrams. Its addresses
-//! have the form `custom:TEXT`, where the text is up to you; see [`Address::custom`].
+//! Implement [`Datagrams`], and [`DatagramTransport`] turns it into a [`Transport`](crate::Transport). It performs the
+//! handshake, fragments frames of any size, and reassembles them despite lost, duplicated or reordered datagrams. Its
+//! addresses have the form `custom:TEXT`, where the text is up to you; see [`Address::custom`].
 //!
 //! ```
 //! use std::io;
@@ -63,12 +63,8 @@ mod tests;
 
 use std::{io, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
-use bytes::Bytes;
-use coracle_core::{GroupId, NodeId};
-
 use crate::{
-    Address, FaultCounters, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError,
+    FaultCounters,
     session::{Endpoint, SessionOptions},
 };
 use adapter::DatagramAdapter;
@@ -148,41 +144,4 @@ impl<D: Datagrams> DatagramTransport<D> {
     }
 }
 
-#[async_trait]
-impl<D: Datagrams> Transport for DatagramTransport<D> {
-    async fn listen(&self, bind: &Address, host: Arc<dyn Host>) -> Result<Address, TransportError> {
-        self.endpoint.listen(bind, host).await
-    }
-
-    fn set_peer(&self, peer: Peer) {
-        self.endpoint.set_peer(peer);
-    }
-
-    fn remove_peer(&self, group: GroupId, id: NodeId) {
-        self.endpoint.remove_peer(group, id);
-    }
-
-    fn greet(&self, group: GroupId, id: NodeId) {
-        self.endpoint.greet(group, id);
-    }
-
-    fn send(&self, frame: Frame) -> Sent {
-        self.endpoint.send(frame)
-    }
-
-    fn send_urgent(&self, frame: Frame) -> Sent {
-        self.endpoint.send_urgent(frame)
-    }
-
-    async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
-        self.endpoint.ask(address, question).await
-    }
-
-    fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats {
-        self.endpoint.stats(group, peer)
-    }
-
-    async fn shutdown(&self) {
-        self.endpoint.shutdown().await;
-    }
-}
+crate::forward_to_endpoint!(DatagramTransport<D> where D: Datagrams);

@@ -72,6 +72,55 @@ impl<A: Adapter> Endpoint<A> {
     }
 }
 
+/// Implements [`Transport`] for a type with an [`Endpoint`] in its field `endpoint`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! forward_to_endpoint {
+    ($transport:ty $(where $parameter:ident: $bound:path)?) => { const _: () = {
+        use ::{bytes::Bytes, coracle_core::{GroupId, NodeId}, std::sync::Arc};
+        use $crate::{Address, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError};
+
+        #[::async_trait::async_trait]
+        impl$(<$parameter: $bound>)? Transport for $transport {
+            async fn listen(&self, bind: &Address, host: Arc<dyn Host>) -> Result<Address, TransportError> {
+                self.endpoint.listen(bind, host).await
+            }
+
+            fn set_peer(&self, peer: Peer) {
+                self.endpoint.set_peer(peer);
+            }
+
+            fn remove_peer(&self, group: GroupId, id: NodeId) {
+                self.endpoint.remove_peer(group, id);
+            }
+
+            fn greet(&self, group: GroupId, id: NodeId) {
+                self.endpoint.greet(group, id);
+            }
+
+            fn send(&self, frame: Frame) -> Sent {
+                self.endpoint.send(frame)
+            }
+
+            fn send_urgent(&self, frame: Frame) -> Sent {
+                self.endpoint.send_urgent(frame)
+            }
+
+            async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
+                self.endpoint.ask(address, question).await
+            }
+
+            fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats {
+                self.endpoint.stats(group, peer)
+            }
+
+            async fn shutdown(&self) {
+                self.endpoint.shutdown().await;
+            }
+        }
+    }; };
+}
+
 fn check_support<A: Adapter>(address: &Address) -> Result<(), TransportError> {
     if A::supports(address) {
         return Ok(());
