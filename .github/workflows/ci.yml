@@ -72,7 +72,7 @@ jobs:
         with:
           fetch-depth: 0
       # Pinned, because cargo-semver-checks reads the rustdoc JSON of only a few Rust releases.
-      # Update it together with TOOL_VERSION in xtask/src/semver.rs.
+      # Update it together with TOOL_VERSION in xtask/src/semver/mod.rs.
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo xtask semver
       - run: cargo xtask check-examples

@@ -3,6 +3,8 @@
 //! Left to itself, the tool builds the dependencies separately for each crate and version. Instead, this module
 //! generates rustdoc JSON once per source tree, and caches it for the releases.
 
+mod merge;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -30,12 +32,11 @@ const RUSTDOC_FLAGS: &str =
 /// File that lists the libraries in a JSON directory. It is written last, so it marks the directory as complete.
 const INDEX: &str = "libraries.json";
 
+/// Released crates, each followed by the crates that its items have moved to.
+const MOVED: [&[&str]; 2] = [&["coracle-level", "coracle-kv", "coracle-tables"], &["coracle-client", "coracle-proto"]];
+
 /// Findings that break no program: the lint, and part of the reported item.
-const ACCEPTED: [(&str, &str); 9] = [
-    // These moved to `coracle-proto`, and the tool does not follow re-exports into other crates.
-    ("_missing", "crates/client/src/pb/"),
-    ("module_missing", "mod coracle_client::pb,"),
-    ("function_missing", "coracle_client::wire::decode"),
+const ACCEPTED: [(&str, &str); 6] = [
     // The tool mixes up the methods of two impls. Both are unchanged.
     ("method_receiver_ref_became_mut", "coracle_level::Typed::"),
     // Its methods take types that also have hidden paths. `tests/released` shows that it can still be implemented.
@@ -74,7 +75,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if let Some(unknown) = options.package.iter().find(|name| !current.contains_key(*name)) {
         bail!("{unknown} is not a published library");
     }
-    current.retain(|name, _| is_selected(name));
+    let moved: Vec<_> = MOVED.into_iter().filter(|crates| is_selected(&crates[0].to_owned())).collect();
+    current.retain(|name, _| is_selected(name) || moved.iter().any(|crates| crates.contains(&name.as_str())));
     // The JSON format depends on the compiler.
     let rustc = stdout_of(builder("rustc").arg("--version"))?;
     let cache = format!("rustdoc-{}", rustc.split(' ').nth(1).unwrap_or_default());
@@ -89,6 +91,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         baselines.push((release, baseline));
     }
     document("the working tree", &root(), &current, &folder)?;
+    for crates in moved {
+        let file = |name: &str| folder.join(&current[name].file);
+        let parts = crates.iter().map(|name| Ok(serde_json::from_slice(&fs::read(file(name))?)?));
+        fs::write(file(crates[0]), serde_json::to_vec(&merge::merge(parts.collect::<Result<_>>()?))?)?;
+    }
     let mut broken = Vec::new();
     for (release, baseline) in baselines {
         let released: Libraries = serde_json::from_slice(&fs::read(baseline.join(INDEX))?)?;
@@ -179,8 +186,7 @@ mod tests {
 
     #[test]
     fn only_listed_findings_are_accepted() {
-        let report =
-            "--- failure struct_missing: gone ---\n\nFailed in:\n  A in crates/client/src/pb/a.rs\n  B in b.rs\n\n";
+        let report = "--- failure trait_newly_sealed: sealed ---\n\nFailed in:\n  trait coracle_level::Kv in a.rs\n  trait B in b.rs\n\n";
         let accepted = findings(report).into_iter().map(|(lint, item)| is_accepted(Release::V0_1_0, lint, item));
         assert_eq!(accepted.collect::<Vec<_>>(), [true, false]);
     }
