@@ -1,7 +1,6 @@
 //! A node's state machine and its feeds.
 
 use std::{
-    any::Any,
     hash::{BuildHasher, RandomState},
     sync::Arc,
 };
@@ -9,8 +8,7 @@ use std::{
 use coracle_core::{GroupId, Index, NodeId};
 use coracle_level::{
     internal::{ComparisonFeed, SizeFeed},
-    machine::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, UserFeed},
-    procedure::ProcedureFeed,
+    machine::{Feeds, LevelMachine, LevelOptions},
     store::Limits,
 };
 use coracle_node::{BootstrapMode, Configuration, StartOptions};
@@ -21,8 +19,7 @@ use crate::{BuildError, stored_machine};
 
 /// The parts that a running state machine shares with its node.
 pub(crate) enum MachineChanges {
-    /// A key-value store's feeds: changes, users, backups, procedures and replica comparisons.
-    KeyValue(ChangeFeed, UserFeed, BackupFeed, Arc<ProcedureFeed>, ComparisonFeed),
+    KeyValue(Arc<Feeds>),
     Typed(Arc<Link>),
     Custom,
 }
@@ -30,7 +27,7 @@ pub(crate) enum MachineChanges {
 impl MachineChanges {
     pub(crate) fn comparisons(&self) -> Option<&ComparisonFeed> {
         match self {
-            MachineChanges::KeyValue(.., comparisons) => Some(comparisons),
+            MachineChanges::KeyValue(feeds) => Some(&feeds.comparisons),
             MachineChanges::Typed(link) => Some(link.comparisons()),
             MachineChanges::Custom => None,
         }
@@ -46,18 +43,10 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new<M: StateMachine + 'static>(machine: M) -> Machine {
-        let level = (&machine as &dyn Any).downcast_ref::<LevelMachine>();
-        let changes = match level {
-            Some(level) => MachineChanges::KeyValue(
-                level.changes(),
-                level.users(),
-                level.backups(),
-                level.procedures(),
-                level.comparisons(),
-            ),
-            None => Link::of(&machine).map_or(MachineChanges::Custom, MachineChanges::Typed),
-        };
-        Machine { size: level.map(LevelMachine::size), machine: Box::new(machine), changes }
+        let feeds = machine.typed_link().and_then(|link| link.downcast::<Feeds>().ok());
+        let size = feeds.as_ref().map(|feeds| feeds.size.clone());
+        let other = || Link::of(&machine).map_or(MachineChanges::Custom, MachineChanges::Typed);
+        Machine { changes: feeds.map_or_else(other, MachineChanges::KeyValue), size, machine: Box::new(machine) }
     }
 
     /// Makes the state machine take part in replica comparisons as the node `id`.

@@ -105,9 +105,10 @@ impl Node {
             node.runtime().spawn(compare::run(node.downgrade(), feed.clone(), comparer));
         }
         match changes {
-            MachineChanges::KeyValue(changes, users, backups, procedures, _) => {
-                let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(procedures);
-                local = Some(Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups)));
+            MachineChanges::KeyValue(feeds) => {
+                let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(feeds.procedures.clone());
+                let kv = kv.with_changes(feeds.changes.clone()).with_users(feeds.users.clone());
+                local = Some(Arc::new(kv.with_backups(feeds.backups.clone())));
             }
             MachineChanges::Typed(link) => typed = Some(TypedClient::start(node.clone(), link, session_limits)),
             MachineChanges::Custom => {}

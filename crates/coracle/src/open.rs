@@ -255,10 +255,10 @@ pub fn open_transport(binds: &[Address], options: &TransportOptions) -> Result<A
 /// Checks that a node listening on `binds` can reach the nodes that it needs to start.
 pub(crate) fn check_reach(
     binds: &[Address],
-    founding: &BootstrapMode,
+    bootstrap: &BootstrapMode,
     options: &TransportOptions,
 ) -> Result<(), BuildError> {
-    let (BootstrapMode::Peers(peers) | BootstrapMode::Join(peers)) = founding else { return Ok(()) };
+    let (BootstrapMode::Peers(peers) | BootstrapMode::Join(peers)) = bootstrap else { return Ok(()) };
     peers.iter().try_for_each(|peer| options.check_security(peer))?;
     let out_of_reach = peers.iter().find(|peer| binds.iter().all(|bind| network(bind) != network(peer)));
     match (out_of_reach, binds.first()) {

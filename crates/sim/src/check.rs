@@ -48,7 +48,7 @@ pub(crate) struct Ghost {
 
 impl Ghost {
     /// Creates the ghost state of a group that has only its first members.
-    pub(crate) fn new(founders: Membership) -> Ghost {
+    pub(crate) fn new(first_members: Membership) -> Ghost {
         Ghost {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
@@ -58,7 +58,7 @@ impl Ghost {
             committed_in: Vec::new(),
             offered: BTreeSet::new(),
             newest: Term(0),
-            memberships: vec![(Index::ZERO, founders)],
+            memberships: vec![(Index::ZERO, first_members)],
             times: Vec::new(),
             states: BTreeMap::new(),
         }

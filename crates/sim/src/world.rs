@@ -190,9 +190,9 @@ impl World {
     pub(crate) fn new(plan: &Plan, workload: Box<dyn Workload>, trace: Trace) -> World {
         let (count, all) = (plan.members, plan.nodes());
         let format = format::first_format(&plan.shape);
-        let founders = Membership::of_voters((1..=count as u64).map(NodeId)).with_format(format);
-        let founded = Recovered::founded(founders.clone());
-        let joining = Recovered::joining(founders.cluster);
+        let first_members = Membership::of_voters((1..=count as u64).map(NodeId)).with_format(format);
+        let founded = Recovered::founded(first_members.clone());
+        let joining = Recovered::joining(first_members.cluster);
         let node = |slot| Node::new(slot, if slot < count { &founded } else { &joining }, plan.shape.is_state_rebuilt);
         World {
             now: Time::ZERO,
@@ -206,7 +206,7 @@ impl World {
             pulses: hibernation::Pulses::new(plan.stream("pulses")),
             priorities: priority::Priorities::new(plan.stream("priority levels")),
             rejoins: rejoin::Rejoins::new(plan.stream("deletions")),
-            ghost: Ghost::new(founders),
+            ghost: Ghost::new(first_members),
             rounds: lease::Rounds::default(),
             pace: pace::Pace::new(),
             efficiency: efficiency::Efficiency::default(),

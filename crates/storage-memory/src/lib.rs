@@ -15,17 +15,18 @@
 //! ```
 
 mod compat;
-mod kv;
 mod log;
 mod snapshot;
 
 use std::{collections::HashMap, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId};
-use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store};
+use coracle_storage::{
+    Durability, Identity, KvStore, LogStore, MemoryKvStore, Result, SnapshotStore, StorageError, Store,
+};
 use parking_lot::Mutex;
 
-use crate::{kv::MemoryKvStore, log::MemoryLog, snapshot::MemorySnapshots};
+use crate::{log::MemoryLog, snapshot::MemorySnapshots};
 
 /// An in-memory store. Clones share the same data.
 #[derive(Clone, Debug, Default)]

@@ -46,6 +46,7 @@ mod compat;
 mod error;
 mod external;
 mod in_memory;
+mod interceptor;
 mod kv;
 mod lock_file;
 mod log;
@@ -73,12 +74,16 @@ pub use error::{Result, StorageError};
 pub use external::ExternalMachine;
 pub use external::{LoadedState, StatePosition};
 pub use in_memory::{EntryContext, InMemory, Machine};
+pub use interceptor::{Intercepted, Interceptor};
 pub use kv::{FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange, VisitRow};
 pub use log::{LogBatch, LogStore, RecoveredLog};
 pub use machine::{Applied, Queried, QueryJob, Rebuild, SnapshotReader, SnapshotSource, StateMachine};
 pub use machine_id::{MachineId, MachineKind};
 #[cfg(feature = "rows")]
 pub use rows::Rows;
+#[cfg(feature = "rows")]
+#[doc(hidden)]
+pub use rows::kv::MemoryKvStore;
 pub use shape::{Bounded, LogEnd, LogShape};
 pub use snapshot::{SnapshotStore, SnapshotWriter};
 pub use store::{Durability, Identity, Store};

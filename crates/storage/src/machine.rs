@@ -37,6 +37,9 @@ pub enum Rebuild {
 /// the state and the entries, never on clocks, randomness or the environment. Report an invalid command in its reply,
 /// identically on every replica. An `Err` means that this replica's storage failed, and stops the replica, unless it
 /// reports [damage](StorageError::is_damage) and the state machine supports a [rebuild](StateMachine::rebuild).
+///
+/// To wrap another state machine, implement [`Interceptor`](crate::Interceptor) instead. A wrapper that implements this
+/// trait silently replaces each method that it omits with the default.
 pub trait StateMachine: Send {
     /// Returns the state machine's progress. At startup, this reflects the recovered state.
     fn applied(&self) -> Applied;
@@ -155,9 +158,8 @@ pub trait StateMachine: Send {
         self.never_blocks()
     }
 
-    /// Returns the state machine's kind, which the node stores with the data and compares with its peers. Only a
-    /// wrapper around the key-value store or a typed state machine needs to override this, by forwarding the call. The
-    /// kind must not change once data exists, because a node refuses to open data recorded with a different kind.
+    /// Returns the state machine's kind, which the node stores with the data and compares with its peers. The kind must
+    /// not change once data exists, because a node refuses to open data recorded with a different kind.
     fn kind(&self) -> MachineKind {
         MachineKind::Custom
     }
@@ -181,8 +183,7 @@ pub trait StateMachine: Send {
     /// instead of stopping.
     ///
     /// The replica calls this at startup to learn whether rebuilds are supported, and after damage to learn which
-    /// snapshots it can trust. To opt in, also implement [`set_aside`](StateMachine::set_aside). A wrapper around the
-    /// key-value store should forward both, along with [`check_health`](StateMachine::check_health).
+    /// snapshots it can trust. To opt in, also implement [`set_aside`](StateMachine::set_aside).
     fn rebuild(&self) -> Rebuild {
         Rebuild::Unsupported
     }
@@ -224,7 +225,7 @@ pub trait StateMachine: Send {
         None
     }
 
-    /// Returns the part that a typed state machine shares with its handles. A wrapper around one forwards the call.
+    /// Returns the part that a typed state machine or the key-value store shares with its node.
     fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
         None
     }

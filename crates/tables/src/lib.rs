@@ -1,5 +1,5 @@
-//! The replicated tables that Coracle's key-value and typed state machines share: client [sessions](session) and replica
-//! [comparisons](comparison).
+//! The replicated tables that Coracle's key-value and typed state machines share: client [sessions](session) and
+//! replica [comparisons](comparison).
 //!
 //! Applications use them through `coracle-level` or `coracle-typed`, which re-export the public types.
 

@@ -60,7 +60,7 @@ fn erase<B: Configured>(configure: impl Fn(usize, Builder) -> B + Send + Sync + 
 pub struct TestCluster {
     network: Network,
     /// Number of nodes that bootstrapped the cluster. Later nodes join it.
-    founders: usize,
+    initial_nodes: usize,
     state: Mutex<State>,
 }
 
@@ -116,7 +116,7 @@ impl TestCluster {
             has_warned: false,
             rehearsing: Vec::new(),
         });
-        let cluster = TestCluster { network: Network::default(), founders: nodes, state };
+        let cluster = TestCluster { network: Network::default(), initial_nodes: nodes, state };
         if let Err(error) = try_join_all((0..nodes).map(|index| cluster.boot(index))).await {
             panic!("cannot start the test cluster: {error}");
         }
@@ -336,15 +336,15 @@ impl TestCluster {
         let (transport, configure) = (self.network.transport(index), self.state.lock().configure.clone());
         let builder = configure(index, Node::builder()).await.id_generator(move || id(index)).address(address(index));
         let builder = builder.store(disk.clone()).transport(transport.clone());
-        let builder = if index < self.founders {
-            builder.peers((0..self.founders).map(address))
+        let builder = if index < self.initial_nodes {
+            builder.peers((0..self.initial_nodes).map(address))
         } else {
             builder.join((0..index).map(address))
         };
         let starting = async {
             let prepared = builder.prepare().await?;
             if let (MachineChanges::Typed(link), true) =
-                (&prepared.machine.changes, index % 2 == 1 || self.founders == 1)
+                (&prepared.machine.changes, index % 2 == 1 || self.initial_nodes == 1)
             {
                 let mut state = self.state.lock();
                 link.set_rehearsing(state.checks_states);

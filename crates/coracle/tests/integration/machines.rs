@@ -231,6 +231,35 @@ async fn c28_wrapper_of_the_key_value_store_opens_its_old_data_and_records_nothi
     }
 }
 
+struct Counting(std::sync::Arc<std::sync::atomic::AtomicUsize>);
+
+impl storage::Interceptor for Counting {
+    fn apply(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        entries: &[EntryBatch],
+        replies: &mut Vec<Bytes>,
+    ) -> storage::Result<()> {
+        self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        inner.apply(entries, replies)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c28_intercepted_key_value_store_keeps_its_kind_its_handle_and_its_deadlines() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = url("file:DIR", folder.path());
+    start(alone(&url)).await.shutdown().await;
+    let (store, calls) = (open_store(&url).unwrap(), std::sync::Arc::default());
+    let level = LevelMachine::open(store.kv(GROUP).unwrap(), LevelOptions::default()).unwrap();
+    let machine = storage::Intercepted::new(Box::new(level), Counting(std::sync::Arc::clone(&calls)));
+    let node = start(alone(&url).store(store).state_machine(machine)).await;
+    node.db().put_with("a", "b", std::time::Duration::from_millis(1)).await.unwrap();
+    assert!(calls.load(std::sync::atomic::Ordering::Relaxed) > 0);
+    coracle_wait::until_async("the key to expire", async || get(&node.db(), "a").await.is_none()).await;
+    node.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn c28_restored_data_belongs_to_the_key_value_store() {
     let folder = tempfile::tempdir().unwrap();

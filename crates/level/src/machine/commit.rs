@@ -59,11 +59,4 @@ impl LevelMachine {
         self.past.end_commit();
         Ok(is_changed)
     }
-
-    /// Updates the totals after a change to the current value in `row`. `None` means that the key is absent.
-    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
-        self.size.record(row, before, after);
-        self.key_counts.record(row, before, after);
-        self.garbage.record(row, before, after);
-    }
 }

@@ -320,6 +320,10 @@ impl Table for Expiry {
         }
     }
 
+    fn next_work(&self, _: LogTime, _: ClusterFormat) -> Option<LogTime> {
+        self.next_deadline()
+    }
+
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         let time = (self.time > LogTime::ZERO).then(|| time_row(self.time));
         time.into_iter().chain(self.summary().map(Summary::row)).chain(self.leases.rows())

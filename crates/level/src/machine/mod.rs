@@ -22,7 +22,6 @@ mod head;
 mod layout;
 mod leases;
 mod long_read;
-pub(crate) mod map_store;
 pub(crate) mod memory;
 mod owners;
 mod past;
@@ -41,6 +40,9 @@ mod updates;
 mod user_feed;
 mod users;
 
+#[cfg(test)]
+#[path = "tests/map_store.rs"]
+pub(crate) mod map_store;
 #[cfg(test)]
 mod tests;
 
@@ -137,6 +139,17 @@ pub struct LevelMachine {
     batch: Batch,
     /// Reusable row key buffer.
     row: Vec<u8>,
+}
+
+/// Everything that a [`LevelMachine`] shares with its node, even through a wrapper.
+#[doc(hidden)]
+pub struct Feeds {
+    pub changes: ChangeFeed,
+    pub users: UserFeed,
+    pub backups: BackupFeed,
+    pub procedures: Arc<procedure_feed::ProcedureFeed>,
+    pub comparisons: coracle_tables::comparison::ComparisonFeed,
+    pub size: SizeFeed,
 }
 
 impl LevelMachine {
@@ -303,9 +316,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn next_deadline(&self) -> Option<LogTime> {
-        let time = self.expiry.time();
-        let work = [self.is_counting().then_some(time), self.garbage.next_deadline(time)];
-        [self.expiry.next_deadline(), self.past.pins.next_deadline()].into_iter().chain(work).flatten().min()
+        self.next_work()
     }
 
     fn is_overdue(&self) -> bool {
@@ -399,6 +410,18 @@ impl StateMachine for LevelMachine {
 
     fn kind(&self) -> coracle_storage::MachineKind {
         coracle_storage::MachineKind::KeyValue
+    }
+
+    fn typed_link(&self) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
+        let (changes, users, backups, procedures) = (self.changes(), self.users(), self.backups(), self.procedures());
+        Some(Arc::new(Feeds {
+            changes,
+            users,
+            backups,
+            procedures,
+            comparisons: self.comparisons(),
+            size: self.size(),
+        }))
     }
 
     fn never_blocks(&self) -> bool {

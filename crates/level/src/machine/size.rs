@@ -12,7 +12,10 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_core::ClusterFormat::{self, V0_1_2};
+use coracle_core::{
+    ClusterFormat::{self, V0_1_2},
+    LogTime,
+};
 use coracle_storage::{KvStore, Result, ScanRange};
 use parking_lot::Mutex;
 
@@ -113,15 +116,6 @@ impl Size {
         self.uncounted = None;
     }
 
-    /// Accounts for a change to the current value in `row`. `None` means that the key is absent.
-    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
-        let growth = growth(row, before, after);
-        if growth != 0 && self.uncounted.as_ref().is_none_or(|first| row < &first[..]) {
-            self.bytes = self.bytes.saturating_add_signed(growth);
-            self.is_dirty = true;
-        }
-    }
-
     /// Returns whether the quota allows the data to grow by this many bytes.
     pub(super) fn allows(&self, growth: i64) -> bool {
         growth <= 0 || self.bytes.saturating_add_signed(growth) <= self.quota
@@ -158,6 +152,18 @@ impl Table for Size {
                 (row, Some(value))
             });
         }
+    }
+
+    fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        let growth = growth(row, before, after);
+        if growth != 0 && self.uncounted.as_ref().is_none_or(|first| row < &first[..]) {
+            self.bytes = self.bytes.saturating_add_signed(growth);
+            self.is_dirty = true;
+        }
+    }
+
+    fn next_work(&self, now: LogTime, format: ClusterFormat) -> Option<LogTime> {
+        (format >= V0_1_2 && self.uncounted.is_some()).then_some(now)
     }
 
     fn rows(&self, format: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
@@ -200,7 +206,7 @@ impl LevelMachine {
     /// Returns whether older keys remain to be counted, for the size or the key counts. The leader keeps writing time
     /// entries meanwhile.
     pub(super) fn is_counting(&self) -> bool {
-        (self.format >= V0_1_2 && self.size.uncounted.is_some()) || self.is_counting_keys()
+        self.format >= V0_1_2 && (self.size.total().is_none() || self.key_counts.totals().is_none())
     }
 
     /// Counts the next rows. All earlier entries must be in the store, and this entry may only have deleted keys.

@@ -17,7 +17,7 @@
 use std::{io::Read, iter::Peekable, ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle_core::ClusterFormat::{self, V0_1_0, V0_1_1, V0_1_2};
+use coracle_core::ClusterFormat::{self, V0_1_0, V0_1_1};
 use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotReader, SnapshotSource, StorageError};
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -477,10 +477,10 @@ mod tests {
         };
         let reply = |index| (layout::reply_key(1, 2), layout::ReplyRow { index, reply: Bytes::new() }.encode());
         for (key, row) in [value(1, 7), value(7, 7), session(1, 7), session(7, 7), reply(7)] {
-            assert!(check_row(&key, &row, 7, V0_1_2).is_ok(), "{key:?}");
-            assert!(check_row(&key, &row, 6, V0_1_2).is_err(), "{key:?}");
+            assert!(check_row(&key, &row, 7, ClusterFormat::V0_1_2).is_ok(), "{key:?}");
+            assert!(check_row(&key, &row, 6, ClusterFormat::V0_1_2).is_err(), "{key:?}");
         }
-        assert!(check_row(&value(7, 6).0, &value(7, 6).1, 7, V0_1_2).is_err());
-        assert!(check_row(&session(7, 6).0, &session(7, 6).1, 7, V0_1_2).is_err());
+        assert!(check_row(&value(7, 6).0, &value(7, 6).1, 7, ClusterFormat::V0_1_2).is_err());
+        assert!(check_row(&session(7, 6).0, &session(7, 6).1, 7, ClusterFormat::V0_1_2).is_err());
     }
 }

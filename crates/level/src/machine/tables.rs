@@ -1,7 +1,7 @@
 //! The in-memory tables that are mirrored in rows, and the single list that registers them.
 
 use bytes::Bytes;
-use coracle_core::ClusterFormat;
+use coracle_core::{ClusterFormat, LogTime};
 use coracle_storage::{KvStore, Result};
 
 use super::{
@@ -10,6 +10,7 @@ use super::{
     collections::{garbage::Garbage, key_counts::KeyCounts},
     comparison::Comparisons,
     expiry::Expiry,
+    head::ValueHead,
     layout,
     past::{
         deletions::Deletions,
@@ -37,6 +38,14 @@ pub(crate) trait Table {
 
     /// Follows the cluster format, after [`load`](Table::load) and at each upgrade.
     fn set_format(&mut self, _format: ClusterFormat, _batch: &mut Batch) {}
+
+    /// Follows a change to the current value in `row`. `None` means that the key is absent.
+    fn record(&mut self, _row: &[u8], _before: Option<ValueHead>, _after: Option<ValueHead>) {}
+
+    /// Returns when the table next needs a time entry, given the log time `now`.
+    fn next_work(&self, _now: LogTime, _format: ClusterFormat) -> Option<LogTime> {
+        None
+    }
 
     /// Returns the rows for a snapshot or a hash. They must be the same on all replicas.
     fn rows(&self, format: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<Self>;
@@ -76,6 +85,15 @@ macro_rules! tables {
 
             pub(super) fn set_table_formats(&mut self) {
                 $(<$table as Table>::set_format(&mut self.$($field).+, self.format, &mut self.batch);)+
+            }
+
+            pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+                $(<$table as Table>::record(&mut self.$($field).+, row, before, after);)+
+            }
+
+            pub(super) fn next_work(&self) -> Option<LogTime> {
+                let now = self.expiry.time();
+                [$(<$table as Table>::next_work(&self.$($field).+, now, self.format)),+].into_iter().flatten().min()
             }
 
             /// Returns the cluster format row, followed by every table's rows.

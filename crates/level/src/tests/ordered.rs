@@ -40,7 +40,7 @@ struct State {
 impl Network {
     fn new(seed: u64, format: u32) -> Network {
         let mut machine = LevelMachine::open(Arc::new(MapStore::new()), LevelOptions::default()).unwrap();
-        machine.restore_format(format, 0);
+        machine.restore_format((coracle_core::ClusterFormat::of(format).unwrap(), format), 0);
         let (rng, fates) = (Rng::new(seed), vec![Fate::Answered]);
         Network(Arc::new(Mutex::new(State { machine, rng, fates, delayed: Vec::new(), batch_max: 0 })))
     }
@@ -140,7 +140,7 @@ impl Pipeline for Link {
     }
 
     fn supports_order(&self) -> bool {
-        self.network.state().machine.format() >= 4
+        self.network.state().machine.format() >= 9
     }
 
     fn submit(&mut self) {
@@ -194,7 +194,7 @@ async fn increment(writer: &OrderedWriter, keys: &[&str]) -> Vec<Result<i64>> {
 
 #[tokio::test(start_paused = true)]
 async fn c22_pipelined_writes_take_effect_once_and_in_order() {
-    for (seed, format) in (0..20).zip([3, 4].into_iter().cycle()) {
+    for (seed, format) in (0..20).zip([3, 9].into_iter().cycle()) {
         let network = Network::new(seed, format);
         let faults = [Fate::ReplyLost, Fate::Delayed, Fate::Rejected];
         network.state().fates = [Fate::Answered; 12].into_iter().chain(faults).collect();
@@ -205,26 +205,26 @@ async fn c22_pipelined_writes_take_effect_once_and_in_order() {
 
         network.state().deliver(1.0);
         assert_eq!(increment(&first, &["a", "b"]).await, [Ok(61), Ok(61)], "seed {seed}");
-        assert_eq!(network.state().batch_max > 1, format >= 4);
+        assert_eq!(network.state().batch_max > 1, format >= 9);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn pipeline_longer_than_a_session_keeps_its_order() {
-    let [writer] = Network::new(0, 4).writers();
+    let [writer] = Network::new(0, 9).writers();
     assert!(increment(&writer, &["n"; 1500]).await.into_iter().eq((1..=1500).map(Ok)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn invalid_write_does_not_stop_the_pipeline() {
-    let [writer] = Network::new(0, 4).writers();
+    let [writer] = Network::new(0, 9).writers();
     let sums = increment(&writer, &["n", "n", &"k".repeat(5000), "n", "n"]).await;
     assert!(matches!(sums[..], [Ok(1), Ok(2), Err(Error::LimitExceeded { .. }), Ok(3), Ok(4)]), "{sums:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn writes_behind_a_failed_one_fail_without_effect() {
-    let network = Network::new(0, 4);
+    let network = Network::new(0, 9);
     let [writer] = network.writers();
     network.state().fates = vec![Fate::Rejected];
     let sums = increment(&writer, &["n"; 300]).await;
@@ -235,7 +235,7 @@ async fn writes_behind_a_failed_one_fail_without_effect() {
 
 #[tokio::test(start_paused = true)]
 async fn c22_write_with_an_unknown_outcome_never_lands_after_a_later_one() {
-    let network = Network::new(0, 4);
+    let network = Network::new(0, 9);
     let [writer, other] = network.writers();
     assert_eq!(increment(&writer, &["n"]).await, [Ok(1)]);
     network.state().fates = vec![Fate::Delayed];
@@ -257,7 +257,7 @@ async fn c22_write_with_an_unknown_outcome_never_lands_after_a_later_one() {
 
 #[tokio::test(start_paused = true)]
 async fn c22_write_in_an_expired_session_is_not_resent_in_a_new_one() {
-    let network = Network::new(0, 4);
+    let network = Network::new(0, 9);
     let [writer] = network.writers();
     assert_eq!(increment(&writer, &["n"]).await, [Ok(1)]);
     network.close_session(SessionId(1)).await.unwrap();

@@ -8,15 +8,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, LogTime, Message};
+use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, Message};
 use coracle_level::{
     Changes, Condition, Expiry, Step, Value,
     store::{ChangeStream, WriteRequest},
     wire::{Query, QueryReply, decode_answer, decode_update, encode_query, encode_update},
 };
-use coracle_storage::{
-    Applied, KvBatch, KvOp, KvStore, Page, Rebuild, Result, ScanRange, SnapshotReader, SnapshotSource, StateMachine,
-};
+use coracle_storage::{Intercepted, Interceptor, KvBatch, KvOp, KvStore, Page, Result, ScanRange, StateMachine};
 use futures_core::Stream;
 
 use super::Bug;
@@ -24,11 +22,8 @@ use super::Bug;
 /// Returns the changed command, or `None` to keep it. The state machine has not applied any entry of the batch yet.
 type Change = Box<dyn Fn(&mut dyn StateMachine, Index, &Bytes) -> Option<Bytes> + Send>;
 
-/// State machine that applies other commands than those in the log.
-pub(crate) struct Tampered {
-    machine: Box<dyn StateMachine>,
-    change: Change,
-}
+/// Applies other commands than those in the log.
+struct Tampered(Change);
 
 /// Distance between the indexes whose commands `SkipEntry` skips.
 const SKIP_EVERY: u64 = 97;
@@ -55,78 +50,20 @@ pub(crate) fn tamper(
     machine: Box<dyn StateMachine>,
     change: impl Fn(&mut dyn StateMachine, Index, &Bytes) -> Option<Bytes> + Send + 'static,
 ) -> Box<dyn StateMachine> {
-    Box::new(Tampered { machine, change: Box::new(change) })
+    Box::new(Intercepted::new(machine, Tampered(Box::new(change))))
 }
 
-impl Tampered {
-    fn change(&mut self, run: &EntryBatch) -> EntryBatch {
-        let Tampered { machine, change } = self;
-        let change = |(index, entry): (Index, &Entry)| match entry.kind {
-            EntryKind::Command => {
-                change(&mut **machine, index, &entry.data).map_or_else(|| entry.clone(), Entry::command)
-            }
+impl Interceptor for Tampered {
+    fn apply(&mut self, inner: &mut dyn StateMachine, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
+        let mut change = |(index, entry): (Index, &Entry)| match entry.kind {
+            EntryKind::Command => (self.0)(inner, index, &entry.data).map_or_else(|| entry.clone(), Entry::command),
             EntryKind::Noop | EntryKind::Membership => entry.clone(),
         };
-        EntryBatch::new(run.first(), run.term(), run.iter().map(change).collect::<Vec<_>>())
-    }
-}
-
-impl StateMachine for Tampered {
-    fn applied(&self) -> Applied {
-        self.machine.applied()
-    }
-
-    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
-        let entries: Vec<EntryBatch> = entries.iter().map(|run| self.change(run)).collect();
-        self.machine.apply(&entries, replies)
-    }
-
-    fn log_time(&self) -> Option<LogTime> {
-        self.machine.log_time()
-    }
-
-    fn next_deadline(&self) -> Option<LogTime> {
-        self.machine.next_deadline()
-    }
-
-    fn query(&mut self, query: &[u8]) -> Result<Bytes> {
-        self.machine.query(query)
-    }
-
-    fn flush(&mut self) -> Result<Index> {
-        self.machine.flush()
-    }
-
-    fn is_durable(&self) -> bool {
-        self.machine.is_durable()
-    }
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>> {
-        self.machine.snapshot()
-    }
-
-    fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
-        self.machine.install(index, snapshot)
-    }
-
-    fn state_hash(&mut self) -> Option<u64> {
-        self.machine.state_hash()
-    }
-
-    fn rebuild(&self) -> Rebuild {
-        self.machine.rebuild()
-    }
-
-    fn check_health(&self) -> Result<()> {
-        self.machine.check_health()
-    }
-
-    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
-        self.machine.set_aside(reason, required)
-    }
-
-    fn never_blocks(&self) -> bool {
-        self.machine.never_blocks()
+        let change = |run: &EntryBatch| {
+            EntryBatch::new(run.first(), run.term(), run.iter().map(&mut change).collect::<Vec<_>>())
+        };
+        let entries: Vec<EntryBatch> = entries.iter().map(change).collect();
+        inner.apply(&entries, replies)
     }
 }
 

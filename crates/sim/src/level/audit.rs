@@ -3,7 +3,7 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use coracle_core::{EntryBatch, EntryKind, Index, LogTime};
+use coracle_core::{EntryBatch, EntryKind, Index};
 use coracle_level::{
     internal::ComparisonFeed,
     machine::{ChangeFeed, LevelMachine, LevelOptions},
@@ -11,7 +11,7 @@ use coracle_level::{
     wire::{Query, decode_answer, encode_query},
 };
 use coracle_replica::Reply;
-use coracle_storage::{Applied, FlushJob, KvStore, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine};
+use coracle_storage::{Intercepted, Interceptor, KvStore, Queried, Result, SnapshotReader, StateMachine};
 use parking_lot::Mutex;
 
 use super::{
@@ -43,9 +43,8 @@ pub(super) struct Replica {
     pub(super) start: u64,
 }
 
-/// State machine whose results are compared with the model.
+/// Compares a state machine's results with the model.
 struct Audited {
-    machine: Box<dyn StateMachine>,
     replica: Replica,
     /// Index that the state must reach after a rebuild before it is visible again.
     required: Index,
@@ -129,79 +128,47 @@ pub(super) fn open(kv: Arc<dyn KvStore>, audit: &Arc<Mutex<Audit>>, bug: Option<
     drop(opened);
     let replica = Replica { number, changes: machine.changes(), start: machine.applied().applied.0 };
     let machine = bugs::wrap_level(Box::new(machine), bug, number);
-    Ok(Box::new(Audited { machine, replica, required: Index::ZERO, audit: audit.clone() }))
+    Ok(Box::new(Intercepted::new(machine, Audited { replica, required: Index::ZERO, audit: audit.clone() })))
 }
 
 impl Audited {
-    fn checked_query(&mut self, query: &[u8]) -> Result<Bytes> {
-        let answer = self.machine.query(query)?;
-        self.audit.lock().check_answer(self.machine.applied().applied, query, &answer);
+    fn checked_query(&mut self, inner: &mut dyn StateMachine, query: &[u8]) -> Result<Bytes> {
+        let answer = inner.query(query)?;
+        self.audit.lock().check_answer(inner.applied().applied, query, &answer);
         Ok(answer)
     }
 }
 
-impl StateMachine for Audited {
-    fn applied(&self) -> Applied {
-        self.machine.applied()
-    }
-
-    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
+impl Interceptor for Audited {
+    fn apply(&mut self, inner: &mut dyn StateMachine, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         // Entries count even if the state machine fails, because some of their changes may already be on the disk.
         self.audit.lock().replay(entries);
         let before = replies.len();
-        self.machine.apply(entries, replies)?;
-        let (audit, applied) = (&mut *self.audit.lock(), self.machine.applied().applied);
+        inner.apply(entries, replies)?;
+        let (audit, applied) = (&mut *self.audit.lock(), inner.applied().applied);
         audit.check_replies(entries, &replies[before..]);
         if applied >= self.required {
             audit.read_watches(&self.replica, applied);
             if let Some(probe) = audit.history.draw(&audit.model, applied.0) {
-                let checked = audit.history.check(&audit.model, &mut *self.machine, &probe)?;
+                let checked = audit.history.check(&audit.model, inner, &probe)?;
                 audit.note(checked);
             }
         }
         Ok(())
     }
 
-    fn log_time(&self) -> Option<LogTime> {
-        self.machine.log_time()
-    }
-
-    fn next_deadline(&self) -> Option<LogTime> {
-        self.machine.next_deadline()
-    }
-
-    fn is_overdue(&self) -> bool {
-        self.machine.is_overdue()
-    }
-
-    fn query(&mut self, query: &[u8]) -> Result<Bytes> {
-        let (applied, required) = (self.machine.applied().applied, self.required);
+    fn query(&mut self, inner: &mut dyn StateMachine, query: &[u8]) -> Result<Queried> {
+        let (applied, required) = (inner.applied().applied, self.required);
         if applied < required {
             self.audit
                 .lock()
                 .note(Err(format!("a query reads the state at {applied}, but it was at {required} before")));
         }
-        self.checked_query(query)
+        self.checked_query(inner, query).map(Queried::Answer)
     }
 
-    fn flush(&mut self) -> Result<Index> {
-        self.machine.flush()
-    }
-
-    fn begin_flush(&mut self) -> Result<Option<FlushJob>> {
-        self.machine.begin_flush()
-    }
-
-    fn is_durable(&self) -> bool {
-        self.machine.is_durable()
-    }
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>> {
-        self.machine.snapshot()
-    }
-
-    fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
-        self.machine.install(index, snapshot)?;
+    fn install(&mut self, inner: &mut dyn StateMachine, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
+        inner.install(index, snapshot)?;
         if index >= self.required {
             self.replica.start = index.0;
             self.audit.lock().read_watches(&self.replica, index);
@@ -210,26 +177,18 @@ impl StateMachine for Audited {
     }
 
     /// Returns the hash of the state, after a comparison of all keys at all pinned revisions and at the newest one.
-    fn state_hash(&mut self) -> Option<u64> {
-        let pinned: Vec<_> = self.audit.lock().model.pinned(self.machine.applied().applied.0).map(Some).collect();
+    fn state_hash(&mut self, inner: &mut dyn StateMachine) -> Option<u64> {
+        let pinned: Vec<_> = self.audit.lock().model.pinned(inner.applied().applied.0).map(Some).collect();
         for at in pinned.into_iter().chain([None]) {
             let (from, to) = (Bound::Unbounded, Bound::Unbounded);
             let scan = ScanSpec { from, to, reverse: false, limit: 10_000, values: true };
-            self.checked_query(&encode_query(&Query::Page { at, scan })).ok()?;
+            self.checked_query(inner, &encode_query(&Query::Page { at, scan })).ok()?;
         }
-        self.machine.state_hash()
+        inner.state_hash()
     }
 
-    fn rebuild(&self) -> Rebuild {
-        self.machine.rebuild()
-    }
-
-    fn check_health(&self) -> Result<()> {
-        self.machine.check_health()
-    }
-
-    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
-        self.machine.set_aside(reason, required)?;
+    fn set_aside(&mut self, inner: &mut dyn StateMachine, reason: &str, required: Index) -> Result<()> {
+        inner.set_aside(reason, required)?;
         (self.required, self.replica.start) = (required, required.0);
         if required > Index::ZERO {
             let audit = &mut *self.audit.lock();
@@ -237,10 +196,6 @@ impl StateMachine for Audited {
             audit.note(ended);
         }
         Ok(())
-    }
-
-    fn never_blocks(&self) -> bool {
-        self.machine.never_blocks()
     }
 }
 

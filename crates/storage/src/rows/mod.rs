@@ -5,6 +5,7 @@
 //! that inserting a leaf moves few others. The list of groups is short, so that inserting a group is cheap, too.
 
 mod heads;
+pub(crate) mod kv;
 mod leaf;
 mod parts;
 #[cfg(test)]

@@ -107,11 +107,6 @@ impl Garbage {
         !self.is_empty() && self.queue.owed >= STEP
     }
 
-    /// Returns when the next step is due, given the current log time.
-    pub(crate) fn next_deadline(&self, time: LogTime) -> Option<LogTime> {
-        (!self.is_empty()).then(|| if self.is_overdue() { time } else { time.after(TIME_RESOLUTION) })
-    }
-
     /// Returns the queued collections' rows, if any.
     pub(crate) fn queued_rows(&self) -> Option<QueuedRows> {
         let rows = || QueuedRows { range: rows(self.queue.first, self.queue.end), _reader: self.readers.clone() };
@@ -122,14 +117,6 @@ impl Garbage {
         batch.set(numbered_key(ENDED, self.queue.end, &[]), Some(numbered_key(VERSION, version, key)));
         self.queue.end = self.queue.end.saturating_add(1);
         self.queue.owed = self.queue.owed.saturating_add(collection_work(key));
-    }
-
-    /// Accounts for a change to the current value in `row`. `None` means that the key is absent.
-    pub(crate) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
-        if !self.is_empty() && layout::user_key(row).starts_with(ELEMENTS) {
-            let work = |head: Option<ValueHead>| head.map_or(0, |head| element_work(row, head));
-            self.queue.owed = self.queue.owed.saturating_add(work(after).saturating_sub(work(before)));
-        }
     }
 
     /// Deletes up to `limit` finished queue rows, unless a snapshot may still need them.
@@ -164,6 +151,19 @@ impl Table for Garbage {
             let (row, value) = self.queue.row();
             batch.set_table(|| (row, Some(value)));
         }
+    }
+
+    /// Accounts for a change to the current value in `row`. `None` means that the key is absent.
+    fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        if !self.is_empty() && layout::user_key(row).starts_with(ELEMENTS) {
+            let work = |head: Option<ValueHead>| head.map_or(0, |head| element_work(row, head));
+            self.queue.owed = self.queue.owed.saturating_add(work(after).saturating_sub(work(before)));
+        }
+    }
+
+    /// Returns when the next step is due, given the current log time.
+    fn next_work(&self, time: LogTime, _: ClusterFormat) -> Option<LogTime> {
+        (!self.is_empty()).then(|| if self.is_overdue() { time } else { time.after(TIME_RESOLUTION) })
     }
 
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {

@@ -9,7 +9,10 @@
 use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_core::ClusterFormat::{self, V0_1_2};
+use coracle_core::{
+    ClusterFormat::{self, V0_1_2},
+    LogTime,
+};
 use coracle_storage::{KvStore, Result, ScanRange};
 
 use crate::api::{
@@ -83,24 +86,6 @@ impl KeyCounts {
     pub(crate) fn start_empty(&mut self) {
         self.uncounted = None;
     }
-
-    /// Accounts for a change to the current value in `row`. `None` means that the key is absent.
-    pub(crate) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
-        let expires = |head: Option<ValueHead>| head.map(|head| head.expiry != KeyExpiry::Never);
-        let (before, after) = (expires(before), expires(after));
-        if before == after || self.uncounted.as_ref().is_some_and(|first| row >= &first[..]) {
-            return;
-        }
-        let Some(space) = space(layout::user_key(row)) else { return };
-        if self.spaces.len() <= space {
-            self.spaces.resize(space + 1, KeyCount::default());
-        }
-        let count = &mut self.spaces[space];
-        count.keys = count.keys.saturating_add_signed(i64::from(after.is_some()) - i64::from(before.is_some()));
-        count.expiring =
-            count.expiring.saturating_add_signed(i64::from(after == Some(true)) - i64::from(before == Some(true)));
-        self.is_dirty = true;
-    }
 }
 
 impl Table for KeyCounts {
@@ -120,6 +105,27 @@ impl Table for KeyCounts {
         }
     }
 
+    fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        let expires = |head: Option<ValueHead>| head.map(|head| head.expiry != KeyExpiry::Never);
+        let (before, after) = (expires(before), expires(after));
+        if before == after || self.uncounted.as_ref().is_some_and(|first| row >= &first[..]) {
+            return;
+        }
+        let Some(space) = space(layout::user_key(row)) else { return };
+        if self.spaces.len() <= space {
+            self.spaces.resize(space + 1, KeyCount::default());
+        }
+        let count = &mut self.spaces[space];
+        count.keys = count.keys.saturating_add_signed(i64::from(after.is_some()) - i64::from(before.is_some()));
+        count.expiring =
+            count.expiring.saturating_add_signed(i64::from(after == Some(true)) - i64::from(before == Some(true)));
+        self.is_dirty = true;
+    }
+
+    fn next_work(&self, now: LogTime, format: ClusterFormat) -> Option<LogTime> {
+        (format >= V0_1_2 && self.uncounted.is_some()).then_some(now)
+    }
+
     fn rows(&self, format: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         (format >= V0_1_2).then(|| self.row()).into_iter()
     }
@@ -133,11 +139,6 @@ impl Table for KeyCounts {
 }
 
 impl LevelMachine {
-    /// Returns whether older keys remain to be counted.
-    pub(crate) fn is_counting_keys(&self) -> bool {
-        self.format >= V0_1_2 && self.key_counts.uncounted.is_some()
-    }
-
     /// Counts the next keys. All earlier entries must be in the store, and this entry may only have deleted keys.
     pub(crate) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let LevelMachine { kv, batch, key_counts: counts, .. } = self;

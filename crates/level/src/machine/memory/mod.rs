@@ -25,7 +25,6 @@ use crate::{
         LevelMachine, LevelOptions, UserFeed,
         command::{self, EncodedCall, Query},
         deadlines::HoldDeadlines,
-        map_store::MapStore,
     },
 };
 
@@ -73,7 +72,7 @@ impl MemoryKv {
     pub fn with_limits(limits: Limits, session_limits: SessionLimits) -> MemoryKv {
         let limits = limits.clamped();
         let options = LevelOptions { limits: limits.clone(), ..LevelOptions::default() };
-        let machine = LevelMachine::open(Arc::new(MapStore::new()), options);
+        let machine = LevelMachine::open(Arc::new(coracle_storage::MemoryKvStore::default()), options);
         let Ok(mut machine) = machine else { unreachable!("opening an empty map in memory cannot fail") };
         machine.restore_format((V0_1_2, V0_1_2.number()), 0);
         let users = machine.users();

@@ -188,7 +188,7 @@ mod tests {
         let mut deletions = Deletions::default();
         deletions.begin(2, &mut batch);
         deletions.add(3, Bytes::from_static(b"k"));
-        let rows: Page = deletions.rows(3).collect();
+        let rows: Page = deletions.rows(ClusterFormat::V0_1_1).collect();
         assert_eq!((&rows[0].0[..], &rows[0].1[..]), (&b"g"[..], &b"\x02\0\0\0\0\0\0\0\x02"[..]));
         assert_eq!((&rows[1].0[..], &rows[1].1[..]), (&b"g\0\0"[..], &b"\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03k"[..]));
     }
@@ -212,11 +212,11 @@ mod tests {
         store.write(batch.take(), Index(10_010)).unwrap();
         let mut loaded = Deletions::default();
         loaded.load(&*store).unwrap();
-        assert!(loaded.rows(3).eq(deletions.rows(3)) && loaded.forgotten == 0);
+        assert!(loaded.rows(ClusterFormat::V0_1_1).eq(deletions.rows(ClusterFormat::V0_1_1)) && loaded.forgotten == 0);
         deletions.add(10_011, Bytes::from_static(b"a"));
         deletions.write(&mut batch);
         store.write(batch.take(), Index(10_011)).unwrap();
         loaded.load(&*store).unwrap();
-        assert!(loaded.rows(3).eq(deletions.rows(3)));
+        assert!(loaded.rows(ClusterFormat::V0_1_1).eq(deletions.rows(ClusterFormat::V0_1_1)));
     }
 }

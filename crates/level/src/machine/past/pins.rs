@@ -286,6 +286,10 @@ impl Table for SharedPins {
         Ok(())
     }
 
+    fn next_work(&self, _: LogTime, _: ClusterFormat) -> Option<LogTime> {
+        self.next_deadline()
+    }
+
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         let table = self.table();
         let pins = table.replicated.iter().map(|(revision, deadline)| encode(*revision, *deadline));
@@ -453,7 +457,7 @@ mod tests {
         let (row, value) = encode(5, at(200));
         assert_eq!((&row[..], &value[..]), (&b"p\0\0\0\0\0\0\0\x05"[..], &b"\x02\0\0\0\0\0\0\0\xc8"[..]));
         assert_eq!(
-            (Arc::new(pins).rows(3).collect::<Page>(), parse(&row, &value).unwrap()),
+            (Arc::new(pins).rows(ClusterFormat::V0_1_1).collect::<Page>(), parse(&row, &value).unwrap()),
             (vec![(row, value)], (5, at(200)))
         );
     }

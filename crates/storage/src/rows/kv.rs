@@ -4,14 +4,16 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use crate::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError};
 
 /// Maximum capacity that the value buffer keeps after an update.
 const VALUE_BUFFER_BYTES_MAX: usize = 64 << 10;
 
+/// A [`KvStore`] in memory.
 #[derive(Debug, Default)]
-pub(crate) struct MemoryKvStore {
+pub struct MemoryKvStore {
     data: RwLock<Data>,
 }
 

@@ -1,4 +1,4 @@
-//! An in-memory [`KvStore`], for [`MemoryKv`](crate::MemoryKv) and tests.
+//! An in-memory [`KvStore`] whose rows a test can copy and compare.
 
 use std::collections::BTreeMap;
 
