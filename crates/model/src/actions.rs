@@ -154,8 +154,8 @@ impl Settings {
         if is_writing {
             actions.push(Action::Written(at));
         }
-        let is_founder = node.id.0 <= self.scope.founders;
-        let may_wake = left.timeouts != Some(0) && (!is_founder || node.id.0 <= left.next_to_wake);
+        let is_initial = node.id.0 <= self.scope.initial_nodes;
+        let may_wake = left.timeouts != Some(0) && (!is_initial || node.id.0 <= left.next_to_wake);
         // Term 1 is that of the bootstrap.
         let is_term_left = node.raft.term() < Term(1 + self.scope.terms);
         if !node.raft.is_leader() && may_wake && is_term_left {

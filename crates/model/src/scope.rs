@@ -8,7 +8,7 @@ pub struct Scope {
     /// Description on the command line.
     pub about: &'static str,
     /// Number of initial voters. Their IDs start at 1.
-    pub founders: u64,
+    pub initial_nodes: u64,
     /// Total number of nodes, including those that are not initially members.
     pub nodes: u64,
     /// Number of terms in which elections can start.
@@ -76,7 +76,7 @@ pub enum Goal {
 const NOTHING: Scope = Scope {
     name: "nothing",
     about: "nothing happens",
-    founders: 3,
+    initial_nodes: 3,
     nodes: 3,
     terms: 0,
     timeouts: None,
@@ -239,7 +239,7 @@ impl Scope {
         Scope {
             name: "membership",
             about: "from two voters to three and back to two, with a crash",
-            founders: 2,
+            initial_nodes: 2,
             nodes: 3,
             terms: 2,
             timeouts: Some(2),

@@ -69,7 +69,8 @@ impl Budget {
 impl World {
     pub(crate) fn new(settings: &Settings) -> World {
         let scope = &settings.scope;
-        let disk = |id| if id <= scope.founders { Disk::bootstrapped(scope.founders) } else { Disk::joining() };
+        let disk =
+            |id| if id <= scope.initial_nodes { Disk::bootstrapped(scope.initial_nodes) } else { Disk::joining() };
         let mut ghost = Ghost::default();
         ghost.committed.push(Term(1));
         let mut world = World {

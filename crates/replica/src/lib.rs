@@ -48,6 +48,7 @@
 //! ```
 
 mod balancer;
+mod bootstrap;
 mod clock_reading;
 mod compaction_policy;
 mod compat;
@@ -56,7 +57,6 @@ mod envelope;
 mod format_log;
 mod format_snapshots;
 mod forwarded;
-mod founding;
 mod group_writes;
 mod io;
 mod joining;
@@ -82,15 +82,15 @@ mod testing;
 mod tombstone;
 
 pub use balancer::Balancer;
+pub use bootstrap::{
+    Answer, AnswerState, Founder, Founding, FoundingRefusal, Inquiry, LeaveOutError, Question, Search, SearchStep,
+    Step, Wire, WireError, list_differs,
+};
 pub use compaction_policy::{CompactionPolicy, LogUse};
 pub use coracle_core::HIBERNATION_FORMAT;
 pub use envelope::Envelope;
 pub use format_log::FormatLog;
 pub use format_snapshots::FormatSnapshots;
-pub use founding::{
-    Answer, AnswerState, Founder, Founding, FoundingRefusal, Inquiry, LeaveOutError, Question, Search, SearchStep,
-    Step, Wire, WireError, list_differs,
-};
 pub use group_writes::{GroupWrites, NoSpace, Written};
 pub use io::*;
 pub use joining::{

@@ -1,13 +1,13 @@
-//! Search for a cluster, or for the founders of a new one, at addresses that discovery supplies (C2).
+//! Search for a cluster, or for the bootstrap nodes of a new one, at addresses that discovery supplies (C2).
 //!
 //! The addresses are hints. A node counts only after it has answered a question there.
 //!
 //! - If a found node has a cluster, this node joins it, or copies the first entry if that lists this node.
-//! - Otherwise the founders with the lowest IDs bootstrap a cluster, exactly as many as the options say. Each founder
-//!   answers with the IDs of those that it has found, and all of them must answer with the same IDs.
+//! - Otherwise the bootstrap nodes with the lowest IDs bootstrap a cluster, exactly as many as the options say. Each
+//!   bootstrap node answers with the IDs of those that it has found, and all of them must answer with the same IDs.
 //!
-//! Two sets of founders with a common node never both bootstrap. This needs that a founder which has answered once is
-//! not forgotten, even if it is silent: `docs/internals/decisions/bootstrap.md` has the proof.
+//! Two sets of bootstrap nodes with a common node never both bootstrap. This needs that a bootstrap node which has
+//! answered once is not forgotten, even if it is silent: `docs/internals/decisions/bootstrap.md` has the proof.
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +29,7 @@ const SETTLED_MIN: Duration = Duration::from_secs(1);
 const SEARCH_MIN: Duration = Duration::from_secs(2);
 /// Maximum number of addresses. Any program on the network can announce some.
 const CANDIDATES_MAX: usize = 64;
-/// Begins the list in a founder's answer. The number of founders follows, and then their IDs.
+/// Begins the list in a bootstrap node's answer. The number of bootstrap nodes follows, and then their IDs.
 const FOUNDERS: &str = "founders=";
 
 /// The next step in a search.
@@ -67,7 +67,7 @@ pub enum SearchStep {
 #[derive(Clone, Debug)]
 struct Candidate {
     backoff: Backoff,
-    /// Latest answer. It stays when the node becomes silent, because a silent founder still counts.
+    /// Latest answer. It stays when the node becomes silent, because a silent bootstrap node still counts.
     answer: Option<Answer>,
     /// Reason why the last question has no answer; `None` if it has one.
     failure: Option<String>,
@@ -274,7 +274,7 @@ impl Search {
         Some(Membership::new(self.cluster, nodes))
     }
 
-    /// Returns the latest answer of each other founder, and whether it is silent now.
+    /// Returns the latest answer of each other bootstrap node, and whether it is silent now.
     fn other_founders(&self) -> BTreeMap<NodeId, (&Answer, bool)> {
         let mut founders: BTreeMap<NodeId, (&Answer, bool)> = BTreeMap::new();
         for candidate in self.candidates.values() {
@@ -314,7 +314,7 @@ impl Search {
     }
 }
 
-/// Returns whether the list in an answer is that of a founder that searches. Nodes with a fixed list answer with
+/// Returns whether the list in an answer is that of a bootstrap node that searches. Nodes with a fixed list answer with
 /// addresses.
 fn is_founders_list(peers: &[String]) -> bool {
     peers.first().is_some_and(|first| first.starts_with(FOUNDERS))

@@ -6,7 +6,8 @@
 //! can leave out peers that are gone, by a command to every remaining node, because the lists must still agree.
 //!
 //! `decide.rs` draws the decision from the answers, and `wire.rs` encodes the messages.
-//! `search.rs` is the bootstrap without a list: discovery supplies addresses, and the founders agree on the list first.
+//! `search.rs` is the bootstrap without a list: discovery supplies addresses, and the bootstrap nodes agree on the list
+//! first.
 
 mod decide;
 mod search;
