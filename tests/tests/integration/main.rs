@@ -40,6 +40,7 @@ mod redis_queues;
 mod redis_sentinel;
 mod redis_upgrade;
 mod released_data;
+mod released_logs;
 mod reopen;
 mod resilience;
 mod restarts;
