@@ -5,6 +5,7 @@ mod format;
 mod groups;
 mod new_cluster;
 mod quorum_loss;
+mod replay;
 mod restore;
 mod stopped_node;
 

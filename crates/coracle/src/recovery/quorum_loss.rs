@@ -7,12 +7,8 @@
 //!
 //! The log keeps all its entries until the last step, so an interrupted recovery can simply run again.
 
-use std::sync::Arc;
-
 use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
-use coracle_level::machine::{LevelMachine, LevelOptions};
 use coracle_node::{Configuration, machine_record};
-use coracle_replica::recover;
 use coracle_storage::{LogBatch, MachineId, MachineKind, RecoveredLog, StateMachine};
 use coracle_typed::{
     internal::{CHECKED_FORMAT, Link},
@@ -22,7 +18,8 @@ use coracle_typed::{
 use super::{
     PIECE_BYTES, RecoveryError, RestoredGroup,
     new_cluster::{FirstSnapshot, Target, membership_entry},
-    stopped_node::{BackupReader, apply_log, open_data, readable_end},
+    replay::{self, apply_log, open_key_values, readable_end},
+    stopped_node::BackupReader,
 };
 use crate::{BuildError, stored_machine};
 
@@ -41,7 +38,7 @@ pub(super) fn recover_group(
     let is_built_in = custom.is_none();
     let mut machine = match custom {
         Some(custom) => custom,
-        None => Box::new(LevelMachine::open(Arc::new(open_data(&*store, group)?.0), LevelOptions::default())?),
+        None => Box::new(open_key_values(&*store, group)?.0),
     };
     let found = load_state(target, group, &mut *machine)?;
     let end = readable_end(&found.damaged, machine.applied().applied, found.last_index);
@@ -109,7 +106,7 @@ fn check_owner(
     }
 }
 
-/// Loads the state machine up to a point from which the log continues, as startup would, and returns the log.
+/// Loads the state machine, unless an interrupted recovery has already done so, and returns the log.
 fn load_state(target: &Target, group: GroupId, machine: &mut dyn StateMachine) -> Result<RecoveredLog, RecoveryError> {
     let log = target.store.log();
     let found = log.recover(group, 0)?;
@@ -119,12 +116,8 @@ fn load_state(target: &Target, group: GroupId, machine: &mut dyn StateMachine) -
     if first != last && is_loaded {
         return Ok(found);
     }
-    recover(&*log, &*target.store.snapshots(group)?, machine, group, 0)?;
-    let found = log.recover(group, 0)?;
-    if machine.applied().applied < found.base.index {
-        return Err(RecoveryError::Incomplete { place: target.place_of(group) });
-    }
-    Ok(found)
+    replay::load(&*target.store, group, machine, target.place_of(group))?;
+    Ok(log.recover(group, 0)?)
 }
 
 fn memberships(log: &RecoveredLog) -> impl Iterator<Item = &Membership> {

@@ -2,23 +2,17 @@
 
 use std::{
     io::{self, Read},
-    ops::Bound,
     sync::Arc,
 };
 
 use bytes::{Buf, Bytes};
-use coracle_core::{GroupId, Index, LogRead, Membership, Recovered, Term};
-use coracle_level::machine::{LevelMachine, LevelOptions};
-use coracle_replica::{Start, recover};
-use coracle_storage::{Identity, KvStore, LogStore, ScanRange, SnapshotSource, StateMachine, StorageError, Store};
+use coracle_core::{Index, Membership, Recovered, Term};
+use coracle_level::machine::LevelMachine;
+use coracle_replica::Start;
+use coracle_storage::{Identity, LogStore, SnapshotSource, StateMachine};
 
-use super::{GROUP, PIECE_BYTES, RecoveryError, check_format};
-use crate::{StorageUrl, StoreOptions, open::open_stopped, overlay::Overlay};
-
-/// Maximum bytes per log read.
-const ENTRY_BYTES: usize = 4 << 20;
-/// Number of rows per read.
-const PAGE_ROWS: usize = 4096;
+use super::{GROUP, PIECE_BYTES, RecoveryError, check_format, replay};
+use crate::{StorageUrl, StoreOptions, open::open_stopped};
 
 /// A stopped node's key-value data. The store stays locked until this is dropped.
 ///
@@ -50,21 +44,20 @@ impl StoppedNode {
         if let Some(machine) = crate::stored_machine::find_custom(&*store, GROUP)? {
             return Err(RecoveryError::CustomMachine { place: place(), machine });
         }
-        let (log, snapshots) = (store.log(), store.snapshots(GROUP)?);
-        let (data, damaged_state) = open_data(&*store, GROUP)?;
-        let mut machine = LevelMachine::open(Arc::new(data), LevelOptions::default())?;
-        let start = recover(&*log, &*snapshots, &mut machine, GROUP, 0)?;
-        let start = start.filter(|start| start.recovered.last_index > Index::ZERO);
-        let start = start.ok_or_else(|| RecoveryError::NoCluster { place: place() })?;
-        if start.recovered.applied < start.recovered.base.index {
-            return Err(RecoveryError::Incomplete { place: place() });
-        }
+        let (mut machine, damaged_state) = replay::open_key_values(&*store, GROUP)?;
+        let (start, log) = (replay::load(&*store, GROUP, &mut machine, place())?, store.log());
         Ok(StoppedNode { identity, start, machine, log, damaged_state, place: place(), accepts_data_loss: false })
     }
 
     /// Returns the node's identity.
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// Returns whether the store holds groups other than group 1, which a backup omits.
+    #[doc(hidden)]
+    pub fn has_other_groups(&self) -> bool {
+        self.identity.groups().any(|(group, _)| group != GROUP)
     }
 
     /// Returns the log's metadata, without its entries.
@@ -93,7 +86,7 @@ impl StoppedNode {
     /// before the first corrupt entry that has not been applied.
     pub fn end(&self) -> (Term, Index) {
         let Recovered { base, terms, damaged, last_index, applied, .. } = self.log();
-        let end = readable_end(damaged, *applied, *last_index);
+        let end = replay::readable_end(damaged, *applied, *last_index);
         let term = terms.iter().rev().find(|(first, _)| *first <= end).map_or(base.term, |(_, term)| *term);
         (term, end)
     }
@@ -130,60 +123,9 @@ impl StoppedNode {
             self.check_log()?;
         }
         let (_, end) = self.end();
-        apply_log(&*self.log, GROUP, &mut self.machine, end)?;
+        replay::apply_log(&*self.log, GROUP, &mut self.machine, end)?;
         Ok(BackupReader::new(self.machine.snapshot()?))
     }
-}
-
-/// Returns the last index that a state at `applied` can reach without reading a damaged entry.
-pub(super) fn readable_end(damaged: &[Index], applied: Index, last_index: Index) -> Index {
-    damaged.iter().find(|damaged| **damaged > applied).map_or(last_index, |damaged| damaged.prev())
-}
-
-/// Applies the log up to `end`.
-pub(super) fn apply_log(
-    log: &dyn LogStore,
-    group: GroupId,
-    machine: &mut dyn StateMachine,
-    end: Index,
-) -> Result<(), StorageError> {
-    while machine.applied().applied < end {
-        let next = machine.applied().applied.next();
-        match log.read(group, next, end, ENTRY_BYTES)? {
-            LogRead::Entries(entries) => machine.apply(&entries, &mut Vec::new())?,
-            LogRead::Compacted => return Err(StorageError::Compacted { base: next }),
-            LogRead::Damaged { at } => {
-                return Err(StorageError::damaged("the log", format!("entry {at} cannot be read")));
-            }
-        }
-        if machine.applied().applied < next {
-            return Err(StorageError::Invalid(format!("the state machine did not report entry {next} as applied")));
-        }
-    }
-    Ok(())
-}
-
-/// Opens a stopped group's key-value data. If it is corrupt and startup would rebuild it, returns empty data and a
-/// description of the damage.
-pub(super) fn open_data(store: &dyn Store, group: GroupId) -> Result<(Overlay, Option<String>), StorageError> {
-    let mut kv = store.kv(group);
-    let is_rebuilt = store.engine() == "file";
-    if is_rebuilt {
-        kv = kv.and_then(|kv| read_rows(&*kv).map(|()| kv));
-    }
-    match kv {
-        Err(error @ StorageError::Damaged { .. }) if is_rebuilt => Ok((Overlay::empty(), Some(error.to_string()))),
-        kv => Ok((Overlay::new(kv?)?, None)),
-    }
-}
-
-/// Reads all rows, because most corruption is only detected on read.
-fn read_rows(kv: &dyn KvStore) -> Result<(), StorageError> {
-    let mut range = ScanRange::all();
-    while let Some((last, _)) = kv.scan(&range, PAGE_ROWS, PIECE_BYTES)?.pop() {
-        range.from = Bound::Excluded(last);
-    }
-    Ok(())
 }
 
 /// Streams a backup as it is being taken.

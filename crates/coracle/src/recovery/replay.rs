@@ -1,0 +1,88 @@
+//! Rebuilds a stopped replica's latest state from its snapshot and log. Every recovery and offline backup starts here.
+
+use std::{ops::Bound, sync::Arc};
+
+use coracle_core::{GroupId, Index, LogRead};
+use coracle_level::machine::{LevelMachine, LevelOptions};
+use coracle_replica::{Start, recover};
+use coracle_storage::{KvStore, LogStore, ScanRange, StateMachine, StorageError, Store};
+
+use super::{PIECE_BYTES, RecoveryError};
+use crate::overlay::Overlay;
+
+/// Maximum bytes per log read.
+const ENTRY_BYTES: usize = 4 << 20;
+/// Number of rows per read.
+const PAGE_ROWS: usize = 4096;
+
+/// Loads the state machine up to a point from which the log continues, as startup would.
+pub(super) fn load(
+    store: &dyn Store,
+    group: GroupId,
+    machine: &mut dyn StateMachine,
+    place: String,
+) -> Result<Start, RecoveryError> {
+    let start = recover(&*store.log(), &*store.snapshots(group)?, machine, group, 0)?;
+    match start.filter(|start| start.recovered.last_index > Index::ZERO) {
+        None => Err(RecoveryError::NoCluster { place }),
+        Some(start) if machine.applied().applied < start.recovered.base.index => {
+            Err(RecoveryError::Incomplete { place })
+        }
+        Some(start) => Ok(start),
+    }
+}
+
+/// Returns the last index that a state at `applied` can reach without reading a damaged entry.
+pub(super) fn readable_end(damaged: &[Index], applied: Index, last_index: Index) -> Index {
+    damaged.iter().find(|damaged| **damaged > applied).map_or(last_index, |damaged| damaged.prev())
+}
+
+/// Applies the log up to `end`.
+pub(super) fn apply_log(
+    log: &dyn LogStore,
+    group: GroupId,
+    machine: &mut dyn StateMachine,
+    end: Index,
+) -> Result<(), StorageError> {
+    while machine.applied().applied < end {
+        let next = machine.applied().applied.next();
+        match log.read(group, next, end, ENTRY_BYTES)? {
+            LogRead::Entries(entries) => machine.apply(&entries, &mut Vec::new())?,
+            LogRead::Compacted => return Err(StorageError::Compacted { base: next }),
+            LogRead::Damaged { at } => {
+                return Err(StorageError::damaged("the log", format!("entry {at} cannot be read")));
+            }
+        }
+        if machine.applied().applied < next {
+            return Err(StorageError::Invalid(format!("the state machine did not report entry {next} as applied")));
+        }
+    }
+    Ok(())
+}
+
+/// Opens a stopped group's key-value data. If it is corrupt and startup would rebuild it, returns empty data and a
+/// description of the damage.
+pub(super) fn open_key_values(
+    store: &dyn Store,
+    group: GroupId,
+) -> Result<(LevelMachine, Option<String>), StorageError> {
+    let mut kv = store.kv(group);
+    let is_rebuilt = store.engine() == "file";
+    if is_rebuilt {
+        kv = kv.and_then(|kv| read_rows(&*kv).map(|()| kv));
+    }
+    let (data, damage) = match kv {
+        Err(error @ StorageError::Damaged { .. }) if is_rebuilt => (Overlay::empty(), Some(error.to_string())),
+        kv => (Overlay::new(kv?)?, None),
+    };
+    Ok((LevelMachine::open(Arc::new(data), LevelOptions::default())?, damage))
+}
+
+/// Reads all rows, because most corruption is only detected on read.
+fn read_rows(kv: &dyn KvStore) -> Result<(), StorageError> {
+    let mut range = ScanRange::all();
+    while let Some((last, _)) = kv.scan(&range, PAGE_ROWS, PIECE_BYTES)?.pop() {
+        range.from = Bound::Excluded(last);
+    }
+    Ok(())
+}
