@@ -26,7 +26,8 @@ pub fn incomplete_restore(directory: &Path) -> Option<PathBuf> {
     }
     // The directory may be a link that was created after the restore.
     let target = fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
-    [part_of(directory), part_of(&target), directory.join(SNAPSHOT)].into_iter().find(|remains| remains.exists())
+    let places = [with_suffix(directory, ".part"), with_suffix(&target, ".part"), directory.join(SNAPSHOT)];
+    places.into_iter().find(|remains| remains.exists())
 }
 
 /// Opens the store to start a node, unless its directory holds an incomplete restore.
@@ -40,9 +41,9 @@ pub(crate) fn open_for_start(url: &StorageUrl, options: &StoreOptions) -> Result
     open_store_with(url, options)
 }
 
-/// Returns the temporary `NAME.part` path used while restoring a directory.
-pub(crate) fn part_of(directory: &Path) -> PathBuf {
+/// Returns the path next to `directory` whose name has this suffix.
+pub(crate) fn with_suffix(directory: &Path, suffix: &str) -> PathBuf {
     let mut name = directory.file_name().unwrap_or_default().to_owned();
-    name.push(".part");
+    name.push(suffix);
     directory.with_file_name(name)
 }

@@ -126,7 +126,7 @@ pub use recovery::{
     StoredGroup, restore, restore_at,
 };
 #[doc(hidden)]
-pub use recovery::{check_custom_backup, is_custom_backup, is_library_backup};
+pub use recovery::{internal, is_library_backup};
 pub use space::{Defragmented, DiskUsage};
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 

@@ -8,12 +8,13 @@
 //! backup. A key-value snapshot has its own checksums, so it follows the header as it is. Without a name to record, it
 //! needs no header either, and is the same as the output of `coracle backup`.
 
-use std::io::{self, Cursor, Read};
+use std::io::{self, BufReader, Cursor, Read};
 
 use bytes::{BufMut, Bytes};
 use coracle_core::{ClusterId, Index, Term};
+use coracle_level::machine::{self, BackupKey, BackupSummary, LevelMachine};
 use coracle_replica::Wire;
-use coracle_storage::{MachineId, StorageError};
+use coracle_storage::{MachineId, MachineKind, StorageError};
 use serde::{Deserialize, Serialize};
 
 use super::{PIECE_BYTES, RecoveryError, START_REVISION_MAX};
@@ -21,31 +22,42 @@ use super::{PIECE_BYTES, RecoveryError, START_REVISION_MAX};
 const MAGIC: [u8; 8] = *b"CRCLBKUP";
 const VERSION: u8 = 1;
 
-/// Returns whether `head` starts a backup that only the library can read.
+/// Returns whether `head` starts a backup with a header.
 #[doc(hidden)]
 pub fn is_library_backup(head: &[u8]) -> bool {
     head.starts_with(&MAGIC)
 }
 
-/// Reads a custom state machine's backup to its end, and returns its owner, index and cluster format.
-///
-/// # Errors
-/// Fails if the backup is incomplete or corrupt, or if it is the key-value store's.
-#[doc(hidden)]
-pub fn check_custom_backup(backup: impl Read) -> Result<(MachineId, Index, u32), RecoveryError> {
-    let (mut decoder, header) = Decoder::open(backup)?;
-    let Some(Header { machine, origin: Some(origin) }) = header else {
-        return Err(invalid("it does not belong to a custom state machine"));
-    };
-    while decoder.next_piece()?.is_some() {}
-    Ok((machine, origin.index, origin.format))
+/// A verified backup's contents.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct BackupContents {
+    /// The state machine that wrote the backup.
+    pub machine: MachineId,
+    /// The last log index that the backup includes.
+    pub index: Index,
+    /// The cluster format required to restore the backup.
+    pub format: u32,
+    /// `None` for a custom state machine, whose snapshot is opaque.
+    pub key_values: Option<BackupSummary>,
 }
 
-/// Returns whether `head`, which has at least a kilobyte unless the backup is shorter, starts a custom state machine's
-/// backup.
-#[doc(hidden)]
-pub fn is_custom_backup(head: &[u8]) -> bool {
-    Decoder::open(head).is_ok_and(|(_, header)| header.is_some_and(|header| header.origin.is_some()))
+/// Reads and verifies a whole backup of any state machine. For the key-value store, calls `visit` for each key.
+///
+/// # Errors
+/// Fails if the backup is invalid or unreadable, or if `visit` fails.
+pub fn read_backup(
+    backup: impl Read,
+    visit: impl FnMut(BackupKey) -> Result<(), StorageError>,
+) -> Result<BackupContents, RecoveryError> {
+    let (mut decoder, header) = Decoder::open(BufReader::with_capacity(PIECE_BYTES, backup))?;
+    let Header { machine, origin } = header.unwrap_or_default();
+    if let Some(Origin { index, format, .. }) = origin {
+        while decoder.next_piece()?.is_some() {}
+        return Ok(BackupContents { machine, index, format, key_values: None });
+    }
+    let summary = machine::read_backup(&mut decoder.rest, visit).map_err(snapshot_error)?;
+    Ok(BackupContents { machine, index: Index(summary.revision.0), format: summary.format, key_values: Some(summary) })
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +68,13 @@ pub(super) struct Header {
 }
 
 impl Wire for Header {}
+
+/// The header that a plain key-value snapshot implies.
+impl Default for Header {
+    fn default() -> Header {
+        Header { machine: MachineId::new(MachineKind::KeyValue, None), origin: None }
+    }
+}
 
 /// The log position at which a snapshot was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,11 +114,14 @@ pub(super) struct Decoder<R> {
 }
 
 impl<R: Read> Decoder<R> {
-    /// Reads the header. Input without one is left unread, because it may be a key-value snapshot.
+    /// Reads the header. A plain key-value snapshot has none, and is left unread.
     pub(super) fn open(mut from: R) -> Result<(Decoder<R>, Option<Header>), RecoveryError> {
         let mut head = Vec::new();
         from.by_ref().take(MAGIC.len() as u64).read_to_end(&mut head).map_err(read_error)?;
         let has_header = is_library_backup(&head);
+        if !has_header && !LevelMachine::is_snapshot(&head) {
+            return Err(invalid(if head.is_empty() { "it is empty" } else { "it is not a Coracle backup" }));
+        }
         let unread = Cursor::new(if has_header { Vec::new() } else { head });
         let mut decoder = Decoder { rest: unread.chain(from), checksum: crc32fast::Hasher::new() };
         if !has_header {
@@ -117,11 +139,6 @@ impl<R: Read> Decoder<R> {
             return Err(invalid(format!("index {index} or term {term} is out of range")));
         }
         Ok((decoder, Some(header)))
-    }
-
-    /// Returns the first bytes of input without a header.
-    pub(super) fn head(&self) -> &[u8] {
-        self.rest.get_ref().0.get_ref()
     }
 
     /// Returns the next snapshot chunk, or `None` once the whole backup has been verified.
@@ -159,8 +176,16 @@ impl<R: Read> Decoder<R> {
     }
 }
 
-pub(super) fn invalid(reason: impl Into<String>) -> RecoveryError {
+fn invalid(reason: impl Into<String>) -> RecoveryError {
     RecoveryError::InvalidBackup { reason: reason.into() }
+}
+
+/// Reports a corrupt key-value snapshot as an invalid backup.
+pub(super) fn snapshot_error(error: StorageError) -> RecoveryError {
+    match error {
+        StorageError::Damaged { what, .. } => invalid(what),
+        error => error.into(),
+    }
 }
 
 fn read_error(error: io::Error) -> RecoveryError {
@@ -173,8 +198,6 @@ fn read_error(error: io::Error) -> RecoveryError {
 #[cfg(test)]
 mod tests {
     use std::hash::{DefaultHasher, Hash, Hasher};
-
-    use coracle_storage::MachineKind;
 
     use super::*;
 

@@ -1,6 +1,7 @@
 //! Backups, restores, and recovery from quorum loss.
 
 mod backup;
+mod directory;
 mod format;
 mod groups;
 mod new_cluster;
@@ -8,6 +9,16 @@ mod quorum_loss;
 mod replay;
 mod restore;
 mod stopped_node;
+mod swap;
+
+/// Support for the `coracle` binary. Not covered by the compatibility promise.
+pub mod internal {
+    pub use super::{
+        directory::{is_recovered_from, is_restored, open_node, restore_node},
+        format::{BackupContents, read_backup},
+        swap::{DirectorySwap, is_mount_point},
+    };
+}
 
 use std::{
     io,
@@ -20,7 +31,7 @@ use coracle_storage::StorageError;
 
 pub use self::{
     backup::{Backup, BackupError},
-    format::{check_custom_backup, is_custom_backup, is_library_backup},
+    format::is_library_backup,
     groups::{Recovery, RestoredGroup, StoredGroup},
     restore::{RestoredCluster, restore, restore_at},
     stopped_node::{BackupReader, StoppedNode},
@@ -132,6 +143,16 @@ pub enum RecoveryError {
         first: Index,
         /// The last entry in the log.
         last: Index,
+    },
+    /// A recovery created the new cluster's data, but could not move it into the node's directory.
+    #[error("could not replace {place}: {source}")]
+    NotReplaced {
+        /// The node's directory.
+        place: String,
+        /// Storage URL of the new data, which is complete.
+        storage: String,
+        /// The cause.
+        source: io::Error,
     },
 }
 

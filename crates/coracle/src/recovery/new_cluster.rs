@@ -13,7 +13,7 @@ use coracle_level::{
 };
 use coracle_storage::{Identity, LogBatch, SnapshotStore, SnapshotWriter, StorageError, Store};
 
-use super::{PIECE_BYTES, RecoveryError, format::invalid, new_id, start_revision};
+use super::{PIECE_BYTES, RecoveryError, format::snapshot_error, new_id, start_revision};
 
 /// A store in which groups are restored or recovered.
 pub(super) struct Target {
@@ -91,13 +91,9 @@ impl FirstSnapshot {
         from: &mut dyn Read,
         requested: Option<Revision>,
     ) -> Result<(BackupSummary, Index), RecoveryError> {
-        let failed = |error| match error {
-            StorageError::Damaged { what, .. } => invalid(what),
-            error => error.into(),
-        };
-        let copy = BackupCopy::open(from).map_err(failed)?;
+        let copy = BackupCopy::open(from).map_err(snapshot_error)?;
         let revision = start_revision(copy.revision(), requested, SystemTime::now())?;
-        Ok((copy.write(revision, |bytes| self.write(bytes)).map_err(failed)?, Index(revision.0)))
+        Ok((copy.write(revision, |bytes| self.write(bytes)).map_err(snapshot_error)?, Index(revision.0)))
     }
 
     /// Makes this the group's only snapshot. Returns the write that starts the log after it.

@@ -3,24 +3,22 @@
 use std::{
     fs,
     io::{BufReader, Read},
+    path::Path,
     sync::Arc,
 };
 
 use coracle_core::{ClusterId, GroupId, Incarnation, Index, NodeId, Term};
-use coracle_level::{
-    Revision,
-    machine::{BackupSummary, LevelMachine},
-};
+use coracle_level::{Revision, machine::BackupSummary};
 use coracle_node::{has_tombstone, machine_record};
-use coracle_storage::{Identity, MachineId, MachineKind, StorageError, Store, files};
+use coracle_storage::{Identity, StorageError, Store, files};
 
 use super::{
     GROUP, PIECE_BYTES, RecoveryError, RestoredGroup, check_format,
-    format::{Decoder, Header, invalid},
+    format::{Decoder, Header},
     new_cluster::{FirstSnapshot, Target, membership_entry},
     new_id,
 };
-use crate::{StorageUrl, StoreOptions, incomplete_restore::part_of, open_store_with};
+use crate::{StorageUrl, StoreOptions, incomplete_restore::with_suffix, open_store_with};
 
 /// First bytes of an external state's snapshot. The cluster ID follows, as a little-endian `u64`.
 const EXTERNAL_MARK: &[u8] = b"external";
@@ -74,11 +72,7 @@ pub fn restore_at(
     backup: &mut dyn Read,
     revision: Option<Revision>,
 ) -> Result<RestoredCluster, RecoveryError> {
-    let restored = with_new_store(url, options, |target| {
-        cluster_name.clone_into(&mut target.identity.cluster_name);
-        restore_group(target, GROUP, backup, Accepted::KeyValue(revision))
-    });
-    match restored {
+    match restore_new(url, options, cluster_name, backup, Accepted::KeyValue(revision)) {
         Ok((RestoredGroup { cluster, node, index, .. }, Some(backup))) => {
             Ok(RestoredCluster { cluster, node, backup, revision: Revision(index.0) })
         }
@@ -87,6 +81,20 @@ pub fn restore_at(
         Err(RecoveryError::InvalidBackup { reason }) => Err(StorageError::damaged("the snapshot", reason).into()),
         Err(error) => Err(error),
     }
+}
+
+/// Restores a backup as group 1 of a new store.
+pub(super) fn restore_new(
+    url: &StorageUrl,
+    options: &StoreOptions,
+    cluster_name: &str,
+    backup: &mut dyn Read,
+    accepted: Accepted,
+) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
+    with_new_store(url, options, |target| {
+        cluster_name.clone_into(&mut target.identity.cluster_name);
+        restore_group(target, GROUP, backup, accepted)
+    })
 }
 
 /// Creates a store at the empty location `url`, fills it and closes it. A new directory appears only if `fill`
@@ -110,7 +118,7 @@ pub(super) fn with_new_store<T>(
         // An existing directory may be a mount point, which cannot be renamed.
         _ => return create(url),
     };
-    let part = part_of(directory);
+    let part = with_suffix(directory, ".part");
     if part.exists() {
         let is_empty = fs::read_dir(&part).is_ok_and(|mut files| files.next().is_none());
         if !is_empty && !part.join("lock").is_file() {
@@ -121,11 +129,7 @@ pub(super) fn with_new_store<T>(
         let _lock = files::lock(&part)?;
         fs::remove_dir_all(&part).map_err(files::io("delete", &part))?;
     }
-    let mut unfinished = url.clone();
-    if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = &mut unfinished {
-        path.clone_from(&part);
-    }
-    let created = create(&unfinished);
+    let created = create(&relocated(url, &part));
     // The lock is free when the store has completed its writes.
     let _lock = match files::lock(&part) {
         Ok(lock) => lock,
@@ -137,6 +141,15 @@ pub(super) fn with_new_store<T>(
         let _ = fs::remove_dir_all(&part);
     }
     restored
+}
+
+/// Returns the URL for the same storage engine in another directory.
+pub(super) fn relocated(url: &StorageUrl, directory: &Path) -> StorageUrl {
+    let mut url = url.clone();
+    if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = &mut url {
+        directory.clone_into(path);
+    }
+    url
 }
 
 /// Returns a target that gets its identity with its first group.
@@ -177,16 +190,15 @@ pub(super) fn restore_group(
     // before the first read can block.
     let mut marker = target.is_new.then(|| FirstSnapshot::begin(&*store, GROUP)).transpose()?;
     let (mut decoder, header) = Decoder::open(BufReader::with_capacity(PIECE_BYTES, backup))?;
-    let (owner, origin) = header.map_or((None, None), |Header { machine, origin }| (Some(machine), origin));
-    let requested = match (accepted, &owner, origin) {
-        (Accepted::KeyValue(_), Some(machine), Some(_)) => {
-            return Err(RecoveryError::CustomMachine { place: "the backup".to_owned(), machine: machine.clone() });
+    // A backup without a header may come from a custom wrapper around the key-value store, so it has no known owner.
+    let owner = header.as_ref().map(|header| machine_record(group, header.machine.clone()));
+    let Header { machine, origin } = header.unwrap_or_default();
+    let requested = match accepted {
+        Accepted::KeyValue(_) if origin.is_some() => {
+            return Err(RecoveryError::CustomMachine { place: "the backup".to_owned(), machine });
         }
-        (Accepted::KeyValue(requested), ..) => requested,
-        (Accepted::AnyMachine, None, _) if !LevelMachine::is_snapshot(decoder.head()) => {
-            return Err(invalid(if decoder.head().is_empty() { "it is empty" } else { "it is not a Coracle backup" }));
-        }
-        (Accepted::AnyMachine, ..) => None,
+        Accepted::KeyValue(requested) => requested,
+        Accepted::AnyMachine => None,
     };
     let mut snapshot = marker.take_if(|_| group == GROUP).map_or_else(|| FirstSnapshot::begin(&*store, group), Ok)?;
     let (membership, data_index, index, term, summary) = if let Some(origin) = origin {
@@ -206,10 +218,8 @@ pub(super) fn restore_group(
     if origin.is_some() {
         start.entries = entry.into();
     }
-    // A backup without a header may come from a custom wrapper around the key-value store, so it has no known owner.
-    let record = owner.clone().map(|owner| machine_record(group, owner));
-    log.write(&record.into_iter().chain([start]).collect::<Vec<_>>())?;
-    let (node, machine) = (target.identity.node, owner.unwrap_or(MachineId::new(MachineKind::KeyValue, None)));
+    log.write(&owner.into_iter().chain([start]).collect::<Vec<_>>())?;
+    let node = target.identity.node;
     Ok((RestoredGroup { group: group.0, cluster, node, machine, data_index, index, entries_lost: 0 }, summary))
 }
 

@@ -454,7 +454,7 @@ mod on_disk {
             assert!(matches!(recovery(&url).recover(1), Err(RecoveryError::NoNode { .. })));
             assert_eq!(files(folder.path()), 0);
 
-            // The function behind `coracle restore` accepts only key-value backups.
+            // Unlike `Recovery::restore`, this function accepts only key-value backups.
             let restored = coracle::restore(&url, &StoreOptions::default(), "coracle", &mut &bytes[..]);
             if is_key_value(&node) {
                 assert_eq!(restored.unwrap().backup.keys, 1);

@@ -11,6 +11,7 @@ use std::{
 use coracle::{
     BackupReader, BuildError, Configuration, Groups, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode,
     StorageUrl, StoreOptions, incomplete_restore,
+    internal::{DirectorySwap, is_recovered_from, open_node},
     level::{
         Condition, Error, KeyRange, Revision, Transaction,
         auth::{UserChange, UserCommand, UserRole},
@@ -181,6 +182,40 @@ async fn stopped_node_has_the_writes_that_only_its_log_has() {
     for (address, storage) in [("/memory/1", storage), ("/memory/2", restored)] {
         let node = start(&network, address, storage).await;
         assert_eq!(get(&node.db(), "count").await.as_deref(), Some("50"));
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn swap_resumes_from_the_layouts_that_an_interruption_leaves() {
+    // Each case moves the data of a completed swap back to where an interruption would have left it.
+    let cases: [&[(&str, &str)]; 3] = [
+        &[("node", "node.new")],
+        &[("node", "new"), ("node.old", "node"), ("new", "node/recovery.new")],
+        &[("node.old", "node/recovery.old"), ("node/log", "node/recovery.new/log")],
+    ];
+    for moves in cases {
+        let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+        let folder = fs::canonicalize(folder.path()).unwrap();
+        let (directory, storage) = (folder.join("node"), url(&folder, "node"));
+        let node = start(&network, "/memory/1", storage.clone()).await;
+        node.db().put("key", "value").await.unwrap();
+        let (former, former_node) = (node.status().cluster.unwrap(), node.id());
+        node.shutdown().await;
+        let created = DirectorySwap::new(directory.clone()).run(open_node(&storage).unwrap(), None).unwrap();
+        assert!(DirectorySwap::interrupted(&directory).is_none());
+
+        for (from, to) in moves {
+            fs::create_dir_all(folder.join(to).parent().unwrap()).unwrap();
+            fs::rename(folder.join(from), folder.join(to)).unwrap();
+        }
+        let swap = DirectorySwap::interrupted(&directory).expect("the interruption is detected");
+        assert_eq!(swap.resume().unwrap().cluster, created.cluster, "{moves:?}");
+        assert!(DirectorySwap::interrupted(&directory).is_none() && is_recovered_from(&directory, former));
+        let old = open_node(&StorageUrl::of_directory(&swap.old).unwrap()).unwrap();
+        assert_eq!(old.identity().node, former_node);
+        let node = start(&network, "/memory/2", storage).await;
+        assert_eq!(get(&node.db(), "key").await.as_deref(), Some("value"));
         node.shutdown().await;
     }
 }

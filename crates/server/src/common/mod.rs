@@ -3,7 +3,6 @@
 pub(crate) mod connect;
 pub(crate) mod exit;
 pub(crate) mod input;
-pub(crate) mod mounts;
 pub(crate) mod out;
 pub(crate) mod parse;
 pub(crate) mod quote;

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use super::mounts::is_mount_point;
+use coracle::internal::is_mount_point;
 
 /// Quotes an argument for the shell.
 pub(crate) fn quote(argument: &str) -> String {

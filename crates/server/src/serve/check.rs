@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 
 use coracle::{
     Node, StorageUrl,
+    internal::{is_recovered_from, is_restored},
     transport::{Address, Route},
 };
 
 use super::next_steps;
 use crate::{
-    commands::recovery::{is_recovered_from, is_restored},
     common::exit::{Code, Failure, Outcome},
     serve::args::ServeArgs,
 };

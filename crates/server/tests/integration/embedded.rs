@@ -204,6 +204,9 @@ fn typed_state_machine_is_backed_up_restored_and_verified_with_the_cli() {
     assert!(ok(grpc, &["verify"]).contains("agreed"));
     assert!(ok(grpc, &["backup", name]).contains("a typed state machine at index"));
     assert!(ok(grpc, &["backup", "--verify", name]).contains("is complete"));
+    assert_eq!(run(&["restore", name, "--storage", &storage, "--revision", "5000"]).0, 2);
+    let (code, _, err) = run(&["--endpoints", &grpc.to_string(), "restore", name, "--prefix", "old/"]);
+    assert!(code == 78 && err.contains("contains no keys"), "{code}: {err}");
     assert!(ok(grpc, &["restore", name, "--storage", &storage]).contains("Start the application"));
     runtime.block_on(async {
         let node = start(&storage).await;
@@ -217,6 +220,26 @@ fn typed_state_machine_is_backed_up_restored_and_verified_with_the_cli() {
         let (code, _, err) = run(&[&["--endpoints", &grpc.to_string()], command].concat());
         assert!(code != 0 && err.contains("custom state machine") && !err.contains("format"), "{err}");
     }
+}
+
+#[test]
+fn library_backup_of_a_named_store_is_verified_and_loaded_with_the_cli() {
+    let (runtime, folder) = (Runtime::new().unwrap(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("backup");
+    let server = runtime.block_on(async {
+        let node = Node::builder().address(ANY_PEER_PORT).storage("memory:").state_machine_name("shop");
+        let node = node.build().await.unwrap();
+        node.db().put("boat", "coracle").await.unwrap();
+        node.backup().await.unwrap().save(&file).await.unwrap();
+        all_ports().serve(&node).await.unwrap()
+    });
+    let ([grpc, ..], name, whole) = (addresses(&server), file.to_str().unwrap(), std::fs::read(&file).unwrap());
+    assert!(whole.starts_with(b"CRCLBKUP"));
+    assert!(ok(grpc, &["backup", "--verify", name]).contains("1 key,"));
+    ok(grpc, &["restore", name, "--prefix", "old/"]);
+    assert_eq!(ok(grpc, &["get", "old/boat"]), "coracle");
+    std::fs::write(&file, &whole[..whole.len() - 1]).unwrap();
+    assert_eq!(run(&["backup", "--verify", name]).0, 65);
 }
 
 #[cfg(feature = "tls")]

@@ -10,14 +10,14 @@ use clap::Args;
 use coracle::{
     BackupReader,
     client::Client,
+    internal::BackupContents,
     storage::{Result, SnapshotSource},
 };
+use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::{
-    LossArgs, as_json, blocking,
-    custom::{self, Summary},
-    describe,
+    LossArgs, Summary, as_json, blocking, describe,
     source::{Source, read, unreadable},
 };
 use crate::{
@@ -167,12 +167,13 @@ impl SnapshotSource for Pieces {
 
 /// Reads a backup of any state machine to its end.
 fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<Summary> {
-    let (is_custom, from) = custom::detect(name, from)?;
-    if is_custom {
-        return custom::check(name, from);
+    let BackupContents { machine, index, format, key_values, .. } =
+        read(from, bytes, |_| Ok(())).map_err(|error| unreadable(name, &error))?;
+    if let Some(summary) = key_values {
+        return Ok((as_json(&summary), describe(&summary)));
     }
-    let summary = read(from, bytes, |_| Ok(())).map_err(|error| unreadable(name, &error))?;
-    Ok((as_json(&summary), describe(&summary)))
+    let json = json!({ "state_machine": machine.to_string(), "index": index.0, "format": format });
+    Ok((json, format!("{machine} at index {index}")))
 }
 
 /// Writes a backup, verifying it on the fly.

@@ -7,6 +7,7 @@ use clap::Args;
 use coracle::{
     RecoveryError, StoppedNode, StorageUrl,
     core::{GroupId, NodeRecord},
+    internal::open_node,
     level::machine::BackupSummary,
     storage::files::identity,
     transport::Address,
@@ -14,7 +15,7 @@ use coracle::{
 use serde_json::{Value as Json, json};
 
 use super::{
-    as_json, describe, lost_writes, open,
+    as_json, describe, lost_writes,
     source::{directory, read},
     warn_of_other_groups,
 };
@@ -62,7 +63,7 @@ struct Problem {
 pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let path = &args.directory;
     let url = directory(path).map_err(|failure| with_steps(failure, path))?;
-    let node = open(&url).map_err(|error| match error {
+    let node = open_node(&url).map_err(|error| match error {
         // This error already has its next step.
         RecoveryError::Incomplete { .. } => Failure::from(error),
         error => with_steps(Failure::from(error), path),
@@ -70,7 +71,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     warn_of_other_groups(&node);
     // A damaged log is reported below, along with the data that precedes the damage.
     let mut node = node.accept_data_loss();
-    let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())).map_err(RecoveryError::from));
+    let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())));
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
     let known = Known { node: &node, url: &url, path };
     let mut problems = problems(&known, data.as_ref().err());
@@ -85,7 +86,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
             commands: vec![format!("du -a {} | sort -n | tail", quote(&path.display().to_string()))],
         });
     }
-    let data = data.as_ref().ok();
+    let data = data.as_ref().ok().and_then(|contents| contents.key_values.as_ref());
     out::result(cluster, json(&node, data, free, &problems), text(&node, data, free, &problems))?;
     if problems.is_empty() { Ok(()) } else { Err(Failure::silent(Code::Damaged)) }
 }
@@ -151,7 +152,10 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Proble
     let place = quote(&known.path.display().to_string());
     let mut problems = Vec::new();
     if let Some(error) = unreadable {
-        let text = format!("the data is damaged: {error}");
+        let text = match error {
+            RecoveryError::InvalidBackup { reason } => format!("the data is damaged: {reason}"),
+            error => format!("the data is damaged: {error}"),
+        };
         problems.push(if is_alone {
             let step = "No other node has a copy. If you have a backup, create a new cluster from it:";
             Problem { text, step, commands: vec!["coracle restore --help".to_owned()] }

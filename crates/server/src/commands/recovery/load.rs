@@ -93,14 +93,14 @@ struct Batch {
 fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<Batch>) -> Outcome<(Spool, Duration)> {
     // The first pass verifies the whole backup before anything is stored. It also finds the log time that the deadlines
     // are relative to.
-    let summary = Source::open(backup, loss)?.read(|_| Ok(()))?;
+    let summary = Source::open(backup, loss)?.read_keys(|_| Ok(()))?;
     let send = |batch: Batch| -> Result<()> {
         batches
             .blocking_send(batch)
             .map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
     };
     let (mut batch, mut spool, mut failure) = (Batch::default(), Spool::default(), None);
-    let read = Source::open(backup, loss)?.read(|key| {
+    let read = Source::open(backup, loss)?.read_keys(|key| {
         let ttl = time_to_live(&key, &summary);
         if ttl == Some(Duration::ZERO) {
             return Ok(());

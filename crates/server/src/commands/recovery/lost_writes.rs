@@ -3,16 +3,21 @@
 //! Only the leader that received the acknowledgements detects the loss. A node that its supervisor restarts could
 //! otherwise vote for a candidate that lacks them too.
 
-use std::{fs, path::Path};
+use std::{fs, io::Write, path::Path};
 
-use super::write_marker;
+use coracle::storage::files;
+
 use crate::common::exit::{Failure, Outcome};
 
 pub(crate) const FILE: &str = "lost-writes";
 
 /// Saves the failure, with its next steps, for later starts.
 pub(crate) fn record(directory: &Path, failure: &Failure) {
-    if let Err(error) = write_marker(directory, FILE, &failure.to_string()) {
+    // Written in place, because even an empty file on a full disk must keep the node from starting.
+    let (path, text) = (directory.join(FILE), failure.to_string());
+    let file = files::private_file().truncate(true).open(&path);
+    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+    if let Err(error) = written.map_err(files::io("write", &path)).and_then(|()| files::sync_dir(directory)) {
         tracing::warn!(%error, "failed to record the lost writes; do not restart this node with its data");
     }
 }

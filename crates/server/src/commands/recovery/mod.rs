@@ -1,32 +1,25 @@
 //! Commands for backups, and for the data of stopped nodes.
 
 mod backup;
-mod custom;
 mod doctor;
-mod exchange;
 mod import;
 mod interrupted;
 mod load;
 pub(crate) mod lost_writes;
-mod mount_point;
-mod origin;
 mod recover;
 mod restore;
 mod source;
 
 use std::{
-    fs,
-    io::{self, Write},
-    os::unix::{self, fs::MetadataExt},
     path::Path,
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use clap::Args;
 use coracle::{
-    BuildError, RecoveryError, StoppedNode, StorageUrl, StoreOptions,
+    BuildError, RecoveryError, StoppedNode, StorageUrl,
     level::{Revision, machine::BackupSummary},
-    storage::{StorageError, files},
+    storage::StorageError,
 };
 use serde_json::{Value as Json, json};
 use tokio::task;
@@ -36,19 +29,18 @@ pub(crate) use self::{
     doctor::{DoctorArgs, doctor},
     import::{ImportArgs, import},
     interrupted::check_start,
-    origin::{is_recovered_from, is_restored},
     recover::{RecoverArgs, recover},
     restore::{RestoreArgs, restore},
 };
 use crate::common::{
     exit::{Code, Failure, Outcome, start_code},
     out,
-    quote::holder,
+    quote::{holder, quote},
     text::count,
 };
 
-/// Number of bytes that are read or written at once.
-const PIECE_BYTES: usize = 1 << 20;
+/// A result, as JSON and as text.
+type Summary = (Json, String);
 
 /// Starting revision of a restored or recovered cluster.
 #[derive(Clone, Copy, Debug, Default, Args)]
@@ -115,58 +107,12 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Outcome<T> + Send + 
     done.unwrap_or_else(|error| Err(Failure::new(Code::Internal, error.to_string())))
 }
 
-/// Opens a stopped node's data. Any files that this creates are given to the directory's owner, so that the node can
-/// use them.
-fn open(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
-    let opened = StoppedNode::open(url, &StoreOptions::default());
-    if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url {
-        // The directory may be missing, or its file system may have no owners.
-        let _ = give_to_owner(path, path);
-    }
-    opened
-}
-
-fn has_other_groups(node: &StoppedNode) -> bool {
-    node.identity().groups().any(|(group, _)| group.0 != 1)
-}
-
 fn warn_of_other_groups(node: &StoppedNode) {
-    if has_other_groups(node) {
+    if node.has_other_groups() {
         out::message(format_args!(
             "warning: this directory holds several groups, and only group 1 is read; use Node::backup and coracle::Recovery in the application for the others"
         ));
     }
-}
-
-/// Changes the owner of root-owned files in a directory to match `existing`. These commands often run under sudo, while
-/// the node runs unprivileged.
-fn give_to_owner(new: &Path, existing: &Path) -> io::Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    let owner = fs::metadata(existing)?;
-    let mut waiting = vec![new.to_owned()];
-    while let Some(path) = waiting.pop() {
-        let metadata = fs::symlink_metadata(&path)?;
-        if metadata.uid() == 0 {
-            unix::fs::lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
-        }
-        if metadata.is_dir() {
-            for entry in fs::read_dir(&path)? {
-                waiting.push(entry?.path());
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Durably writes a small file whose presence records a fact about the data directory.
-fn write_marker(directory: &Path, name: &str, text: &str) -> Result<(), StorageError> {
-    let path = directory.join(name);
-    let file = files::private_file().truncate(true).open(&path);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
-    written.map_err(files::io("write", &path))?;
-    files::sync_dir(directory)
 }
 
 fn describe(backup: &BackupSummary) -> String {
@@ -205,6 +151,11 @@ impl From<RecoveryError> for Failure {
                 "If the cluster has a leader, start this node as usual so that it receives a complete copy, then run `coracle backup` against the running cluster. Otherwise, retry with another node's data.",
             ),
             RecoveryError::DamagedLog { .. } => Failure::new(Code::Damaged, text),
+            RecoveryError::NotReplaced { storage, .. } => {
+                let storage = quote(&storage);
+                Failure::new(Code::Io, text)
+                    .hint(format!("The new cluster's data is complete. Start the node with --storage {storage}."))
+            }
             RecoveryError::RevisionTooLow { .. } => {
                 Failure::new(Code::Usage, text).hint("Omit --revision, or pass one higher than any that clients have seen.")
             }

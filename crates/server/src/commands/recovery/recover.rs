@@ -9,22 +9,16 @@ use std::{
 
 use clap::Args;
 use coracle::{
-    RecoveryError,
+    RecoveryError, RestoredCluster,
     client::{ClientOptions, pb},
     core::{ClusterId, Index, Membership, NodeId, Term},
-    level::{Error, Revision, machine::BackupSummary},
+    internal::{DirectorySwap, open_node},
+    level::Error,
 };
-use serde_json::{Value as Json, json};
+use serde_json::json;
 use tokio::time::sleep;
 
-use super::{
-    LossArgs, RevisionArgs, as_json, blocking, describe,
-    exchange::{finish, names, replace},
-    has_other_groups,
-    interrupted::{check_not_split, half_recovered},
-    open,
-    source::directory,
-};
+use super::{LossArgs, RevisionArgs, as_json, blocking, describe, interrupted::check_not_split, source::directory};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
@@ -72,25 +66,24 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     if cluster.json && !args.yes {
         return Err(Failure::new(Code::Usage, "--json requires --yes, because it cannot prompt for confirmation"));
     }
-    if let Some(path) = half_recovered(&args.directory) {
-        let (old, _) = names(&path);
-        let (created, node, backup) = blocking(move || finish(&path)).await?;
-        return report(cluster, created, node, &backup, backup.revision, &old, None);
+    if let Some(swap) = DirectorySwap::interrupted(&args.directory) {
+        let old = swap.old.clone();
+        return report(cluster, &blocking(move || Ok(swap.resume()?)).await?, &old, None);
     }
     check_not_split(&args.directory)?;
     let place = args.directory.display().to_string();
     let path = fs::canonicalize(&args.directory)
         .map_err(|error| Failure::io(format_args!("could not open {place}"), &error).hint(PLACE))?;
-    let (old, new) = names(&path);
-    if let Some(taken) = [&old, &new].into_iter().find(|path| path.exists()) {
+    let swap = DirectorySwap::new(path);
+    if let Some(taken) = [&swap.old, &swap.new].into_iter().find(|path| path.exists()) {
         let taken = taken.display().to_string();
         let text = format!("{taken} already exists, possibly from an earlier recovery");
         return Err(Failure::new(Code::Configuration, text).steps("Move it aside:", [rename(&taken, ".1")]));
     }
-    let url = directory(&path)?;
+    let url = directory(&swap.path)?;
     let opened = url.clone();
-    let node = blocking(move || Ok(open(&opened)?)).await?;
-    if has_other_groups(&node) {
+    let node = blocking(move || Ok(open_node(&opened)?)).await?;
+    if node.has_other_groups() {
         // Replacing the directory would drop them.
         return Err(RecoveryError::OtherGroups { place: url.to_string() }.into());
     }
@@ -112,10 +105,10 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
         check_others(cluster, &options, &survey).await?;
     }
     let peers = survey.members.node(survey.own).and_then(|own| own.addresses.first().cloned());
-    let kept = old.clone();
-    let restored = blocking(move || replace(node, &url, &path, &old, &new, args.start.requested())).await?;
+    let old = swap.old.clone();
+    let restored = blocking(move || Ok(swap.run(node, args.start.requested())?)).await?;
     args.start.warn_if_repeatable(restored.revision);
-    report(cluster, restored.cluster, restored.node, &restored.backup, restored.revision, &kept, peers.as_deref())
+    report(cluster, &restored, &old, peers.as_deref())
 }
 
 /// The last log entry on another surviving node.
@@ -281,16 +274,9 @@ fn confirm() -> Outcome {
     Err(Failure::new(Code::Refused, "not confirmed; nothing was changed"))
 }
 
-fn report(
-    cluster: &ClusterArgs,
-    created: ClusterId,
-    node: NodeId,
-    backup: &BackupSummary,
-    revision: Revision,
-    old: &Path,
-    peers: Option<&str>,
-) -> Outcome {
-    let summary: Json = json!({
+fn report(cluster: &ClusterArgs, restored: &RestoredCluster, old: &Path, peers: Option<&str>) -> Outcome {
+    let RestoredCluster { cluster: created, node, backup, revision, .. } = restored;
+    let summary = json!({
         "cluster": created.to_string(),
         "node": node.to_string(),
         "backup": as_json(backup),

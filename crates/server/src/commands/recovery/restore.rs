@@ -1,15 +1,15 @@
 //! `coracle restore`: creates a cluster from a backup.
 
-use std::path::Path;
-
 use clap::Args;
-use coracle::{BuildError, RecoveryError, RestoredCluster, StorageUrl, StoreOptions, storage::StorageError};
+use coracle::{
+    RecoveryError, RestoredGroup, StorageUrl,
+    internal::restore_node,
+    level::{Revision, machine::BackupSummary},
+};
 use serde_json::json;
 
 use super::{
-    LossArgs, RevisionArgs, as_json, blocking,
-    custom::{self, Rewindable, Summary},
-    describe, give_to_owner, load, origin,
+    LossArgs, RevisionArgs, Summary, as_json, blocking, describe, load,
     source::{Source, unreadable},
 };
 use crate::{
@@ -77,7 +77,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
 }
 
 /// Describes a restored key-value store, and how to start it.
-fn summary(restored: &RestoredCluster, storage: Option<&StorageUrl>, name: &str) -> Summary {
+fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&StorageUrl>, name: &str) -> Summary {
     let mut start = "coracle serve /ip4/127.0.0.1/tcp/9490".to_owned();
     if let Some(storage) = storage {
         start.push_str(&format!(" --storage {}", quote(&storage.to_string())));
@@ -88,11 +88,21 @@ fn summary(restored: &RestoredCluster, storage: Option<&StorageUrl>, name: &str)
     let (new, node) = (id(restored.cluster.0), id(restored.node.0));
     let text = format!(
         "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address.",
-        describe(&restored.backup),
-        restored.revision
+        describe(backup),
+        restored.index
     );
-    let backup = as_json(&restored.backup);
-    (json!({ "cluster": new, "node": node, "backup": backup, "revision": restored.revision.0 }), text)
+    (json!({ "cluster": new, "node": node, "backup": as_json(backup), "revision": restored.index.0 }), text)
+}
+
+/// Describes a restored custom state machine, which only its application can start.
+fn custom_summary(restored: &RestoredGroup, storage: &StorageUrl) -> Summary {
+    let RestoredGroup { machine, index, .. } = restored;
+    let (cluster, node) = (id(restored.cluster.0), id(restored.node.0));
+    let text = format!(
+        "created cluster {cluster} with {machine} at index {index}\nStart the application on {storage}, and with an empty database if it has its own.\nDo not restore on the other nodes: start them with empty storage, and let them join."
+    );
+    let backup = json!({ "state_machine": machine.to_string(), "index": index.0 });
+    (json!({ "cluster": cluster, "node": node, "backup": backup }), text)
 }
 
 fn create(
@@ -107,41 +117,19 @@ fn create(
         Some(storage) => storage,
         None => StorageUrl::found_or_default().map_err(RecoveryError::from)?,
     };
-    let directory = match &storage {
-        StorageUrl::File { path, .. } | StorageUrl::Sled { path } => Some(path.as_path()),
-        _ => None,
-    };
-    // An existing directory keeps its owner. A new directory inherits its parent's owner.
-    let existing = directory.and_then(|path| path.ancestors().find(|path| path.exists())).unwrap_or(Path::new("."));
     let bar = progress::of_file(source.input.bytes);
-    let mut reader = Rewindable::new(bar.wrap_read(&mut source.input.reader));
-    let restored = coracle::restore_at(&storage, &StoreOptions::default(), name, &mut reader, start.requested());
-    let is_custom = matches!(restored, Err(RecoveryError::CustomMachine { .. }));
-    let restored = match restored {
-        Ok(restored) => {
-            bar.finish_and_clear();
-            start.warn_if_repeatable(restored.revision);
-            Ok(summary(&restored, given.as_ref(), name))
+    let restored = restore_node(&storage, name, &mut bar.wrap_read(&mut source.input.reader), start.requested());
+    bar.finish_and_clear();
+    match restored {
+        Ok((restored, Some(backup))) => {
+            start.warn_if_repeatable(Revision(restored.index.0));
+            Ok(summary(&restored, &backup, given.as_ref(), name))
         }
-        Err(_) if is_custom && start.requested().is_some() => {
+        Ok((restored, None)) => Ok(custom_summary(&restored, &storage)),
+        Err(RecoveryError::CustomMachine { .. }) => {
             Err(Failure::new(Code::Usage, "--revision needs a backup of the key-value store"))
         }
-        Err(_) if is_custom => custom::restore(&source.input.name, reader.rewind(), &storage, name),
-        Err(RecoveryError::Store(BuildError::Storage(ref error @ StorageError::Damaged { ref place, .. })))
-            if directory.is_none_or(|path| !place.contains(&path.display().to_string())) =>
-        {
-            Err(unreadable(&source.input.name, error))
-        }
+        Err(error @ RecoveryError::InvalidBackup { .. }) => Err(unreadable(&source.input.name, &error)),
         Err(error) => Err(error.into()),
-    };
-    bar.finish_and_clear();
-    let restored = restored?;
-    if let Some(path) = directory {
-        if !is_custom {
-            origin::record(path, None).map_err(RecoveryError::from)?;
-        }
-        let given = give_to_owner(path, existing);
-        given.map_err(|error| Failure::io(format_args!("could not change the owner of {}", path.display()), &error))?;
     }
-    Ok(restored)
 }

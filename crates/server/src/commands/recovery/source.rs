@@ -1,17 +1,15 @@
 //! Backup sources: files, standard input, and stopped nodes' data.
 
-use std::{
-    io::{BufRead, BufReader, Read},
-    path::Path,
-};
+use std::{io::Read, path::Path};
 
 use coracle::{
     BuildError, RecoveryError, StoppedNode, StorageUrl,
-    level::machine::{BackupKey, BackupSummary, read_backup},
+    internal::{BackupContents, open_node, read_backup},
+    level::machine::{BackupKey, BackupSummary},
     storage::{Result, StorageError},
 };
 
-use super::{LossArgs, PIECE_BYTES, open, warn_of_other_groups};
+use super::{LossArgs, warn_of_other_groups};
 use crate::{
     commands::progress,
     common::{
@@ -38,7 +36,7 @@ impl Source {
     }
 
     fn of_node(name: &str, url: &StorageUrl, loss: LossArgs) -> Outcome<Source> {
-        let node = open(url).map_err(|error| match &error {
+        let node = open_node(url).map_err(|error| match &error {
             RecoveryError::Store(BuildError::Storage(StorageError::Locked { .. })) => {
                 let failure = Failure::new(Code::Configuration, error.to_string());
                 let text = "If this node is running, back up the cluster instead; there is no need to stop it:";
@@ -52,30 +50,25 @@ impl Source {
         Ok(Source { input, _node: Some(node) })
     }
 
-    /// Reads the backup to its end, and checks it. Shows the progress, and calls `visit` with each key.
-    pub(super) fn read(self, visit: impl FnMut(BackupKey) -> Result<()>) -> Outcome<BackupSummary> {
+    /// Reads and verifies a key-value backup, and calls `visit` with each key.
+    pub(super) fn read_keys(self, visit: impl FnMut(BackupKey) -> Result<()>) -> Outcome<BackupSummary> {
         let Input { name, reader, bytes } = self.input;
-        read(reader, bytes, visit).map_err(|error| unreadable(&name, &error))
+        let contents = read(reader, bytes, visit).map_err(|error| unreadable(&name, &error))?;
+        contents.key_values.ok_or_else(|| {
+            Failure::new(Code::Configuration, format!("{name} contains no keys: it belongs to {}", contents.machine))
+                .hint("Omit --prefix to restore it as a new cluster.")
+        })
     }
 }
 
-/// Reads a backup to its end, and checks it. Shows the progress, and calls `visit` with each key.
+/// Reads and verifies a backup of any state machine, with a progress bar.
 pub(super) fn read(
     from: impl Read,
     bytes: Option<u64>,
     visit: impl FnMut(BackupKey) -> Result<()>,
-) -> Result<BackupSummary> {
+) -> std::result::Result<BackupContents, RecoveryError> {
     let bar = progress::of_file(bytes);
-    let mut from = BufReader::with_capacity(PIECE_BYTES, bar.wrap_read(from));
-    let read = match from.fill_buf().map(coracle::is_library_backup) {
-        Ok(false) => read_backup(&mut from, visit),
-        Ok(true) => Err(StorageError::Engine {
-            place: "the backup".to_owned(),
-            found: "a custom or named state machine".to_owned(),
-            expected: "the key-value store".to_owned(),
-        }),
-        Err(error) => Err(StorageError::io("read the backup", error)),
-    };
+    let read = read_backup(bar.wrap_read(from), visit);
     bar.finish_and_clear();
     read
 }
@@ -86,13 +79,11 @@ pub(super) fn directory(path: &Path) -> Outcome<StorageUrl> {
 }
 
 /// Returns the failure for a backup that cannot be read.
-pub(super) fn unreadable(name: &str, error: &StorageError) -> Failure {
+pub(super) fn unreadable(name: &str, error: &RecoveryError) -> Failure {
     match error {
-        StorageError::Damaged { what, .. } => {
-            Failure::new(Code::Damaged, format!("{name} is not a complete backup: {what}"))
+        RecoveryError::InvalidBackup { reason } => {
+            Failure::new(Code::Damaged, format!("{name} is not a complete backup: {reason}"))
         }
-        StorageError::Engine { .. } => Failure::new(Code::Configuration, format!("cannot read {name}: {error}"))
-            .hint("Restore it from the application that wrote it, with coracle::Recovery::restore."),
         error => Failure::new(Code::Io, format!("could not read {name}: {error}")),
     }
 }

@@ -1,0 +1,93 @@
+//! Restores and reads data directories on a node's behalf. The caller often runs under sudo, while the node runs
+//! unprivileged, so new files are given to the directory's owner.
+
+use std::{
+    fs,
+    io::{self, Read},
+    os::unix::{self, fs::MetadataExt},
+    path::Path,
+};
+
+use coracle_core::ClusterId;
+use coracle_level::{Revision, machine::BackupSummary};
+use coracle_storage::{StorageError, files};
+
+use super::{
+    RecoveryError, RestoredGroup, StoppedNode,
+    restore::{Accepted, restore_new},
+};
+use crate::{StorageUrl, StoreOptions};
+
+/// Marks a restored or recovered directory. After a recovery, it holds the former cluster's ID.
+const ORIGIN: &str = "recovered-from";
+
+/// Opens a stopped node's data, like [`StoppedNode::open`], and preserves the directory's ownership.
+///
+/// # Errors
+/// See [`StoppedNode::open`].
+pub fn open_node(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
+    let opened = StoppedNode::open(url, &StoreOptions::default());
+    if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url {
+        // The directory may be missing, or its file system may have no owners.
+        let _ = give_to_owner(path, path);
+    }
+    opened
+}
+
+/// Restores a backup of any state machine as a new cluster's first node. For the key-value store, also returns the
+/// backup's summary. An existing directory keeps its owner, and a new directory inherits its parent's owner.
+///
+/// # Errors
+/// See [`restore_at`](crate::restore_at). A custom state machine's backup is rejected only if `revision` is given.
+pub fn restore_node(
+    url: &StorageUrl,
+    cluster_name: &str,
+    backup: &mut dyn Read,
+    revision: Option<Revision>,
+) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
+    let accepted = if revision.is_some() { Accepted::KeyValue(revision) } else { Accepted::AnyMachine };
+    let mut restore = || restore_new(url, &StoreOptions::default(), cluster_name, backup, accepted);
+    let (StorageUrl::File { path, .. } | StorageUrl::Sled { path }) = url else { return restore() };
+    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let restored = restore()?;
+    record_origin(path, None)?;
+    give_to_owner(path, existing).map_err(files::io("change the owner of", path))?;
+    Ok(restored)
+}
+
+/// Returns whether a restore or a recovery created the directory's data.
+pub fn is_restored(directory: &Path) -> bool {
+    directory.join(ORIGIN).exists()
+}
+
+/// Returns whether the directory's data was recovered from a member of `cluster`.
+pub fn is_recovered_from(directory: &Path, cluster: ClusterId) -> bool {
+    fs::read_to_string(directory.join(ORIGIN)).is_ok_and(|text| text.trim_end() == cluster.to_string())
+}
+
+/// Marks a new cluster's directory. `former` is the cluster that a recovery replaced.
+pub(super) fn record_origin(directory: &Path, former: Option<ClusterId>) -> Result<(), StorageError> {
+    let text = former.map(|cluster| format!("{cluster}\n")).unwrap_or_default();
+    files::replace(&directory.join(ORIGIN), text.as_bytes())
+}
+
+/// Changes the owner of root-owned files in a directory to match `existing`.
+pub(super) fn give_to_owner(new: &Path, existing: &Path) -> io::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let owner = fs::metadata(existing)?;
+    let mut waiting = vec![new.to_owned()];
+    while let Some(path) = waiting.pop() {
+        let metadata = fs::symlink_metadata(&path)?;
+        if metadata.uid() == 0 {
+            unix::fs::lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
+        }
+        if metadata.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                waiting.push(entry?.path());
+            }
+        }
+    }
+    Ok(())
+}
