@@ -1,18 +1,23 @@
 //! The client and its connection to a cluster.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use coracle_kv::{Error, Result};
 use tokio::time;
 
 use crate::{
-    ClientOptions, Credentials,
-    cluster_pin::ClusterPin,
-    discovery::{self, DiscoveryError},
-    endpoint::{self, Endpoint},
-    failure::Failure,
+    ClientOptions, ConnectError, Credentials,
+    connection::{
+        Endpoint,
+        cluster_pin::ClusterPin,
+        failure::{Failure, is_denied, read_error},
+        normalize,
+    },
     pb,
-    routing::{Inner, backoff},
+    routing::{
+        Inner, backoff,
+        discovery::{self, DiscoveryError},
+    },
 };
 
 /// A cluster client. Clones are cheap and share connections.
@@ -44,70 +49,6 @@ pub struct NodeView {
     pub is_waiting: bool,
     /// The status that the node reported.
     pub status: Result<pb::StatusResponse>,
-}
-
-/// An error connecting to a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConnectError {
-    /// The endpoint list is empty. Pass at least one node's client address.
-    #[error("no endpoints given: expected at least one HOST:PORT")]
-    NoEndpoints,
-    /// An endpoint is not a valid address.
-    #[error("invalid endpoint \"{address}\": {reason}; expected HOST:PORT")]
-    Address {
-        /// The endpoint as given.
-        address: String,
-        /// The reason it is invalid.
-        reason: String,
-    },
-    /// The endpoints are split evenly between clusters. Pass endpoints from one cluster only.
-    #[error("the endpoints belong to different clusters: {found}; list nodes from one cluster only")]
-    Mixed {
-        /// Each endpoint and its cluster ID.
-        found: String,
-    },
-    /// Every endpoint is the wrong kind of server or has an untrusted certificate, and
-    /// [`ClientOptions::rejects_wrong_endpoints`] is set. Check the endpoints and the CA.
-    #[error("cannot connect to {endpoint}: {reason}")]
-    Misconfigured {
-        /// One of the endpoints.
-        endpoint: String,
-        /// The reason it is invalid.
-        reason: String,
-    },
-    /// No node responded before the deadline. Check that the nodes are running and that the endpoints are their client
-    /// addresses.
-    #[error("no response from {endpoints} within {} ms", .waited.as_millis())]
-    Unreachable {
-        /// The endpoints, separated by commas.
-        endpoints: String,
-        /// Time that the client waited.
-        waited: Duration,
-    },
-    /// A node rejected the client's credentials.
-    #[error("{endpoint} denied access: {reason}")]
-    Denied {
-        /// The node's client address.
-        endpoint: String,
-        /// The reason the node gave.
-        reason: String,
-    },
-    /// The token contains invalid characters, such as line breaks.
-    #[error("invalid token: only printable ASCII characters are allowed")]
-    Token,
-    /// The TLS certificates or key are invalid.
-    #[error("invalid TLS certificates: {reason}")]
-    Certificates {
-        /// The reason they are invalid.
-        reason: String,
-    },
-}
-
-impl ConnectError {
-    pub(crate) fn address(address: &str, reason: String) -> ConnectError {
-        ConnectError::Address { address: address.to_owned(), reason }
-    }
 }
 
 impl Client {
@@ -188,7 +129,7 @@ impl Client {
     /// Returns the endpoint with this address, which the client need not know yet.
     pub(crate) fn endpoint(&self, endpoint: &str) -> std::result::Result<Arc<Endpoint>, Failure> {
         let invalid = |error: ConnectError| Failure::Error(Error::Protocol(error.to_string()));
-        let address = endpoint::normalize(endpoint).map_err(invalid)?;
+        let address = normalize(endpoint).map_err(invalid)?;
         let known = self.inner.known().into_iter().find(|known| known.address == address);
         match known {
             Some(known) => Ok(known),
@@ -214,19 +155,6 @@ impl Client {
             views.push(NodeView { endpoint, is_waiting, status: status.map_err(read_error) });
         }
         views
-    }
-}
-
-/// Returns whether a node has rejected the client's credentials.
-pub(crate) fn is_denied(error: &Error) -> bool {
-    matches!(error, Error::Unauthenticated(_) | Error::PermissionDenied(_))
-}
-
-/// Converts a failed read to an error.
-pub(crate) fn read_error(failure: Failure) -> Error {
-    match failure {
-        Failure::Error(error) => error,
-        Failure::NotSent(reason) | Failure::NoResponse(reason) => Error::Unavailable(reason),
     }
 }
 

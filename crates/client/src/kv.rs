@@ -10,10 +10,12 @@ use tokio::time;
 
 use crate::{
     Client,
-    endpoint::{Endpoint, Request},
-    failure::Failure,
+    connection::{
+        Endpoint, Request,
+        failure::{AttemptResult, Failure, RequestKind},
+    },
     pb,
-    routing::{AttemptResult, RequestKind, Target, backoff},
+    routing::{Target, backoff},
     watch::Watch,
     wire,
 };

@@ -28,48 +28,35 @@
 //! To write your own client or server, use the generated messages and stubs in [`pb`].
 //! [`wire`] and [`status`] convert them to and from [`coracle_kv`] types.
 
-mod bootstrap;
+// Imports point one way: `admin`, `kv` and `watch`, then `client`, `routing`, `connection`, and finally `wire`.
+mod admin;
 mod client;
-mod cluster;
-mod cluster_pin;
-mod compat;
+mod connection;
 mod credentials;
-mod discovery;
-mod endpoint;
-mod failure;
+mod error;
 mod kv;
-mod leases;
-mod maintenance;
-mod members;
-mod monitoring;
 mod options;
-mod pipeline;
 mod refusal;
 mod restored;
 mod routing;
 mod rpc_status;
-mod space;
 pub mod status;
 #[cfg(feature = "tls")]
 mod tls;
-mod users;
-mod verification;
 mod watch;
-mod watch_connections;
-mod watch_many;
 pub mod wire;
 
 #[doc(hidden)]
-pub use crate::endpoint::address_endpoint;
+pub use crate::connection::address_endpoint;
 /// Messages and stubs generated from `proto/coracle/v1`.
 pub use coracle_proto::client as pb;
 use coracle_proto::codec;
 
-pub use client::{Client, ConnectError, NodeView};
-pub use cluster::ClusterError;
-pub use cluster_pin::{ANSWER_BYTES_HEADER, CLUSTER_ID_HEADER};
+pub use admin::{Backup, ClusterError};
+pub use client::{Client, NodeView};
+pub use connection::cluster_pin::{ANSWER_BYTES_HEADER, CLUSTER_ID_HEADER};
 pub use credentials::Credentials;
-pub use maintenance::Backup;
+pub use error::ConnectError;
 pub use options::ClientOptions;
 pub use refusal::{Refusal, RefusalKind};
 #[cfg(feature = "tls")]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_kv::{Error, Result, Revision};
 use tokio::task::JoinSet;
 
-use crate::{discovery::status, routing::Inner};
+use crate::routing::{Inner, discovery::status};
 
 /// Lowest revision at which a restored cluster starts by default.
 const RESTORED_START_MIN: u64 = 1_000_000_000;

@@ -15,12 +15,12 @@ use tokio_stream::Stream;
 use tonic::Status;
 
 use crate::{
-    endpoint::Endpoint,
-    failure::Failure,
+    connection::{
+        Endpoint, Messages,
+        failure::{Failure, RequestKind, RpcResult},
+    },
     pb, restored,
-    routing::{Inner, RequestKind, RpcResult, Target},
-    watch_connections::WatchStream,
-    watch_many::SharedWatch,
+    routing::{Inner, Target},
     wire,
 };
 
@@ -84,28 +84,6 @@ impl Stream for Watch {
             this.state = State::Ended;
         }
         Poll::Ready(Some(changes))
-    }
-}
-
-/// The source of a watch's messages.
-pub(crate) enum Messages {
-    /// The stream shared by all watches on the node.
-    Shared(SharedWatch),
-    /// A dedicated stream, for older nodes and large requests.
-    Single(Box<WatchStream>),
-}
-
-impl Messages {
-    /// Returns the next message's entries, or `None` if the consumer was too slow and the watch must be reopened.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<RpcResult<Option<Vec<pb::Changes>>>> {
-        match self {
-            Messages::Shared(watch) => watch.poll_next(cx),
-            Messages::Single(stream) => {
-                let message = ready!(stream.poll_next(cx));
-                let ended = || Err(Status::unavailable("the node closed the watch"));
-                Poll::Ready(message.unwrap_or_else(ended).map(|message| Some(message.entries)))
-            }
-        }
     }
 }
 

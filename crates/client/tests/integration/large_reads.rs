@@ -14,12 +14,6 @@ use crate::common::{Mode, Node};
 
 const ATTEMPT: Duration = Duration::from_secs(2);
 
-fn start() -> Node {
-    let node = Node::start();
-    node.state.has_store.store(true, SeqCst);
-    node
-}
-
 fn connect(nodes: &[&Node]) -> Client {
     let mut options = ClientOptions::default().with_deadline(Duration::from_secs(300));
     options.attempt = ATTEMPT;
@@ -33,7 +27,7 @@ fn count(client: &Client, at: ReadAt) -> JoinHandle<Result<ReadResponse>> {
 
 #[tokio::test]
 async fn running_count_is_not_retried() {
-    let node = start();
+    let node = Node::start();
     let client = connect(&[&node]);
     let pinned = ReadAt::Revision(client.snapshot(Duration::from_secs(600)).await.unwrap());
     let counts = [ReadAt::Linearizable, pinned].map(|at| count(&client, at));
@@ -49,7 +43,7 @@ async fn running_count_is_not_retried() {
 #[tokio::test]
 async fn count_moves_on_from_a_node_that_hangs_or_dies() {
     for is_killed in [false, true] {
-        let (mut first, second) = (start(), start());
+        let (mut first, second) = (Node::start(), Node::start());
         second.state.slow.notify_one();
         let counted = count(&connect(&[&first, &second]), ReadAt::Linearizable);
         until_async("the count has arrived", async || first.state.lookups.load(SeqCst) == 1).await;
@@ -65,7 +59,7 @@ async fn count_moves_on_from_a_node_that_hangs_or_dies() {
 
 #[tokio::test]
 async fn dropped_count_is_cancelled_on_its_node() {
-    let node = start();
+    let node = Node::start();
     let client = connect(&[&node]);
     let counted = count(&client, ReadAt::Linearizable);
     until_async("the count has arrived", async || node.state.running_lookups.load(SeqCst) == 1).await;

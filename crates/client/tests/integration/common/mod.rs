@@ -2,6 +2,8 @@
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
+mod services;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     net::{SocketAddr, TcpListener},
@@ -27,7 +29,8 @@ use prost::Message;
 use tokio::runtime::{Builder, Runtime};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, transport::Server};
-use tonic_prost::ProstCodec;
+
+use self::services::Services;
 
 /// Behaviour of a node for commits and reads.
 #[derive(Clone, Default)]
@@ -64,11 +67,27 @@ pub(crate) struct State {
     pub(crate) closed_streams: AtomicUsize,
     /// Number of calls in each message of all streams.
     pub(crate) messages: Mutex<Vec<usize>>,
-    /// Whether the node has the `Store` service, which version 0.1.0 lacks.
-    pub(crate) has_store: AtomicBool,
+    pub(crate) version: Mutex<Version>,
+    /// The path of each request for a key-value service, without `/coracle.v1.`.
+    pub(crate) paths: Mutex<Vec<String>>,
+    /// Whether `WatchMany` is served rather than rejected.
+    pub(crate) shares_watches: AtomicBool,
+    /// A status that replaces the response to a unary `Transact`, after it was executed.
+    pub(crate) lost_response: Mutex<Option<Status>>,
     /// Number of watches with a stream of their own, and of attempts to open a stream of many.
     pub(crate) watches: AtomicUsize,
     pub(crate) shared_streams: AtomicUsize,
+}
+
+/// The release whose key-value services a node offers.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Version {
+    /// Only `Kv`.
+    V0_1_0,
+    /// `Kv` and `Store`.
+    V0_1_1,
+    #[default]
+    Current,
 }
 
 /// Behaviour of a node for streams of calls.
@@ -76,8 +95,6 @@ pub(crate) struct State {
 pub(crate) enum Streams {
     #[default]
     Serve,
-    /// Rejects streams as unsupported.
-    Unsupported,
     /// Ends the stream after the first message, without an answer.
     End(Status),
     /// Executes the calls, and declares its answers as compressed, which the client cannot read.
@@ -107,7 +124,7 @@ impl Node {
         let fake = Fake(Arc::clone(&self.state));
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            Server::builder().serve_with_incoming(Services::new(fake), TcpListenerStream::new(listener)).await.unwrap();
+            Server::builder().serve_with_incoming(Services(fake), TcpListenerStream::new(listener)).await.unwrap();
         });
         self.runtime = Some(runtime);
     }
@@ -127,10 +144,14 @@ impl Node {
         *self.state.mode.lock().unwrap() = mode;
     }
 
-    /// Makes the node behave like a version without support for streams.
-    pub(crate) fn without_streams(self) -> Node {
-        *self.state.streams.lock().unwrap() = Streams::Unsupported;
+    pub(crate) fn with_version(self, version: Version) -> Node {
+        *self.state.version.lock().unwrap() = version;
         self
+    }
+
+    /// Returns the key-value RPCs that were called since the last time.
+    pub(crate) fn take_paths(&self) -> Vec<String> {
+        std::mem::take(&mut self.state.paths.lock().unwrap())
     }
 
     pub(crate) fn exchanges(&self) -> usize {
@@ -192,53 +213,6 @@ pub(crate) fn follower(term: u64, cluster: u64, leader: &str) -> pb::StatusRespo
         cluster_id: Some(cluster),
         leader_client_address: leader.to_owned(),
         ..Default::default()
-    }
-}
-
-/// All services on one port, in place of tonic's router, a feature that the workspace does not enable.
-#[derive(Clone)]
-struct Services {
-    state: Arc<State>,
-    kv: kv_server::KvServer<Fake>,
-    store: store_server::StoreServer<Fake>,
-    cluster: cluster_server::ClusterServer<Fake>,
-}
-
-impl Services {
-    fn new(fake: Fake) -> Services {
-        Services {
-            state: Arc::clone(&fake.0),
-            kv: kv_server::KvServer::new(fake.clone()),
-            store: store_server::StoreServer::new(fake.clone()),
-            cluster: cluster_server::ClusterServer::new(fake),
-        }
-    }
-}
-
-impl tonic::codegen::Service<tonic::codegen::http::Request<tonic::body::Body>> for Services {
-    type Response = tonic::codegen::http::Response<tonic::body::Body>;
-    type Error = std::convert::Infallible;
-    type Future = tonic::codegen::BoxFuture<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Self::Error>> {
-        std::task::Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: tonic::codegen::http::Request<tonic::body::Body>) -> Self::Future {
-        if request.uri().path() == "/coracle.v1.Store/WatchMany" {
-            self.state.shared_streams.fetch_add(1, Ordering::SeqCst);
-        }
-        if request.uri().path() == "/coracle.v1.KeyValueStore/Pipeline" {
-            let (mut grpc, fake) = (tonic::server::Grpc::new(ProstCodec::default()), Fake(Arc::clone(&self.state)));
-            Box::pin(async move { Ok(grpc.streaming(fake, request).await) })
-        } else if request.uri().path().starts_with("/coracle.v1.Kv/") {
-            self.kv.call(request)
-        } else if request.uri().path().starts_with("/coracle.v1.Store/") && self.state.has_store.load(Ordering::SeqCst)
-        {
-            self.store.call(request)
-        } else {
-            self.cluster.call(request)
-        }
     }
 }
 
@@ -341,17 +315,6 @@ impl cluster_server::Cluster for Fake {
 
 type Replies = ReceiverStream<Result<pb::PipelineResponse, Status>>;
 
-/// Serves `Pipeline` alone, which spares the fake node the other calls of `KeyValueStore`.
-impl tonic::server::StreamingService<pb::PipelineRequest> for Fake {
-    type Response = pb::PipelineResponse;
-    type ResponseStream = Replies;
-    type Future = tonic::codegen::BoxFuture<Response<Replies>, Status>;
-
-    fn call(&mut self, request: Request<tonic::Streaming<pb::PipelineRequest>>) -> Self::Future {
-        Box::pin(self.clone().pipeline(request))
-    }
-}
-
 impl Fake {
     async fn pipeline(
         self,
@@ -362,7 +325,6 @@ impl Fake {
         let is_compressed = matches!(streams, Streams::Compressed);
         let ends = match streams {
             Streams::Serve | Streams::Compressed => None,
-            Streams::Unsupported => return Err(Status::unimplemented("")),
             Streams::End(status) => Some(status),
         };
         let (sender, answers) = tokio::sync::mpsc::channel(64);
@@ -501,9 +463,22 @@ impl store_server::Store for Fake {
 
     async fn watch_many(
         &self,
-        _: Request<tonic::Streaming<pb::WatchManyRequest>>,
+        request: Request<tonic::Streaming<pb::WatchManyRequest>>,
     ) -> Result<Response<Self::WatchManyStream>, Status> {
-        Err(Status::unimplemented(""))
+        self.0.shared_streams.fetch_add(1, Ordering::SeqCst);
+        if !self.0.shares_watches.load(Ordering::SeqCst) {
+            return Err(Status::unimplemented(""));
+        }
+        let ((sender, messages), mut requests) = (tokio::sync::mpsc::channel(1), request.into_inner());
+        tokio::spawn(async move {
+            while let Ok(Some(request)) = requests.message().await {
+                let begun = pb::watch_event::Event::Changes(pb::Changes { revision: 5, ..Default::default() });
+                let watches = request.open.iter().map(|watch| watch.number).collect();
+                let events = vec![pb::WatchEvent { watches, event: Some(begun) }];
+                let _ = sender.send(Ok(pb::WatchManyResponse { events })).await;
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(messages)))
     }
 
     async fn update(&self, _: Request<pb::UpdateRequest>) -> Result<Response<pb::UpdateResponse>, Status> {

@@ -14,11 +14,13 @@ use parking_lot::Mutex;
 use tonic::{Response, Status};
 
 use crate::{
-    Client, Refusal, RefusalKind, discovery,
-    endpoint::Endpoint,
-    failure::Failure,
+    Client, Refusal, RefusalKind,
+    connection::{
+        Endpoint,
+        failure::{Failure, RequestKind, RpcResult},
+    },
     pb,
-    routing::{RequestKind, RpcResult, Target},
+    routing::{Target, discovery},
     wire,
 };
 

@@ -8,7 +8,8 @@ use std::{
 
 use coracle_kv::{Error, Result, Revision};
 
-use crate::{endpoint::Endpoint, routing::DURATION_MAX};
+use super::DURATION_MAX;
+use crate::connection::Endpoint;
 
 /// Maximum number of open snapshots per client.
 const LEASES_MAX: usize = 10_000;
@@ -78,7 +79,7 @@ impl SnapshotLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ClientOptions, cluster_pin::ClusterPin};
+    use crate::{ClientOptions, connection::cluster_pin::ClusterPin};
 
     fn endpoint(port: u16) -> Arc<Endpoint> {
         let address = format!("127.0.0.1:{port}");

@@ -1,34 +1,43 @@
 //! Connection to one node.
 
+pub(crate) mod cluster_pin;
+mod compat;
+pub(crate) mod failure;
+mod pipeline;
+mod unary;
+mod watch_connections;
+mod watch_many;
+
 use std::{
-    sync::{Arc, atomic::AtomicU64},
+    fmt,
+    sync::atomic::AtomicU64,
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use coracle_kv::{
     Error,
-    store::{Answer, Call, ReadRequest},
+    store::{Answer, Call},
 };
-use tonic::{service::interceptor::InterceptedService, transport::Channel};
+use tonic::{Status, service::interceptor::InterceptedService, transport::Channel};
 
+use self::{
+    cluster_pin::ClusterPin,
+    compat::{Rejection, WatchStub},
+    failure::{AttemptResult, Failure, RpcResult, is_unsupported},
+    pipeline::{ANSWERS_BYTES_MAX, Pipeline},
+    watch_connections::{WatchConnections, WatchStream},
+    watch_many::{SharedWatch, SharedWatches},
+};
 use crate::{
     ClientOptions, ConnectError,
-    cluster_pin::ClusterPin,
-    compat::{self, explain_unsupported},
-    failure::Failure,
     pb::{
         self, authentication_client::AuthenticationClient, bootstrap_client::BootstrapClient,
         cluster_client::ClusterClient, diagnostics_client::DiagnosticsClient, inspection_client::InspectionClient,
-        key_value_store_client::KeyValueStoreClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
+        key_value_store_client::KeyValueStoreClient, maintenance_client::MaintenanceClient,
         metadata_client::MetadataClient, monitoring_client::MonitoringClient, space_client::SpaceClient,
-        stale_backup_client::StaleBackupClient, store_client::StoreClient, users_client::UsersClient,
-        verification_client::VerificationClient,
+        stale_backup_client::StaleBackupClient, users_client::UsersClient, verification_client::VerificationClient,
     },
-    pipeline::{ANSWERS_BYTES_MAX, Pipeline},
-    routing::AttemptResult,
-    watch::Messages,
-    watch_connections::WatchConnections,
-    watch_many::SharedWatches,
     wire,
 };
 
@@ -40,15 +49,18 @@ pub(crate) type ClusterChannel = InterceptedService<Channel, ClusterPin>;
 
 /// A node's address, and a single connection to it for all calls except watches. It connects on the first request, and
 /// reconnects after a failure.
-#[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: String,
     /// The node ID that was last reported at this address, or 0.
     pub(crate) node_id: AtomicU64,
     channel: ClusterChannel,
-    pipeline: Arc<Pipeline>,
+    pipeline: Pipeline,
     shared_watches: SharedWatches,
+    /// Replaces `shared_watches` on a node without `KeyValueStore`.
+    deprecated_watches: SharedWatches,
     watches: WatchConnections,
+    /// Shared with `pipeline` and `shared_watches`, so that one rejected request is enough.
+    rejection: Rejection,
     message_bytes_max: usize,
 }
 
@@ -85,13 +97,17 @@ impl Endpoint {
         let channel = InterceptedService::new(endpoint.connect_lazy(), cluster.clone());
         let calls = KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(answers_max);
         // Watches get their own connection, so that a burst of changes does not delay other calls.
-        let watches = StoreClient::new(InterceptedService::new(endpoint.connect_lazy(), cluster.clone()));
+        let watches = InterceptedService::new(endpoint.connect_lazy(), cluster.clone());
+        let [current, deprecated] = WatchStub::both(watches, answers_max);
+        let rejection = Rejection::default();
         Ok(Endpoint {
             address,
             node_id: AtomicU64::new(0),
-            pipeline: Arc::new(Pipeline::new(calls.max_encoding_message_size(max), max)),
+            pipeline: Pipeline::new(calls.max_encoding_message_size(max), max, rejection.clone()),
             channel,
-            shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max)),
+            shared_watches: SharedWatches::new(current, rejection.clone()),
+            deprecated_watches: SharedWatches::new(deprecated, Rejection::default()),
+            rejection,
             watches: WatchConnections::new(endpoint, cluster.clone(), answers_max),
             message_bytes_max: max,
         })
@@ -102,7 +118,6 @@ impl Endpoint {
         bootstrap: BootstrapClient,
         cluster: ClusterClient,
         key_value_store: KeyValueStoreClient,
-        kv: KvClient,
         diagnostics: DiagnosticsClient,
         inspection: InspectionClient,
         maintenance: MaintenanceClient,
@@ -110,35 +125,32 @@ impl Endpoint {
         monitoring: MonitoringClient,
         space: SpaceClient,
         stale_backup: StaleBackupClient,
-        store: StoreClient,
         users: UsersClient,
         verification: VerificationClient,
     }
 
     /// Makes one attempt at a key-value call.
     pub(crate) async fn call(&self, request: &Request) -> AttemptResult<Answer> {
-        let call = match request {
-            Request::Unary(call) => call.clone(),
-            Request::Pipelined(request) => match self.pipeline.call(request).await? {
-                Some(response) => {
-                    self.check_size(request, response.encoded_len())?;
-                    return Ok(wire::response_from_wire(request, response)?);
-                }
-                None => wire::request_from_wire(request.clone())?,
-            },
-        };
+        if let Request::Pipelined(request) = request
+            && let Some(response) = self.pipeline.call(request).await?
+        {
+            self.check_size(request, response.encoded_len())?;
+            return Ok(wire::response_from_wire(request, response)?);
+        }
         // Boxed, so that the unary request's state does not enlarge every call's future.
-        Box::pin(self.unary_call(call)).await
+        Box::pin(self.unary_call(request)).await
     }
 
-    async fn unary_call(&self, call: Call) -> AttemptResult<Answer> {
-        if let Call::Lookup { lookup: ReadRequest::Range(_), .. } = call
-            && let ref request @ pb::pipeline_call::Request::Query(ref query) = wire::request_to_wire(call.clone())?
-        {
-            let response = self.key_value_store().query(query.clone()).await.map_err(explain_unsupported)?;
-            return Ok(wire::response_from_wire(request, pb::pipeline_reply::Response::Query(response.into_inner()))?);
+    async fn unary_call(&self, request: &Request) -> AttemptResult<Answer> {
+        // Newer calls always try `KeyValueStore`, because the node may have been upgraded since.
+        if !(self.rejection.is_recent() && compat::supports(request)) {
+            match unary::send(self.key_value_store(), request).await {
+                // Any other failure may follow a write that was applied, so only this one permits a second request.
+                Err(status) if is_unsupported(&status) => self.rejection.record(),
+                result => return Ok(result??),
+            }
         }
-        compat::unary_call(self, call).await
+        compat::send(self, request).await
     }
 
     /// Applies the client's size limit to a pipelined response, as tonic does to a unary one.
@@ -155,11 +167,40 @@ impl Endpoint {
 
     /// Opens a watch, on the shared stream if possible.
     pub(crate) async fn watch(&self, request: pb::WatchRequest) -> AttemptResult<Messages> {
-        match self.shared_watches.open(&request).await {
-            Some(watch) => Ok(Messages::Shared(watch)),
-            None => {
-                let stream = self.watches.open(request).await.map_err(explain_unsupported)?;
-                Ok(Messages::Single(Box::new(stream)))
+        let mut shared = self.shared_watches.open(&request).await;
+        if shared.is_none() && self.rejection.is_recent() {
+            shared = self.deprecated_watches.open(&request).await;
+        }
+        Ok(match shared {
+            Some(watch) => Messages::Shared(watch),
+            None => Messages::Single(Box::new(self.watches.open(request).await.map_err(compat::explain_unsupported)?)),
+        })
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+/// The source of a watch's messages.
+pub(crate) enum Messages {
+    /// The stream shared by all watches on the node.
+    Shared(SharedWatch),
+    /// A dedicated stream, for large requests, and for servers without `WatchMany`.
+    Single(Box<WatchStream>),
+}
+
+impl Messages {
+    /// Returns the next message's entries, or `None` if the consumer was too slow and the watch must be reopened.
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<RpcResult<Option<Vec<pb::Changes>>>> {
+        match self {
+            Messages::Shared(watch) => watch.poll_next(cx),
+            Messages::Single(stream) => {
+                let message = ready!(stream.poll_next(cx));
+                let ended = || Err(Status::unavailable("the node closed the watch"));
+                Poll::Ready(message.unwrap_or_else(ended).map(|message| Some(message.entries)))
             }
         }
     }

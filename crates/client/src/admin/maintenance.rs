@@ -6,14 +6,15 @@ use bytes::Bytes;
 use coracle_kv::{Error, Result};
 use tonic::{Response, Streaming};
 
+use super::ClusterError;
 use crate::{
-    Client, ClusterError,
-    client::read_error,
-    endpoint::Endpoint,
-    failure::Failure,
+    Client,
+    connection::{
+        Endpoint,
+        failure::{Failure, RequestKind, RpcResult, is_unsupported, read_error},
+    },
     pb,
-    pipeline::is_unsupported,
-    routing::{RequestKind, RpcResult, Target},
+    routing::Target,
 };
 
 /// Time that a leaderless node needs to check whether the client is an admin, plus a margin.

@@ -5,7 +5,26 @@ use std::error::Error as _;
 use coracle_kv::Error;
 use tonic::{Code, Status};
 
-use crate::{routing::RequestKind, status};
+use crate::status;
+
+pub(crate) type RpcResult<T> = std::result::Result<T, Status>;
+
+/// The result of one attempt at one node.
+pub(crate) type AttemptResult<T> = std::result::Result<T, Failure>;
+
+/// Effect of sending a request twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    /// The request changes nothing, so its outcome is never unknown.
+    Read,
+    /// Like [`RequestKind::Read`], but the response can be slow. Another attempt would restart the same work, so it is
+    /// made only after a failure.
+    SlowRead,
+    /// Sending the request twice has the same effect as sending it once.
+    Idempotent,
+    /// The request has an effect each time.
+    NonIdempotent,
+}
 
 /// A failed request to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +93,26 @@ impl Failure {
             Failure::NotSent(reason) | Failure::NoResponse(reason) => reason.clone(),
         }
     }
+}
+
+/// Returns whether a node has rejected the client's credentials.
+pub(crate) fn is_denied(error: &Error) -> bool {
+    matches!(error, Error::Unauthenticated(_) | Error::PermissionDenied(_))
+}
+
+/// Converts a failed read to an error.
+pub(crate) fn read_error(failure: Failure) -> Error {
+    match failure {
+        Failure::Error(error) => error,
+        Failure::NotSent(reason) | Failure::NoResponse(reason) => Error::Unavailable(reason),
+    }
+}
+
+/// Returns whether the node rejected a request because its version lacks the call. The request had no effect.
+pub(crate) fn is_unsupported(status: &Status) -> bool {
+    // tonic uses the same code for a response that it cannot decode, but such a status has no response headers.
+    let was_received = status.metadata().contains_key("content-type");
+    status.code() == Code::Unimplemented && status.details().is_empty() && was_received
 }
 
 fn never_connected(status: &Status) -> bool {

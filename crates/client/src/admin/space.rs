@@ -3,13 +3,12 @@
 use coracle_kv::Error;
 use tonic::Status;
 
+use super::ClusterError;
 use crate::{
-    Client, ClusterError,
-    client::read_error,
-    failure::Failure,
+    Client,
+    connection::failure::{Failure, RequestKind, is_unsupported, read_error},
     pb,
-    pipeline::is_unsupported,
-    routing::{RequestKind, Target},
+    routing::Target,
     status,
 };
 

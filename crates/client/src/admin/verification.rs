@@ -5,13 +5,12 @@ use std::time::Duration;
 use coracle_kv::{Error, Result};
 use tokio::time;
 
+use super::ClusterError;
 use crate::{
-    Client, ClusterError,
-    client::read_error,
-    failure::Failure,
+    Client,
+    connection::failure::{Failure, RequestKind, is_unsupported, read_error},
     pb,
-    pipeline::is_unsupported,
-    routing::{RequestKind, Target},
+    routing::Target,
 };
 
 /// Polling interval for the verdict.

@@ -4,7 +4,11 @@ use coracle_kv::{Error, Result};
 use tokio::time;
 use tonic::{Response, Status};
 
-use crate::{Client, client::read_error, failure::Failure, pb};
+use crate::{
+    Client,
+    connection::failure::{Failure, read_error},
+    pb,
+};
 
 impl Client {
     /// Fetches the status and metrics of the node at `endpoint`, without retrying.

@@ -1,10 +1,9 @@
-//! Connections for watches that need their own stream: large requests, and nodes older than version 0.1.2.
+//! Connections for watches that need their own stream: large requests, and servers without `WatchMany`.
 //!
 //! Each watch keeps an HTTP/2 stream open, and a node limits the streams per connection. Other calls would have to wait
 //! for a free stream.
 
 use std::{
-    fmt,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -14,12 +13,13 @@ use parking_lot::Mutex;
 use tokio_stream::Stream;
 use tonic::{Streaming, service::interceptor::InterceptedService, transport::Endpoint};
 
-use crate::{
+use super::{
+    ClusterChannel,
     cluster_pin::ClusterPin,
-    endpoint::ClusterChannel,
-    pb::{self, store_client::StoreClient},
-    routing::RpcResult,
+    compat,
+    failure::{RpcResult, is_unsupported},
 };
+use crate::pb::{self, key_value_store_client::KeyValueStoreClient};
 
 /// Maximum number of watches on a connection. Nodes permit 1,024 streams.
 const WATCHES_MAX: u32 = 1000;
@@ -35,8 +35,9 @@ pub(crate) struct WatchConnections {
     connections: Mutex<Vec<WatchConnection>>,
 }
 
+#[derive(Clone)]
 struct WatchConnection {
-    store: StoreClient<ClusterChannel>,
+    channel: ClusterChannel,
     /// Each watch on the connection has a clone.
     place: Arc<()>,
 }
@@ -56,28 +57,26 @@ impl WatchConnections {
 
     /// Opens a watch. Must be called within a tokio runtime.
     pub(crate) async fn open(&self, request: pb::WatchRequest) -> RpcResult<WatchStream> {
-        let (mut store, place) = self.choose();
-        Ok(WatchStream { responses: store.watch(request).await?.into_inner(), _place: place })
+        let (WatchConnection { channel, place }, max) = (self.choose(), self.message_bytes_max);
+        let mut stub = KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(max);
+        let response = match stub.watch(request.clone()).await {
+            Err(status) if is_unsupported(&status) => compat::watch(channel, max, request).await,
+            response => response,
+        };
+        Ok(WatchStream { responses: response?.into_inner(), _place: place })
     }
 
     /// Returns the first connection with room for another watch.
-    fn choose(&self) -> (StoreClient<ClusterChannel>, Arc<()>) {
+    fn choose(&self) -> WatchConnection {
         let mut connections = self.connections.lock();
         let has_room = |connection: &&WatchConnection| Arc::strong_count(&connection.place) <= WATCHES_MAX as usize;
         if let Some(connection) = connections.iter().find(has_room) {
-            return (connection.store.clone(), connection.place.clone());
+            return connection.clone();
         }
         let channel = InterceptedService::new(self.endpoint.connect_lazy(), self.cluster.clone());
-        let store = StoreClient::new(channel).max_decoding_message_size(self.message_bytes_max);
-        let place = Arc::new(());
-        connections.push(WatchConnection { store: store.clone(), place: place.clone() });
-        (store, place)
-    }
-}
-
-impl fmt::Debug for WatchConnections {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchConnections").finish_non_exhaustive()
+        let connection = WatchConnection { channel, place: Arc::new(()) };
+        connections.push(connection.clone());
+        connection
     }
 }
 
@@ -96,12 +95,12 @@ mod tests {
     async fn full_connection_is_followed_by_another_until_it_has_room_again() {
         let endpoint = Endpoint::from_static("http://127.0.0.1:1");
         let watches = WatchConnections::new(endpoint, ClusterPin::default(), 1000);
-        let mut places: Vec<_> = (0..WATCHES_MAX).map(|_| watches.choose().1).collect();
+        let mut places: Vec<_> = (0..WATCHES_MAX).map(|_| watches.choose().place).collect();
         let count = || watches.connections.lock().len();
         assert_eq!(count(), 1);
-        let second = watches.choose().1;
+        let second = watches.choose().place;
         assert!(count() == 2 && !Arc::ptr_eq(&second, &places[0]));
         places.pop();
-        assert!(Arc::ptr_eq(&watches.choose().1, &places[0]));
+        assert!(Arc::ptr_eq(&watches.choose().place, &places[0]));
     }
 }

@@ -5,7 +5,12 @@ use std::{future::Future, time::Duration};
 use tokio::time;
 use tonic::{Response, Status};
 
-use crate::{Client, ClusterError, Refusal, client::read_error, failure::Failure, pb, routing::RpcResult};
+use super::ClusterError;
+use crate::{
+    Client, Refusal,
+    connection::failure::{Failure, RpcResult, read_error},
+    pb,
+};
 
 impl Client {
     /// Lists the peers that the node at `endpoint` is waiting for before it bootstraps the cluster.

@@ -1,10 +1,11 @@
 //! User management.
 
+use super::ClusterError;
 use crate::{
-    Client, ClusterError,
-    client::read_error,
+    Client,
+    connection::failure::{RequestKind, read_error},
     pb,
-    routing::{RequestKind, Target},
+    routing::Target,
 };
 
 impl Client {

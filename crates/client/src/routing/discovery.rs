@@ -13,13 +13,14 @@ use tokio::{
 };
 use tonic::Status;
 
+use super::{DURATION_MAX, Inner, SILENCE};
 use crate::{
     ConnectError,
-    client::is_denied,
-    endpoint::Endpoint,
-    failure::{Failure, misconfiguration},
+    connection::{
+        Endpoint,
+        failure::{Failure, RpcResult, is_denied, misconfiguration},
+    },
     pb::{Role, StatusRequest, StatusResponse},
-    routing::{DURATION_MAX, Inner, RpcResult, SILENCE},
 };
 
 /// Maximum number of discovered nodes, in addition to the configured endpoints.

@@ -8,7 +8,6 @@ mod tests;
 
 use std::{
     collections::{HashMap, VecDeque},
-    fmt,
     future::poll_fn,
     mem,
     pin::Pin,
@@ -19,15 +18,16 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use tokio::{task, time::Instant};
+use tokio::task;
 use tokio_stream::Stream;
 use tonic::Status;
 
+use super::{
+    compat::{Rejection, WatchStub},
+    failure::{RpcResult, is_unsupported},
+};
 use crate::{
-    endpoint::ClusterChannel,
-    pb::{self, change::Change, store_client::StoreClient, watch_event::Event},
-    pipeline::{UNSUPPORTED_FOR, is_unsupported},
-    routing::RpcResult,
+    pb::{self, change::Change, watch_event::Event},
     status,
 };
 
@@ -46,22 +46,16 @@ const CHANGE_OVERHEAD: usize = 128;
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// Opens watches on one node. Their shared stream opens with the first watch, and reopens after it breaks.
-pub(crate) struct SharedWatches {
-    store: StoreClient<ClusterChannel>,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    stream: Option<Arc<WatchSet>>,
-    /// Time at which the node rejected a stream as unsupported.
-    unsupported_at: Option<Instant>,
+pub(super) struct SharedWatches {
+    stub: WatchStub,
+    rejection: Rejection,
+    stream: Mutex<Option<Arc<WatchSet>>>,
 }
 
 impl SharedWatches {
     /// Returns a closed stream.
-    pub(crate) fn new(store: StoreClient<ClusterChannel>) -> SharedWatches {
-        SharedWatches { store, state: Mutex::default() }
+    pub(super) fn new(stub: WatchStub, rejection: Rejection) -> SharedWatches {
+        SharedWatches { stub, rejection, stream: Mutex::default() }
     }
 
     /// Opens a watch. Returns `None` if it needs a stream of its own. Must be called within a tokio runtime.
@@ -73,43 +67,33 @@ impl SharedWatches {
         if poll_fn(|cx| watch.poll_supported(cx)).await {
             return Some(watch);
         }
-        self.lock().unsupported_at = Some(Instant::now());
+        self.rejection.record();
         None
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 
     /// Returns the open stream, or opens one. Returns `None` if the node does not support it.
     fn stream(&self) -> Option<Arc<WatchSet>> {
-        let mut state = self.lock();
-        if let Some(stream) = state.stream.as_ref().filter(|stream| !stream.lock().is_closed) {
+        let mut current = self.stream.lock();
+        if let Some(stream) = current.as_ref().filter(|stream| !stream.lock().is_closed) {
             return Some(Arc::clone(stream));
         }
-        if state.unsupported_at.is_some_and(|at| at.elapsed() < UNSUPPORTED_FOR) {
+        if self.rejection.is_recent() {
             return None;
         }
         let stream = Arc::new(WatchSet::default());
-        state.stream = Some(Arc::clone(&stream));
-        let (store, reader) = (self.store.clone(), Reader(Arc::clone(&stream)));
+        *current = Some(Arc::clone(&stream));
+        let (stub, reader) = (self.stub.clone(), Reader(Arc::clone(&stream)));
         task::spawn(async move {
-            let end = reader.run(store).await;
+            let end = reader.run(stub).await;
             reader.0.finish(&end);
         });
         Some(stream)
     }
 }
 
-impl fmt::Debug for SharedWatches {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SharedWatches").finish_non_exhaustive()
-    }
-}
-
 impl Drop for SharedWatches {
     fn drop(&mut self) {
-        if let Some(stream) = self.lock().stream.take() {
+        if let Some(stream) = self.stream.get_mut().take() {
             stream.close();
         }
     }
@@ -130,8 +114,8 @@ struct Reader(Arc<WatchSet>);
 
 impl Reader {
     /// Opens the stream, and distributes its events until it ends.
-    async fn run(&self, mut store: StoreClient<ClusterChannel>) -> End {
-        let mut responses = match store.watch_many(Requests(Arc::clone(&self.0))).await {
+    async fn run(&self, stub: WatchStub) -> End {
+        let mut responses = match stub.watch_many(Requests(Arc::clone(&self.0))).await {
             Ok(response) => response.into_inner(),
             Err(status) if is_unsupported(&status) => return End::Unsupported,
             Err(status) => return End::Failed(status),

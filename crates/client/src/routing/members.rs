@@ -19,12 +19,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{
+use super::{
+    DURATION_MAX, Inner,
     discovery::{self, DISCOVERED_MAX, NodeStatus},
-    endpoint::{self, Endpoint},
-    failure::Failure,
+};
+use crate::{
+    connection::{Endpoint, failure::Failure, normalize},
     pb::{Role, StatusResponse},
-    routing::{DURATION_MAX, Inner},
 };
 
 /// Minimum time between two refreshes, however many requests fail.
@@ -67,7 +68,7 @@ impl Members {
 
 fn member_list(status: &StatusResponse) -> MemberList {
     let members = status.members.iter().take(DISCOVERED_MAX);
-    members.map(|member| (member.node_id, endpoint::normalize(&member.client_address).unwrap_or_default())).collect()
+    members.map(|member| (member.node_id, normalize(&member.client_address).unwrap_or_default())).collect()
 }
 
 fn is_serving(status: &StatusResponse) -> bool {

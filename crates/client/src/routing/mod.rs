@@ -1,5 +1,9 @@
 //! Call routing: picks a node for each attempt, and retries until the deadline.
 
+pub(crate) mod discovery;
+mod leases;
+mod members;
+
 use std::{
     future::{Future, poll_fn},
     pin::pin,
@@ -11,15 +15,15 @@ use std::{
 use coracle_kv::{Error, ReadAt, Result, internal::Backoff, store::Call};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{self, Instant};
-use tonic::Status;
 
+use self::{leases::SnapshotLeases, members::Members};
 use crate::{
     ClientOptions,
-    cluster_pin::ClusterPin,
-    endpoint::{Endpoint, Request},
-    failure::Failure,
-    leases::SnapshotLeases,
-    members::Members,
+    connection::{
+        Endpoint, Request,
+        cluster_pin::ClusterPin,
+        failure::{AttemptResult, Failure, RequestKind},
+    },
     wire,
 };
 
@@ -31,25 +35,6 @@ pub(crate) const SILENCE: Duration = Duration::from_millis(400);
 
 /// Cap that stands in for an unlimited duration, because clocks cannot represent every future instant.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(86_400 * 365);
-
-pub(crate) type RpcResult<T> = std::result::Result<T, Status>;
-
-/// The result of one attempt at one node.
-pub(crate) type AttemptResult<T> = std::result::Result<T, Failure>;
-
-/// Effect of sending a request twice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestKind {
-    /// The request changes nothing, so its outcome is never unknown.
-    Read,
-    /// Like [`RequestKind::Read`], but the response can be slow. Another attempt would restart the same work, so it is
-    /// made only after a failure.
-    SlowRead,
-    /// Sending the request twice has the same effect as sending it once.
-    Idempotent,
-    /// The request has an effect each time.
-    NonIdempotent,
-}
 
 #[derive(Clone, Debug)]
 pub(crate) enum Target {

@@ -8,7 +8,6 @@ mod tests;
 
 use std::{
     collections::{HashMap, VecDeque},
-    fmt,
     future::Future,
     pin::Pin,
     sync::{
@@ -16,19 +15,20 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker},
-    time::Duration,
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::{sync::oneshot, task, time::Instant};
+use tokio::{sync::oneshot, task};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
+use super::{
+    ClusterChannel,
+    compat::Rejection,
+    failure::{AttemptResult, Failure, is_unsupported},
+};
 use crate::{
-    endpoint::ClusterChannel,
-    failure::Failure,
     pb::{self, key_value_store_client::KeyValueStoreClient, pipeline_call::Request, pipeline_reply::Response},
-    routing::AttemptResult,
     status,
 };
 
@@ -47,32 +47,29 @@ const MESSAGE_BYTES: usize = 128 << 10;
 /// Maximum response message size. Nodes send smaller messages. The client's own limit applies to each answer, so that
 /// an oversized answer does not break the stream for the others.
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
-/// Time to wait before trying again after a node has rejected a stream as unsupported.
-pub(crate) const UNSUPPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// Sends small calls to one node on a shared stream, which opens on the first call and reopens after it breaks.
-pub(crate) struct Pipeline {
+pub(super) struct Pipeline {
     service: KeyValueStoreClient<ClusterChannel>,
     /// Maximum message size, from the client's options.
     message_bytes_max: usize,
-    state: Mutex<State>,
-}
-
-struct State {
-    stream: Option<Arc<CallStream>>,
-    /// Time at which the node rejected a stream as unsupported.
-    unsupported_at: Option<Instant>,
+    rejection: Rejection,
+    stream: Mutex<Option<Arc<CallStream>>>,
 }
 
 impl Pipeline {
     /// Returns a closed stream. `service` must accept answers of at least [`ANSWERS_BYTES_MAX`].
-    pub(crate) fn new(service: KeyValueStoreClient<ClusterChannel>, message_bytes_max: usize) -> Pipeline {
-        Pipeline { service, message_bytes_max, state: Mutex::new(State { stream: None, unsupported_at: None }) }
+    pub(super) fn new(
+        service: KeyValueStoreClient<ClusterChannel>,
+        message_bytes_max: usize,
+        rejection: Rejection,
+    ) -> Pipeline {
+        Pipeline { service, message_bytes_max, rejection, stream: Mutex::default() }
     }
 
     /// Sends a call on the stream and returns its response. `None` means that it had no effect and must be sent as a
     /// unary request.
-    pub(crate) async fn call(self: &Arc<Self>, request: &Request) -> CallResult {
+    pub(crate) async fn call(&self, request: &Request) -> CallResult {
         let len = request.encoded_len().saturating_add(CALL_OVERHEAD);
         if len > CALL_BYTES_MAX.min(self.message_bytes_max) {
             return Ok(None);
@@ -86,19 +83,18 @@ impl Pipeline {
     }
 
     /// Returns the open stream, or opens one. Returns `None` if the node does not support streams.
-    fn stream(self: &Arc<Self>) -> Option<Arc<CallStream>> {
-        let mut state = self.state.lock();
-        if let Some(stream) = state.stream.as_ref().filter(|stream| !stream.is_closed.load(Ordering::Acquire)) {
+    fn stream(&self) -> Option<Arc<CallStream>> {
+        let mut current = self.stream.lock();
+        if let Some(stream) = current.as_ref().filter(|stream| !stream.is_closed.load(Ordering::Acquire)) {
             return Some(Arc::clone(stream));
         }
-        if state.unsupported_at.is_some_and(|at| at.elapsed() < UNSUPPORTED_FOR) {
+        if self.rejection.is_recent() {
             return None;
         }
         let stream = Arc::new(CallStream::new());
-        state.stream = Some(Arc::clone(&stream));
-        drop(state);
-        let pipeline = Arc::downgrade(self);
-        let (service, reader) = (self.service.clone(), Arc::clone(&stream));
+        *current = Some(Arc::clone(&stream));
+        drop(current);
+        let (service, rejection, reader) = (self.service.clone(), self.rejection.clone(), Arc::clone(&stream));
         let requests = Requests {
             stream: Arc::clone(&stream),
             bytes_max: MESSAGE_BYTES.min(self.message_bytes_max),
@@ -109,23 +105,17 @@ impl Pipeline {
             Reader { stream: reader, reason: CloseReason::Status(Status::unknown("the runtime has shut down")) };
         task::spawn(async move {
             reader.reason = read_answers(service, requests, &reader.stream).await;
-            if let (CloseReason::Unsupported, Some(pipeline)) = (&reader.reason, pipeline.upgrade()) {
-                pipeline.state.lock().unsupported_at = Some(Instant::now());
+            if let CloseReason::Unsupported = reader.reason {
+                rejection.record();
             }
         });
         Some(stream)
     }
 }
 
-impl fmt::Debug for Pipeline {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pipeline").finish_non_exhaustive()
-    }
-}
-
 impl Drop for Pipeline {
     fn drop(&mut self) {
-        if let Some(stream) = self.state.get_mut().stream.take() {
+        if let Some(stream) = self.stream.get_mut().take() {
             stream.close();
         }
     }
@@ -169,13 +159,6 @@ async fn read_answers(
             Err(status) => return CloseReason::Status(status),
         }
     }
-}
-
-/// Returns whether the node rejected a request because its version lacks the call. The request had no effect.
-pub(crate) fn is_unsupported(status: &Status) -> bool {
-    // tonic uses the same code for a response that it cannot decode, but such a status has no response headers.
-    let was_received = status.metadata().contains_key("content-type");
-    status.code() == Code::Unimplemented && status.details().is_empty() && was_received
 }
 
 /// Answer to a call on a stream. `None` means that the node did not receive the call, or ignored it.
