@@ -4,6 +4,7 @@ use std::{convert::Infallible, sync::LazyLock};
 
 use bytes::Bytes;
 use coracle_proto::etcd::FILE_DESCRIPTOR_SET;
+use coracle_proto::framing::PREFIX_BYTES;
 use futures_util::{StreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited, StreamBody};
@@ -20,7 +21,7 @@ use tonic::{
 
 use crate::{
     error::{self, Result},
-    grpc::{Messages, PREFIX_BYTES},
+    grpc::Messages,
     method::Method,
 };
 

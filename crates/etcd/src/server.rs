@@ -10,6 +10,7 @@ use coracle_kv::{
     history::{HistoryCommand, HistoryStatus, Retention},
     store::{Kv, ReadRequest, WriteRequest},
 };
+use coracle_proto::framing;
 use futures_util::{
     FutureExt, Stream, StreamExt, TryStreamExt,
     future::BoxFuture,
@@ -149,7 +150,7 @@ impl Server {
                 |method: Method| if method.is_stream() { STREAM_REQUEST_BYTES_MAX } else { REQUEST_BYTES_MAX };
             if method::is_grpc(uri.path()) {
                 let method = Method::find(uri.path())?;
-                let requests = grpc::requests(body, bytes_max(method));
+                let requests = grpc::requests(body, &headers, bytes_max(method));
                 return Ok(grpc::respond(self.call(method, &headers, requests, login).await));
             }
             let method = match uri.path() {
@@ -230,7 +231,7 @@ impl Server {
         // Boxing each method's future keeps the enclosing future small.
         macro_rules! unary {
             ($handler:expr) => {
-                grpc::frame(&Box::pin($handler(&store, grpc::decode(request)?)).await?)
+                framing::encode(&Box::pin($handler(&store, grpc::decode(request)?)).await?)
             };
         }
         let response = match method {
@@ -305,7 +306,7 @@ impl Server {
                 status = &mut interrupted => return Some((Err(status), None)),
                 response = responses.next() => response?,
             };
-            Some((response.and_then(|response| grpc::frame(&response)), Some((responses, interrupted))))
+            Some((response.and_then(|response| framing::encode(&response)), Some((responses, interrupted))))
         };
         stream::unfold(Some((responses.boxed(), interrupted.boxed())), next).boxed()
     }

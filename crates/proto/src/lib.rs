@@ -15,6 +15,8 @@
 pub mod codec;
 #[cfg(any(feature = "client", feature = "etcd", feature = "peer"))]
 mod fields;
+#[doc(hidden)]
+pub mod framing;
 #[cfg(feature = "client")]
 mod item_limit;
 #[cfg(feature = "peer")]

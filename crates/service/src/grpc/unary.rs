@@ -4,41 +4,31 @@
 //! In `bench cluster`, they need 12 % more server CPU per get, and 14 % more per put with 512 clients.
 
 use std::{
-    future::poll_fn,
     mem,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
 };
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle::{
     client::{pb, status, wire},
     level::Error,
 };
+use coracle_proto::framing::{self, Reader};
 use http_body::{Body, Frame};
 use hyper::body::Incoming;
 use prost::Message;
 use tonic::{
     Code, Status,
-    codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header::CONTENT_TYPE, request::Parts},
-    metadata::MetadataValue,
+    codegen::http::{Request, Response, request::Parts},
 };
 
 use super::{
     kv::{KvService, Rpc},
-    protocol::STATUS,
     quota::{Activity, BodyKind, CHUNK_BYTES_MAX, MeteredBody, Reservation},
     service::{self, ResponseFuture, client_timeout, within},
 };
-
-/// Size of the gRPC message header: a compression flag and the message length.
-const HEADER_LEN: usize = 5;
-
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-const OK: HeaderValue = HeaderValue::from_static("0");
-
-static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 type Handler = fn(&Arc<KvService>, Request<Incoming>, &Activity) -> ResponseFuture;
 
@@ -67,143 +57,31 @@ pub(super) fn fast_path(path: &str) -> Option<Handler> {
 fn serve<R: Rpc>(kv: &Arc<KvService>, request: Request<Incoming>, activity: &Activity) -> ResponseFuture {
     let (Parts { headers, .. }, body) = request.into_parts();
     let timeout = client_timeout(&headers);
-    let is_encoded = headers.get(&ENCODING).is_some_and(|encoding| encoding != "identity");
     let reservation = Reservation::new(&kv.budget, Some(activity));
     let body = MeteredBody::new(body, BodyKind::Request, Arc::clone(&reservation))
         .arriving_within(Some(kv.limits.request_time_max));
     let kv = Arc::clone(kv);
     Box::pin(async move {
         Ok(within(timeout, async move {
-            let request: R = read_message(body, is_encoded, kv.limits.message_bytes_max).await?;
+            let message = Reader::new(body, &headers, kv.limits.message_bytes_max, too_large).only().await?;
+            let request: R = wire::decode(message)?;
             Ok(response(&kv.execute(request, &headers).await?, reservation)?.map(service::ResponseBody::Unary))
         })
         .await)
     })
 }
 
-/// Reads a request's message. `is_encoded` says whether the request's headers allow compressed messages.
-///
-/// # Errors
-/// Returns the body's error, or an error if the body is not exactly one message of at most `bytes_max`.
-async fn read_message<M, B>(mut body: B, is_encoded: bool, bytes_max: usize) -> Result<M, Status>
-where
-    M: Message + Default + 'static,
-    B: Body<Data = Bytes, Error = Status> + Unpin,
-{
-    let mut buffer = BodyBuffer::default();
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        // Trailers contain nothing that matters here.
-        let Ok(data) = frame?.into_data() else { continue };
-        buffer.add(data);
-        buffer.check(is_encoded, bytes_max)?;
-        if body.is_end_stream() {
-            break;
-        }
-    }
-    wire::decode(buffer.into_message()?)
-}
-
-/// A request's received bytes. Most requests arrive in one chunk, which is not copied.
-#[derive(Default)]
-struct BodyBuffer {
-    first: Bytes,
-    /// All received bytes, once a second chunk has arrived.
-    all: Vec<u8>,
-}
-
-/// Minimum capacity for a message that arrives in several chunks.
-const CAPACITY_MIN: usize = 16 << 10;
-
-impl BodyBuffer {
-    fn add(&mut self, data: Bytes) {
-        // Many clients end each request with an empty chunk, which is no reason to copy the message.
-        if data.is_empty() {
-            return;
-        }
-        if self.bytes().is_empty() {
-            self.first = data;
-            return;
-        }
-        if self.all.is_empty() {
-            self.all = mem::take(&mut self.first).into();
-        }
-        if self.all.capacity() - self.all.len() < data.len() {
-            // The capacity at most doubles, so a bogus length reserves little memory, and it never exceeds the
-            // message's length.
-            let missing = self.message_len().map_or(0, |len| (HEADER_LEN + len).saturating_sub(self.all.len()));
-            let room = missing.min(self.all.len().max(CAPACITY_MIN));
-            self.all.reserve_exact(room.max(data.len()));
-        }
-        self.all.extend_from_slice(&data);
-    }
-
-    /// Returns the message length, once its header has arrived.
-    fn message_len(&self) -> Option<usize> {
-        let &[_, a, b, c, d] = self.bytes().first_chunk()?;
-        Some(u32::from_be_bytes([a, b, c, d]) as usize)
-    }
-
-    fn bytes(&self) -> &[u8] {
-        if self.all.is_empty() { &self.first } else { &self.all }
-    }
-
-    /// Returns an error as soon as the bytes cannot become a valid message.
-    fn check(&self, is_encoded: bool, bytes_max: usize) -> Result<(), Status> {
-        let (Some(flag), Some(len)) = (self.bytes().first(), self.message_len()) else { return Ok(()) };
-        match flag {
-            0 => {}
-            1 if is_encoded => return Err(compression_not_supported()),
-            other => return Err(Status::internal(format!("invalid compression flag {other}; expected 0"))),
-        }
-        if len > bytes_max {
-            let text = format!("request too large: {len} bytes, maximum {bytes_max}");
-            return Err(status::with_code(Code::ResourceExhausted, &Error::Protocol(text)));
-        }
-        if self.bytes().len() > HEADER_LEN + len {
-            return Err(Status::unimplemented("the request has more than one message; expected one"));
-        }
-        Ok(())
-    }
-
-    fn into_message(self) -> Result<Bytes, Status> {
-        let got = self.bytes().len();
-        let missing = || Status::unimplemented("the request has no message; expected one");
-        let len = self.message_len().ok_or_else(missing)?;
-        if got < HEADER_LEN + len {
-            let got = got - HEADER_LEN;
-            return Err(Status::internal(format!("truncated message: got {got} of {len} bytes")));
-        }
-        let bytes = if self.all.is_empty() { self.first } else { self.all.into() };
-        Ok(bytes.slice(HEADER_LEN..))
-    }
-}
-
-/// Returns an error that names the supported encoding (gRPC, "Compression").
-fn compression_not_supported() -> Status {
-    let mut status = Status::unimplemented("compressed messages are not supported; send them uncompressed");
-    status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("identity"));
-    status
+fn too_large(len: usize, max: usize) -> Status {
+    let text = format!("request too large: {len} bytes, maximum {max}");
+    status::with_code(Code::ResourceExhausted, &Error::Protocol(text))
 }
 
 /// Builds the HTTP response. Its bytes count against the budget until it has been written.
 fn response(message: &impl Message, reservation: Arc<Reservation>) -> Result<Response<ResponseBody>, Status> {
-    let message = encode(message)?;
+    let message = framing::encode(message)?;
     reservation.charge(message.len());
     reservation.mark_answered();
-    let mut response = Response::new(ResponseBody { message, is_over: false, reservation });
-    // By default, the first header allocates room for six.
-    *response.headers_mut() = HeaderMap::with_capacity(1);
-    response.headers_mut().insert(CONTENT_TYPE, GRPC);
-    Ok(response)
-}
-
-fn encode(message: &impl Message) -> Result<Bytes, Status> {
-    let len = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(HEADER_LEN + len);
-    bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(len).map_err(|_| Status::internal("response too large"))?);
-    message.encode(&mut bytes).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(bytes.freeze())
+    Ok(framing::response(ResponseBody { message, is_over: false, reservation }))
 }
 
 /// A successful response's body: one message, then trailers.
@@ -230,9 +108,7 @@ impl Body for ResponseBody {
         if mem::replace(&mut self.is_over, true) {
             return Poll::Ready(None);
         }
-        let mut trailers = HeaderMap::with_capacity(1);
-        trailers.insert(&STATUS, OK);
-        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+        Poll::Ready(Some(Ok(Frame::trailers(framing::trailers(None)))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -242,10 +118,12 @@ impl Body for ResponseBody {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::VecDeque, sync::Arc};
+    use std::{collections::VecDeque, future::poll_fn};
 
-    use coracle::client::pb::{CommitRequest, KeyValue, Op, PageResponse, SnapshotResponse};
+    use coracle::client::pb::{GetManyRequest, KeyValue, ScanResponse, SnapshotResponse};
+    use coracle_proto::framing::{PREFIX_BYTES, encode};
     use futures_util::FutureExt;
+    use tonic::codegen::http::{HeaderMap, header::CONTENT_TYPE};
 
     use super::{super::quota::ByteBudget, *};
 
@@ -263,13 +141,29 @@ mod tests {
         }
     }
 
-    fn read(pieces: &[&[u8]]) -> Result<CommitRequest, Status> {
+    fn reader(pieces: &[&[u8]], headers: &HeaderMap) -> Reader<Pieces> {
         let pieces = pieces.iter().map(|piece| Bytes::copy_from_slice(piece)).collect();
-        read_message(Pieces(pieces), false, MAX).now_or_never().unwrap()
+        Reader::new(Pieces(pieces), headers, MAX, too_large)
     }
 
-    fn request() -> CommitRequest {
-        CommitRequest { ops: vec![Op::default(); 3], once: None }
+    fn read(pieces: &[&[u8]]) -> Result<GetManyRequest, Status> {
+        wire::decode(reader(pieces, &HeaderMap::new()).only().now_or_never().unwrap()?)
+    }
+
+    fn request() -> GetManyRequest {
+        GetManyRequest { keys: vec![Bytes::new(); 3], at: None }
+    }
+
+    #[test]
+    fn stream_is_split_into_messages_wherever_its_chunks_end() {
+        let bytes = [&[0, 0, 0, 0, 2, 7, 8][..], &[0; PREFIX_BYTES], &[0, 0, 0, 0, 1, 9]].concat();
+        for len in 1..=bytes.len() {
+            let mut reader = reader(&Vec::from_iter(bytes.chunks(len)), &HeaderMap::new());
+            let messages = Vec::from_iter(std::iter::from_fn(|| reader.next().now_or_never().unwrap().unwrap()));
+            assert_eq!(messages, [&[7, 8][..], &[], &[9]], "{len}");
+        }
+        let status = reader(&[&[0, 0]], &HeaderMap::new()).next().now_or_never().unwrap().unwrap_err();
+        assert_eq!(status.code(), Code::Internal);
     }
 
     #[test]
@@ -282,7 +176,7 @@ mod tests {
             let (head, tail) = bytes.split_at(at);
             assert_eq!(read(&[head, tail]).unwrap(), request(), "{at}");
         }
-        assert_eq!(read(&[&[0; HEADER_LEN]]).unwrap(), CommitRequest::default(), "a message can be empty");
+        assert_eq!(read(&[&[0; PREFIX_BYTES]]).unwrap(), GetManyRequest::default(), "a message can be empty");
     }
 
     #[test]
@@ -305,8 +199,9 @@ mod tests {
 
     #[test]
     fn compressed_message_is_rejected_with_the_supported_encoding() {
-        let body = Pieces([Bytes::from_static(&[1, 0, 0, 0, 0])].into());
-        let status = read_message::<CommitRequest, _>(body, true, MAX).now_or_never().unwrap().unwrap_err();
+        let mut headers = HeaderMap::new();
+        headers.insert("grpc-encoding", "gzip".parse().unwrap());
+        let status = reader(&[&[1, 0, 0, 0, 0]], &headers).only().now_or_never().unwrap().unwrap_err();
         assert_eq!(status.code(), Code::Unimplemented);
         assert_eq!(status.metadata().get("grpc-accept-encoding").unwrap(), "identity");
     }
@@ -314,34 +209,15 @@ mod tests {
     #[test]
     fn message_before_an_empty_piece_is_not_copied() {
         let whole = encode(&request()).unwrap();
-        let mut buffer = BodyBuffer::default();
-        buffer.add(whole.clone());
-        buffer.add(Bytes::new());
-        assert_eq!(buffer.into_message().unwrap().as_ptr(), whole[HEADER_LEN..].as_ptr());
-    }
-
-    #[test]
-    fn buffer_of_a_message_in_pieces_does_not_exceed_its_length() {
-        let mut buffer = BodyBuffer::default();
-        let len = 300 << 10_u32;
-        let header = [&[0][..], &u32::to_be_bytes(len)].concat();
-        buffer.add(header.into());
-        for _ in 0..len / 1024 {
-            buffer.add(Bytes::from(vec![0; 1024]));
-            assert!(
-                buffer.all.capacity() <= (2 * buffer.all.len()).max(CAPACITY_MIN + HEADER_LEN),
-                "{}",
-                buffer.all.len()
-            );
-        }
-        assert_eq!(buffer.all.capacity(), HEADER_LEN + len as usize);
+        let reader = Reader::new(Pieces([whole.clone(), Bytes::new()].into()), &HeaderMap::new(), MAX, too_large);
+        assert_eq!(reader.only().now_or_never().unwrap().unwrap().as_ptr(), whole[PREFIX_BYTES..].as_ptr());
     }
 
     #[test]
     fn long_response_is_sent_in_chunks() {
         let reservation = Reservation::new(&Arc::new(ByteBudget::new(usize::MAX)), None);
         let entries = vec![KeyValue { value: vec![1; 3 * CHUNK_BYTES_MAX].into(), ..KeyValue::default() }];
-        let long = PageResponse { entries, ..PageResponse::default() };
+        let long = ScanResponse { entries, ..ScanResponse::default() };
         let whole = encode(&long).unwrap();
         let mut body = response(&long, reservation).unwrap().into_body();
         let mut sent = Vec::new();
@@ -364,7 +240,7 @@ mod tests {
         let mut frame = || poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).now_or_never().unwrap();
         let data = frame().unwrap().unwrap().into_data().unwrap();
         assert_eq!(data[..], [0, 0, 0, 0, 2, 8, 7]);
-        assert_eq!(frame().unwrap().unwrap().into_trailers().unwrap()[&STATUS], "0");
+        assert_eq!(frame().unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "0");
         assert!(frame().is_none());
         assert!(body.is_end_stream());
         assert_eq!(budget.bytes(), data.len());
