@@ -1,6 +1,7 @@
 //! The node and its cluster, as etcd clients see them.
 
 use async_trait::async_trait;
+pub use coracle_listener::LeaderStatus;
 use tokio::sync::watch;
 
 use crate::{error::Result, method, pb, store::Store};
@@ -49,17 +50,6 @@ pub struct NodeState {
     pub bytes: u64,
     /// The members.
     pub members: Vec<Member>,
-}
-
-/// Whether a node has a leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaderStatus {
-    /// The node is the leader, or follows one.
-    Known,
-    /// The node has only just lost its leader, and an election may soon end.
-    Electing,
-    /// The node has been without a leader for several seconds.
-    Lost,
 }
 
 /// Describes the cluster behind a store.

@@ -5,6 +5,7 @@
 //!
 //! To serve clients from an application, use `coracle-service` instead.
 
+mod cluster;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,10 @@ use tokio::{
 };
 
 use self::slots::EVICTED_MAX;
-pub use self::slots::{Activity, Slots};
+pub use self::{
+    cluster::{Appointment, LeaderStatus},
+    slots::{Activity, Slots},
+};
 
 /// Maximum number of sockets that a port holds beyond its connection limit, for clients being rejected or evicted.
 pub const SURPLUS_MAX: usize = 16;

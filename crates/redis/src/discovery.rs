@@ -26,6 +26,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+pub use coracle_listener::Appointment;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -79,26 +80,6 @@ pub trait Topology: Send + Sync {
     /// By default there are no appointments, and the master changes with the leader.
     fn appointment(&self) -> Option<&watch::Sender<Option<Appointment>>> {
         None
-    }
-}
-
-/// Names the node that Sentinel and Cluster clients use. A higher appointment replaces a lower one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Appointment {
-    /// The number of earlier appointments.
-    pub epoch: u64,
-    /// The master's node ID.
-    pub master: u64,
-}
-
-impl Appointment {
-    /// Stores this appointment in `known`, if it is higher.
-    pub fn merge_into(self, known: &watch::Sender<Option<Appointment>>) {
-        known.send_if_modified(|known| {
-            let is_higher = Some(self) > *known;
-            *known = (*known).max(Some(self));
-            is_higher
-        });
     }
 }
 

@@ -27,38 +27,15 @@
 //! users, only local clients and clients with a certificate from the cluster's CA are let in. After `coracle user add`,
 //! every port requires authentication. [`Builder::insecure`] opts out of the first two rules, and
 //! [`Builder::client_cert_auth`] requires a certificate from every client.
+//!
+//! # Smaller builds
+//!
+//! This crate always includes Redis and etcd. `coracle-service-base` has the same API, with a cargo feature for each.
 
-// Imports point one way: `server`, then the protocols (`grpc`, `redis`, `dashboard`), then `admin` and `auth`, then
-// `listener`.
-mod admin;
-mod auth;
-mod dashboard;
-mod error;
-mod grpc;
-mod listener;
-mod redis;
-mod server;
-mod text;
-
-pub use self::{
-    error::{Error, Port},
-    server::{Builder, Listeners, Server},
-};
-
-/// Code shared with the `coracle` binary. Not part of the public API: it can change in any release.
 #[doc(hidden)]
-pub mod internal {
-    pub use crate::{
-        admin::{name, node_state, rates},
-        auth::{recovery::RecoveryToken, secret::new_token},
-        listener::open_files,
-    };
-
-    /// Text notation for bytes.
-    pub mod text {
-        pub use crate::text::{bytes, json, line, printable, printable_field, put_escapes};
-    }
-}
+pub use coracle_service_base::internal;
+#[doc(inline)]
+pub use coracle_service_base::{Builder, Error, Listeners, Port, Server};
 
 #[cfg(all(doctest, feature = "tls"))]
 #[doc = include_str!("../../../docs/guides/embedding.md")]

@@ -20,11 +20,12 @@ use hyper::body::Incoming;
 use tokio::{net::TcpListener, sync::watch, time};
 use tonic::{Status, body::Body, codegen::http};
 
+#[cfg(feature = "etcd")]
+use super::etcd::{EtcdApi, EtcdClient};
 use super::{
     NodeControl,
     cluster::ClusterService,
     connections,
-    etcd::{EtcdApi, EtcdClient},
     gate::{Claim, Gate},
     health::{self, StandardServices},
     kv::KvService,
@@ -99,7 +100,7 @@ pub(crate) async fn serve(
     security: &PortSecurity,
     access: AccessControl,
     node: Arc<dyn NodeControl>,
-    etcd: Option<Arc<EtcdApi>>,
+    #[cfg(feature = "etcd")] etcd: Option<Arc<EtcdApi>>,
     limits: ApiLimits,
     stop: impl Future<Output = ()>,
 ) {
@@ -107,6 +108,7 @@ pub(crate) async fn serve(
     let (stop_sender, stopping) = watch::channel(false);
     let stop = async {
         stop.await;
+        #[cfg(feature = "etcd")]
         etcd.iter().for_each(|etcd| etcd.server.stop());
         stop_sender.send_replace(true);
     };
@@ -120,16 +122,15 @@ pub(crate) async fn serve(
         access,
         node,
     });
-    let new_service = |activity, peer: Peer| {
-        let etcd = etcd.clone().map(|etcd| Arc::new(EtcdClient::new(etcd, peer.clone())));
-        Connection {
-            gate: Arc::new(Gate::new(Arc::clone(&api), peer)),
-            etcd,
-            activity,
-            _count: api.node.count_connection(),
-        }
+    let new_service = |activity, peer: Peer| Connection {
+        #[cfg(feature = "etcd")]
+        etcd: etcd.clone().map(|etcd| Arc::new(EtcdClient::new(etcd, peer.clone()))),
+        gate: Arc::new(Gate::new(Arc::clone(&api), peer)),
+        activity,
+        _count: api.node.count_connection(),
     };
     let maintain = async {
+        #[cfg(feature = "etcd")]
         if let Some(etcd) = &etcd {
             etcd.server.maintain().await;
         }
@@ -164,6 +165,7 @@ pub(super) struct Api {
 /// The service that handles one connection's requests.
 struct Connection {
     gate: Arc<Gate>,
+    #[cfg(feature = "etcd")]
     etcd: Option<Arc<EtcdClient>>,
     activity: Activity,
     _count: ConnectionCount,
@@ -178,7 +180,8 @@ impl hyper::service::Service<http::Request<Incoming>> for Connection {
     type Future = ResponseFuture;
 
     fn call(&self, mut request: http::Request<Incoming>) -> ResponseFuture {
-        if let Some(etcd) = self.etcd.as_ref().filter(|_| coracle_etcd::is_etcd_path(request.uri().path())) {
+        #[cfg(feature = "etcd")]
+        if let Some(etcd) = self.etcd.as_ref().filter(|_| super::is_etcd_path(request.uri().path())) {
             let (etcd, api, activity) = (Arc::clone(etcd), Arc::clone(&self.gate.open), self.activity.clone());
             return Box::pin(async move { Ok(etcd.respond(&api, request, activity).await) });
         }
@@ -284,8 +287,7 @@ pub(super) fn client_timeout(headers: &http::HeaderMap) -> Option<Duration> {
 
 /// Returns the status for a path that matches no service.
 pub(super) fn unknown_path(path: &str) -> Status {
-    let advice =
-        if coracle_etcd::is_etcd_path(path) { "; to serve etcd clients, start the node with --etcd" } else { "" };
+    let advice = if super::is_etcd_path(path) { "; to serve etcd clients, start the node with --etcd" } else { "" };
     Status::unimplemented(format!("unknown method {path}{advice}"))
 }
 

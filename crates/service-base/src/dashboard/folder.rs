@@ -10,6 +10,7 @@ use coracle::level::{
     procedure::{RESERVED, SPACES, is_client_key},
     store::{Kv, ReadRequest, ScanSpec},
 };
+#[cfg(feature = "redis")]
 use coracle_redis::copy::Row;
 use serde_json::{Value as Json, json};
 
@@ -100,12 +101,16 @@ async fn read(kv: &dyn Kv, key: Bytes) -> Result<Option<(Record, Option<Duration
 }
 
 fn describe(Record { key, value, lease }: &Record, ttl: Option<Duration>) -> Json {
+    let string = || json!({ "type": "string", "value": keys::preview(&value.value), "bytes": value.value.len() });
+    #[cfg(not(feature = "redis"))]
+    let mut entry = string();
+    #[cfg(feature = "redis")]
     let mut entry = match Row::of(key, &value.value) {
         Row::Head(collection) => {
             let len = collection.recorded_len(&[]).filter(|_| collection.summary_key().is_none());
             json!({ "type": collection.type_name(), "length": len })
         }
-        _ => json!({ "type": "string", "value": keys::preview(&value.value), "bytes": value.value.len() }),
+        _ => string(),
     };
     entry["key"] = text::line(key).into();
     entry["ttl_seconds"] = ttl.map(|ttl| ttl.as_secs_f64()).into();

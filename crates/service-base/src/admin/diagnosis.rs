@@ -11,7 +11,7 @@ use coracle::{
     client::pb,
     core::{Event, Index, NodeId, Term},
 };
-use coracle_etcd::LeaderStatus;
+use coracle_listener::LeaderStatus;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

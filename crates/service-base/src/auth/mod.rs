@@ -30,10 +30,12 @@ use coracle::{
 use tokio::{task::JoinSet, time::timeout};
 use tonic::codegen::http::HeaderValue;
 
+#[cfg(feature = "etcd")]
+pub(crate) use self::ticket::Tickets;
 pub(crate) use self::{
     audit::{Action, Audit},
     caller::Caller,
-    ticket::{SigningKey, Tickets},
+    ticket::SigningKey,
 };
 use self::{
     caller::{Login, Proof},

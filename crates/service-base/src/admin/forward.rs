@@ -13,8 +13,7 @@ use coracle::{
     level::Error,
     transport::{Address, AddressError},
 };
-use coracle_etcd::LeaderStatus;
-use coracle_redis::Appointment;
+use coracle_listener::{Appointment, LeaderStatus};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;

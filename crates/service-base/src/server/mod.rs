@@ -6,20 +6,23 @@ mod tests;
 
 use std::{collections::BTreeMap, fmt, future::pending, net::SocketAddr, sync::Arc};
 
+#[cfg(feature = "redis")]
+use coracle::storage::simulation::Bug;
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
-use coracle::{BootstrapControl, Node, storage::simulation::Bug};
+use coracle::{BootstrapControl, Node};
 use futures_util::future::{join_all, select_all};
 use tokio::task::JoinSet;
 
 use self::grpc_port::GrpcPort;
+#[cfg(feature = "redis")]
+use crate::redis::{self, RedisPort, RedisSettings};
 use crate::{
     Error, Port,
     admin::{LocalNode, NodeSettings, SetLogLevel, name},
     auth::{self, AccessControl, SigningKey},
     dashboard::HttpPort,
     listener::{PortSecurity, ServingTask, open_files},
-    redis::{self, RedisPort, RedisSettings},
 };
 
 /// Configures a [`Server`]. Created by [`Server::builder`].
@@ -33,6 +36,7 @@ pub struct Builder {
     security: PortSecurity,
     connections_max: Option<usize>,
     advertised: Option<String>,
+    #[cfg(feature = "redis")]
     redis: RedisSettings,
     serves_etcd: bool,
     not_ready_message: String,
@@ -54,11 +58,13 @@ impl Builder {
 
     /// Also serves etcd's v3 API on the gRPC port, and enables the cluster's [history](coracle::level::history).
     /// Disabled by default.
+    #[cfg(feature = "etcd")]
     pub fn etcd(self, is_enabled: bool) -> Builder {
         Builder { serves_etcd: is_enabled, ..self }
     }
 
     /// Serves the Redis protocol on `address`.
+    #[cfg(feature = "redis")]
     pub fn redis(self, address: impl ToString) -> Builder {
         self.port(Port::Redis, &address)
     }
@@ -113,18 +119,21 @@ impl Builder {
     /// Sets the address that Sentinel and Cluster clients are given for this node's Redis port.
     ///
     /// The default is the listen address. For `0.0.0.0`, it is the host from the node's client or peer address.
+    #[cfg(feature = "redis")]
     pub fn advertise_redis(mut self, host: impl Into<String>, port: u16) -> Builder {
         self.redis.advertised = Some((host.into(), port));
         self
     }
 
     /// Sets the master name that Sentinel clients ask for. Defaults to `mymaster`.
+    #[cfg(feature = "redis")]
     pub fn redis_master_name(mut self, name: impl Into<String>) -> Builder {
         self.redis.master_name = Some(name.into());
         self
     }
 
     /// Enables or disables Lua scripts and functions on the Redis port. They are enabled by default.
+    #[cfg(feature = "redis")]
     pub fn redis_scripting(mut self, is_enabled: bool) -> Builder {
         self.redis.disables_scripting = !is_enabled;
         self
@@ -188,8 +197,10 @@ impl Builder {
         let grpc = take(Port::Grpc).map(|listener| GrpcPort::open(listener, &self, connections_max, &control));
         Ok(Listeners {
             grpc: grpc.transpose()?,
+            #[cfg(feature = "redis")]
             redis: take(Port::Redis)
                 .map(|listener| RedisPort::open(listener, security, self.redis.clone(), connections_max)),
+            #[cfg(feature = "redis")]
             redis_settings: self.redis.clone(),
             http: take(Port::Http).map(|listener| HttpPort::open(listener, security, connections_max)),
             addresses,
@@ -226,7 +237,9 @@ impl Builder {
 pub struct Listeners {
     addresses: BTreeMap<Port, SocketAddr>,
     grpc: Option<GrpcPort>,
+    #[cfg(feature = "redis")]
     redis: Option<RedisPort>,
+    #[cfg(feature = "redis")]
     redis_settings: RedisSettings,
     http: Option<HttpPort>,
     control: BootstrapControl,
@@ -293,6 +306,7 @@ impl Listeners {
         if let Some(port) = self.http {
             ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));
         }
+        #[cfg(feature = "redis")]
         if let Some(port) = self.redis {
             ports.push((Port::Redis, port.start(&local, &access)));
         } else if !Bug::RowsRetiredOnAnswer.is_on() && !Bug::StagedRowsHidden.is_on() {
@@ -325,6 +339,7 @@ impl Server {
             security: PortSecurity::plaintext(false),
             connections_max: None,
             advertised: None,
+            #[cfg(feature = "redis")]
             redis: RedisSettings::default(),
             serves_etcd: false,
             not_ready_message: "this node is starting".to_owned(),

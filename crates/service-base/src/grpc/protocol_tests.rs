@@ -20,10 +20,10 @@ use tonic_reflection::pb::v1 as reflection;
 use super::{
     ApiLimits,
     pipeline::tests::Gated,
-    plain_client::{
+    reject_requests,
+    test_client::{
         DATA, END, END_HEADERS, FrameStream, GOAWAY, HEADERS, PlainClient, PlainStream, RESET, call_headers, frame,
     },
-    reject_requests,
     tests::{Served, start_with},
 };
 use crate::listener::PortSecurity;

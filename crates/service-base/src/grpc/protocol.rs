@@ -84,7 +84,7 @@ where
     if method_of(key_value_store_server::SERVICE_NAME, request.uri().path()).is_some() {
         request.headers_mut().remove(USER_AGENT);
     }
-    let is_etcd = serves_etcd && coracle_etcd::is_etcd_path(request.uri().path());
+    let is_etcd = serves_etcd && super::is_etcd_path(request.uri().path());
     let is_old = (!is_etcd).then(|| is_old_client(request.headers()));
     let response =
         (is_etcd || request.version() == Version::HTTP_2 && is_grpc(request.headers())).then(|| service.call(request));

@@ -68,12 +68,12 @@ pub(crate) struct LocalNode {
     pub(crate) resources: ResourceMonitor,
     pub(crate) monitor: Monitor,
     diagnostics: Diagnostics,
-    pub(crate) leader_status: tokio::sync::watch::Sender<coracle_etcd::LeaderStatus>,
+    pub(crate) leader_status: tokio::sync::watch::Sender<coracle_listener::LeaderStatus>,
     settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
     pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
     /// The node that Sentinel and Cluster clients should use. Nodes without a Redis port also propagate it.
-    pub(crate) redis_master: tokio::sync::watch::Sender<Option<coracle_redis::Appointment>>,
+    pub(crate) redis_master: tokio::sync::watch::Sender<Option<coracle_listener::Appointment>>,
 }
 
 /// Only the leader can list members, change membership and transfer leadership. Other nodes forward such requests,

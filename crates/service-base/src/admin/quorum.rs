@@ -3,7 +3,7 @@
 use std::{future::pending, time::Duration};
 
 use coracle::{Detail, Node, NodeEvent, NodeRole, Observer};
-use coracle_etcd::LeaderStatus;
+use coracle_listener::LeaderStatus;
 use tokio::{sync::watch, time::timeout};
 
 use super::diagnosis::Diagnostics;

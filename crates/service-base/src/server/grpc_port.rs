@@ -15,7 +15,7 @@ use tokio::{
 use super::Builder;
 use crate::{
     admin::LocalNode,
-    auth::{AccessControl, SigningKey, Tickets},
+    auth::{AccessControl, SigningKey},
     grpc::{self, ApiLimits},
     listener::{PortSecurity, ServingTask},
 };
@@ -83,13 +83,16 @@ impl GrpcPort {
         }
     }
 
+    #[cfg_attr(not(feature = "etcd"), expect(unused_variables, reason = "the key signs only etcd tokens"))]
     pub(super) async fn start(self, local: Arc<LocalNode>, access: AccessControl, key: SigningKey) -> ServingTask {
         let GrpcPort { not_ready, listener, security, limits, phase, bound_at } = self;
         not_ready.stop().await;
         let is_holding = *phase.lock() == Phase::Holding;
-        let scheme = if security.has_tls() { "https" } else { "http" };
-        let tickets = Tickets { access: access.clone(), local: Arc::clone(&local), key };
-        let etcd = limits.serves_etcd.then(|| Arc::new(grpc::etcd::EtcdApi::new(tickets, scheme)));
+        #[cfg(feature = "etcd")]
+        let etcd = limits.serves_etcd.then(|| {
+            let tickets = crate::auth::Tickets { access: access.clone(), local: Arc::clone(&local), key };
+            Arc::new(grpc::etcd::EtcdApi::new(tickets, if security.has_tls() { "https" } else { "http" }))
+        });
         ServingTask::start(move |stop| async move {
             let mut stop = pin!(stop);
             if is_holding {
@@ -98,7 +101,17 @@ impl GrpcPort {
                     _ = timeout_at(bound_at + HOLD_MAX, wait_until_caught_up(&local.node)) => {}
                 }
             }
-            grpc::serve(listener, &security, access, local, etcd, limits, stop).await;
+            grpc::serve(
+                listener,
+                &security,
+                access,
+                local,
+                #[cfg(feature = "etcd")]
+                etcd,
+                limits,
+                stop,
+            )
+            .await;
         })
     }
 }

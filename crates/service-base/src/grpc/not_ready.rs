@@ -69,6 +69,7 @@ pub(crate) async fn reject_requests(
                 }
                 // `Unavailable` means that the request had no effect, so the client retries here or on another node.
                 path if Route::find(path).is_some() => status::from_error(&Error::Unavailable(reason.to_string())),
+                #[cfg(feature = "etcd")]
                 path if limits.serves_etcd && coracle_etcd::is_etcd_path(path) => {
                     let response = coracle_etcd::refuse(path, Status::unavailable(reason.to_string()));
                     return Box::pin(async move { Ok(response) });

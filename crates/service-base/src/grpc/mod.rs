@@ -18,6 +18,7 @@ mod unary;
 // Services.
 mod cluster;
 mod compat;
+#[cfg(feature = "etcd")]
 pub(crate) mod etcd;
 mod health;
 mod kv;
@@ -34,17 +35,24 @@ mod watch_many;
 #[cfg(test)]
 mod kv_tests;
 #[cfg(test)]
-mod plain_client;
-#[cfg(test)]
 mod protocol_tests;
 #[cfg(test)]
 mod store_tests;
+#[cfg(test)]
+mod test_client;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod unary_tests;
 
+#[cfg(feature = "etcd")]
+use coracle_etcd::is_etcd_path;
 pub(crate) use not_ready::reject_requests;
 pub(crate) use service::{ApiLimits, serve};
 
 use crate::admin::NodeControl;
+
+#[cfg(not(feature = "etcd"))]
+fn is_etcd_path(_: &str) -> bool {
+    false
+}
