@@ -11,14 +11,14 @@ use coracle_kv::{
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::{IntoStreamingRequest, Response, Status, Streaming};
+use tonic::{Response, Status, Streaming};
 
 use super::{
     ClusterChannel, Endpoint, Request,
     failure::{AttemptResult, Failure, RpcResult, is_unsupported},
 };
 use crate::{
-    pb::{self, key_value_store_client::KeyValueStoreClient, kv_client::KvClient, store_client::StoreClient},
+    pb::{self, kv_client::KvClient, store_client::StoreClient},
     wire::{compat as wire, read_at_to_wire, request_from_wire, unsupported_call, values_from_wire, whole_ms},
 };
 
@@ -116,33 +116,6 @@ pub(super) async fn watch(
     request: pb::WatchRequest,
 ) -> RpcResult<Response<Streaming<pb::WatchResponse>>> {
     StoreClient::new(channel).max_decoding_message_size(message_bytes_max).watch(request).await
-}
-
-/// A stub for `WatchMany`, which has the same messages in both services.
-#[derive(Clone)]
-pub(super) enum WatchStub {
-    Current(KeyValueStoreClient<ClusterChannel>),
-    Deprecated(StoreClient<ClusterChannel>),
-}
-
-impl WatchStub {
-    /// Returns the current and the deprecated stub.
-    pub(super) fn both(channel: ClusterChannel, message_bytes_max: usize) -> [WatchStub; 2] {
-        [
-            WatchStub::Current(KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(message_bytes_max)),
-            WatchStub::Deprecated(StoreClient::new(channel).max_decoding_message_size(message_bytes_max)),
-        ]
-    }
-
-    pub(super) async fn watch_many(
-        self,
-        requests: impl IntoStreamingRequest<Message = pb::WatchManyRequest>,
-    ) -> RpcResult<Response<Streaming<pb::WatchManyResponse>>> {
-        match self {
-            WatchStub::Current(mut stub) => stub.watch_many(requests).await,
-            WatchStub::Deprecated(mut stub) => stub.watch_many(requests).await,
-        }
-    }
 }
 
 /// Explains the failure if the node runs version 0.1.0, which has no `Store` service.

@@ -23,7 +23,7 @@ use tonic::{Status, service::interceptor::InterceptedService, transport::Channel
 
 use self::{
     cluster_pin::ClusterPin,
-    compat::{Rejection, WatchStub},
+    compat::Rejection,
     failure::{AttemptResult, Failure, RpcResult, is_unsupported},
     pipeline::{ANSWERS_BYTES_MAX, Pipeline},
     watch_connections::{WatchConnections, WatchStream},
@@ -56,8 +56,6 @@ pub(crate) struct Endpoint {
     channel: ClusterChannel,
     pipeline: Pipeline,
     shared_watches: SharedWatches,
-    /// Replaces `shared_watches` on a node without `KeyValueStore`.
-    deprecated_watches: SharedWatches,
     watches: WatchConnections,
     /// Shared with `pipeline` and `shared_watches`, so that one rejected request is enough.
     rejection: Rejection,
@@ -97,16 +95,14 @@ impl Endpoint {
         let channel = InterceptedService::new(endpoint.connect_lazy(), cluster.clone());
         let calls = KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(answers_max);
         // Watches get their own connection, so that a burst of changes does not delay other calls.
-        let watches = InterceptedService::new(endpoint.connect_lazy(), cluster.clone());
-        let [current, deprecated] = WatchStub::both(watches, answers_max);
+        let watches = KeyValueStoreClient::new(InterceptedService::new(endpoint.connect_lazy(), cluster.clone()));
         let rejection = Rejection::default();
         Ok(Endpoint {
             address,
             node_id: AtomicU64::new(0),
             pipeline: Pipeline::new(calls.max_encoding_message_size(max), max, rejection.clone()),
             channel,
-            shared_watches: SharedWatches::new(current, rejection.clone()),
-            deprecated_watches: SharedWatches::new(deprecated, Rejection::default()),
+            shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max), rejection.clone()),
             rejection,
             watches: WatchConnections::new(endpoint, cluster.clone(), answers_max),
             message_bytes_max: max,
@@ -167,11 +163,7 @@ impl Endpoint {
 
     /// Opens a watch, on the shared stream if possible.
     pub(crate) async fn watch(&self, request: pb::WatchRequest) -> AttemptResult<Messages> {
-        let mut shared = self.shared_watches.open(&request).await;
-        if shared.is_none() && self.rejection.is_recent() {
-            shared = self.deprecated_watches.open(&request).await;
-        }
-        Ok(match shared {
+        Ok(match self.shared_watches.open(&request).await {
             Some(watch) => Messages::Shared(watch),
             None => Messages::Single(Box::new(self.watches.open(request).await.map_err(compat::explain_unsupported)?)),
         })
@@ -188,7 +180,7 @@ impl fmt::Debug for Endpoint {
 pub(crate) enum Messages {
     /// The stream shared by all watches on the node.
     Shared(SharedWatch),
-    /// A dedicated stream, for large requests, and for servers without `WatchMany`.
+    /// A dedicated stream, for older nodes and large requests.
     Single(Box<WatchStream>),
 }
 

@@ -23,11 +23,12 @@ use tokio_stream::Stream;
 use tonic::Status;
 
 use super::{
-    compat::{Rejection, WatchStub},
+    ClusterChannel,
+    compat::Rejection,
     failure::{RpcResult, is_unsupported},
 };
 use crate::{
-    pb::{self, change::Change, watch_event::Event},
+    pb::{self, change::Change, key_value_store_client::KeyValueStoreClient, watch_event::Event},
     status,
 };
 
@@ -47,14 +48,14 @@ const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// Opens watches on one node. Their shared stream opens with the first watch, and reopens after it breaks.
 pub(super) struct SharedWatches {
-    stub: WatchStub,
+    stub: KeyValueStoreClient<ClusterChannel>,
     rejection: Rejection,
     stream: Mutex<Option<Arc<WatchSet>>>,
 }
 
 impl SharedWatches {
     /// Returns a closed stream.
-    pub(super) fn new(stub: WatchStub, rejection: Rejection) -> SharedWatches {
+    pub(super) fn new(stub: KeyValueStoreClient<ClusterChannel>, rejection: Rejection) -> SharedWatches {
         SharedWatches { stub, rejection, stream: Mutex::default() }
     }
 
@@ -114,7 +115,7 @@ struct Reader(Arc<WatchSet>);
 
 impl Reader {
     /// Opens the stream, and distributes its events until it ends.
-    async fn run(&self, stub: WatchStub) -> End {
+    async fn run(&self, mut stub: KeyValueStoreClient<ClusterChannel>) -> End {
         let mut responses = match stub.watch_many(Requests(Arc::clone(&self.0))).await {
             Ok(response) => response.into_inner(),
             Err(status) if is_unsupported(&status) => return End::Unsupported,

@@ -16,7 +16,6 @@ use crate::common::{Node, Version, follower, leader};
 const LARGE: usize = 100_000;
 
 async fn connect(node: &Node) -> Client {
-    node.state.shares_watches.store(true, Ordering::SeqCst);
     Client::connect([node.address()], ClientOptions::default()).await.unwrap()
 }
 
@@ -59,16 +58,8 @@ async fn old_node_is_served_through_the_deprecated_services() {
     // A slow count adds probes, which are reads.
     let paths: Vec<_> = node.take_paths().into_iter().filter(|path| path != "Kv/GetMany").collect();
     let expected = "KeyValueStore/Transact Kv/Commit Kv/Commit Kv/OpenSession Kv/CloseSession Kv/Snapshot Kv/Release \
-                    Store/Lookup Store/WatchMany KeyValueStore/Watch Store/Watch";
+                    Store/Lookup KeyValueStore/Watch Store/Watch KeyValueStore/Watch Store/Watch";
     assert_eq!(paths.join(" "), expected);
-}
-
-#[tokio::test]
-async fn first_watch_on_an_old_node_still_shares_its_stream() {
-    let node = Node::start().with_version(Version::V0_1_1);
-    let mut watch = connect(&node).await.watch(WatchSpec { range: KeyRange::all(), after: None, values: true });
-    poll_fn(|cx| watch.as_mut().poll_next(cx)).await.unwrap().unwrap();
-    assert_eq!(node.take_paths(), ["KeyValueStore/WatchMany", "Store/WatchMany"]);
 }
 
 #[tokio::test]
@@ -126,7 +117,7 @@ async fn older_version_is_the_reason_of_unsupported_operations() {
 }
 
 #[tokio::test]
-async fn server_without_watch_many_gets_a_stream_for_each_watch() {
+async fn older_node_gets_a_stream_for_each_watch() {
     let node = Node::start().with_version(Version::V0_1_1);
     let client = Client::connect([node.address()], ClientOptions::default()).await.unwrap();
     let mut watches = Vec::new();
@@ -138,7 +129,7 @@ async fn server_without_watch_many_gets_a_stream_for_each_watch() {
             assert_eq!(next, Ok(Changes { revision, changes }));
         }
         watches.push(watch);
-        let (own, shared) = (&node.state.watches, &node.state.shared_streams);
-        assert_eq!((own.load(Ordering::SeqCst), shared.load(Ordering::SeqCst)), (count, 1));
+        assert_eq!(node.state.watches.load(Ordering::SeqCst), count);
     }
+    assert_eq!(node.take_paths().iter().filter(|path| path.ends_with("WatchMany")).count(), 1);
 }

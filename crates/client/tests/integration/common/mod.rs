@@ -9,7 +9,7 @@ use std::{
     net::{SocketAddr, TcpListener},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -70,13 +70,10 @@ pub(crate) struct State {
     pub(crate) version: Mutex<Version>,
     /// The path of each request for a key-value service, without `/coracle.v1.`.
     pub(crate) paths: Mutex<Vec<String>>,
-    /// Whether `WatchMany` is served rather than rejected.
-    pub(crate) shares_watches: AtomicBool,
     /// A status that replaces the response to a unary `Transact`, after it was executed.
     pub(crate) lost_response: Mutex<Option<Status>>,
-    /// Number of watches with a stream of their own, and of attempts to open a stream of many.
+    /// Number of watches with a stream of their own.
     pub(crate) watches: AtomicUsize,
-    pub(crate) shared_streams: AtomicUsize,
 }
 
 /// The release whose key-value services a node offers.
@@ -465,10 +462,6 @@ impl store_server::Store for Fake {
         &self,
         request: Request<tonic::Streaming<pb::WatchManyRequest>>,
     ) -> Result<Response<Self::WatchManyStream>, Status> {
-        self.0.shared_streams.fetch_add(1, Ordering::SeqCst);
-        if !self.0.shares_watches.load(Ordering::SeqCst) {
-            return Err(Status::unimplemented(""));
-        }
         let ((sender, messages), mut requests) = (tokio::sync::mpsc::channel(1), request.into_inner());
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
