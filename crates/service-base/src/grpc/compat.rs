@@ -14,44 +14,22 @@ use futures_util::TryStreamExt;
 use tonic::{Request, Response, Streaming, codegen::BoxStream};
 
 use super::{
-    kv::{KvService, Rpc, RpcResult},
+    kv::{KvService, Rpc, RpcResult, implement},
     pipeline::PipelineStream,
     watch::WatchStream,
     watch_many::WatchManyStream,
 };
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    async fn get_many(&self, request: Request<pb::GetManyRequest>) -> RpcResult<pb::GetManyResponse> {
-        self.unary(request).await
-    }
-
-    async fn contains_many(&self, request: Request<pb::ContainsManyRequest>) -> RpcResult<pb::ContainsManyResponse> {
-        self.unary(request).await
-    }
-
-    async fn page(&self, request: Request<pb::PageRequest>) -> RpcResult<pb::PageResponse> {
-        self.unary(request).await
-    }
-
-    async fn commit(&self, request: Request<pb::CommitRequest>) -> RpcResult<pb::CommitResponse> {
-        self.unary(request).await
-    }
-
-    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<pb::SnapshotResponse> {
-        self.unary(request).await
-    }
-
-    async fn release(&self, request: Request<pb::ReleaseRequest>) -> RpcResult<pb::ReleaseResponse> {
-        self.unary(request).await
-    }
-
-    async fn open_session(&self, request: Request<pb::OpenSessionRequest>) -> RpcResult<pb::OpenSessionResponse> {
-        self.unary(request).await
-    }
-
-    async fn close_session(&self, request: Request<pb::CloseSessionRequest>) -> RpcResult<pb::CloseSessionResponse> {
-        self.unary(request).await
+implement! {
+    Kv {
+        get_many(GetManyRequest) -> GetManyResponse;
+        contains_many(ContainsManyRequest) -> ContainsManyResponse;
+        page(PageRequest) -> PageResponse;
+        commit(CommitRequest) -> CommitResponse;
+        snapshot(SnapshotRequest) -> SnapshotResponse;
+        release(ReleaseRequest) -> ReleaseResponse;
+        open_session(OpenSessionRequest) -> OpenSessionResponse;
+        close_session(CloseSessionRequest) -> CloseSessionResponse;
     }
 
     type ExchangeStream = BoxStream<pb::ExchangeResponse>;
@@ -65,14 +43,10 @@ impl Kv for KvService {
     }
 }
 
-#[tonic::async_trait]
-impl Store for KvService {
-    async fn update(&self, request: Request<pb::UpdateRequest>) -> RpcResult<pb::UpdateResponse> {
-        self.unary(request).await
-    }
-
-    async fn lookup(&self, request: Request<pb::LookupRequest>) -> RpcResult<pb::LookupResponse> {
-        self.unary(request).await
+implement! {
+    Store {
+        update(UpdateRequest) -> UpdateResponse;
+        lookup(LookupRequest) -> LookupResponse;
     }
 
     type WatchStream = WatchStream;

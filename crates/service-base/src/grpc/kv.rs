@@ -126,102 +126,48 @@ pub(super) fn after_login(error: Error) -> Error {
     }
 }
 
-#[tonic::async_trait]
-impl KeyValueStore for KvService {
-    async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
-        self.unary(request).await
-    }
+/// Implements a generated service trait. The listed unary RPCs all go to [`KvService::unary`], and the items after them
+/// implement the streams.
+macro_rules! implement {
+    ($service:ident { $($method:ident($request:ident) -> $response:ident;)* } $($streams:tt)*) => {
+        #[tonic::async_trait]
+        impl $service for KvService {
+            $(async fn $method(&self, request: Request<pb::$request>) -> RpcResult<pb::$response> {
+                self.unary(request).await
+            })*
 
-    async fn get_many(&self, request: Request<pb::GetManyRequest>) -> RpcResult<pb::GetManyResponse> {
-        self.unary(request).await
-    }
+            $($streams)*
+        }
+    };
+}
+pub(super) use implement;
 
-    async fn contains_many(&self, request: Request<pb::ContainsManyRequest>) -> RpcResult<pb::ContainsManyResponse> {
-        self.unary(request).await
-    }
-
-    async fn scan(&self, request: Request<pb::ScanRequest>) -> RpcResult<pb::ScanResponse> {
-        self.unary(request).await
-    }
-
-    async fn count(&self, request: Request<pb::CountRequest>) -> RpcResult<pb::CountResponse> {
-        self.unary(request).await
-    }
-
-    async fn get_ttl(&self, request: Request<pb::GetTtlRequest>) -> RpcResult<pb::GetTtlResponse> {
-        self.unary(request).await
-    }
-
-    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
-        self.unary(request).await
-    }
-
-    async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
-        self.unary(request).await
-    }
-
-    async fn transact(&self, request: Request<pb::TransactRequest>) -> RpcResult<pb::TransactResponse> {
-        self.unary(request).await
-    }
-
-    async fn grant_lease(&self, request: Request<pb::GrantLeaseRequest>) -> RpcResult<pb::GrantLeaseResponse> {
-        self.unary(request).await
-    }
-
-    async fn renew_leases(&self, request: Request<pb::RenewLeasesRequest>) -> RpcResult<pb::RenewLeasesResponse> {
-        self.unary(request).await
-    }
-
-    async fn revoke_lease(&self, request: Request<pb::RevokeLeaseRequest>) -> RpcResult<pb::RevokeLeaseResponse> {
-        self.unary(request).await
-    }
-
-    async fn get_lease(&self, request: Request<pb::GetLeaseRequest>) -> RpcResult<pb::GetLeaseResponse> {
-        self.unary(request).await
-    }
-
-    async fn query(&self, request: Request<pb::QueryRequest>) -> RpcResult<pb::QueryResponse> {
-        self.unary(request).await
-    }
-
-    async fn list_leases(&self, request: Request<pb::ListLeasesRequest>) -> RpcResult<pb::ListLeasesResponse> {
-        self.unary(request).await
-    }
-
-    async fn get_history(&self, request: Request<pb::GetHistoryRequest>) -> RpcResult<pb::GetHistoryResponse> {
-        self.unary(request).await
-    }
-
-    async fn change_history(&self, request: Request<pb::ChangeHistoryRequest>) -> RpcResult<pb::ChangeHistoryResponse> {
-        self.unary(request).await
-    }
-
-    async fn list_events(&self, request: Request<pb::ListEventsRequest>) -> RpcResult<pb::ListEventsResponse> {
-        self.unary(request).await
-    }
-
-    async fn open_session(&self, request: Request<pb::OpenSessionRequest>) -> RpcResult<pb::OpenSessionResponse> {
-        self.unary(request).await
-    }
-
-    async fn close_session(&self, request: Request<pb::CloseSessionRequest>) -> RpcResult<pb::CloseSessionResponse> {
-        self.unary(request).await
-    }
-
-    async fn open_snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<pb::SnapshotResponse> {
-        self.unary(request).await
-    }
-
-    async fn release_snapshot(&self, request: Request<pb::ReleaseRequest>) -> RpcResult<pb::ReleaseResponse> {
-        self.unary(request).await
-    }
-
-    async fn pin_revision(&self, request: Request<pb::PinRevisionRequest>) -> RpcResult<pb::PinRevisionResponse> {
-        self.unary(request).await
-    }
-
-    async fn unpin_revision(&self, request: Request<pb::UnpinRevisionRequest>) -> RpcResult<pb::UnpinRevisionResponse> {
-        self.unary(request).await
+implement! {
+    KeyValueStore {
+        get(GetRequest) -> GetResponse;
+        get_many(GetManyRequest) -> GetManyResponse;
+        contains_many(ContainsManyRequest) -> ContainsManyResponse;
+        scan(ScanRequest) -> ScanResponse;
+        count(CountRequest) -> CountResponse;
+        get_ttl(GetTtlRequest) -> GetTtlResponse;
+        put(PutRequest) -> PutResponse;
+        delete(DeleteRequest) -> DeleteResponse;
+        transact(TransactRequest) -> TransactResponse;
+        grant_lease(GrantLeaseRequest) -> GrantLeaseResponse;
+        renew_leases(RenewLeasesRequest) -> RenewLeasesResponse;
+        revoke_lease(RevokeLeaseRequest) -> RevokeLeaseResponse;
+        get_lease(GetLeaseRequest) -> GetLeaseResponse;
+        query(QueryRequest) -> QueryResponse;
+        list_leases(ListLeasesRequest) -> ListLeasesResponse;
+        get_history(GetHistoryRequest) -> GetHistoryResponse;
+        change_history(ChangeHistoryRequest) -> ChangeHistoryResponse;
+        list_events(ListEventsRequest) -> ListEventsResponse;
+        open_session(OpenSessionRequest) -> OpenSessionResponse;
+        close_session(CloseSessionRequest) -> CloseSessionResponse;
+        open_snapshot(SnapshotRequest) -> SnapshotResponse;
+        release_snapshot(ReleaseRequest) -> ReleaseResponse;
+        pin_revision(PinRevisionRequest) -> PinRevisionResponse;
+        unpin_revision(UnpinRevisionRequest) -> UnpinRevisionResponse;
     }
 
     type WatchStream = WatchStream;
