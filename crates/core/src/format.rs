@@ -17,8 +17,8 @@ pub enum ClusterFormat {
     /// watches, users and the first Redis collection layout.
     V0_1_1 = 3,
     /// Adds hibernation, leader priorities, replica deletion and the disk reserve. The key-value store gains ordered
-    /// writes, ownership and quotas, replica comparison, page checksums, unlimited expiring keys, procedures, the second
-    /// collection layout, MVCC history and the backup role.
+    /// writes, ownership and quotas, replica comparison, page checksums, unlimited expiring keys, procedures, the
+    /// second collection layout, MVCC history and the backup role.
     V0_1_2 = 9,
     /// Adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica comparison
     /// to typed state machines.

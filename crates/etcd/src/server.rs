@@ -105,14 +105,14 @@ impl Server {
         }
     }
 
-    /// Enables history, which needs a leader and cluster format 8, and re-enables it whenever it is disabled. Never
+    /// Enables history, which needs a leader and cluster format 9, and re-enables it whenever it is disabled. Never
     /// returns. Without this, the first request enables history.
     pub async fn maintain(&self) {
         let mut has_warned = false;
         loop {
             let enabled = self.enable_history().await;
             if matches!(enabled, Err(Error::Unsupported(_))) && !std::mem::replace(&mut has_warned, true) {
-                tracing::info!("the etcd API is waiting for cluster format 8, which all members must support");
+                tracing::info!("the etcd API is waiting for cluster format 9, which all members must support");
             }
             sleep(RETRY_PAUSE).await;
         }

@@ -33,7 +33,11 @@ const RUSTDOC_FLAGS: &str =
 const INDEX: &str = "libraries.json";
 
 /// Released crates, each followed by the crates that its items have moved to.
-const MOVED: [&[&str]; 2] = [&["coracle-level", "coracle-kv", "coracle-tables"], &["coracle-client", "coracle-proto"]];
+const MOVED: [&[&str]; 3] = [
+    &["coracle-service", "coracle-service-base"],
+    &["coracle-level", "coracle-kv", "coracle-tables"],
+    &["coracle-client", "coracle-proto"],
+];
 
 /// Findings that break no program: the lint, and part of the reported item.
 const ACCEPTED: [(&str, &str); 6] = [

@@ -16,12 +16,12 @@ impl Client {
     /// Returns the data size and the quota, including every write that was acknowledged before the call.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] before cluster format 5. Otherwise as for a read.
+    /// [`Error::Unsupported`] before cluster format 9. Otherwise as for a read.
     pub async fn data_size(&self) -> Result<pb::DataUsage, ClusterError> {
         let usage = self.operate(RequestKind::Read, Target::Leader, |node| async move {
             node.space().usage(pb::UsageRequest { linearizable: true }).await.map_err(explain)
         });
-        let why = "the data size requires cluster format 5; upgrade all members";
+        let why = "the data size requires cluster format 9; upgrade all members";
         usage.await?.data.ok_or_else(|| Error::Unsupported(why.to_owned()).into())
     }
 
@@ -50,7 +50,7 @@ impl Client {
     /// Sets or removes the quota on the total length of all keys and values. Requires the admin role.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] before cluster format 5. Otherwise as for a write.
+    /// [`Error::Unsupported`] before cluster format 9. Otherwise as for a write.
     pub async fn set_quota(&self, quota_bytes: Option<u64>) -> Result<(), ClusterError> {
         let set = self.operate(RequestKind::Idempotent, Target::Leader, |node| async move {
             node.space().set_quota(pb::SetQuotaRequest { quota_bytes }).await.map_err(explain)

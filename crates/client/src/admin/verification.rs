@@ -24,14 +24,14 @@ impl Client {
     /// `unconfirmed` or `rebuild-failed`.
     ///
     /// # Errors
-    /// [`ClusterError::Call`], as for a read, and with [`Error::Unsupported`] before cluster format 5.
+    /// [`ClusterError::Call`], as for a read, and with [`Error::Unsupported`] before cluster format 9.
     pub async fn verify(&self, trust_majority: bool) -> std::result::Result<pb::Comparison, ClusterError> {
         // A retry joins the first attempt's replica comparison, or starts an equivalent one.
         let started = self.inner.call(RequestKind::SlowRead, Target::Leader, |node| async move {
             match node.verification().start(pb::StartComparisonRequest { trust_majority }).await {
                 Ok(started) => Ok(started.into_inner().revision),
                 Err(status) if is_unsupported(&status) => {
-                    Err(Failure::Error(Error::Unsupported("comparing replicas needs cluster format 5".to_owned())))
+                    Err(Failure::Error(Error::Unsupported("comparing replicas needs cluster format 9".to_owned())))
                 }
                 Err(status) => Err(status.into()),
             }

@@ -424,7 +424,7 @@ pub mod condition {
         /// No key in the range has been written or deleted since this revision.
         #[prost(message, tag = "5")]
         Unchanged(super::RangeRevision),
-        /// A comparison holds for every key in a range. Requires cluster format 8.
+        /// A comparison holds for every key in a range. Requires cluster format 9.
         #[prost(message, tag = "6")]
         Compare(super::Compare),
     }
@@ -516,10 +516,10 @@ pub mod step {
         /// Deletes a key range.
         #[prost(message, tag = "5")]
         Clear(super::ClearStep),
-        /// Reads a key range. Put it before a write to get the previous values. Requires cluster format 8.
+        /// Reads a key range. Put it before a write to get the previous values. Requires cluster format 9.
         #[prost(message, tag = "6")]
         Range(super::RangeQuery),
-        /// Runs a nested transaction, whose conditions see the state before the outermost one. Requires cluster format 8.
+        /// Runs a nested transaction, whose conditions see the state before the outermost one. Requires cluster format 9.
         #[prost(message, tag = "7")]
         Nested(super::Transaction),
     }
@@ -620,7 +620,7 @@ pub struct GrantLeaseRequest {
     /// Without it, a retry may create a second lease.
     #[prost(message, optional, tag = "2")]
     pub idempotency_key: ::core::option::Option<IdempotencyKey>,
-    /// The ID for the new lease, or 0 to let the cluster choose one. Requires cluster format 8.
+    /// The ID for the new lease, or 0 to let the cluster choose one. Requires cluster format 9.
     #[prost(uint64, tag = "3")]
     pub lease: u64,
 }
@@ -1979,7 +1979,7 @@ pub mod key_value_store_client {
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetHistory"));
             self.inner.unary(req, path, codec).await
         }
-        /// Enables, disables or compacts the MVCC history. Requires cluster format 8.
+        /// Enables, disables or compacts the MVCC history. Requires cluster format 9.
         /// Compaction requires write access to all keys, and the other changes require the admin role.
         pub async fn change_history(
             &mut self,
@@ -2383,7 +2383,7 @@ pub mod key_value_store_server {
             tonic::Response<super::GetHistoryResponse>,
             tonic::Status,
         >;
-        /// Enables, disables or compacts the MVCC history. Requires cluster format 8.
+        /// Enables, disables or compacts the MVCC history. Requires cluster format 9.
         /// Compaction requires write access to all keys, and the other changes require the admin role.
         async fn change_history(
             &self,
@@ -9074,13 +9074,13 @@ pub struct NodeDetails {
     /// The last known name of each member, including members that are down.
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<MemberName>,
-    /// The number of keys. Unset before cluster format 7, and while older keys are being counted.
+    /// The number of keys. Unset before cluster format 9, and while older keys are being counted.
     #[prost(uint64, optional, tag = "3")]
     pub keys: ::core::option::Option<u64>,
-    /// The number of leases. Unset before cluster format 5.
+    /// The number of leases. Unset before cluster format 9.
     #[prost(uint64, optional, tag = "4")]
     pub leases: ::core::option::Option<u64>,
-    /// The total length of all keys and values. Unset before cluster format 5.
+    /// The total length of all keys and values. Unset before cluster format 9.
     #[prost(uint64, optional, tag = "5")]
     pub data_bytes: ::core::option::Option<u64>,
     /// The quota, if one is set.
@@ -10051,7 +10051,7 @@ pub struct UsageRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsageResponse {
-    /// The replicated data. Unset before cluster format 5.
+    /// The replicated data. Unset before cluster format 9.
     #[prost(message, optional, tag = "1")]
     pub data: ::core::option::Option<DataUsage>,
     /// The node's disk. Unset if the node has no data directory.
@@ -10064,7 +10064,7 @@ pub struct DataUsage {
     /// Total length of all keys and values.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// Whether data from before the upgrade to cluster format 5 is still being counted. `bytes` is a lower bound until
+    /// Whether data from before the upgrade to cluster format 9 is still being counted. `bytes` is a lower bound until
     /// then.
     #[prost(bool, tag = "2")]
     pub is_counting: bool,
@@ -10221,7 +10221,7 @@ pub mod space_client {
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Space", "Usage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets or removes the cluster's quota. Requires cluster format 5.
+        /// Sets or removes the cluster's quota. Requires cluster format 9.
         /// A write that would grow the data beyond the quota fails with `LEVEL_QUOTA_EXCEEDED`.
         pub async fn set_quota(
             &mut self,
@@ -10292,7 +10292,7 @@ pub mod space_server {
             &self,
             request: tonic::Request<super::UsageRequest>,
         ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
-        /// Sets or removes the cluster's quota. Requires cluster format 5.
+        /// Sets or removes the cluster's quota. Requires cluster format 9.
         /// A write that would grow the data beyond the quota fails with `LEVEL_QUOTA_EXCEEDED`.
         async fn set_quota(
             &self,
@@ -10631,7 +10631,7 @@ pub mod verification_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Compares all replicas' state at the same revision. Requires cluster format 5.
+    /// Compares all replicas' state at the same revision. Requires cluster format 9.
     ///
     /// Errors are reported as for `KeyValueStore`.
     #[derive(Debug, Clone)]
@@ -10796,7 +10796,7 @@ pub mod verification_server {
             tonic::Status,
         >;
     }
-    /// Compares all replicas' state at the same revision. Requires cluster format 5.
+    /// Compares all replicas' state at the same revision. Requires cluster format 9.
     ///
     /// Errors are reported as for `KeyValueStore`.
     #[derive(Debug)]

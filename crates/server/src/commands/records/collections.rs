@@ -190,7 +190,7 @@ impl<'a> CollectionWriter<'a> {
             Some(Failure::new(Code::Damaged, text))
         } else {
             copier.unsupported().map(|feature| {
-                let text = format!("cannot store \"{key}\": {feature} require cluster format 7; upgrade all members");
+                let text = format!("cannot store \"{key}\": {feature} require cluster format 9; upgrade all members");
                 Failure::new(Code::Refused, text)
             })
         };
