@@ -1,7 +1,8 @@
 //! Logs that each release has applied lead to the same replies and the same state hash today (C26).
 //!
-//! A fixture holds logs from the state machine tests of that release, recorded in its `LevelMachine::apply`. Each
-//! record is a tag, a big-endian `u32` length, and data:
+//! A fixture holds logs from the state machine tests of that release, recorded in its `LevelMachine::apply`. It omits
+//! tests that bypass the log, and version 0.1.0's replies to malformed commands, which later releases have reworded.
+//! Each record is a tag, a big-endian `u32` length, and data:
 //!
 //! | Tag | Data |
 //! |---|---|
@@ -9,6 +10,7 @@
 //! | `C`, `M`, `N` | A command, membership or no-op entry |
 //! | `R` | The command's reply |
 //! | `H` | The state hash after the entries so far, which were applied together |
+//! | `S` | Like `H`, but a snapshot, because version 0.1.0 had another hash function |
 
 use std::{path::Path, process::Command, sync::Arc};
 
@@ -17,11 +19,20 @@ use coracle::{
     level::machine::{LevelMachine, LevelOptions},
     storage::{MemoryKvStore, StateMachine},
 };
-use coracle_core::{Entry, EntryBatch, EntryKind, Term};
+use coracle_core::{Entry, EntryBatch, EntryKind, Index, Term};
+
+fn open() -> LevelMachine {
+    LevelMachine::open(Arc::new(MemoryKvStore::default()), LevelOptions::default()).unwrap()
+}
+
+fn hash_of(mut snapshot: &[u8], index: Index) -> Option<u64> {
+    let mut machine = open();
+    machine.install(index, &mut snapshot).unwrap();
+    machine.state_hash()
+}
 
 /// Returns the number of logs, and the name and index of each log's first difference.
 fn replay(mut records: Bytes) -> (usize, Vec<String>) {
-    let open = || LevelMachine::open(Arc::new(MemoryKvStore::default()), LevelOptions::default()).unwrap();
     let (mut machine, mut name, mut logs, mut differences) = (open(), None, 0, Vec::new());
     let (mut entries, mut expected) = (Vec::new(), Vec::new());
     while records.has_remaining() {
@@ -36,7 +47,8 @@ fn replay(mut records: Bytes) -> (usize, Vec<String>) {
             _ => {
                 let (first, mut replies) = (machine.applied().applied.next(), Vec::new());
                 machine.apply(&[EntryBatch::new(first, Term(1), entries.drain(..))], &mut replies).unwrap();
-                let same = (replies == std::mem::take(&mut expected), machine.state_hash() == Some(data.get_u64()));
+                let hash = if tag == b'H' { Some(data.get_u64()) } else { hash_of(&data, machine.applied().applied) };
+                let same = (replies == std::mem::take(&mut expected), machine.state_hash() == hash);
                 if let Some(name) = name.take_if(|_| same != (true, true)) {
                     differences.push(format!("{name:?} from index {first}: same (replies, state) = {same:?}"));
                 }

@@ -125,7 +125,7 @@ fn readers_leave_pins_for_each_other_and_for_admins() {
 
 #[test]
 fn cluster_without_users_has_the_whole_capacity() {
-    let mut cluster = Cluster::without_users(4);
+    let mut cluster = Cluster::without_users(9);
     assert_eq!(cluster.fill_pins(UserId::ANYONE), (1024, "pins_max".to_owned()));
     assert_eq!(cluster.fill_pins(UserId::PROGRAM).0, 0);
 }
