@@ -41,7 +41,7 @@
 //! | Read, write, scan and watch keys, with transactions, TTLs and leases | [`Node::db`] and the [`level`] module |
 //! | Check a node's state, or follow its events | [`status`](coracle_node::Node::status), [`observe`](coracle_node::Node::observe) and [`Node::metrics`] |
 //! | Add and remove members | [`Builder::join`], [`join`](coracle_node::Node::join) and [`leave`](coracle_node::Node::leave) |
-//! | Replicate your own state machine | The [`typed`] module, or [`Builder::state_machine`] with raw bytes |
+//! | Replicate your own state machine | The [`typed`] module, or the raw [`StateMachine`](coracle_storage::StateMachine) trait |
 //! | Test your application under crashes and partitions | The `testing` module |
 //! | Run many Raft groups in one process | [`Groups`] |
 //! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::transport`] |

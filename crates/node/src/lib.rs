@@ -12,7 +12,8 @@
 //!
 //! Start with [`Node`] and [`NodeOptions`].
 //!
-//! This runs a single node with a store, a transport and a state machine of your choice:
+//! This runs a single node with a store, a transport and any `StateMachine`. For brevity, it uses the superseded
+//! `Machine` trait:
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]

@@ -3,12 +3,12 @@
 //! Storage adapters implement [`Store`], which provides a [`LogStore`], a [`SnapshotStore`] and a [`KvStore`], and
 //! holds the node's [`Identity`].
 //!
-//! Applications implement [`StateMachine`]. For an in-memory state machine, implement the simpler [`Machine`] trait and
-//! wrap it in [`InMemory`]. For state kept in your own file or database, implement `ExternalState` from `coracle-node`.
+//! Raw state machines implement [`StateMachine`]. Most applications use the `coracle` crate's `typed` module instead,
+//! which adds encoding, retries and snapshots. To wrap another state machine, implement [`Interceptor`].
 //!
 //! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
 //!
-//! A state machine needs no cluster to apply entries:
+//! A state machine needs no cluster to apply entries. For brevity, this one uses the superseded [`Machine`] trait:
 //!
 //! ```
 //! use bytes::Bytes;

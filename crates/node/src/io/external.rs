@@ -43,11 +43,22 @@ pub type ExternalError = Box<dyn Error + Send + Sync>;
 /// An invalid command is not an error. Report it in the reply, identically on every replica.
 ///
 /// Commands take effect exactly once if [`apply`](ExternalState::apply) stores the position and the result atomically.
-/// Otherwise, a crash between the two writes causes commands to be replayed or skipped on restart.
+/// Use one transaction or one file rename, for example.
+///
+/// | Mistake | After a crash |
+/// |---|---|
+/// | Storing the result before the position | Some commands may take effect twice |
+/// | Storing the position before the result | Some commands may be skipped, and the replicas diverge |
+/// | Returning before the result is durable | The commands may already be compacted, and the replicas diverge |
+///
+/// Proposals are not deduplicated, so a command that is proposed again after an unknown outcome may take effect twice.
 ///
 /// For snapshots, implement either [`save`](ExternalState::save) and [`load`](ExternalState::load), which hold the
 /// whole state in memory, or [`save_stream`](ExternalState::save_stream) and
 /// [`load_stream`](ExternalState::load_stream).
+///
+/// A typed state machine has no counterpart to `refresh`, and cannot open the data that this trait has written.
+#[cfg_attr(doc, deprecated(since = "0.1.3", note = "implement `coracle::typed::TypedExternalState`"))]
 pub trait ExternalState: Send + 'static {
     /// Applies committed commands in order, stores the result together with `position`, and returns one reply per
     /// command. Everything must be durable before this returns, because the commands may then be compacted away.
@@ -114,6 +125,8 @@ pub trait ExternalState: Send + 'static {
     ///
     /// If the leader confirms the state's cluster, term and index, and still has the entries that follow, the state is
     /// passed to [`load`](ExternalState::load). Otherwise, or if this call fails, the leader sends a snapshot.
+    /// Observers receive a `StateRefused` warning with the reason for a refusal. For at least a minute after a refresh,
+    /// snapshots come only from the leader.
     ///
     /// The default implementation returns `None`, so snapshots always come from the leader.
     fn refresh(&mut self) -> impl Future<Output = Result<Option<LoadedState>, ExternalError>> {
@@ -127,6 +140,14 @@ pub trait ExternalState: Send + 'static {
 }
 
 /// Turns an [`ExternalState`] into a [`StateMachine`].
+///
+/// While a call is failing, the node votes, commits and leads as usual, but its requests wait. Observers receive a
+/// `StateFailing` warning, and the node logs attempts 1, 2, 4, 8 and so on. An error during startup is not retried, and
+/// the node fails to start. A shutdown cancels the retries, and the same commands are applied again at the next start.
+///
+/// The node refuses to start if the stored position belongs to another cluster or does not match its log. A new node
+/// must start with an empty state.
+#[cfg_attr(doc, deprecated(since = "0.1.3", note = "use `coracle::typed::TypedExternal`"))]
 pub struct External<S> {
     state: S,
     /// Position of the last applied entry.
