@@ -54,7 +54,7 @@ impl Client {
     async fn send(&self, call: Call) -> Result<Answer> {
         let (kind, at, hold) = (request_kind(&call), call.read_at(), call.hold());
         if hold.is_some() {
-            self.inner.leases().check_room(Instant::now())?;
+            self.inner.leases.lock().check_room(Instant::now())?;
         }
         let keys = match &call {
             Call::GetMany { keys, .. } | Call::ContainsMany { keys, .. } => Some(keys.len()),
@@ -67,7 +67,7 @@ impl Client {
                 None => node.call(request).await?,
             };
             if let (Some(hold), Some(revision)) = (hold, answer.held_revision()) {
-                self.inner.leases().add(revision, node, hold, Instant::now());
+                self.inner.leases.lock().add(revision, node, hold, Instant::now());
             }
             Ok(answer)
         };
@@ -121,7 +121,7 @@ impl Client {
         A: Fn(Arc<Endpoint>) -> F + Send + Sync,
         F: Future<Output = AttemptResult<Answer>> + Send,
     {
-        let node = self.inner.leases().renew(revision, Instant::now());
+        let node = self.inner.leases.lock().renew(revision, Instant::now());
         // Not one of this client's snapshots, so it can only be a pin, which every node has.
         let Some(node) = node else { return self.inner.call(kind, Target::Leader, attempt).await };
         let (begun, mut backoff) = (Instant::now(), backoff());
@@ -143,7 +143,7 @@ impl Client {
     }
 
     async fn release_snapshot(&self, revision: Revision) -> Result<Answer> {
-        let Some(node) = self.inner.leases().remove(revision) else { return Ok(Answer::Done) };
+        let Some(node) = self.inner.leases.lock().remove(revision) else { return Ok(Answer::Done) };
         let request = Request::Unary(Call::Release(revision));
         // Never retried, because nodes count releases. If this one is lost, the snapshot expires.
         match time::timeout(self.inner.options.attempt, node.call(&request)).await {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::{Incarnation, Node};
@@ -74,23 +74,19 @@ impl Members {
         Members { state: Mutex::new(State { nodes: BTreeMap::new(), events }) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let node = |(id, incarnation): (&String, &Incarnation)| Node { id: id.clone(), incarnation: *incarnation };
-        self.lock().nodes.iter().map(node).collect()
+        self.state.lock().nodes.iter().map(node).collect()
     }
 
     pub(crate) fn subscribe(&self) -> Events {
         let closed = || broadcast::channel(1).1;
-        Events { receiver: self.lock().events.as_ref().map_or_else(closed, broadcast::Sender::subscribe) }
+        Events { receiver: self.state.lock().events.as_ref().map_or_else(closed, broadcast::Sender::subscribe) }
     }
 
     /// Publishes an event, and updates the node list. An event that changes nothing is a duplicate, and is dropped.
     pub(crate) fn apply(&self, event: Event) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_new = match &event {
             Event::Up(node) | Event::Recovered(node) => {
                 state.nodes.insert(node.id.clone(), node.incarnation) != Some(node.incarnation)
@@ -111,13 +107,13 @@ impl Members {
 
     /// Adds this process, without an event.
     pub(crate) fn add_self(&self, node: &Node) {
-        self.lock().nodes.insert(node.id.clone(), node.incarnation);
+        self.state.lock().nodes.insert(node.id.clone(), node.incarnation);
     }
 
     /// Replaces all nodes.
     pub(crate) fn replace(&self, nodes: Vec<Node>) {
         let nodes = nodes.into_iter().map(|node| (node.id, node.incarnation)).collect();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.nodes != nodes {
             state.nodes = nodes;
             state.publish(Event::Missed);
@@ -126,7 +122,7 @@ impl Members {
 
     /// Ends all subscriptions.
     pub(crate) fn close(&self) {
-        self.lock().events = None;
+        self.state.lock().events = None;
     }
 }
 

@@ -17,7 +17,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{sync::oneshot, task};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
@@ -197,15 +197,11 @@ impl CallStream {
         CallStream { is_closed: AtomicBool::new(false), calls: Mutex::new(calls) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock()
-    }
-
     /// Adds a call to the queue. Returns `None` if the stream is closed or the queue is full.
     fn push(self: &Arc<Self>, call: Request, len: usize) -> Option<PendingCall> {
         let (sender, result) = oneshot::channel();
         let (number, waker) = {
-            let mut calls = self.lock();
+            let mut calls = self.calls.lock();
             let is_full = calls.queue.len() >= QUEUE_CALLS_MAX || calls.queue_bytes + len > QUEUE_BYTES_MAX;
             if is_full || self.is_closed.load(Ordering::Acquire) {
                 return None;
@@ -225,7 +221,7 @@ impl CallStream {
 
     /// Passes answers to their callers. Answers to cancelled calls are dropped.
     fn deliver(&self, message: pb::PipelineResponse) {
-        let mut calls = self.lock();
+        let mut calls = self.calls.lock();
         for pb::PipelineReply { id, response } in message.replies {
             let Some(sender) = calls.pending.remove(&id) else { continue };
             let empty = || Failure::NoResponse("empty reply from the node".to_owned());
@@ -236,7 +232,7 @@ impl CallStream {
     /// Stops accepting calls. Calls accepted before may still be answered.
     fn close(&self) {
         let waker = {
-            let mut calls = self.lock();
+            let mut calls = self.calls.lock();
             self.is_closed.store(true, Ordering::Release);
             calls.sender.take()
         };
@@ -255,7 +251,7 @@ impl CallStream {
             CloseReason::Status(status) if status::to_error(status).is_none() => Some(unknown_outcome(status)),
             CloseReason::Status(_) | CloseReason::Unsupported => None,
         };
-        let mut calls = self.lock();
+        let mut calls = self.calls.lock();
         let first_queued = calls.queue.front().map_or(u64::MAX, |next| next.number);
         calls.queue.clear();
         calls.queue_bytes = 0;
@@ -299,7 +295,7 @@ impl PendingCall {
 impl Drop for PendingCall {
     fn drop(&mut self) {
         if self.result.is_some() {
-            let mut calls = self.stream.lock();
+            let mut calls = self.stream.calls.lock();
             calls.pending.remove(&self.number);
             if let Ok(position) = calls.queue.binary_search_by_key(&self.number, |queued| queued.number) {
                 let len = calls.queue.remove(position).map_or(0, |queued| queued.len);
@@ -342,7 +338,7 @@ impl Stream for Requests {
         let this = self.get_mut();
         let stream = Arc::clone(&this.stream);
         loop {
-            let mut calls = stream.lock();
+            let mut calls = stream.calls.lock();
             if calls.queue.is_empty() {
                 this.has_paused = false;
                 if stream.is_closed.load(Ordering::Acquire) {
@@ -357,7 +353,7 @@ impl Stream for Requests {
                 return Poll::Pending;
             }
             // The calls may have been cancelled in the meantime.
-            if let Some(message) = take_message(&mut stream.lock(), this.bytes_max) {
+            if let Some(message) = take_message(&mut stream.calls.lock(), this.bytes_max) {
                 return Poll::Ready(Some(message));
             }
         }

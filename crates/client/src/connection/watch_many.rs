@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::task;
 use tokio_stream::Stream;
@@ -75,7 +75,7 @@ impl SharedWatches {
     /// Returns the open stream, or opens one. Returns `None` if the node does not support it.
     fn stream(&self) -> Option<Arc<WatchSet>> {
         let mut current = self.stream.lock();
-        if let Some(stream) = current.as_ref().filter(|stream| !stream.lock().is_closed) {
+        if let Some(stream) = current.as_ref().filter(|stream| !stream.watches.lock().is_closed) {
             return Some(Arc::clone(stream));
         }
         if self.rejection.is_recent() {
@@ -172,13 +172,9 @@ struct Received {
 }
 
 impl WatchSet {
-    fn lock(&self) -> MutexGuard<'_, Watches> {
-        self.watches.lock()
-    }
-
     /// Adds a watch. Returns `None` if the stream is closed.
     fn add(self: &Arc<Self>, watch: pb::WatchRequest) -> Option<SharedWatch> {
-        let mut watches = self.lock();
+        let mut watches = self.watches.lock();
         if watches.is_closed {
             return None;
         }
@@ -195,7 +191,7 @@ impl WatchSet {
     /// Passes events to their watches.
     fn deliver(&self, message: pb::WatchManyResponse) {
         let mut woken = Vec::new();
-        let mut watches = self.lock();
+        let mut watches = self.watches.lock();
         let Watches { open, to_close, sender, .. } = &mut *watches;
         for pb::WatchEvent { watches: numbers, event } in message.events {
             for number in numbers {
@@ -223,7 +219,7 @@ impl WatchSet {
 
     /// Stops accepting watches, and lets the node end the stream once it has none.
     fn close(&self) {
-        let mut watches = self.lock();
+        let mut watches = self.watches.lock();
         watches.is_closed = true;
         let sender = watches.sender.take();
         drop(watches);
@@ -234,7 +230,7 @@ impl WatchSet {
     fn finish(&self, end: &End) {
         self.close();
         let mut woken = Vec::new();
-        let mut watches = self.lock();
+        let mut watches = self.watches.lock();
         watches.to_open.clear();
         watches.to_close.clear();
         for watch in watches.open.values_mut().filter(|watch| watch.end.is_none()) {
@@ -307,7 +303,7 @@ pub(crate) struct SharedWatch {
 impl SharedWatch {
     /// Waits for the first event, or for the watch to close. Returns whether the node supports the stream.
     fn poll_supported(&self, cx: &Context<'_>) -> Poll<bool> {
-        let mut watches = self.set.lock();
+        let mut watches = self.set.watches.lock();
         match watches.open.get_mut(&self.number) {
             Some(Received { entries, end: None, waker, .. }) if entries.is_empty() => {
                 *waker = Some(cx.waker().clone());
@@ -320,7 +316,7 @@ impl SharedWatch {
     /// Returns the next entries, or `None` if the consumer was too slow and the watch must be reopened after the last
     /// revision.
     pub(crate) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<RpcResult<Option<Vec<pb::Changes>>>> {
-        let mut watches = self.set.lock();
+        let mut watches = self.set.watches.lock();
         let Some(watch) = watches.open.get_mut(&self.number) else { return Poll::Ready(Ok(None)) };
         if !watch.entries.is_empty() {
             watch.bytes = 0;
@@ -343,7 +339,7 @@ impl SharedWatch {
 
 impl Drop for SharedWatch {
     fn drop(&mut self) {
-        let mut watches = self.set.lock();
+        let mut watches = self.set.watches.lock();
         let watch = watches.open.remove(&self.number);
         if let Ok(position) = watches.to_open.binary_search_by_key(&self.number, |watch| watch.number) {
             watches.to_open.remove(position);
@@ -363,7 +359,7 @@ impl Stream for Requests {
     type Item = pb::WatchManyRequest;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::WatchManyRequest>> {
-        let mut watches = self.0.lock();
+        let mut watches = self.0.watches.lock();
         if let Some(message) = watches.take_message() {
             return Poll::Ready(Some(message));
         }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use coracle_kv::internal::Backoff;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     task::JoinSet,
@@ -47,17 +47,13 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    fn list(&self) -> MutexGuard<'_, MemberList> {
-        self.list.lock()
-    }
-
     /// Keeps the member list from the most up-to-date node. Returns whether that node has a leader, so that its list is
     /// current.
     pub(crate) fn note(&self, nodes: &[NodeStatus]) -> bool {
         let statuses = nodes.iter().map(|node| &node.status).filter(|status| !status.members.is_empty());
         let newest = statuses.max_by_key(|status| (is_serving(status), status.term, status.commit_index));
         let Some(newest) = newest else { return false };
-        *self.list() = member_list(newest);
+        *self.list.lock() = member_list(newest);
         is_serving(newest)
     }
 
@@ -121,7 +117,7 @@ impl Inner {
 
     /// Returns endpoints for the advertised addresses that the client does not use yet.
     fn candidates(&self) -> Vec<Arc<Endpoint>> {
-        let (known, list) = (self.known(), self.members.list().clone());
+        let (known, list) = (self.known(), self.members.list.lock().clone());
         let room = (self.given.len() + DISCOVERED_MAX).saturating_sub(known.len());
         let new = list.iter().filter(|(_, address)| known.iter().all(|known| known.address != *address));
         let endpoints = new.filter_map(|(_, address)| Endpoint::new(address, &self.options, &self.cluster).ok());
@@ -132,7 +128,7 @@ impl Inner {
     async fn refresh(&self) {
         let nodes = self.probe(self.known()).await;
         let is_current = self.members.note(&nodes);
-        let list = self.members.list().clone();
+        let list = self.members.list.lock().clone();
         let is_former = |endpoint: &Arc<Endpoint>| {
             let id = endpoint.node_id.load(Ordering::Relaxed);
             // A configured address may be a load balancer or a port forward, which no member advertises.
@@ -175,7 +171,7 @@ async fn run(task: Task, failed: Arc<Notify>, interval: Duration) {
             continue;
         }
         client.refresh().await;
-        let latest = client.members.list().clone();
+        let latest = client.members.list.lock().clone();
         if latest != list {
             (list, backoff) = (latest, new_backoff());
         }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use coracle_kv::{Error, ReadAt, Result, internal::Backoff, store::Call};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
 use self::{leases::SnapshotLeases, members::Members};
@@ -57,7 +57,7 @@ pub(crate) struct Inner {
     /// Whether an outage was logged, which happens once for all watches.
     pub(crate) are_watches_cut_off: AtomicBool,
     nodes: Mutex<Nodes>,
-    leases: Mutex<SnapshotLeases>,
+    pub(crate) leases: Mutex<SnapshotLeases>,
     /// Held during a background leader search, so that only one runs at a time.
     search: tokio::sync::Mutex<()>,
 }
@@ -92,22 +92,14 @@ impl Inner {
         }
     }
 
-    fn nodes(&self) -> MutexGuard<'_, Nodes> {
-        self.nodes.lock()
-    }
-
-    pub(crate) fn leases(&self) -> MutexGuard<'_, SnapshotLeases> {
-        self.leases.lock()
-    }
-
     /// Returns the number of nodes that receive requests.
     pub(crate) fn node_count(&self) -> usize {
-        self.nodes().all.len()
+        self.nodes.lock().all.len()
     }
 
     /// Returns all known nodes, starting with the configured endpoints.
     pub(crate) fn known(&self) -> Vec<Arc<Endpoint>> {
-        let nodes = self.nodes();
+        let nodes = self.nodes.lock();
         self.given.iter().chain(nodes.all.iter().filter(|endpoint| !self.is_given(endpoint))).cloned().collect()
     }
 
@@ -118,7 +110,7 @@ impl Inner {
     /// Adds `responding` to the nodes that receive requests, and removes the former members unless no node would
     /// remain.
     pub(crate) fn update_nodes(&self, responding: &[&Arc<Endpoint>], is_former: impl Fn(&Arc<Endpoint>) -> bool) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let mut all = nodes.all.clone();
         for endpoint in responding {
             if all.iter().all(|known| known.address != endpoint.address) {
@@ -138,14 +130,14 @@ impl Inner {
 
     /// Returns the nodes that currently receive writes and stale reads.
     pub(crate) fn in_use(&self) -> Vec<Arc<Endpoint>> {
-        let nodes = self.nodes();
+        let nodes = self.nodes.lock();
         let reader = Some(nodes.reader).filter(|reader| *reader != nodes.preferred);
         [nodes.preferred].into_iter().chain(reader).map(|at| Arc::clone(&nodes.all[at])).collect()
     }
 
     /// Makes a node the preferred one, and adds it if it is new.
     pub(crate) fn set_leader(&self, leader: &Arc<Endpoint>) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let known = nodes.all.iter().position(|endpoint| endpoint.address == leader.address);
         nodes.preferred = known.unwrap_or_else(|| {
             nodes.all.push(Arc::clone(leader));
@@ -156,7 +148,7 @@ impl Inner {
 
     /// Routes further requests to one of these responding nodes, which forwards them to the leader.
     pub(crate) fn prefer_one_of(&self, responding: &[&Arc<Endpoint>]) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let responds = |endpoint: &Arc<Endpoint>| responding.iter().any(|other| Arc::ptr_eq(other, endpoint));
         let Some(first) = nodes.all.iter().position(responds) else { return };
         if !responds(&nodes.all[nodes.preferred]) {
@@ -172,7 +164,7 @@ impl Inner {
         match target {
             Target::Leader => self.preferred(),
             Target::Any => {
-                let nodes = self.nodes();
+                let nodes = self.nodes.lock();
                 Arc::clone(&nodes.all[nodes.reader])
             }
             Target::Node(endpoint) => Arc::clone(endpoint),
@@ -182,7 +174,7 @@ impl Inner {
     /// Returns the preferred node. If it may not be the leader, starts a search, at most once per interval.
     fn preferred(self: &Arc<Self>) -> Arc<Endpoint> {
         let (endpoint, is_search_due) = {
-            let mut nodes = self.nodes();
+            let mut nodes = self.nodes.lock();
             let now = Instant::now();
             let is_search_due =
                 !nodes.is_leader && nodes.searched_at.is_none_or(|searched_at| now - searched_at >= DISCOVERY_INTERVAL);
@@ -210,7 +202,7 @@ impl Inner {
 
     /// Routes further requests away from `failed`.
     pub(crate) fn avoid(&self, failed: &Arc<Endpoint>) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let count = nodes.all.len();
         if Arc::ptr_eq(&nodes.all[nodes.preferred], failed) {
             nodes.preferred = (nodes.preferred + 1) % count;
@@ -324,7 +316,7 @@ impl Inner {
     }
 
     fn has_other_leader(&self, endpoint: &Arc<Endpoint>) -> bool {
-        let nodes = self.nodes();
+        let nodes = self.nodes.lock();
         nodes.is_leader && !Arc::ptr_eq(&nodes.all[nodes.preferred], endpoint)
     }
 

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout, timeout_at},
@@ -56,10 +56,6 @@ impl Default for Queue {
 }
 
 impl Keeper {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock()
-    }
-
     /// Renews a lease from now on, until its last handle is dropped.
     pub(super) fn add(&self, pool: &Arc<Pool>, lease: &Arc<LeaseState>) {
         let now = Instant::now();
@@ -69,7 +65,7 @@ impl Keeper {
     }
 
     fn add_at(&self, pool: &Arc<Pool>, due: Instant, lease: &Arc<LeaseState>) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if queue.leases.len() >= queue.purge_len {
             queue.leases.retain(|_, lease| lease.strong_count() > 0);
             queue.purge_len = PURGE_LEN_MIN.max(2 * queue.leases.len());
@@ -88,7 +84,7 @@ impl Keeper {
     /// is empty.
     fn take_due(&self) -> Option<std::result::Result<Vec<Arc<LeaseState>>, Instant>> {
         let now = Instant::now();
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         let batch_max = queue.batch_max;
         let mut due = Vec::new();
         let mut horizon = now;
@@ -116,7 +112,7 @@ struct Running(Option<Weak<Pool>>);
 impl Drop for Running {
     fn drop(&mut self) {
         if let Some(pool) = self.0.take().and_then(|pool| pool.upgrade()) {
-            pool.keeper().queue().has_task = false;
+            pool.keeper.queue.lock().has_task = false;
         }
     }
 }
@@ -126,7 +122,7 @@ async fn run(mut running: Running, added: Arc<Notify>) {
     loop {
         let next = match running.0.as_ref().and_then(Weak::upgrade) {
             None => return,
-            Some(pool) => match pool.keeper().take_due() {
+            Some(pool) => match pool.keeper.take_due() {
                 None => {
                     // Another task may have started already.
                     running.0 = None;
@@ -149,7 +145,7 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
     let ttl = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
     let repeat = || {
         let pause = (ttl / SHARED).min(RETRY_MAX);
-        leases.iter().for_each(|lease| pool.keeper().add_at(&pool, Instant::now() + pause, lease));
+        leases.iter().for_each(|lease| pool.keeper.add_at(&pool, Instant::now() + pause, lease));
     };
     let mut request = pool.kv().update(WriteRequest::KeepAlive(leases.iter().map(|lease| lease.id).collect()), None);
     let response = timeout((ttl / RENEWALS).max(ATTEMPT_MIN), &mut request).await;
@@ -173,15 +169,15 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
                 }
                 lease.renewed(sent);
                 if !is_late {
-                    pool.keeper().add_at(&pool, after(sent, lease.ttl / RENEWALS), lease);
+                    pool.keeper.add_at(&pool, after(sent, lease.ttl / RENEWALS), lease);
                 }
             }
         }
         Err(_) if is_late => {}
         Err(error) if error.is_retryable() || error.has_unknown_outcome() => repeat(),
         Err(Error::LimitExceeded { max, .. }) if leases.len() > 1 => {
-            pool.keeper().queue().batch_max = usize::try_from(max).unwrap_or(1).clamp(1, leases.len() / 2);
-            leases.iter().for_each(|lease| pool.keeper().add_at(&pool, Instant::now(), lease));
+            pool.keeper.queue.lock().batch_max = usize::try_from(max).unwrap_or(1).clamp(1, leases.len() / 2);
+            leases.iter().for_each(|lease| pool.keeper.add_at(&pool, Instant::now(), lease));
         }
         Err(_) => leases.iter().for_each(|lease| lease.ended()),
     }
@@ -232,7 +228,7 @@ mod tests {
         for _ in 0..2 * PURGE_LEN_MIN {
             drop(db.grant(ttl).await.unwrap().with_keep_alive());
         }
-        assert!(db.store().sessions.pool().keeper().queue().leases.len() <= PURGE_LEN_MIN);
+        assert!(db.store().sessions.pool.keeper.queue.lock().leases.len() <= PURGE_LEN_MIN);
         assert!(timeout(2 * ttl, kept.lost()).await.is_err());
     }
 }

@@ -154,8 +154,8 @@ impl Lease {
     /// If called outside a tokio runtime.
     #[must_use = "dropping the handle stops the keep-alive"]
     pub fn with_keep_alive(self) -> Lease {
-        let pool = self.state.store.sessions.pool();
-        pool.keeper().add(pool, &self.state);
+        let pool = &self.state.store.sessions.pool;
+        pool.keeper.add(pool, &self.state);
         self
     }
 

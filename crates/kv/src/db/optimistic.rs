@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 
 use super::{
@@ -68,7 +68,7 @@ impl Level {
 
     async fn commit_attempt(&self, attempt: &Attempt) -> Result<()> {
         let mut then = WriteBatch::deferring();
-        for (key, (write, hooks)) in attempt.writes().iter() {
+        for (key, (write, hooks)) in attempt.writes.lock().iter() {
             then.push_hooked(write.step(key), hooks)?;
         }
         if then.is_empty() {
@@ -177,10 +177,6 @@ impl Attempt {
         Attempt { store, reads: AsyncMutex::default(), writes: Mutex::default(), must_repeat: AtomicBool::new(false) }
     }
 
-    fn writes(&self) -> MutexGuard<'_, BTreeMap<Bytes, (Write, Hooks)>> {
-        self.writes.lock()
-    }
-
     /// Passes a read's result through, recording whether the attempt must be retried.
     fn checked<T>(&self, read: Result<T>) -> Result<T> {
         if matches!(read, Err(Error::Conflict | Error::SnapshotGone(_))) {
@@ -193,7 +189,7 @@ impl Attempt {
 
 impl fmt::Debug for TransactionAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TransactionAttempt").field("writes", &self.attempt.writes().len()).finish_non_exhaustive()
+        f.debug_struct("TransactionAttempt").field("writes", &self.attempt.writes.lock().len()).finish_non_exhaustive()
     }
 }
 
@@ -252,22 +248,22 @@ impl TransactionAttempt {
     }
 
     pub(crate) fn set(&self, key: Bytes, value: Bytes, expiry: Expiry, hooks: Hooks) {
-        self.attempt.writes().insert(key, (Write::Put(value, expiry), hooks));
+        self.attempt.writes.lock().insert(key, (Write::Put(value, expiry), hooks));
     }
 
     pub(crate) fn remove(&self, key: Bytes, hooks: Hooks) {
-        self.attempt.writes().insert(key, (Write::Delete, hooks));
+        self.attempt.writes.lock().insert(key, (Write::Delete, hooks));
     }
 
     pub(crate) async fn read(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
         let Attempt { store, reads, .. } = &*self.attempt;
         let unwritten: Vec<Bytes> = {
-            let writes = self.attempt.writes();
+            let writes = self.attempt.writes.lock();
             keys.iter().filter(|key| !writes.contains_key(*key)).cloned().collect()
         };
         let mut reads = reads.lock().await;
         self.attempt.checked(reads.fetch(store, &unwritten).await)?;
-        let writes = self.attempt.writes();
+        let writes = self.attempt.writes.lock();
         let value = |key: &Bytes| match writes.get(key) {
             Some((write, _)) => write.value(),
             None => reads.keys.get(key).cloned().flatten().map(|value| value.value),
@@ -288,7 +284,8 @@ impl TransactionAttempt {
         let scan: Scan = Scan::new(reader, Ok(range.clone()), Bytes::new());
         let entries = self.attempt.checked(scan.collect_all().await)?;
         let mut entries: BTreeMap<Bytes, Bytes> = entries.into_iter().collect();
-        for (key, (write, _)) in self.attempt.writes().range::<Bytes, _>((range.from.as_ref(), range.to.as_ref())) {
+        for (key, (write, _)) in self.attempt.writes.lock().range::<Bytes, _>((range.from.as_ref(), range.to.as_ref()))
+        {
             match write.value() {
                 Some(value) => entries.insert(key.clone(), value),
                 None => entries.remove(key),

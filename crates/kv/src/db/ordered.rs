@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
@@ -97,23 +97,19 @@ impl OrderedWriter {
     /// Fails if the cluster does not confirm this within 10 s.
     pub async fn fence(&self) -> Result<()> {
         loop {
-            let Some(write) = self.abandoned().first().cloned() else { return Ok(()) };
-            Box::pin(self.sessions.pool().fence(&write, &mut Attempts::new(&HandleOptions::default()))).await?;
-            self.abandoned().retain(|other| *other != write);
+            let Some(write) = self.abandoned.lock().first().cloned() else { return Ok(()) };
+            Box::pin(self.sessions.pool.fence(&write, &mut Attempts::new(&HandleOptions::default()))).await?;
+            self.abandoned.lock().retain(|other| *other != write);
         }
     }
 
     fn is_fenced(&self) -> bool {
-        self.abandoned().is_empty()
-    }
-
-    fn abandoned(&self) -> MutexGuard<'_, Vec<AbandonedWrite>> {
-        self.abandoned.lock()
+        self.abandoned.lock().is_empty()
     }
 
     async fn begin(self, count: u64) -> Result<SequencedWrite> {
         self.fence().await?;
-        self.sessions.pool().begin(&*self.kv, count, &mut Attempts::new(&HandleOptions::default())).await
+        self.sessions.pool.begin(&*self.kv, count, &mut Attempts::new(&HandleOptions::default())).await
     }
 }
 
@@ -196,7 +192,7 @@ impl OrderedPipeline {
         let (now, window) = (Instant::now(), if self.store.supports_order() { IN_FLIGHT_MAX } else { 1 });
         if self.sent.is_empty() {
             let (writer, count) = (&self.writer, self.queued.len().min(window) as u64);
-            match writer.is_fenced().then(|| writer.sessions.pool().try_begin(count, now)).flatten() {
+            match writer.is_fenced().then(|| writer.sessions.pool.try_begin(count, now)).flatten() {
                 Some(sequence) => self.send(sequence, now),
                 None => self.waiting = Some(Waiting::Session(writer.clone().begin(count).boxed())),
             }
@@ -295,7 +291,7 @@ impl OrderedPipeline {
             let answer = match state {
                 State::Done(answer) => answer,
                 State::Failed(error @ Error::SessionExpired(_)) => {
-                    self.writer.sessions.pool().forget(&sequence);
+                    self.writer.sessions.pool.forget(&sequence);
                     Err(error)
                 }
                 State::Failed(error @ Error::Unknown(_)) => Err(error),
@@ -309,7 +305,7 @@ impl OrderedPipeline {
             }
             answers.push((number, answer));
         }
-        self.writer.abandoned().extend(abandoned);
+        self.writer.abandoned.lock().extend(abandoned);
         answers.extend(self.queued.drain(..).map(|(number, _)| (number, Err(earlier_write_failed()))));
     }
 
@@ -359,7 +355,7 @@ impl Pipeline for OrderedPipeline {
 impl Drop for OrderedPipeline {
     fn drop(&mut self) {
         if let Some(last) = self.sent.pop_back() {
-            self.writer.abandoned().push(last.sequence.abandon());
+            self.writer.abandoned.lock().push(last.sequence.abandon());
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, fmt, mem, pin::pin, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Mutex as AsyncMutex, Notify},
     time::{Instant, timeout_at},
@@ -39,7 +39,7 @@ const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
 /// floor, in any arrival order, and discard cached responses up to it.
 #[derive(Clone)]
 pub struct Sessions {
-    pool: Arc<Pool>,
+    pub(super) pool: Arc<Pool>,
 }
 
 pub(super) struct Pool {
@@ -50,12 +50,12 @@ pub(super) struct Pool {
     opening: AsyncMutex<()>,
     /// Notified when a floor rises, which may make room for another write.
     write_ended: Arc<Notify>,
-    keeper: Keeper,
+    pub(super) keeper: Keeper,
 }
 
 impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sessions").field("open", &self.pool.sessions().len()).finish_non_exhaustive()
+        f.debug_struct("Sessions").field("open", &self.pool.sessions.lock().len()).finish_non_exhaustive()
     }
 }
 
@@ -81,7 +81,7 @@ impl Sessions {
     }
 
     pub(super) async fn close_with(&self, options: &HandleOptions) -> Result<()> {
-        let sessions = mem::take(&mut *self.pool.sessions());
+        let sessions = mem::take(&mut *self.pool.sessions.lock());
         for session in sessions {
             let mut attempts = Attempts::new(options);
             self.pool.wait_until(&session, |sequences| sequences.pending.is_empty(), attempts.deadline).await;
@@ -152,10 +152,6 @@ impl Sessions {
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
         &self.pool.kv
     }
-
-    pub(super) fn pool(&self) -> &Arc<Pool> {
-        &self.pool
-    }
 }
 
 /// The result of looking for a session with room for a write.
@@ -175,17 +171,9 @@ impl Pool {
         &self.kv
     }
 
-    pub(super) fn keeper(&self) -> &Keeper {
-        &self.keeper
-    }
-
-    fn sessions(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
-        self.sessions.lock()
-    }
-
     /// Begins a write in the first session with room for `count` writes.
     fn find_room(&self, count: u64, now: Instant) -> Room {
-        let sessions = self.sessions();
+        let sessions = self.sessions.lock();
         let room = sessions.iter().find_map(|session| session.find_room(count, now));
         room.unwrap_or(if sessions.len() < SESSIONS_MAX { Room::Unopened } else { Room::Full })
     }
@@ -218,7 +206,7 @@ impl Pool {
                         Room::Unchecked(session) => self.check(kv, &session, attempts).await?,
                         Room::Unopened => {
                             let id = attempts.retry(|| kv.open_session()).await?;
-                            self.sessions().push(Arc::new(Session::new(id, self.write_ended.clone())));
+                            self.sessions.lock().push(Arc::new(Session::new(id, self.write_ended.clone())));
                         }
                     }
                 }
@@ -230,9 +218,9 @@ impl Pool {
     ///
     /// Otherwise the next write would find the session closed, and its outcome would be unknown.
     async fn check(&self, kv: &dyn Kv, session: &Arc<Session>, attempts: &mut Attempts) -> Result<()> {
-        let write = session.begin(&mut session.sequences());
+        let write = session.begin(&mut session.sequences.lock());
         match attempts.retry(|| kv.call(Call::write(Vec::new(), Some(write.idempotency_key())))).await {
-            Ok(_) => session.sequences().last_used = Instant::now(),
+            Ok(_) => session.sequences.lock().last_used = Instant::now(),
             Err(Error::SessionExpired(_)) => self.forget(&write),
             Err(error) => return Err(error),
         }
@@ -257,7 +245,7 @@ impl Pool {
 
     /// Removes a write's expired session from the pool. Writes that were not sent in it use another session.
     pub(super) fn forget(&self, write: &SequencedWrite) {
-        self.sessions().retain(|session| !Arc::ptr_eq(session, &write.session));
+        self.sessions.lock().retain(|session| !Arc::ptr_eq(session, &write.session));
     }
 
     /// Waits until `holds` is true for a session's sequence numbers. Returns `false` at the deadline.
@@ -266,7 +254,7 @@ impl Pool {
             let write_ended = self.write_ended.notified();
             tokio::pin!(write_ended);
             write_ended.as_mut().enable();
-            if holds(&session.sequences()) {
+            if holds(&session.sequences.lock()) {
                 return true;
             }
             if timeout_at(deadline, write_ended).await.is_err() {
@@ -297,14 +285,10 @@ impl Session {
         Session { id, sequences: Mutex::new(sequences), write_ended }
     }
 
-    fn sequences(&self) -> MutexGuard<'_, Sequences> {
-        self.sequences.lock()
-    }
-
     /// Begins a write, unless replicas may have closed the session. Returns `None` if the next `count` sequence numbers
     /// are too far from the floor.
     fn find_room(self: &Arc<Session>, count: u64, now: Instant) -> Option<Room> {
-        let mut sequences = self.sequences();
+        let mut sequences = self.sequences.lock();
         if sequences.pending.len() as u64 + count > WINDOW {
             return None;
         }
@@ -330,7 +314,7 @@ pub(super) struct SequencedWrite {
 impl SequencedWrite {
     /// Returns the idempotency key for the next attempt, with the current floor.
     pub(super) fn idempotency_key(&self) -> IdempotencyKey {
-        let floor = self.session.sequences().floor;
+        let floor = self.session.sequences.lock().floor;
         IdempotencyKey { session: self.session.id, sequence: self.sequence, floor }
     }
 
@@ -364,7 +348,7 @@ impl PartialEq for AbandonedWrite {
 
 impl Drop for SequencedWrite {
     fn drop(&mut self) {
-        let mut sequences = self.session.sequences();
+        let mut sequences = self.session.sequences.lock();
         let place = (self.sequence - sequences.floor - 1) as usize;
         sequences.pending[place] = false;
         if place > 0 {

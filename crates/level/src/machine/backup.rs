@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use coracle_core::LogTime;
 use coracle_storage::{Page, Result, SnapshotReader, SnapshotSource, StorageError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{
@@ -55,7 +55,7 @@ impl BackupFeed {
     /// that query.
     pub fn request(&self) -> BackupRequest {
         let (sender, snapshot) = oneshot::channel();
-        let mut requests = self.lock();
+        let mut requests = self.0.lock();
         // Queries fail without a leader, so earlier requests may never be served.
         requests.waiting.retain(|_, waiting| !waiting.is_closed());
         requests.last += 1;
@@ -67,11 +67,7 @@ impl BackupFeed {
     /// Returns the channel on which to deliver the snapshot for a backup query, or `None` for other queries.
     pub(super) fn take(&self, query: &[u8]) -> Option<Sender> {
         let number = query.strip_prefix(&[BACKUP])?.try_into().map(u64::from_be_bytes).ok()?;
-        self.lock().waiting.remove(&number)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Requests> {
-        self.0.lock()
+        self.0.lock().waiting.remove(&number)
     }
 }
 

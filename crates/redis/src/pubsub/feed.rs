@@ -101,7 +101,7 @@ impl Hub {
         let mut opened = None;
         loop {
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 let feed = state.feed(source);
                 if let Some((watch, classes)) = opened.take_if(|_| !feed.is_running()) {
                     feed.task = Some(self.spawn(source, watch, classes));
@@ -119,13 +119,13 @@ impl Hub {
     }
 
     pub(super) fn leave(&self, source: Source, connection: u64) {
-        self.state().feed(source).connections.remove(&connection);
+        self.state.lock().feed(source).connections.remove(&connection);
         self.stop_if_unused(source);
     }
 
     fn stop_if_unused(&self, source: Source) {
         let serves_catch_alls = source == Source::Events && self.serves_catch_alls();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.feed(source).connections.is_empty() && !serves_catch_alls {
             state.feed(source).stop();
         }
@@ -134,7 +134,7 @@ impl Hub {
     /// Returns whether patterns such as `*` must receive events. That is the case only once events have been
     /// configured, because Redis sends none by default.
     fn serves_catch_alls(&self) -> bool {
-        self.mirror.setting().is_some_and(Classes::has_channels) && !self.state().catch_alls.is_empty()
+        self.mirror.setting().is_some_and(Classes::has_channels) && !self.state.lock().catch_alls.is_empty()
     }
 
     /// Starts or stops the events for patterns such as `*`.
@@ -150,7 +150,7 @@ impl Hub {
     pub(super) async fn apply_setting(self: &Arc<Hub>) {
         if let Err(error) = self.update_catch_alls().await {
             tracing::warn!(%error, "disconnecting Redis subscribers: their watch failed");
-            self.state().catch_alls.values().for_each(Sender::close);
+            self.state.lock().catch_alls.values().for_each(Sender::close);
         }
     }
 
@@ -172,7 +172,7 @@ impl Hub {
             }
             let Some(hub) = hub.upgrade() else { return };
             let closes_catch_alls = source == Source::Events && hub.serves_catch_alls();
-            let mut state = hub.state();
+            let mut state = hub.state.lock();
             state.feed(source).stop();
             if closes_catch_alls {
                 state.catch_alls.values().for_each(Sender::close);

@@ -184,7 +184,7 @@ impl Mailbox {
         if topic.names_events() {
             self.hub.join(Source::Events, self.connection, &self.sender).await?;
         } else if topic.is_catch_all() {
-            self.hub.state().catch_alls.insert(self.connection, self.sender.clone());
+            self.hub.state.lock().catch_alls.insert(self.connection, self.sender.clone());
             self.hub.update_catch_alls().await?;
         }
         Ok(())
@@ -212,7 +212,7 @@ impl Mailbox {
 
     fn leave_unused_feeds(&mut self) {
         if self.catch_alls == 0 {
-            self.hub.state().catch_alls.remove(&self.connection);
+            self.hub.state.lock().catch_alls.remove(&self.connection);
         }
         if self.event_topics == 0 {
             self.range = Source::Messages.range();

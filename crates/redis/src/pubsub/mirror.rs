@@ -185,7 +185,7 @@ impl Hub {
         }
         self.mirror.wakeups.clone().wake();
         // This node's own rows may have disappeared unnoticed.
-        self.state().registry.repair_all();
+        self.state.lock().registry.repair_all();
         self.registry_changed.notify_one();
         Ok(())
     }
@@ -195,7 +195,7 @@ impl Hub {
         self.mirror.poll_watch();
         let mut rows = self.mirror.rows.lock();
         let Some((key, value)) = rows.queue.pop_front() else { return false };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(page) = state.registry.page_of_row(&key) {
             if value.is_empty() {
                 state.registry.repair(page);

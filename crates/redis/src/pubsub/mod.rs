@@ -27,7 +27,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_kv::{Error, Level, Revision, Step, procedure::Effect};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
@@ -115,11 +115,6 @@ impl Hub {
         tokio::join!(following, self.scheduler.clone().run(Box::pin(self.clone().register())));
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        // No code under this lock panics halfway through a change.
-        self.state.lock()
-    }
-
     /// Returns whether `notify-keyspace-events` selects any events that commands must record.
     pub(crate) fn has_events(&self) -> bool {
         self.mirror.setting().is_some_and(Classes::needs_recording)
@@ -190,7 +185,7 @@ impl Hub {
 
     /// Waits until local subscribers have received all messages that this node has published so far.
     pub(crate) async fn flush(&self) {
-        if !self.state().messages.is_running() {
+        if !self.state.lock().messages.is_running() {
             return;
         }
         let (published, mut delivered) = (self.published.load(Ordering::Relaxed), self.delivered.subscribe());
@@ -200,7 +195,7 @@ impl Hub {
 
     /// Adds or removes a subscription. Returns the registry version that includes this change.
     fn set_subscriber(&self, topic: &Topic, connection: u64, sender: &Sender, is_added: bool) -> Result<u64, Reply> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let count = state.topics.update(topic, |Audience { local, .. }| {
             if is_added {
                 local.insert(connection, sender.clone());
@@ -239,7 +234,7 @@ impl Hub {
     }
 
     fn send_to(&self, topic: &Topic, message: &Message, origin: &Origin) {
-        let state = self.state();
+        let state = self.state.lock();
         for sender in state.topics.get(topic).into_iter().flat_map(|audience| audience.local.values()) {
             cpu::charge(2 * cpu::ITEM);
             let kind = Bytes::from(["message", "pmessage", "smessage"][topic.kind()]);
@@ -252,7 +247,7 @@ impl Hub {
     /// Returns the subscribed patterns that match a channel.
     async fn matching_patterns(&self, channel: &[u8]) -> Vec<Bytes> {
         {
-            let topics = &self.state().topics;
+            let topics = &self.state.lock().topics;
             if topics.match_cost(channel) <= LOCKED_COST_MAX {
                 cpu::charge(topics.match_cost(channel));
                 return topics.matching(channel).map(|(name, _)| name.clone()).collect();
@@ -260,7 +255,7 @@ impl Hub {
         }
         let (mut matching, mut last) = (Vec::new(), None);
         loop {
-            let page = self.state().topics.patterns_after(last.as_ref());
+            let page = self.state.lock().topics.patterns_after(last.as_ref());
             let Some((name, ..)) = page.last() else { return matching };
             last = Some(name.clone());
             for (name, pattern, _) in page {
@@ -288,11 +283,11 @@ impl Hub {
             }
         }
         let count = self.count_receivers(channel, LOCKED_COST_MAX, |audience| audience.remote);
-        count.unwrap_or_else(|| self.state().topics.get(channel).map_or(0, |audience| audience.remote))
+        count.unwrap_or_else(|| self.state.lock().topics.get(channel).map_or(0, |audience| audience.remote))
     }
 
     fn count_receivers(&self, channel: &Topic, cost_max: usize, count: fn(&Audience) -> usize) -> Option<usize> {
-        let topics = &self.state().topics;
+        let topics = &self.state.lock().topics;
         let subscribers = topics.get(channel).map_or(0, count);
         let Topic::Channel(name) = channel else { return Some(subscribers) };
         cpu::charge(Some(topics.match_cost(name)).filter(|cost| *cost <= cost_max)?);
@@ -316,7 +311,7 @@ impl Hub {
         let (mut count, mut last) = (self.subscribers(channel), None);
         let Topic::Channel(channel) = channel else { return Ok(count) };
         loop {
-            let page = self.state().topics.patterns_after(last.as_ref());
+            let page = self.state.lock().topics.patterns_after(last.as_ref());
             let Some((name, ..)) = page.last() else { return Ok(count) };
             last = Some(name.clone());
             for (_, pattern, subscribers) in page {
@@ -328,26 +323,26 @@ impl Hub {
 
     /// Returns a topic's cluster-wide subscriber count.
     pub(crate) fn subscribers(&self, topic: &Topic) -> usize {
-        self.state().topics.get(topic).map_or(0, Audience::len)
+        self.state.lock().topics.get(topic).map_or(0, Audience::len)
     }
 
     /// Returns the next few channels with subscribers in the cluster, in order.
     pub(crate) fn channels_after(&self, is_sharded: bool, last: Option<&Bytes>) -> Vec<Bytes> {
-        self.state().topics.channels_after(is_sharded, last)
+        self.state.lock().topics.channels_after(is_sharded, last)
     }
 
     /// Returns the number of channels with subscribers in the cluster.
     pub(crate) fn channel_count(&self) -> usize {
-        self.state().topics.counts()[0]
+        self.state.lock().topics.counts()[0]
     }
 
     /// Returns the number of patterns with subscribers in the cluster.
     pub(crate) fn pattern_count(&self) -> usize {
-        self.state().topics.counts()[1]
+        self.state.lock().topics.counts()[1]
     }
 
     /// Returns the number of shard channels with subscribers in the cluster.
     pub(crate) fn shard_channel_count(&self) -> usize {
-        self.state().topics.counts()[2]
+        self.state.lock().topics.counts()[2]
     }
 }

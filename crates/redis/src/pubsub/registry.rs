@@ -126,7 +126,7 @@ impl Hub {
         let mut lease = None;
         loop {
             let (pages, version, is_unused) = {
-                let registry = &mut self.state().registry;
+                let registry = &mut self.state.lock().registry;
                 (Vec::from_iter(mem::take(&mut registry.dirty)), registry.version, registry.page_of.is_empty())
             };
             let written = self.write_pages(&pages, &mut lease).await;
@@ -140,12 +140,12 @@ impl Hub {
                 }
                 continue;
             };
-            self.state().registry.dirty.extend(pages);
+            self.state.lock().registry.dirty.extend(pages);
             let has_expired = matches!(error, Error::LeaseExpired(_));
             // A write that takes effect late must not outlive its lease.
             if has_expired || error.has_unknown_outcome() {
                 lease = None;
-                self.state().registry.repair_all();
+                self.state.lock().registry.repair_all();
             }
             if !has_expired {
                 tracing::debug!(%error, "failed to publish the Redis subscriber counts");
@@ -161,7 +161,7 @@ impl Hub {
             let mut then = Vec::with_capacity(pages.len());
             for number in pages {
                 cpu::spend(cpu::ITEM * PAGE_BYTES / TOPIC_BYTES).await;
-                let (key, value) = self.state().registry.row(*number);
+                let (key, value) = self.state.lock().registry.row(*number);
                 if value.is_empty() {
                     then.push(Step::Delete(key));
                     continue;

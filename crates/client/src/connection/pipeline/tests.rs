@@ -8,7 +8,7 @@ fn push(stream: &Arc<CallStream>, len: usize) -> Option<PendingCall> {
 
 /// Returns the queued call numbers, and the calls' total size.
 fn queued(stream: &CallStream) -> (Vec<u64>, usize) {
-    let calls = stream.lock();
+    let calls = stream.calls.lock();
     (calls.queue.iter().map(|queued| queued.number).collect(), calls.queue_bytes)
 }
 
@@ -19,12 +19,12 @@ fn cancelled_calls_leave_the_queue() {
     // A call can be cancelled mid-queue, and also after others were sent.
     pending.remove(4);
     assert_eq!(queued(&stream), (vec![1, 2, 3, 4, 6], 500));
-    let sent = take_message(&mut stream.lock(), 250).expect("the queue has calls");
+    let sent = take_message(&mut stream.calls.lock(), 250).expect("the queue has calls");
     let sent: Vec<u64> = sent.calls.iter().map(|call| call.id).collect();
     assert_eq!((sent, queued(&stream)), (vec![1, 2], (vec![3, 4, 6], 300)));
     drop(pending);
     assert_eq!(queued(&stream), (Vec::new(), 0));
-    assert!(stream.lock().pending.is_empty());
+    assert!(stream.calls.lock().pending.is_empty());
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn queue_is_limited() {
         pending.truncate(max - 1);
         pending.push(push(&stream, len).expect("the cancelled call made room"));
         assert!(push(&stream, len).is_none());
-        let sent = take_message(&mut stream.lock(), MESSAGE_BYTES).expect("the queue has calls").calls.len();
+        let sent = take_message(&mut stream.calls.lock(), MESSAGE_BYTES).expect("the queue has calls").calls.len();
         pending.extend((0..sent).map(|_| push(&stream, len).expect("the sent calls made room")));
         assert!(push(&stream, len).is_none());
         stream.finish(&CloseReason::Status(Status::unavailable("the connection broke")));

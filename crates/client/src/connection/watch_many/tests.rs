@@ -8,7 +8,7 @@ fn add(set: &Arc<WatchSet>) -> SharedWatch {
 
 /// Returns the watch numbers that the next message opens and closes.
 fn sent(set: &WatchSet) -> Option<(Vec<u64>, Vec<u64>)> {
-    let message = set.lock().take_message()?;
+    let message = set.watches.lock().take_message()?;
     Some((message.open.into_iter().map(|watch| watch.number).collect(), message.close))
 }
 
@@ -69,7 +69,7 @@ fn cancelled_watch_leaves_the_queue() {
     assert_eq!(watches.iter_mut().map(received).collect::<Vec<_>>(), [Some(vec![1]), Some(vec![1]), Some(vec![])]);
     set.finish(&End::Failed(Status::unavailable("the connection broke")));
     drop(watches);
-    assert!(set.lock().open.is_empty());
+    assert!(set.watches.lock().open.is_empty());
     assert_eq!(sent(&set), None);
     assert!(set.add(pb::WatchRequest::default()).is_none());
 }
@@ -81,7 +81,7 @@ fn requests_are_split_into_messages() {
     let range = pb::KeyRange { from: Some(bound), to: None };
     let request = pb::WatchRequest { range: Some(range), ..pb::WatchRequest::default() };
     let _watches: Vec<_> = (0..20).map(|_| set.add(request.clone())).collect();
-    let messages: Vec<_> = std::iter::from_fn(|| set.lock().take_message()).collect();
+    let messages: Vec<_> = std::iter::from_fn(|| set.watches.lock().take_message()).collect();
     assert!(messages.iter().all(|message| message.encoded_len() <= MESSAGE_BYTES_MAX));
     assert_eq!(messages.iter().map(|message| message.open.len()).collect::<Vec<_>>(), [8, 8, 4]);
 }

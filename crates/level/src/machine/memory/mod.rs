@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_2, Entry, EntryBatch, LogTime, TIME_RESOLUTION, Term};
 use coracle_storage::{SnapshotSource, StateMachine, StorageError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::watch::ExpiringWatch;
@@ -86,10 +86,6 @@ impl MemoryKv {
         let (inner, limits, users) = (inner.clone(), limits.clone(), users.clone());
         MemoryKv { inner, limits, session_limits: *session_limits, users, user }
     }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
-    }
 }
 
 impl Inner {
@@ -138,7 +134,7 @@ impl Inner {
 impl backend::Backend for MemoryKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         self.limits.check_call(&call)?;
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.expire()?;
         match &call {
             Call::Release(revision) => {
@@ -176,10 +172,10 @@ impl backend::Backend for MemoryKv {
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let open = |kv: &MemoryKv, spec| -> ChangeStream {
-            let changes = kv.lock().machine.changes().watch(spec);
+            let changes = kv.inner.lock().machine.changes().watch(spec);
             Box::pin(ExpiringWatch::new(changes, &kv.inner))
         };
-        if !self.lock().machine.past.history.is_enabled() {
+        if !self.inner.lock().machine.past.history.is_enabled() {
             return open(self, spec);
         }
         let kv = Arc::new(self.of_user(self.user));
@@ -187,7 +183,7 @@ impl backend::Backend for MemoryKv {
     }
 
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.expire()?;
         inner.machine.snapshot().map_err(storage_error)
     }
@@ -204,7 +200,7 @@ impl backend::Backend for MemoryKv {
 #[async_trait]
 impl LocalReplica for MemoryKv {
     fn state(&self) -> Arc<dyn StateReader> {
-        self.lock().machine.procedures()
+        self.inner.lock().machine.procedures()
     }
 
     fn user(&self) -> UserId {
@@ -234,7 +230,7 @@ impl Users for MemoryKv {
 
     async fn administer(&self, command: UserCommand) -> Result<()> {
         let command = Entry::command(command::encode_user_command(&command));
-        command::decode_administered(&self.lock().apply(command)?)
+        command::decode_administered(&self.inner.lock().apply(command)?)
     }
 
     fn store_of(&self, user: UserId) -> Arc<dyn Kv> {

@@ -95,13 +95,9 @@ impl PinTable {
 }
 
 impl Pins {
-    fn table(&self) -> MutexGuard<'_, PinTable> {
-        self.table.lock()
-    }
-
     /// Removes one client pin held by `user`, if there is one.
     pub(crate) fn unpin_for_client(&self, revision: u64, user: UserId) {
-        let table = &mut *self.table();
+        let table = &mut *self.table.lock();
         if table.by_user.get_mut(&user).is_some_and(|held| decrement(held, revision)) {
             table.release_client(revision);
         }
@@ -109,7 +105,7 @@ impl Pins {
 
     /// Releases a user's replicated pins, and its client pins on this replica.
     pub(crate) fn release_all_of(&self, user: UserId, batch: &mut Batch) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         for revision in table.by_user.remove(&user).unwrap_or_default().into_keys() {
             table.release_client(revision);
         }
@@ -120,28 +116,28 @@ impl Pins {
 
     /// Publishes the history's floor and last changed revision, before that change is written.
     pub(crate) fn set_history(&self, span: Option<(u64, u64)>) {
-        self.table().history = span;
+        self.table.lock().history = span;
     }
 
     pub(crate) fn history(&self) -> Option<(u64, u64)> {
-        self.table().history
+        self.table.lock().history
     }
 
     /// Returns the revision from which all changes and their replaced values must be kept.
     pub(crate) fn retained_from(&self) -> Option<u64> {
-        self.table().retained_from()
+        self.table.lock().retained_from()
     }
 
     /// Returns whether clients can read the revision.
     pub(crate) fn is_readable(&self, revision: u64) -> bool {
-        let table = self.table();
+        let table = self.table.lock();
         table.clients.contains_key(&revision) || table.replicated.contains_key(&revision)
     }
 
     /// Pins a revision for a snapshot reader, until the pin is dropped. The snapshot includes the old versions that
     /// replicated pins need, so their revisions are pinned too.
     pub(crate) fn pin_for_snapshot(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let replicated: Vec<u64> = table.replicated.keys().copied().collect();
         for pinned in replicated.iter().chain([&revision]) {
             *table.snapshots.entry(*pinned).or_default() += 1;
@@ -151,7 +147,7 @@ impl Pins {
 
     /// Pins a revision for a read, until the pin is dropped. The revision must be the latest, or already pinned.
     pub(crate) fn pin_for_read(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         *table.snapshots.entry(revision).or_default() += 1;
         SnapshotPin {
             pins: self.clone(),
@@ -164,17 +160,17 @@ impl Pins {
 
     /// Returns the time up to which procedures treat keys as expired at a pinned revision.
     pub(crate) fn expired_at(&self, revision: u64) -> Option<LogTime> {
-        self.table().expired_at.get(&revision).map(|backlog| backlog.time)
+        self.table.lock().expired_at.get(&revision).map(|backlog| backlog.time)
     }
 
     /// Returns the time up to which client reads omit due keys at a pinned revision. They omit none at a revision from
     /// the history, where each key is visible until it is deleted.
     pub(crate) fn omitted_until(&self, revision: u64) -> Option<LogTime> {
-        self.table().expired_at.get(&revision).filter(|backlog| !backlog.is_in_history).map(|backlog| backlog.time)
+        self.table.lock().expired_at.get(&revision).filter(|backlog| !backlog.is_in_history).map(|backlog| backlog.time)
     }
 
     pub(crate) fn is_any_pinned(&self) -> bool {
-        let table = self.table();
+        let table = self.table.lock();
         !table.clients.is_empty()
             || !table.snapshots.is_empty()
             || !table.replicated.is_empty()
@@ -183,7 +179,7 @@ impl Pins {
 
     /// Returns whether the history or a pin needs a value that was current during `modified..replaced`.
     pub(crate) fn is_needed(&self, modified: u64, replaced: u64) -> bool {
-        let table = self.table();
+        let table = self.table.lock();
         table.retained_from().is_some_and(|from| replaced >= from)
             || shows(&table.clients, modified, replaced)
             || shows(&table.snapshots, modified, replaced)
@@ -199,7 +195,7 @@ impl Pins {
         actor: Actor,
         batch: &mut Batch,
     ) -> crate::api::Result<()> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if !table.replicated.contains_key(&revision) {
             let held = |user| table.owners.values().filter(|owner| **owner == user).count();
             actor.check_quota("pins_max", PINS_MAX, table.replicated.len(), held)?;
@@ -215,16 +211,16 @@ impl Pins {
     }
 
     pub(crate) fn is_replicated(&self, revision: u64) -> bool {
-        self.table().replicated.contains_key(&revision)
+        self.table.lock().replicated.contains_key(&revision)
     }
 
     pub(crate) fn owner(&self, revision: u64) -> Option<UserId> {
-        self.table().owners.get(&revision).copied()
+        self.table.lock().owners.get(&revision).copied()
     }
 
     /// Sets an owner whose row already exists. Returns `false` if there is no such replicated pin.
     pub(crate) fn set_owner(&self, revision: u64, owner: UserId) -> bool {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let exists = table.replicated.contains_key(&revision);
         if exists {
             table.owners.insert(revision, owner);
@@ -234,7 +230,7 @@ impl Pins {
 
     /// Releases a replicated pin, if it exists.
     pub(crate) fn unpin(&self, revision: u64, batch: &mut Batch) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.replicated.remove(&revision).is_some() {
             table.released = true;
             batch.set_table(|| (row_key(revision), None));
@@ -245,28 +241,28 @@ impl Pins {
     /// Releases the replicated pins whose deadline has passed.
     pub(crate) fn end_expired(&self, now: LogTime, batch: &mut Batch) {
         let expired = |(revision, deadline): (&u64, &LogTime)| (*deadline <= now).then_some(*revision);
-        let expired: Vec<u64> = self.table().replicated.iter().filter_map(expired).collect();
+        let expired: Vec<u64> = self.table.lock().replicated.iter().filter_map(expired).collect();
         expired.into_iter().for_each(|revision| self.unpin(revision, batch));
     }
 
     /// Returns the time at which the next replicated pin expires.
     pub(crate) fn next_deadline(&self) -> Option<LogTime> {
-        self.table().replicated.values().min().copied()
+        self.table.lock().replicated.values().min().copied()
     }
 
     /// Returns whether a replicated pin needs a value that was current during `modified..replaced`.
     pub(crate) fn is_replicated_history(&self, modified: u64, replaced: u64) -> bool {
-        shows(&self.table().replicated, modified, replaced)
+        shows(&self.table.lock().replicated, modified, replaced)
     }
 
     /// Returns whether a revision lost its last pin since the last call.
     pub(crate) fn take_released(&self) -> bool {
-        std::mem::take(&mut self.table().released)
+        std::mem::take(&mut self.table.lock().released)
     }
 
     /// Drops all pins, before an installed snapshot replaces the state.
     pub(crate) fn clear(&self) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let generation = table.generation + 1;
         *table = PinTable { generation, ..PinTable::default() };
     }
@@ -282,7 +278,7 @@ impl Table for SharedPins {
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let rows = RowScan::new(kv, layout::all(PIN)).map(|row| row.and_then(|(row, bytes)| parse(&row, &bytes)));
-        self.table().replicated = rows.collect::<Result<_>>()?;
+        self.table.lock().replicated = rows.collect::<Result<_>>()?;
         Ok(())
     }
 
@@ -291,7 +287,7 @@ impl Table for SharedPins {
     }
 
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
-        let table = self.table();
+        let table = self.table.lock();
         let pins = table.replicated.iter().map(|(revision, deadline)| encode(*revision, *deadline));
         pins.chain(table.owners.iter().map(|(revision, owner)| owners::row(*revision, *owner)))
             .collect::<Page>()
@@ -355,7 +351,7 @@ impl SnapshotPin {
     /// Also retains the history starting at `from`, which must not have been compacted yet.
     pub(crate) fn retaining(mut self, from: Option<u64>) -> SnapshotPin {
         if let Some(from) = from {
-            *self.pins.table().retained.entry(from).or_default() += 1;
+            *self.pins.table.lock().retained.entry(from).or_default() += 1;
         }
         self.retained = from;
         self
@@ -364,7 +360,7 @@ impl SnapshotPin {
     /// Returns whether the store still holds the pinned state. If so, everything read before the check came from that
     /// state.
     pub(crate) fn is_valid(&self) -> bool {
-        self.pins.table().generation == self.generation
+        self.pins.table.lock().generation == self.generation
     }
 
     /// Pins the revision for a client of `user`, within the actor's share of `max` revisions.
@@ -375,7 +371,7 @@ impl SnapshotPin {
         max: usize,
         expired_at: Option<LogTime>,
     ) -> crate::api::Result<()> {
-        let mut table = self.pins.table();
+        let mut table = self.pins.table.lock();
         if table.generation != self.generation {
             return Err(Error::SnapshotGone(Revision(self.revision)));
         }
@@ -403,7 +399,7 @@ impl SnapshotPin {
 
 impl Drop for SnapshotPin {
     fn drop(&mut self) {
-        let mut table = self.pins.table();
+        let mut table = self.pins.table.lock();
         if table.generation == self.generation {
             for pinned in self.replicated.iter().chain([&self.revision]) {
                 table.released |= decrement(&mut table.snapshots, *pinned);
@@ -421,7 +417,7 @@ mod tests {
     fn value_is_needed_while_a_pinned_revision_shows_it() {
         let pins = Pins::default();
         assert!(!pins.is_needed(1, 9));
-        pins.table().pin_for_client(5, UserId::PROGRAM, Actor::Anyone, 8).unwrap();
+        pins.table.lock().pin_for_client(5, UserId::PROGRAM, Actor::Anyone, 8).unwrap();
         assert!(pins.is_needed(5, 6) && pins.is_needed(1, 9));
         assert!(!pins.is_needed(1, 5) && !pins.is_needed(6, 9) && !pins.is_needed(5, 5));
     }
@@ -429,10 +425,10 @@ mod tests {
     #[test]
     fn client_pins_are_counted_and_limited() {
         let pins = Pins::default();
-        pins.table().pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
-        pins.table().pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
-        pins.table().pin_for_client(2, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
-        assert!(pins.table().pin_for_client(3, UserId::PROGRAM, Actor::Anyone, 2).is_err());
+        pins.table.lock().pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        pins.table.lock().pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        pins.table.lock().pin_for_client(2, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        assert!(pins.table.lock().pin_for_client(3, UserId::PROGRAM, Actor::Anyone, 2).is_err());
         pins.unpin_for_client(1, UserId::PROGRAM);
         assert!(pins.is_readable(1) && !pins.take_released());
         pins.unpin_for_client(1, UserId::PROGRAM);

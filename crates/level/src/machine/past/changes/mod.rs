@@ -13,7 +13,7 @@ use std::{fmt, sync::Arc, task::Waker};
 
 use bytes::Bytes;
 use coracle_core::{EntryBatch, LogTime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use self::{
     index::{Place, WatcherIndex},
@@ -80,12 +80,12 @@ impl ChangeFeed {
 
     /// Returns the number of open watches.
     pub fn watch_count(&self) -> usize {
-        self.lock().watchers.len()
+        self.state.lock().watchers.len()
     }
 
     fn open(&self, spec: WatchSpec, has_leader: Option<Box<dyn Fn() -> bool + Send>>) -> ChangeStream {
         let WatchSpec { range, after, values } = spec;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let position = after.map_or(state.newest, |after| after.0);
         let error = match state.condition {
             Condition::Closed => Some(Error::Closed),
@@ -104,15 +104,11 @@ impl ChangeFeed {
         drop(state);
         Box::pin(Watch::new(self.clone(), registration, range, values, position, has_leader))
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
 }
 
 impl fmt::Debug for ChangeFeed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChangeFeed").field("newest", &self.lock().newest).finish_non_exhaustive()
+        f.debug_struct("ChangeFeed").field("newest", &self.state.lock().newest).finish_non_exhaustive()
     }
 }
 
@@ -159,13 +155,13 @@ impl ChangeRecorder {
 
     /// Returns the revision after which the feed has all changes.
     pub(crate) fn oldest(&self) -> u64 {
-        self.feed.lock().recent.start()
+        self.feed.state.lock().recent.start()
     }
 
     /// Returns the most recently changed keys, up to about `bytes_max` in total, or `None` if the feed has never had a
     /// watcher.
     pub(crate) fn last_keys(&self, bytes_max: usize) -> Option<Tail> {
-        let state = Some(self.feed.lock()).filter(|state| self.is_on && state.watchers_added > 0)?;
+        let state = Some(self.feed.state.lock()).filter(|state| self.is_on && state.watchers_added > 0)?;
         let (mut after, mut keys, mut bytes) = (state.recent.start(), Vec::new(), 0);
         for block in state.recent.newest_first() {
             block.for_each_key(|revision, key| {
@@ -187,7 +183,7 @@ impl ChangeRecorder {
 
     /// Starts recording after `revision`. Watches that need earlier changes fail.
     pub(crate) fn start(&mut self, revision: u64) {
-        let mut state = self.feed.lock();
+        let mut state = self.feed.state.lock();
         if state.condition == Condition::Rebuilding {
             return;
         }
@@ -205,7 +201,7 @@ impl ChangeRecorder {
     pub(crate) fn pause(&mut self) {
         (self.is_on, self.effects) = (false, Effects::default());
         self.blocks.clear();
-        let mut state = self.feed.lock();
+        let mut state = self.feed.state.lock();
         state.condition = Condition::Rebuilding;
         let newest = state.newest;
         let woken = state.watchers.restart(newest);
@@ -216,7 +212,7 @@ impl ChangeRecorder {
     /// Resumes at `revision`, which is `None` in a format without watches. The buffer can be kept only if it ends at
     /// that revision.
     pub(crate) fn resume(&mut self, revision: Option<u64>, keeps_buffer: bool) {
-        let mut state = self.feed.lock();
+        let mut state = self.feed.state.lock();
         state.condition = if revision.is_some() { Condition::Running } else { Condition::Unsupported };
         self.is_on = revision.is_some();
         if let Some(revision) = revision.filter(|revision| !keeps_buffer || *revision != state.newest) {
@@ -257,7 +253,7 @@ impl ChangeRecorder {
         if !self.is_on {
             return;
         }
-        let mut state = self.feed.lock();
+        let mut state = self.feed.state.lock();
         let State { recent, watchers, newest, .. } = &mut *state;
         if !watchers.is_empty() {
             watchers.blocks_changed(&self.blocks, &mut self.woken);
@@ -274,7 +270,7 @@ impl ChangeRecorder {
 
 impl Drop for ChangeRecorder {
     fn drop(&mut self) {
-        let mut state = self.feed.lock();
+        let mut state = self.feed.state.lock();
         state.condition = Condition::Closed;
         let newest = state.newest;
         let woken = state.watchers.restart(newest);

@@ -136,7 +136,7 @@ impl Watch {
     /// Finds the next block to read. If there is none, registers `cx` to be woken by the next change.
     fn find_next(&mut self, cx: &Context<'_>) -> Next {
         let Registration { place, number, .. } = &self.registration;
-        let mut state = self.feed.lock();
+        let mut state = self.feed.state.lock();
         let State { recent, watchers, newest, condition, .. } = &mut *state;
         if *condition == Condition::Rebuilding {
             return Next::End(super::rebuilding());
@@ -251,6 +251,6 @@ impl Drop for Watch {
     fn drop(&mut self) {
         let Registration { place, number, .. } = &self.registration;
         self.feed.ticker.remove(*number);
-        self.feed.lock().watchers.remove(place, *number);
+        self.feed.state.lock().watchers.remove(place, *number);
     }
 }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     time::{Instant, MissedTickBehavior, interval_at},
@@ -29,17 +29,13 @@ pub(super) struct Ticker {
 }
 
 impl Ticker {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Waker>> {
-        self.wakers.lock()
-    }
-
     /// Wakes a watcher at each tick until it is removed.
     pub(super) fn add(&self, watcher: u64, waker: Waker) {
-        self.lock().insert(watcher, waker);
+        self.wakers.lock().insert(watcher, waker);
     }
 
     pub(super) fn remove(&self, watcher: u64) {
-        self.lock().remove(&watcher);
+        self.wakers.lock().remove(&watcher);
     }
 
     pub(super) fn ticks(&self) -> u64 {
@@ -68,7 +64,7 @@ impl Ticker {
     }
 
     fn wake_all(&self) -> usize {
-        let wakers: Vec<Waker> = self.lock().values().cloned().collect();
+        let wakers: Vec<Waker> = self.wakers.lock().values().cloned().collect();
         let count = wakers.len();
         wakers.into_iter().for_each(Waker::wake);
         count
