@@ -6,7 +6,7 @@ use super::{
     LevelMachine,
     commit::Cause,
     head::{KeyExpiry, ValueHead},
-    transaction::{Failure, Transaction},
+    transaction::{Fallible, Transaction},
 };
 use crate::api::{
     Effect, Effects, Expiry, WriteResponse,
@@ -14,11 +14,7 @@ use crate::api::{
 };
 
 impl LevelMachine {
-    pub(super) fn apply_effects(
-        &mut self,
-        index: u64,
-        effects: &Effects,
-    ) -> std::result::Result<WriteResponse, Failure> {
+    pub(super) fn apply_effects(&mut self, index: u64, effects: &Effects) -> Fallible<WriteResponse> {
         for expected in &effects.expected {
             if !self.current(&expected.key, |found| self.is_expected(found, expected))? {
                 self.procedures.notify(|| Notice::Conflict(expected.key.clone()));
@@ -35,11 +31,7 @@ impl LevelMachine {
     }
 
     /// Adds the effects to a transaction. If a patch does not fit its key, adds nothing and returns that key.
-    fn write_effects(
-        &self,
-        transaction: &mut Transaction<'_>,
-        effects: &Effects,
-    ) -> std::result::Result<Option<Bytes>, Failure> {
+    fn write_effects(&self, transaction: &mut Transaction<'_>, effects: &Effects) -> Fallible<Option<Bytes>> {
         transaction.reserve(effects.writes.len());
         for (key, effect) in &effects.writes {
             match effect {

@@ -12,7 +12,7 @@ use super::{
     format,
     owners::Actor,
     sessions::{self, Admission},
-    transaction::{Failure, separate},
+    transaction::{Fallible, separate},
 };
 use crate::api::{
     Committed, Error, IdempotencyKey, Limits, Revision, SessionId, Step, StepResult, WriteRequest, WriteResponse,
@@ -127,7 +127,7 @@ impl LevelMachine {
     }
 
     /// Executes a plain write. Unlike a transaction's, its revision is the entry's even if nothing changes.
-    fn write_plain(&mut self, index: u64, steps: &[Step], cause: Cause) -> std::result::Result<Committed, Failure> {
+    fn write_plain(&mut self, index: u64, steps: &[Step], cause: Cause) -> Fallible<Committed> {
         Limits::CEILING.check_lengths(steps.iter().map(|step| {
             let value_bytes = if let Step::Put { value, .. } = step { value.len() } else { 0 };
             (step.written_key().map_or(&[][..], |key| key), value_bytes)
@@ -142,6 +142,6 @@ impl LevelMachine {
 }
 
 /// Encodes the reply to a plain write, which its session always keeps.
-fn plain_reply(result: std::result::Result<Committed, Failure>) -> Result<(Bytes, bool)> {
+fn plain_reply(result: Fallible<Committed>) -> Result<(Bytes, bool)> {
     Ok((encode_reply(&separate(result)?.map(CommandReply::Committed)), true))
 }

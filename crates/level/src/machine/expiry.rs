@@ -31,7 +31,7 @@ use super::{
     layout::{self, FIRST_SCAN_ROWS, VERSION, after_version, damaged, numbered_key, parse_numbered},
     leases::{self, Leases},
     owners,
-    transaction::{Changes, Failure, Transaction},
+    transaction::{Changes, Fallible, Transaction},
     unknown_variant,
 };
 use crate::api::{Error, LeaseId, Revision, limits::within};
@@ -155,7 +155,7 @@ impl Expiry {
         &self,
         expiry: crate::api::Expiry,
         before: impl FnOnce() -> Result<KeyExpiry>,
-    ) -> std::result::Result<KeyExpiry, Failure> {
+    ) -> Fallible<KeyExpiry> {
         match expiry {
             crate::api::Expiry::Never => Ok(KeyExpiry::Never),
             crate::api::Expiry::After(ttl) => Ok(KeyExpiry::At(self.deadline(ttl))),

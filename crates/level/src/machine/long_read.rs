@@ -17,7 +17,7 @@ use super::{
         pins::{Pins, SnapshotPin},
     },
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
-    transaction::{Failure, separate},
+    transaction::{Fallible, separate},
 };
 use crate::{
     api::{
@@ -108,7 +108,7 @@ impl LongRead {
     }
 
     /// Reads until the budget is spent. Returns the encoded answer once it is complete.
-    fn advance(&mut self, mut budget: Budget) -> std::result::Result<Option<Bytes>, Failure> {
+    fn advance(&mut self, mut budget: Budget) -> Fallible<Option<Bytes>> {
         let revision = self.revision;
         let is_pinned = self.at.is_some() || self.pin.is_some();
         let pinned = is_pinned.then_some(PinnedRevision { revision: revision.0, pins: &self.pins });

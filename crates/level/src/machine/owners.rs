@@ -14,7 +14,7 @@ use coracle_storage::Result;
 
 pub(super) use coracle_tables::session::owners::{OWNER, delete_row, parse, row, write_row};
 
-use super::{LevelMachine, leases, transaction::Failure, unknown_variant};
+use super::{LevelMachine, leases, transaction::Fallible, unknown_variant};
 use crate::api::{
     Error, Expiry, LeaseId, UserId, WriteRequest,
     history::HistoryCommand,
@@ -123,7 +123,7 @@ impl LevelMachine {
 
     /// Checks that the actor may use the leases and the pin that an update names.
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub(super) fn check_owners(&mut self, update: &WriteRequest) -> std::result::Result<(), Failure> {
+    pub(super) fn check_owners(&mut self, update: &WriteRequest) -> Fallible<()> {
         if self.actor == Actor::Anyone {
             return Ok(());
         }

@@ -12,7 +12,7 @@ use super::{
     layout, leases,
     long_read::Task,
     read::{PageLimits, Pager, PinnedRevision, View},
-    transaction::{Failure, separate},
+    transaction::{Failure, Fallible, separate},
     unknown_variant,
 };
 use crate::{
@@ -23,8 +23,6 @@ use crate::{
     },
     machine::command::{self, Query, QueryReply, ValueRef, decode_query, encode_answer},
 };
-
-type Answer<T> = std::result::Result<T, Failure>;
 
 impl LevelMachine {
     /// Fast path for single-key reads at the latest revision. It copies only the value, and allocates once.
@@ -71,7 +69,7 @@ impl LevelMachine {
         Ok(separate(answer)?.unwrap_or_else(|error| Queried::Answer(encode_answer(&Err(error)))))
     }
 
-    fn answer_query(&self, user: UserId, query: Query) -> Answer<Queried> {
+    fn answer_query(&self, user: UserId, query: Query) -> Fallible<Queried> {
         let limits = &self.options.limits;
         let reply = |reply| Ok(Queried::Answer(encode_answer(&Ok(reply))));
         let (at, task) = match query {
@@ -144,7 +142,7 @@ impl LevelMachine {
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: ReadRequest) -> Answer<Queried> {
+    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: ReadRequest) -> Fallible<Queried> {
         if self.format < V0_1_1 {
             return Err(command::unsupported().into());
         }
@@ -198,7 +196,7 @@ impl LevelMachine {
         at: Option<Revision>,
         keys: &[Bytes],
         since: LogTime,
-    ) -> Answer<Vec<Option<Option<Duration>>>> {
+    ) -> Fallible<Vec<Option<Option<Duration>>>> {
         self.options.limits.check_keys(keys)?;
         let deadline = |expiry| match expiry {
             KeyExpiry::Never => None,
@@ -216,7 +214,7 @@ impl LevelMachine {
         Ok(keys.iter().map(remaining).collect::<Result<_>>()?)
     }
 
-    fn lease(&self, lease: LeaseId) -> Answer<Option<LeaseStatus>> {
+    fn lease(&self, lease: LeaseId) -> Fallible<Option<LeaseStatus>> {
         let Some(live) = self.expiry.leases.live(lease.0, self.expiry.time()) else { return Ok(None) };
         let remaining = live.deadline.since(self.expiry.probable_time());
         let (mut keys, mut bytes) = (Vec::new(), 0);

@@ -26,6 +26,9 @@ pub(crate) enum Failure {
     Rejected(Error),
 }
 
+/// The result of an operation that the store can fail or the state machine can reject.
+pub(crate) type Fallible<T> = std::result::Result<T, Failure>;
+
 impl From<StorageError> for Failure {
     fn from(error: StorageError) -> Failure {
         Failure::Storage(error)
@@ -39,7 +42,7 @@ impl From<Error> for Failure {
 }
 
 /// Separates the two kinds of failure: the outer error is the store's, the inner one the transaction's.
-pub(super) fn separate<T>(result: std::result::Result<T, Failure>) -> Result<crate::api::Result<T>> {
+pub(super) fn separate<T>(result: Fallible<T>) -> Result<crate::api::Result<T>> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(Failure::Rejected(error)) => Ok(Err(error)),
@@ -127,7 +130,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Adds to an integer, and returns the sum. The key keeps its expiry.
-    pub(super) fn increment(&mut self, key: &[u8], by: i64) -> std::result::Result<i64, Failure> {
+    pub(super) fn increment(&mut self, key: &[u8], by: i64) -> Fallible<i64> {
         let revision = self.revision;
         let (change, old) = self.counter(layout::data_key(key))?;
         let Some(sum) = old.and_then(|old| old.checked_add(by)) else {

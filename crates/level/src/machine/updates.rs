@@ -13,7 +13,7 @@ use super::{
     expiry::{EXPIRED_STEP, Expiry},
     head::{StoredValue, ValueHead},
     layout::{self, FIRST_SCAN_ROWS},
-    transaction::{self, Failure, Transaction},
+    transaction::{self, Failure, Fallible, Transaction},
     unknown_variant,
 };
 use crate::api::{
@@ -100,7 +100,7 @@ impl Checked {
 
 impl LevelMachine {
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub(super) fn update(&mut self, index: u64, update: &WriteRequest) -> std::result::Result<WriteResponse, Failure> {
+    pub(super) fn update(&mut self, index: u64, update: &WriteRequest) -> Fallible<WriteResponse> {
         Limits::CEILING.check_update(update)?;
         self.check_owners(update)?;
         Ok(match update {
@@ -179,11 +179,7 @@ impl LevelMachine {
         Ok(revision)
     }
 
-    fn transact_conditionally(
-        &mut self,
-        index: u64,
-        transaction: &crate::api::Transaction,
-    ) -> std::result::Result<Outcome, Failure> {
+    fn transact_conditionally(&mut self, index: u64, transaction: &crate::api::Transaction) -> Fallible<Outcome> {
         if self.format >= V0_1_2 {
             first_layout::check(transaction.then.iter().chain(&transaction.otherwise))?;
         }
@@ -206,8 +202,8 @@ impl LevelMachine {
         &mut self,
         index: u64,
         cause: Cause,
-        run: impl FnOnce(&LevelMachine, &mut Transaction<'_>) -> std::result::Result<T, Failure>,
-    ) -> std::result::Result<(T, Revision), Failure> {
+        run: impl FnOnce(&LevelMachine, &mut Transaction<'_>) -> Fallible<T>,
+    ) -> Fallible<(T, Revision)> {
         let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
         let result = run(self, &mut transaction)?;
         let changes = transaction.into_changes();
@@ -221,10 +217,7 @@ impl LevelMachine {
     /// Returns whether all conditions hold, and the expired keys that the entry must delete.
     ///
     /// The client may have read an expired key before its deadline. Deleting it now lets the retry succeed.
-    pub(super) fn check_conditions(
-        &self,
-        conditions: &[Condition],
-    ) -> std::result::Result<(bool, Vec<Bytes>), Failure> {
+    pub(super) fn check_conditions(&self, conditions: &[Condition]) -> Fallible<(bool, Vec<Bytes>)> {
         let mut checked = Checked::default();
         for condition in conditions {
             if !self.holds(condition, &mut checked)? {
@@ -236,7 +229,7 @@ impl LevelMachine {
 
     /// Returns whether a condition holds. Adds the keys that it reads to `checked`.
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn holds(&self, condition: &Condition, checked: &mut Checked) -> std::result::Result<bool, Failure> {
+    fn holds(&self, condition: &Condition, checked: &mut Checked) -> Fallible<bool> {
         let modified = |key: &Bytes| self.current(key, |found| found.map(|(head, _)| head.modified));
         Ok(match condition {
             Condition::Exists(key) => modified(key)?.is_some(),
@@ -274,12 +267,7 @@ impl LevelMachine {
         })?
     }
 
-    fn is_none_written_after(
-        &self,
-        revision: Revision,
-        range: &KeyRange,
-        checked: &mut Checked,
-    ) -> std::result::Result<bool, Failure> {
+    fn is_none_written_after(&self, revision: Revision, range: &KeyRange, checked: &mut Checked) -> Fallible<bool> {
         let mut is_unchanged = true;
         layout::visit(&*self.kv, range.data(false), FIRST_SCAN_ROWS, |row, bytes| {
             checked.keys += 1;
@@ -297,7 +285,7 @@ impl LevelMachine {
         index: u64,
         transaction: &mut Transaction<'_>,
         steps: &[Step],
-    ) -> std::result::Result<Vec<StepResult>, Failure> {
+    ) -> Fallible<Vec<StepResult>> {
         let mut results = Vec::with_capacity(steps.len());
         let mut totals = Totals::default();
         // Elements that belong to no collection, because the last `Create` found a different value.
@@ -336,7 +324,7 @@ impl LevelMachine {
         transaction: &mut Transaction<'_>,
         key: &[u8],
         expiry: crate::api::Expiry,
-    ) -> std::result::Result<bool, Failure> {
+    ) -> Fallible<bool> {
         let Some(found) = transaction.get(key)? else { return Ok(false) };
         let expiry = self.expiry.key_expiry(expiry, || Ok(found.head.expiry))?;
         if expiry != found.head.expiry {
@@ -352,7 +340,7 @@ impl LevelMachine {
         transaction: &mut Transaction<'_>,
         step: &Step,
         totals: &mut Totals,
-    ) -> std::result::Result<StepResult, Failure> {
+    ) -> Fallible<StepResult> {
         Ok(match step {
             Step::Get(key) => totals.value(transaction.get(key)?)?,
             Step::Put { key, value, expiry } => {

@@ -5,7 +5,7 @@ use coracle_storage::Result;
 use crate::api::{KeyRange, ListPositions, Ranked, RankedScan, RankingKeys, Score, StepResult};
 use crate::machine::{
     head::{KeyExpiry, StoredValue},
-    transaction::{Failure, Transaction, parse_integer},
+    transaction::{Fallible, Transaction, parse_integer},
     updates::{CLEARED_KEYS_MAX, Totals},
 };
 
@@ -18,7 +18,7 @@ impl Transaction<'_> {
         value: &[u8],
         elements: &KeyRange,
         totals: &mut Totals,
-    ) -> std::result::Result<Option<StoredValue>, Failure> {
+    ) -> Fallible<Option<StoredValue>> {
         let before = self.get(key)?;
         if before.is_none() {
             let removed = self.clear(elements, totals.clear_room() + 1, false)?;
@@ -48,7 +48,7 @@ impl Transaction<'_> {
         (first, last): (i64, i64),
         values: bool,
         totals: &mut Totals,
-    ) -> std::result::Result<StepResult, Failure> {
+    ) -> Fallible<StepResult> {
         let positions = self.positions(list)?;
         let kept = positions.slice(first, last);
         let removed = (positions.len() - kept.len()).unsigned_abs();
@@ -71,12 +71,7 @@ impl Transaction<'_> {
     }
 
     /// Executes [`Step::Rank`](crate::Step::Rank). Returns the member key's previous value.
-    pub(crate) fn rank(
-        &mut self,
-        ranking: &[u8],
-        name: &[u8],
-        score: Option<Score>,
-    ) -> std::result::Result<Option<StoredValue>, Failure> {
+    pub(crate) fn rank(&mut self, ranking: &[u8], name: &[u8], score: Option<Score>) -> Fallible<Option<StoredValue>> {
         let keys = RankingKeys(ranking);
         let member = keys.member(name);
         let score_of = |found: &StoredValue| Score::decode(&found.value);
@@ -102,7 +97,7 @@ impl Transaction<'_> {
     }
 
     /// Adjusts the member count. An empty ranking has no count key.
-    fn add_members(&mut self, ranking: &[u8], count: i64) -> std::result::Result<(), Failure> {
+    fn add_members(&mut self, ranking: &[u8], count: i64) -> Fallible<()> {
         if count != 0 && self.increment(ranking, count)? == 0 {
             self.delete(ranking)?;
         }
@@ -117,7 +112,7 @@ impl Transaction<'_> {
         members: Ranked,
         values: bool,
         totals: &mut Totals,
-    ) -> std::result::Result<StepResult, Failure> {
+    ) -> Fallible<StepResult> {
         let keys = RankingKeys(ranking);
         let count = self.get(ranking)?.and_then(|found| parse_integer(&found.value)).unwrap_or(0);
         let RankedScan { range, reverse, skip, take } = keys.scan(members, count);

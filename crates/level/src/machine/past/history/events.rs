@@ -17,7 +17,7 @@ use crate::{
         head::StoredValue,
         layout::{self, RowScan, damaged},
         read::{Budget, PinnedRevision, View},
-        transaction::Failure,
+        transaction::{Failure, Fallible},
     },
 };
 
@@ -25,7 +25,7 @@ use crate::{
 const PAGE: Budget = Budget { rows: if cfg!(test) { 8 } else { 2048 }, bytes: 1 << 20 };
 
 impl LevelMachine {
-    pub(crate) fn events(&self, query: &EventQuery) -> std::result::Result<EventPage, Failure> {
+    pub(crate) fn events(&self, query: &EventQuery) -> Fallible<EventPage> {
         let (current, from) = (Revision(self.applied.0), query.from);
         let (next, latest) = (Position::after(current).max(from), self.past.history.latest(current.0));
         let mut page = EventPage { events: Vec::new(), next, more: false, latest };

@@ -18,12 +18,10 @@ use crate::{
         head::{KeyExpiry, StoredValue, ValueHead},
         layout::{self, FIRST_SCAN_ROWS},
         read::{Budget, PageLimits, Pager, PinnedRevision, View},
-        transaction::{Failure, Transaction},
+        transaction::{Fallible, Transaction},
         updates::{CHECKED_KEYS_MAX, Totals},
     },
 };
-
-type Answer<T> = std::result::Result<T, Failure>;
 
 /// Approximate encoded size per record, excluding its key and value.
 const RECORD_BYTES: usize = 52;
@@ -137,7 +135,7 @@ impl RangeRead {
     }
 
     /// Reads until the budget is spent. Returns the page once it is complete.
-    pub(crate) fn advance(&mut self, view: View<'_>, budget: Budget) -> Answer<Option<RangePage>> {
+    pub(crate) fn advance(&mut self, view: View<'_>, budget: Budget) -> Fallible<Option<RangePage>> {
         let selection = &mut self.selection;
         if let Some(key) = selection.query.range.single_key().cloned() {
             let found = view.get(&key)?;
@@ -237,7 +235,7 @@ impl LevelMachine {
         transaction: &Transaction<'_>,
         query: &RangeQuery,
         totals: &mut Totals,
-    ) -> Answer<RangePage> {
+    ) -> Fallible<RangePage> {
         query.revision.map_or(Ok(()), |revision| self.past.history.check(revision, index - 1))?;
         let latest = if transaction.has_changes() { Revision(index) } else { self.past.history.latest(index - 1) };
         let mut selection = Selection::new(query.clone(), latest, Limits::CEILING.answer_bytes_max);
@@ -288,7 +286,7 @@ impl LevelMachine {
         &self,
         (range, relation, operand): (&KeyRange, Relation, &Operand),
         checked: &mut usize,
-    ) -> Answer<bool> {
+    ) -> Fallible<bool> {
         let holds = |found: Option<(ValueHead, &[u8])>| {
             let [created, modified, version] = found.map_or([0; 3], |(head, _)| head.numbers());
             relation.holds(match (operand, found) {
