@@ -41,6 +41,14 @@ impl Batch {
         }
     }
 
+    /// Like [`set_table`](Batch::set_table), for a row that is written rather than deleted.
+    pub fn put_table(&mut self, row: impl FnOnce() -> (Bytes, Bytes)) {
+        if self.keeps_tables {
+            let (row, value) = row();
+            self.set(row, Some(value));
+        }
+    }
+
     /// Returns the pending change to a row, if any.
     pub fn row(&self, row: &[u8]) -> Option<&Option<Bytes>> {
         // An empty map would still hash the key.

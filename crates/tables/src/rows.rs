@@ -51,11 +51,7 @@ pub fn session_key(id: u64) -> Bytes {
 }
 
 pub fn reply_key(id: u64, sequence: u64) -> Bytes {
-    let mut row = BytesMut::with_capacity(17);
-    row.put_u8(REPLY);
-    row.put_u64(id);
-    row.put_u64(sequence);
-    row.freeze()
+    numbered_key(REPLY, id, &sequence.to_be_bytes())
 }
 
 /// Decodes a session row key into the session ID.
@@ -110,11 +106,7 @@ pub struct ReplyRow {
 
 impl ReplyRow {
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(9 + self.reply.len());
-        out.put_u8(VERSION);
-        out.put_u64(self.index);
-        out.put_slice(&self.reply);
-        out.freeze()
+        numbered_key(VERSION, self.index, &self.reply)
     }
 
     pub fn decode(row: &[u8], mut bytes: Bytes) -> Result<ReplyRow> {

@@ -3,7 +3,7 @@
 //! Membership entries in the log set the format. A row preserves it across restarts and snapshots. Format 1 has no row,
 //! because older releases do not support one.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_core::{
     ClusterFormat::{self, V0_1_1, V0_1_2},
     ConfigError, FORMAT_MAX, Index, Membership,
@@ -26,10 +26,8 @@ pub(super) fn load(kv: &dyn KvStore) -> Result<(ClusterFormat, u32)> {
 
 /// Returns the row for a format, or `None` for format 1.
 pub(super) fn row(format: u32) -> Option<(Bytes, Bytes)> {
-    let mut value = BytesMut::with_capacity(5);
-    value.put_u8(layout::VERSION);
-    value.put_u32(format);
-    (format > 1).then(|| (Bytes::from_static(&[ROW]), value.freeze()))
+    let value = [&[layout::VERSION][..], &format.to_be_bytes()].concat();
+    (format > 1).then(|| (Bytes::from_static(&[ROW]), value.into()))
 }
 
 pub(super) fn decode(value: &[u8]) -> Result<(ClusterFormat, u32)> {

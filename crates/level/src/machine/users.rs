@@ -380,12 +380,12 @@ fn user_key(name: &str) -> Bytes {
 }
 
 pub(super) fn encode_user(user: &User) -> Bytes {
-    command::encode_user(VERSION, user)
+    command::encode(VERSION, user, 64)
 }
 
 pub(super) fn parse_user(row: &[u8], bytes: &[u8]) -> Result<(String, User)> {
     let name = row.get(1..).and_then(|name| std::str::from_utf8(name).ok());
     let name = name.ok_or_else(|| damaged(row, "its key is not a name"))?;
-    let user = command::decode_stored_user(VERSION, bytes).map_err(|error| damaged(row, &error.to_string()))?;
+    let user = command::decode(VERSION, "user", bytes).map_err(|error| damaged(row, &error.to_string()))?;
     Ok((name.to_owned(), user))
 }

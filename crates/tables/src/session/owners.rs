@@ -20,10 +20,7 @@ pub fn row(id: u64, owner: UserId) -> (Bytes, Bytes) {
 /// Writes a new object's owner row, if it has an owner.
 pub fn write_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
     if let Some(owner) = owner {
-        batch.set_table(|| {
-            let (row, value) = row(id, owner);
-            (row, Some(value))
-        });
+        batch.put_table(|| row(id, owner));
     }
 }
 

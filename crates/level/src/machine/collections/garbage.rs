@@ -148,8 +148,7 @@ impl Table for Garbage {
 
     fn write(&mut self, batch: &mut Batch) {
         if std::mem::replace(&mut self.written, self.queue) != self.queue {
-            let (row, value) = self.queue.row();
-            batch.set_table(|| (row, Some(value)));
+            batch.put_table(|| self.queue.row());
         }
     }
 

@@ -98,10 +98,7 @@ impl Table for KeyCounts {
 
     fn write(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_dirty) {
-            batch.set_table(|| {
-                let (row, value) = self.row();
-                (row, Some(value))
-            });
+            batch.put_table(|| self.row());
         }
     }
 

@@ -35,9 +35,7 @@ pub use update::{
     encode_update_of, encode_updated,
 };
 pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_user_command, is_user_command};
-pub(crate) use user::{
-    decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, split_user,
-};
+pub(crate) use user::{decode_user_command, encode_administered, encode_failure, split_user};
 
 /// Initial buffer size for messages whose length is not computed in advance.
 const BUFFER_BYTES: usize = 64;

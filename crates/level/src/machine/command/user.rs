@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{BUFFER_BYTES, decode, encode, encode_lookup, encode_query, encode_reply, encode_updated, is_update};
 use crate::{
-    api::{Error, ReadRequest, Result, Revision, User, UserCommand, UserId},
+    api::{Error, ReadRequest, Result, Revision, UserCommand, UserId},
     machine::command::Query,
 };
 
@@ -48,15 +48,6 @@ pub(crate) fn encode_administered(reply: &Result<()>) -> Bytes {
 /// The error in the reply, or [`Error::Protocol`] if the bytes are not such a reply.
 pub fn decode_administered(bytes: &[u8]) -> Result<()> {
     decode::<Result<()>>(VERSION, "reply to a command about users", bytes)?
-}
-
-/// Encodes a user as a row value, with `version` as its version byte.
-pub(crate) fn encode_user(version: u8, user: &User) -> Bytes {
-    encode(version, user, BUFFER_BYTES)
-}
-
-pub(crate) fn decode_stored_user(version: u8, bytes: &[u8]) -> Result<User> {
-    decode(version, "user", bytes)
 }
 
 /// Returns a buffer with the user prefix, if any, and room for `bytes` more.

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use coracle_core::ClusterFormat;
 use coracle_storage::{KvStore, Page, Result};
 
@@ -43,7 +43,7 @@ impl Deletions {
     /// Starts tracking deletions after `revision`.
     pub(crate) fn begin(&mut self, revision: u64, batch: &mut Batch) {
         self.since = revision;
-        batch.set_table(|| (Bytes::from_static(&[DELETION]), Some(number_row(revision))));
+        batch.put_table(|| first_row(revision));
     }
 
     /// Records that a key was deleted at `revision`.
@@ -103,7 +103,7 @@ impl Table for Deletions {
     }
 
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
-        let beginning = (self.since > 0).then(|| (Bytes::from_static(&[DELETION]), number_row(self.since)));
+        let beginning = (self.since > 0).then(|| first_row(self.since));
         let deletions = (self.forgotten..).zip(&self.last).map(|(number, (revision, key))| {
             let row = encode(number, *revision, key);
             (row_key(number), row)
@@ -154,10 +154,7 @@ pub(crate) fn parse<'a>(row: &[u8], bytes: &'a [u8]) -> Result<(u64, u64, &'a [u
 }
 
 fn row_key(number: u64) -> Bytes {
-    let mut row = BytesMut::with_capacity(3);
-    row.put_u8(DELETION);
-    row.put_u16((number % KEPT as u64) as u16);
-    row.freeze()
+    [&[DELETION][..], &((number % KEPT as u64) as u16).to_be_bytes()].concat().into()
 }
 
 fn number_row(number: u64) -> Bytes {
@@ -165,12 +162,7 @@ fn number_row(number: u64) -> Bytes {
 }
 
 pub(crate) fn encode(number: u64, revision: u64, key: &[u8]) -> Bytes {
-    let mut row = BytesMut::with_capacity(17 + key.len());
-    row.put_u8(VERSION);
-    row.put_u64(number);
-    row.put_u64(revision);
-    row.put_slice(key);
-    row.freeze()
+    [&[VERSION][..], &number.to_be_bytes(), &revision.to_be_bytes(), key].concat().into()
 }
 
 #[cfg(test)]

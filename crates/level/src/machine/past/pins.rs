@@ -203,10 +203,7 @@ impl Pins {
             owners::write_row(revision, actor.owner(), batch);
         }
         table.replicated.insert(revision, deadline);
-        batch.set_table(|| {
-            let (row, value) = encode(revision, deadline);
-            (row, Some(value))
-        });
+        batch.put_table(|| encode(revision, deadline));
         Ok(())
     }
 
