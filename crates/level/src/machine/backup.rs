@@ -139,7 +139,7 @@ pub fn read_backup(
     mut visit: impl FnMut(BackupKey) -> Result<()>,
 ) -> Result<BackupSummary> {
     let mut reader = snapshot::Reader::open(from)?;
-    let mut summary = BackupSummary::empty(Revision(reader.revision()));
+    let mut summary = BackupSummary::empty(Revision(reader.revision));
     while let Some(rows) = reader.rows()? {
         summary.add(&rows, &mut visit)?;
     }
@@ -198,7 +198,7 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
 
     /// Returns the backup's own revision.
     pub fn revision(&self) -> Revision {
-        Revision(self.reader.revision())
+        Revision(self.reader.revision)
     }
 
     /// Verifies the remaining frames, and streams a snapshot at `revision` to `write`. Returns the original backup's
@@ -214,7 +214,7 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
             return Err(StorageError::Invalid(text));
         }
         let (mut writer, mut out) = (snapshot::Writer::default(), BytesMut::new());
-        writer.write_header(self.reader.version(), revision.0, &mut out);
+        writer.write_header(self.reader.version, revision.0, &mut out);
         let mut next = self.first;
         while let Some(mut rows) = next {
             summary.add(&rows, |_| Ok(()))?;

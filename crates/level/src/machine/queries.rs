@@ -100,20 +100,10 @@ impl LevelMachine {
 
     /// Returns the revision that a read at `at` sees, or `SnapshotGone` if it is neither pinned nor in the history.
     fn read_revision(&self, at: Option<Revision>) -> crate::api::Result<Revision> {
-        match at {
-            None => Ok(Revision(self.applied.0)),
-            Some(revision) if self.past.pins.is_readable(revision.0) => Ok(revision),
-            Some(revision)
-                if self
-                    .past
-                    .history
-                    .span()
-                    .is_some_and(|(floor, _)| (floor..=self.applied.0).contains(&revision.0)) =>
-            {
-                Ok(revision)
-            }
-            Some(revision) => Err(Error::SnapshotGone(revision)),
-        }
+        let Some(revision) = at else { return Ok(Revision(self.applied.0)) };
+        let is_retained = |(floor, _): (u64, u64)| (floor..=self.applied.0).contains(&revision.0);
+        let is_readable = self.past.pins.is_readable(revision.0) || self.past.history.span().is_some_and(is_retained);
+        if is_readable { Ok(revision) } else { Err(Error::SnapshotGone(revision)) }
     }
 
     /// Returns the state that a read at `at` sees.

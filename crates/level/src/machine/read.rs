@@ -56,7 +56,7 @@ impl View<'_> {
         Ok(self.stored(key)?.filter(|value| !value.head.is_expired(self.expired_at)))
     }
 
-    /// Reads the current value before the history, for the same reason as [`page`].
+    /// Reads the current value before the history, for the same reason as [`Pager`].
     fn stored(&self, key: &[u8]) -> Result<Option<StoredValue>> {
         let row = layout::lookup_key(key);
         let current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
@@ -86,13 +86,17 @@ impl Budget {
     }
 }
 
-pub(super) struct Rows {
-    /// Entries in scan order.
-    pub(super) entries: Vec<(Bytes, StoredValue)>,
-    pub(super) more: bool,
+/// Reads one page in ascending order without a budget. Returns its entries, and whether more follow.
+pub(super) fn page(view: View<'_>, range: &KeyRange, limits: PageLimits) -> Result<(Vec<(Bytes, StoredValue)>, bool)> {
+    let mut pager = Pager::new(range.clone(), false, limits);
+    loop {
+        if let Some(more) = pager.advance(view, Budget { rows: usize::MAX, bytes: usize::MAX })? {
+            return Ok((pager.take_entries(), more));
+        }
+    }
 }
 
-/// Reads a page at a pinned revision, or at the latest state.
+/// Reads a [`page`] in steps.
 ///
 /// A read at a pinned revision may run while the machine writes batches. The result is still correct, because it first
 /// reads some current values, and then the history for exactly the same keys:
@@ -101,23 +105,6 @@ pub(super) struct Rows {
 /// - A value replaced between the reads was found by the first read. If both find it, they find the same value.
 ///
 /// In the opposite order, a value that moves to the history between the reads would be lost.
-pub(super) fn page(
-    kv: &dyn KvStore,
-    pinned: Option<PinnedRevision<'_>>,
-    range: &KeyRange,
-    reverse: bool,
-    limits: PageLimits,
-) -> Result<Rows> {
-    let mut pager = Pager::new(range.clone(), reverse, limits);
-    loop {
-        let budget = Budget { rows: usize::MAX, bytes: usize::MAX };
-        if let Some(more) = pager.advance(View { kv, pinned, expired_at: None }, budget)? {
-            return Ok(Rows { entries: pager.take_entries(), more });
-        }
-    }
-}
-
-/// Reads a [`page`] in steps.
 pub(super) struct Pager {
     /// The unread key range.
     rest: KeyRange,
@@ -225,8 +212,8 @@ impl Pager {
             }
             match source {
                 None => break,
-                Some(MergeSource::Current) => self.out.extend(current.next())?,
-                Some(MergeSource::History) => {
+                Some(Ordering::Less) => self.out.extend(current.next())?,
+                Some(Ordering::Greater) => {
                     self.out.extend(history.next())?;
                     budget.spend(1, 0);
                     historical += 1;
@@ -235,7 +222,7 @@ impl Pager {
                         return Ok(self.out.entries.last().map(|(key, _)| key.clone()));
                     }
                 }
-                Some(MergeSource::Both) => {
+                Some(Ordering::Equal) => {
                     history.next();
                 }
             }
@@ -248,31 +235,18 @@ fn is_expired(row: &Result<(Bytes, StoredValue)>, view: View<'_>) -> bool {
     matches!(row, Ok((_, value)) if value.head.is_expired(view.expired_at))
 }
 
-/// The input that supplies the next key in a merge.
-enum MergeSource {
-    Current,
-    History,
-    Both,
-}
-
-/// Returns the input with the next key, or `None` if both are exhausted. An input with an error comes first.
-fn next_source<C, H>(current: &mut Peekable<C>, history: &mut Peekable<H>, reverse: bool) -> Option<MergeSource>
+/// Compares the next current row with the next history row, in scan order. An error comes first.
+fn next_source<C, H>(current: &mut Peekable<C>, history: &mut Peekable<H>, reverse: bool) -> Option<Ordering>
 where
     C: Iterator<Item = Result<(Bytes, StoredValue)>>,
     H: Iterator<Item = Result<(Bytes, StoredValue)>>,
 {
     Some(match (current.peek(), history.peek()) {
         (None, None) => return None,
-        (Some(Err(_)), _) | (Some(_), None) => MergeSource::Current,
-        (_, Some(Err(_))) | (None, Some(_)) => MergeSource::History,
-        (Some(Ok((current, _))), Some(Ok((history, _)))) => {
-            let order = if reverse { history.cmp(current) } else { current.cmp(history) };
-            match order {
-                Ordering::Less => MergeSource::Current,
-                Ordering::Greater => MergeSource::History,
-                Ordering::Equal => MergeSource::Both,
-            }
-        }
+        (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
+        (_, Some(Err(_))) | (None, Some(_)) => Ordering::Greater,
+        (Some(Ok((current, _))), Some(Ok((history, _)))) if reverse => history.cmp(current),
+        (Some(Ok((current, _))), Some(Ok((history, _)))) => current.cmp(history),
     })
 }
 

@@ -27,7 +27,7 @@ use super::{
     head::{EXPIRING, StoredValue, ValueHead},
     layout::{self, SCAN_BYTES, SCAN_ROWS},
     past::{history, pins::SnapshotPin},
-    read::{self, PageLimits, PinnedRevision},
+    read::{self, PageLimits, PinnedRevision, View},
     tables::{self, SnapshotInfo},
 };
 use crate::api::KeyRange;
@@ -125,18 +125,18 @@ impl Source {
     fn write_values(&mut self, rest: &KeyRange, bytes_max: usize, out: &mut BytesMut) -> Result<KeyRange> {
         let pinned = PinnedRevision { revision: self.pin.revision, pins: &self.pin.pins };
         let limits = PageLimits { entries: PIECE_ROWS_MAX, bytes: bytes_max, values: true };
-        let page = read::page(&*self.kv, Some(pinned), rest, false, limits)?;
+        let (entries, more) = read::page(View { kv: &*self.kv, pinned: Some(pinned), expired_at: None }, rest, limits)?;
         self.check_pin()?;
-        let left = match page.entries.last() {
-            Some((last, _)) if page.more => rest.split(last, false).1,
+        let left = match entries.last() {
+            Some((last, _)) if more => rest.split(last, false).1,
             _ => KeyRange::NONE,
         };
         let row_bytes = |(key, value): &(Bytes, StoredValue)| (1 + key.len(), value.head.len() + value.value.len());
-        let bytes = page.entries.iter().map(row_bytes).map(|(key, value)| 8 + key + value).sum();
-        self.writer.rows += page.entries.len() as u64;
-        if !page.entries.is_empty() {
+        let bytes = entries.iter().map(row_bytes).map(|(key, value)| 8 + key + value).sum();
+        self.writer.rows += entries.len() as u64;
+        if !entries.is_empty() {
             self.writer.frame(ROWS, bytes, out, |out| {
-                for entry in &page.entries {
+                for entry in &entries {
                     let (key_bytes, value_bytes) = row_bytes(entry);
                     out.put_u32(key_bytes as u32);
                     out.put_u8(layout::DATA);
@@ -293,8 +293,8 @@ impl SnapshotSource for Source {
 pub(super) struct Reader<'a, 'b> {
     from: &'a mut SnapshotReader<'b>,
     checksum: crc32fast::Hasher,
-    version: u8,
-    revision: u64,
+    pub(super) version: u8,
+    pub(super) revision: u64,
     rows: u64,
     /// Last key with a current value.
     last_key: Option<Bytes>,
@@ -319,14 +319,6 @@ impl<'a, 'b> Reader<'a, 'b> {
         }
         reader.revision = head.get_u64();
         Ok(reader)
-    }
-
-    pub(super) fn version(&self) -> u8 {
-        self.version
-    }
-
-    pub(super) fn revision(&self) -> u64 {
-        self.revision
     }
 
     /// Checks that the snapshot was taken at this revision.
@@ -412,15 +404,10 @@ impl<'a, 'b> Reader<'a, 'b> {
 
 /// Removes the next key or value from a payload.
 fn take_field(payload: &mut Bytes) -> Result<Bytes> {
-    let short = || damaged("truncated row".to_owned());
-    if payload.len() < 4 {
-        return Err(short());
+    match payload.try_get_u32() {
+        Ok(len) if len as usize <= payload.len() => Ok(payload.split_to(len as usize)),
+        _ => Err(damaged("truncated row".to_owned())),
     }
-    let len = payload.get_u32() as usize;
-    if payload.len() < len {
-        return Err(short());
-    }
-    Ok(payload.split_to(len))
 }
 
 /// Returns whether the first snapshot version allows this row.
