@@ -56,11 +56,6 @@ impl Actor {
         }
     }
 
-    /// Returns the shared limit `max`, plus the reserve if the actor is an admin.
-    pub(super) fn with_reserve(self, max: usize) -> usize {
-        if let Actor::Admin(_) = self { max.saturating_add(max.div_ceil(RESERVE_DIVISOR)) } else { max }
-    }
-
     /// Checks that the actor may add to `total` objects that share the limit `max`. `held` counts one user's objects.
     ///
     /// A user gets at most half of what the others leave, so it takes many users to exhaust the limit. The admin
@@ -73,7 +68,8 @@ impl Actor {
         held: impl FnOnce(UserId) -> usize,
     ) -> crate::api::Result<()> {
         match self {
-            Actor::Anyone | Actor::Admin(_) => within(limit, self.with_reserve(max), total + 1),
+            Actor::Anyone => within(limit, max, total + 1),
+            Actor::Admin(_) => within(limit, max.saturating_add(max.div_ceil(RESERVE_DIVISOR)), total + 1),
             Actor::Writer(id) | Actor::Limited(id) => {
                 within(limit, max, total + 1)?;
                 let held = held(id);

@@ -27,11 +27,11 @@ use self::{
 use super::{
     batch::Batch,
     commit::Cause,
-    head::ValueHead,
+    head::{StoredValue, ValueHead},
     layout,
     transaction::{self, Changes},
 };
-use crate::api::{Change, Revision, Value};
+use crate::api::{Change, Revision};
 
 pub(crate) struct Past {
     pub(super) history: History,
@@ -137,13 +137,8 @@ impl Past {
             _ if !self.changes.is_on() => {}
             (_, Cause::Garbage) => {}
             (Some((head, _)), Cause::Put) => self.changes.put(head.created, head.version),
-            (Some((head @ ValueHead { created, modified, version, .. }, bytes)), _) => {
-                let value = Value {
-                    value: bytes.slice(head.len()..),
-                    created: *created,
-                    modified: *modified,
-                    version: *version,
-                };
+            (Some((head, bytes)), _) => {
+                let value = StoredValue { head: *head, value: bytes.slice(head.len()..) }.into();
                 self.watched.push(Change::Put { key: key(), value });
             }
             (None, Cause::Expiry) => self.watched.push(Change::Expired { key: key() }),

@@ -138,7 +138,11 @@ impl Pins {
     /// replicated pins need, so their revisions are pinned too.
     pub(crate) fn pin_for_snapshot(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
         let mut table = self.table.lock();
-        let replicated: Vec<u64> = table.replicated.keys().copied().collect();
+        let replicated = table.replicated.keys().copied().collect();
+        self.pin(&mut table, revision, replicated)
+    }
+
+    fn pin(self: &Arc<Pins>, table: &mut PinTable, revision: u64, replicated: Vec<u64>) -> SnapshotPin {
         for pinned in replicated.iter().chain([&revision]) {
             *table.snapshots.entry(*pinned).or_default() += 1;
         }
@@ -147,15 +151,7 @@ impl Pins {
 
     /// Pins a revision for a read, until the pin is dropped. The revision must be the latest, or already pinned.
     pub(crate) fn pin_for_read(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
-        let mut table = self.table.lock();
-        *table.snapshots.entry(revision).or_default() += 1;
-        SnapshotPin {
-            pins: self.clone(),
-            revision,
-            replicated: Vec::new(),
-            retained: None,
-            generation: table.generation,
-        }
+        self.pin(&mut self.table.lock(), revision, Vec::new())
     }
 
     /// Returns the time up to which procedures treat keys as expired at a pinned revision.

@@ -13,7 +13,7 @@ use std::{fmt, sync::Arc, task::Waker};
 
 use bytes::Bytes;
 use coracle_core::{EntryBatch, LogTime};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     index::{Place, WatcherIndex},
@@ -192,9 +192,7 @@ impl ChangeRecorder {
         state.condition = Condition::Running;
         state.newest = revision;
         state.recent.restart(revision);
-        let woken = state.watchers.restart(revision);
-        drop(state);
-        woken.into_iter().for_each(Waker::wake);
+        restart_watchers(state);
     }
 
     /// Ends all watches and stops recording, because the state is about to go back in time.
@@ -203,10 +201,7 @@ impl ChangeRecorder {
         self.blocks.clear();
         let mut state = self.feed.state.lock();
         state.condition = Condition::Rebuilding;
-        let newest = state.newest;
-        let woken = state.watchers.restart(newest);
-        drop(state);
-        woken.into_iter().for_each(Waker::wake);
+        restart_watchers(state);
     }
 
     /// Resumes at `revision`, which is `None` in a format without watches. The buffer can be kept only if it ends at
@@ -218,9 +213,7 @@ impl ChangeRecorder {
         if let Some(revision) = revision.filter(|revision| !keeps_buffer || *revision != state.newest) {
             state.newest = revision;
             state.recent.restart(revision);
-            let woken = state.watchers.restart(revision);
-            drop(state);
-            woken.into_iter().for_each(Waker::wake);
+            restart_watchers(state);
         }
     }
 
@@ -268,14 +261,19 @@ impl ChangeRecorder {
     }
 }
 
+/// Restarts all watchers at the newest revision, and wakes them after releasing the lock.
+fn restart_watchers(mut state: MutexGuard<'_, State>) {
+    let newest = state.newest;
+    let woken = state.watchers.restart(newest);
+    drop(state);
+    woken.into_iter().for_each(Waker::wake);
+}
+
 impl Drop for ChangeRecorder {
     fn drop(&mut self) {
         let mut state = self.feed.state.lock();
         state.condition = Condition::Closed;
-        let newest = state.newest;
-        let woken = state.watchers.restart(newest);
-        drop(state);
-        woken.into_iter().for_each(Waker::wake);
+        restart_watchers(state);
     }
 }
 
