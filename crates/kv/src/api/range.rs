@@ -67,17 +67,7 @@ impl KeyRange {
 
     /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
-        let above = match &self.from {
-            Bound::Included(from) => key >= &from[..],
-            Bound::Excluded(from) => key > &from[..],
-            Bound::Unbounded => true,
-        };
-        let below = match &self.to {
-            Bound::Included(to) => key <= &to[..],
-            Bound::Excluded(to) => key < &to[..],
-            Bound::Unbounded => true,
-        };
-        above && below
+        RangeBounds::<Bytes>::contains(self, key)
     }
 
     /// Returns the key if the range was built like [`KeyRange::key`].

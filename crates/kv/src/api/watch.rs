@@ -1,9 +1,6 @@
 //! Watches, which stream key changes as they are committed.
 
-use std::{
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::pin::Pin;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -73,15 +70,5 @@ pub type ChangeStream = Pin<Box<dyn Stream<Item = Result<Changes>> + Send>>;
 
 /// Returns a change stream that yields `error` and ends.
 pub fn ended_watch(error: Error) -> ChangeStream {
-    Box::pin(Ended(Some(error)))
-}
-
-struct Ended(Option<Error>);
-
-impl Stream for Ended {
-    type Item = Result<Changes>;
-
-    fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Changes>>> {
-        Poll::Ready(self.0.take().map(Err))
-    }
+    Box::pin(futures_util::stream::iter([Err(error)]))
 }

@@ -5,7 +5,6 @@ use std::{
     fmt,
     marker::PhantomData,
     mem,
-    ops::Bound,
     panic::{RefUnwindSafe, UnwindSafe},
     sync::Arc,
 };
@@ -118,10 +117,9 @@ impl Hook {
 
     fn covers(&self, step: &Step) -> bool {
         match step {
-            Step::Clear { range, .. } if !self.is_before() => match &range.from {
-                Bound::Included(from) | Bound::Excluded(from) => from.starts_with(&self.prefix),
-                Bound::Unbounded => self.prefix.is_empty(),
-            },
+            Step::Clear { range, .. } if !self.is_before() => {
+                range.start().unwrap_or_default().starts_with(&self.prefix)
+            }
             step => step.written_key().is_some_and(|key| key.starts_with(&self.prefix)),
         }
     }

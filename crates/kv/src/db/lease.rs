@@ -164,10 +164,8 @@ impl Lease {
     /// Until then, the lease's keys still exist, unless another client deletes them or revokes the lease.
     pub async fn lost(&self) {
         loop {
-            let changed = self.state.changed.notified();
-            tokio::pin!(changed);
             // Register for notifications before checking, to avoid a lost wake-up.
-            changed.as_mut().enable();
+            let changed = self.state.changed.notified();
             match self.state.valid_until() {
                 Some(until) if until > Instant::now() => drop(timeout_at(until, changed).await),
                 _ => return,

@@ -191,10 +191,8 @@ impl Pool {
             if let Some(write) = self.try_begin(count, Instant::now()) {
                 return Ok(write);
             }
-            let write_ended = self.write_ended.notified();
-            tokio::pin!(write_ended);
             // Register for notifications before checking again, to avoid a lost wake-up.
-            write_ended.as_mut().enable();
+            let write_ended = self.write_ended.notified();
             match self.find_room(count, Instant::now()) {
                 Room::Begun(write) => return Ok(write),
                 Room::Full => timeout_at(attempts.deadline, write_ended).await.map_err(busy)?,
@@ -252,8 +250,6 @@ impl Pool {
     async fn wait_until(&self, session: &Session, holds: impl Fn(&Sequences) -> bool, deadline: Instant) -> bool {
         loop {
             let write_ended = self.write_ended.notified();
-            tokio::pin!(write_ended);
-            write_ended.as_mut().enable();
             if holds(&session.sequences.lock()) {
                 return true;
             }
