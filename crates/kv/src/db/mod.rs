@@ -237,13 +237,7 @@ impl Level {
     /// [`Error::NotAnInteger`] if the value is not such an integer or would overflow. Otherwise the same as
     /// [`Level::write`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
-        let sum = self
-            .store()
-            .write(&self.hooks, WriteBatch::from_steps(vec![Step::increment(key, by)]))
-            .await?
-            .integers
-            .first()
-            .copied();
+        let sum = self.write(WriteBatch::from_steps(vec![Step::increment(key, by)])).await?.integers.first().copied();
         sum.ok_or_else(|| Error::Unknown("increment response is missing the new value".to_owned()))
     }
 

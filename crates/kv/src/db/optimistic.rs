@@ -68,8 +68,8 @@ impl Level {
 
     async fn commit_attempt(&self, attempt: &Attempt) -> Result<()> {
         let mut then = WriteBatch::deferring();
-        for (key, (write, hooks)) in attempt.writes.lock().iter() {
-            then.push_hooked(write.step(key), hooks)?;
+        for (step, hooks) in attempt.writes.lock().values() {
+            then.push_hooked(step.clone(), hooks)?;
         }
         if then.is_empty() {
             // All reads saw the same revision.
@@ -91,30 +91,14 @@ struct Attempt {
     store: Arc<RetryingKv>,
     reads: AsyncMutex<Reads>,
     /// Each write carries the hooks from the sublevel that it went through.
-    writes: Mutex<BTreeMap<Bytes, (Write, Hooks)>>,
+    writes: Mutex<BTreeMap<Bytes, (Step, Hooks)>>,
     /// Whether a read has failed in a way that the closure cannot handle.
     must_repeat: AtomicBool,
 }
 
-enum Write {
-    Put(Bytes, Expiry),
-    Delete,
-}
-
-impl Write {
-    fn value(&self) -> Option<Bytes> {
-        match self {
-            Write::Put(value, _) => Some(value.clone()),
-            Write::Delete => None,
-        }
-    }
-
-    fn step(&self, key: &Bytes) -> Step {
-        match self {
-            Write::Put(value, expiry) => Step::Put { key: key.clone(), value: value.clone(), expiry: *expiry },
-            Write::Delete => Step::Delete(key.clone()),
-        }
-    }
+/// Returns the value that a buffered put or delete leaves.
+fn written_value(step: &Step) -> Option<Bytes> {
+    if let Step::Put { value, .. } = step { Some(value.clone()) } else { None }
 }
 
 /// An attempt's read set, at one revision.
@@ -248,11 +232,11 @@ impl TransactionAttempt {
     }
 
     pub(crate) fn set(&self, key: Bytes, value: Bytes, expiry: Expiry, hooks: Hooks) {
-        self.attempt.writes.lock().insert(key, (Write::Put(value, expiry), hooks));
+        self.attempt.writes.lock().insert(key.clone(), (Step::Put { key, value, expiry }, hooks));
     }
 
     pub(crate) fn remove(&self, key: Bytes, hooks: Hooks) {
-        self.attempt.writes.lock().insert(key, (Write::Delete, hooks));
+        self.attempt.writes.lock().insert(key.clone(), (Step::Delete(key), hooks));
     }
 
     pub(crate) async fn read(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
@@ -265,7 +249,7 @@ impl TransactionAttempt {
         self.attempt.checked(reads.fetch(store, &unwritten).await)?;
         let writes = self.attempt.writes.lock();
         let value = |key: &Bytes| match writes.get(key) {
-            Some((write, _)) => write.value(),
+            Some((write, _)) => written_value(write),
             None => reads.keys.get(key).cloned().flatten().map(|value| value.value),
         };
         Ok(keys.iter().map(value).collect())
@@ -286,7 +270,7 @@ impl TransactionAttempt {
         let mut entries: BTreeMap<Bytes, Bytes> = entries.into_iter().collect();
         for (key, (write, _)) in self.attempt.writes.lock().range::<Bytes, _>((range.from.as_ref(), range.to.as_ref()))
         {
-            match write.value() {
+            match written_value(write) {
                 Some(value) => entries.insert(key.clone(), value),
                 None => entries.remove(key),
             };
