@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use coracle_kv::{
     Error, ReadAt, Result, Revision, Versioned,
+    internal::within,
     store::{self, Answer, Call, ChangeStream, ReadRequest, ScanPage, ScanSpec, WatchSpec, WriteRequest},
 };
 use tokio::time;
@@ -154,11 +155,7 @@ impl Client {
 
     /// Checks a request or response size against the client's limit.
     fn check_size(&self, bytes: usize) -> Result<()> {
-        let max = self.inner.options.message_bytes_max;
-        if bytes <= max {
-            return Ok(());
-        }
-        Err(Error::LimitExceeded { limit: "gRPC message size".to_owned(), max: max as u64, got: bytes as u64 })
+        within("gRPC message size", self.inner.options.message_bytes_max, bytes)
     }
 }
 

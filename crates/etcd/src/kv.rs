@@ -5,7 +5,7 @@ use std::ops::Bound;
 use coracle_kv::{
     Error, ReadAt, Revision,
     history::{HistoryCommand, HistoryStatus, RangePage, RangeQuery, Record, SortBy},
-    internal::simulation::Bug,
+    internal::{simulation::Bug, within},
     store::WriteRequest,
 };
 use tokio::sync::Semaphore;
@@ -57,10 +57,7 @@ async fn read_all(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_k
         query.revision.get_or_insert(all.latest);
         let page = store.range(ReadAt::Stale, query.clone()).await?;
         bytes += size(&page.records);
-        if bytes > RESPONSE_BYTES_MAX {
-            let (max, got) = (RESPONSE_BYTES_MAX as u64, bytes as u64);
-            return Err(Error::LimitExceeded { limit: "answer_bytes_max".to_owned(), max, got });
-        }
+        within("answer_bytes_max", RESPONSE_BYTES_MAX, bytes)?;
         all.more = page.more;
         all.records.extend(page.records);
     }

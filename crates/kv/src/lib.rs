@@ -82,6 +82,7 @@ pub mod internal {
 
     pub use crate::api::{
         Backoff, RankedScan, index_range,
+        limits::within,
         resume::{read_revisions, resuming_watch},
     };
 }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_kv::{Error, Result, Revision};
+use coracle_kv::{Result, Revision, internal::within};
 
 use super::DURATION_MAX;
 use crate::connection::Endpoint;
@@ -35,11 +35,7 @@ impl SnapshotLeases {
         if self.len >= LEASES_MAX {
             self.remove_expired(now);
         }
-        if self.len < LEASES_MAX {
-            return Ok(());
-        }
-        let limit = "open snapshots per client".to_owned();
-        Err(Error::LimitExceeded { limit, max: LEASES_MAX as u64, got: self.len as u64 + 1 })
+        within("open snapshots per client", LEASES_MAX, self.len + 1)
     }
 
     pub(crate) fn add(&mut self, revision: Revision, endpoint: Arc<Endpoint>, duration: Duration, now: Instant) {
@@ -78,6 +74,8 @@ impl SnapshotLeases {
 
 #[cfg(test)]
 mod tests {
+    use coracle_kv::Error;
+
     use super::*;
     use crate::{ClientOptions, connection::cluster_pin::ClusterPin};
 

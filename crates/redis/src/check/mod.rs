@@ -15,6 +15,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, KeyRange, Level, Result, Revision, Snapshot,
     collections::ListPositions,
+    internal::within,
     procedure::{SPACES, elements_prefix},
 };
 use futures_util::{TryStreamExt, future::ready};
@@ -183,10 +184,7 @@ async fn read_rows(snapshot: &Snapshot, prefix: &[u8], has_values: bool) -> Resu
     let mut scan = if has_values { scan } else { scan.keys_only() };
     while let Some((row, value)) = scan.try_next().await? {
         bytes += ROW_BYTES + row.len() + value.len();
-        if bytes > ROWS_BYTES_MAX {
-            let limit = "collection size in memory".to_owned();
-            return Err(Error::LimitExceeded { limit, max: ROWS_BYTES_MAX as u64, got: bytes as u64 });
-        }
+        within("collection size in memory", ROWS_BYTES_MAX, bytes)?;
         rows.insert(row.slice(prefix.len()..), value);
     }
     Ok(rows)

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, KeyRange,
     auth::User,
+    internal::within,
     procedure::{Effect, Expected, Patch, fingerprint},
     store::ScanPage,
 };
@@ -334,11 +335,4 @@ impl<'a> Db<'a> {
         self.spend(cost + cpu::ITEM * page.entries.len())?;
         Ok(page)
     }
-}
-
-fn within(limit: &str, max: usize, bytes: usize) -> Result<()> {
-    if bytes <= max {
-        return Ok(());
-    }
-    Err(Error::LimitExceeded { limit: limit.to_owned(), max: max as u64, got: bytes as u64 }.into())
 }

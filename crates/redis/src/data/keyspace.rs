@@ -5,7 +5,7 @@ use std::{ops::Bound, time::Duration};
 use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, KeyRange,
-    internal::simulation::Bug,
+    internal::{simulation::Bug, within},
     procedure::{CollectionHead, Effect, KeyCount, elements_prefix},
 };
 
@@ -44,10 +44,7 @@ impl Db<'_> {
             return Err(Reply::refusal(error::RESERVED_KEY).into());
         }
         // Each element repeats the key. The node may have a lower limit, which applies when the procedure commits.
-        if name.len() > KEY_BYTES_MAX {
-            let (limit, max, got) = ("key_bytes_max".to_owned(), KEY_BYTES_MAX as u64, name.len() as u64);
-            return Err(Error::LimitExceeded { limit, max, got }.into());
-        }
+        within("key_bytes_max", KEY_BYTES_MAX, name.len())?;
         let key = keys::stored(self.database, name);
         self.check_access(&key, is_write)?;
         Ok(key)

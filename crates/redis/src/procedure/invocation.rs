@@ -4,6 +4,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Condition, Error, KeyRange, Revision,
     auth::{User, UserRole},
+    internal::within,
 };
 use serde::{Deserialize, Serialize};
 
@@ -180,10 +181,7 @@ impl Invocation {
                 Err(Failure::Store(error)) => return Err(error),
             };
             bytes += reply.len();
-            if bytes > REPLY_BYTES_MAX {
-                let limit = "transaction or script reply size".to_owned();
-                return Err(Error::LimitExceeded { limit, max: REPLY_BYTES_MAX as u64, got: bytes as u64 });
-            }
+            within("transaction or script reply size", REPLY_BYTES_MAX, bytes)?;
             db.spend(reply.len()).map_err(|_| Error::Conflict)?;
             replies.push(reply);
         }
