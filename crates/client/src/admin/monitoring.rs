@@ -2,11 +2,11 @@
 
 use coracle_kv::{Error, Result};
 use tokio::time;
-use tonic::{Response, Status};
+use tonic::Response;
 
 use crate::{
     Client,
-    connection::failure::{Failure, read_error},
+    connection::failure::{Failure, RpcResult, read_error},
     pb,
 };
 
@@ -41,7 +41,7 @@ impl Client {
         self.read_once(node.diagnose(pb::DiagnoseRequest {})).await
     }
 
-    async fn read_once<T>(&self, call: impl Future<Output = std::result::Result<Response<T>, Status>>) -> Result<T> {
+    pub(super) async fn read_once<T>(&self, call: impl Future<Output = RpcResult<Response<T>>>) -> Result<T> {
         let time_max = self.inner.options.status;
         match time::timeout(time_max, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),

@@ -54,11 +54,6 @@ impl Client {
     /// [`Error::Unavailable`] if the node does not respond. Older nodes return another error.
     pub async fn last_comparison(&self, endpoint: &str) -> Result<Option<pb::Comparison>> {
         let mut node = self.endpoint(endpoint).map_err(read_error)?.verification();
-        let time_max = self.inner.options.status;
-        match time::timeout(time_max, node.latest(pb::LatestComparisonRequest { revision: 0 })).await {
-            Ok(Ok(response)) => Ok(response.into_inner().comparison),
-            Ok(Err(status)) => Err(read_error(Failure::from_status(&status))),
-            Err(_) => Err(Error::Unavailable(format!("no response within {} ms", time_max.as_millis()))),
-        }
+        Ok(self.read_once(node.latest(pb::LatestComparisonRequest { revision: 0 })).await?.comparison)
     }
 }

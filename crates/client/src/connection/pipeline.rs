@@ -91,7 +91,7 @@ impl Pipeline {
         if self.rejection.is_recent() {
             return None;
         }
-        let stream = Arc::new(CallStream::new());
+        let stream = Arc::new(CallStream::default());
         *current = Some(Arc::clone(&stream));
         drop(current);
         let (service, rejection, reader) = (self.service.clone(), self.rejection.clone(), Arc::clone(&stream));
@@ -165,12 +165,14 @@ async fn read_answers(
 type CallResult = AttemptResult<Option<Response>>;
 
 /// The calls on one stream, over its lifetime.
+#[derive(Default)]
 struct CallStream {
     /// Whether the stream accepts no further calls.
     is_closed: AtomicBool,
     calls: Mutex<Calls>,
 }
 
+#[derive(Default)]
 struct Calls {
     /// Unsent calls, ordered by number.
     queue: VecDeque<QueuedCall>,
@@ -191,12 +193,6 @@ struct QueuedCall {
 }
 
 impl CallStream {
-    fn new() -> CallStream {
-        let (queue, pending) = (VecDeque::new(), HashMap::new());
-        let calls = Calls { queue, queue_bytes: 0, pending, last_number: 0, sender: None };
-        CallStream { is_closed: AtomicBool::new(false), calls: Mutex::new(calls) }
-    }
-
     /// Adds a call to the queue. Returns `None` if the stream is closed or the queue is full.
     fn push(self: &Arc<Self>, call: Request, len: usize) -> Option<PendingCall> {
         let (sender, result) = oneshot::channel();

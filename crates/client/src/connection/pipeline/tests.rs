@@ -14,7 +14,7 @@ fn queued(stream: &CallStream) -> (Vec<u64>, usize) {
 
 #[test]
 fn cancelled_calls_leave_the_queue() {
-    let stream = Arc::new(CallStream::new());
+    let stream = Arc::new(CallStream::default());
     let mut pending: Vec<_> = (0..6).map(|_| push(&stream, 100)).collect();
     // A call can be cancelled mid-queue, and also after others were sent.
     pending.remove(4);
@@ -30,7 +30,7 @@ fn cancelled_calls_leave_the_queue() {
 #[test]
 fn queue_is_limited() {
     for (len, max) in [(0, QUEUE_CALLS_MAX), (CALL_BYTES_MAX, QUEUE_BYTES_MAX / CALL_BYTES_MAX)] {
-        let stream = Arc::new(CallStream::new());
+        let stream = Arc::new(CallStream::default());
         let mut pending: Vec<_> = (0..max).map(|_| push(&stream, len).expect("the queue has room")).collect();
         assert!(push(&stream, len).is_none());
         pending.truncate(max - 1);
