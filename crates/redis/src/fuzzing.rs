@@ -147,18 +147,8 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
     let hub = Arc::new(Hub::new(Level::new(Arc::new(MemoryKv::new())), Arc::default()));
     let scripts = Scripts { limits, ..Scripts::new(true) };
     let services = Services { clock: Clock::default(), cursors: Cursors::default(), hub, scripts };
-    let settings = Settings {
-        source: &Empty,
-        clock: &services.clock,
-        layout: Layout::Versioned,
-        user: None,
-        budget: 5 * cpu::BUDGET,
-        is_read_only: false,
-        has_events: true,
-        promised: &|_| 0,
-        may_scan: true,
-        read_clock: &|| Ok(None),
-    };
+    let settings = Settings::new(&Empty, &services.clock, Layout::Versioned);
+    let settings = Settings { budget: 5 * cpu::BUDGET, has_events: true, ..settings };
     let (mut db, mut replies) = (Db::new(settings, 0), Vec::new());
     for request in requests {
         let outcome = command::find(request).map_err(Failure::Command).and_then(|spec| {

@@ -58,6 +58,24 @@ pub(crate) struct Settings<'a> {
     pub(crate) read_clock: &'a dyn Fn() -> coracle_kv::Result<Option<ClockReading>>,
 }
 
+impl<'a> Settings<'a> {
+    /// Creates settings without a user, a budget, events or other restrictions.
+    pub(crate) fn new(source: &'a dyn Source, clock: &'a Clock, layout: Layout) -> Settings<'a> {
+        Settings {
+            source,
+            clock,
+            layout,
+            user: None,
+            budget: usize::MAX,
+            is_read_only: false,
+            has_events: false,
+            promised: &|_| 0,
+            may_scan: true,
+            read_clock: &|| Ok(None),
+        }
+    }
+}
+
 /// A message published by a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Message {

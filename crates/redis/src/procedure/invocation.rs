@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{self, Services},
-    data::{Block, Changes, ClockReading, Db, Failure, Layout, Settings, Source},
+    data::{Block, Changes, Db, Failure, Layout, Settings},
     resp::{Protocol, Reply, Request},
 };
 
@@ -92,34 +92,6 @@ impl Outcome {
     }
 }
 
-/// The environment in which a procedure runs. [`Settings`] describes the fields.
-#[derive(Clone, Copy)]
-pub(super) struct Site<'a> {
-    pub(super) services: &'a Services,
-    pub(super) source: &'a dyn Source,
-    pub(super) layout: Layout,
-    pub(super) budget: usize,
-    pub(super) is_read_only: bool,
-    pub(super) promised: &'a dyn Fn(&[u8]) -> u64,
-    pub(super) may_scan: bool,
-    pub(super) read_clock: &'a dyn Fn() -> Result<Option<ClockReading>, Error>,
-}
-
-impl<'a> Site<'a> {
-    pub(super) fn new(services: &'a Services, source: &'a dyn Source, layout: Layout) -> Site<'a> {
-        Site {
-            services,
-            source,
-            layout,
-            budget: usize::MAX,
-            is_read_only: false,
-            promised: &|_| 0,
-            may_scan: true,
-            read_clock: &|| Ok(None),
-        }
-    }
-}
-
 /// A procedure that has run.
 pub(super) struct Execution {
     pub(super) outcome: Result<Outcome, Error>,
@@ -141,13 +113,10 @@ impl Invocation {
     }
 
     /// Runs the procedure, without any effect on the store.
-    pub(super) fn execute(&self, site: Site<'_>) -> Execution {
-        let Site { services, source, layout, budget, is_read_only, promised, may_scan, read_clock } = site;
+    pub(super) fn execute(&self, services: &Services, settings: Settings<'_>) -> Execution {
         let user = self.roles.clone().map(|roles| User { roles, ..User::anyone() });
-        let (clock, user, has_events) = (&services.clock, user.as_ref(), services.hub.has_events());
-        let settings =
-            Settings { source, clock, layout, user, budget, is_read_only, has_events, promised, may_scan, read_clock };
-        let mut db = Db::new(settings, self.database);
+        let has_events = services.hub.has_events();
+        let mut db = Db::new(Settings { user: user.as_ref(), has_events, ..settings }, self.database);
         let mut outcome = self.run(&mut db, services);
         let (cost, mut changes) = (db.spent(), db.finish());
         if let Ok(Outcome::Replies { has_messages, .. }) = &mut outcome {

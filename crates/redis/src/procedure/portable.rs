@@ -28,17 +28,14 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{
-    Caller, Invocation, Outcome,
-    invocation::{Execution, Site},
-};
+use super::{Caller, Invocation, Outcome, invocation::Execution};
 use crate::{
     command::{
         self,
         direct::{Write, Written},
         first_layout,
     },
-    data::{Changes, ClockReading, Head, Kind, Layout, RemoteSource, keys},
+    data::{Changes, ClockReading, Head, Kind, Layout, RemoteSource, Settings, keys},
     error, pubsub,
 };
 
@@ -118,11 +115,12 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
     let running = spawn_blocking(move || {
         let (_permit, (caller, invocation), runtime) = (permit, shared, Handle::current());
         let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), runtime: &runtime };
-        let site = Site::new(&caller.procedures.services, &source, layout);
+        let services = &caller.procedures.services;
+        let settings = Settings::new(&source, &services.clock, layout);
         let is_read_only = !caller.access.is_writer();
         let reading = LazyCell::new(|| runtime.block_on(ClockReading::take(&*caller.procedures.kv)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
-        invocation.execute(Site { is_read_only, read_clock: &read_clock, ..site })
+        invocation.execute(services, Settings { is_read_only, read_clock: &read_clock, ..settings })
     });
     let Execution { outcome, mut changes, .. } = running.await.map_err(|_| Error::Closed)?;
     if invocation.roles.is_some() {

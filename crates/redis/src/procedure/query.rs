@@ -12,14 +12,11 @@ use coracle_kv::{
 };
 use tokio::{runtime::Handle, task::spawn_blocking};
 
-use super::{
-    Caller, Invocation, Outcome,
-    invocation::{Execution, Site},
-};
+use super::{Caller, Invocation, Outcome, invocation::Execution};
 use crate::{
     command::{self, Flags, Services, Spec},
     cpu,
-    data::{Layout, LocalSource, RemoteSource},
+    data::{Layout, LocalSource, RemoteSource, Settings},
 };
 
 /// Maximum [cost](cpu) without a pinned revision, which is about a thousand rows.
@@ -112,8 +109,9 @@ fn attempt(
     let scans = |spec: &Spec| matches!(spec.name, "keys" | "scan" | "randomkey") || spec.has(Flags::SCRIPTING);
     let may_scan = !needs_one_state || invocation.is_transaction || has_command(invocation, scans);
     let generation = (needs_one_state && may_scan).then(|| source.state.generation());
-    let site = Site { budget, is_read_only: true, may_scan, ..Site::new(services, source, Layout::Versioned) };
-    let Execution { outcome, changes, cost } = invocation.execute(site);
+    let settings = Settings::new(source, &services.clock, Layout::Versioned);
+    let settings = Settings { budget, is_read_only: true, may_scan, ..settings };
+    let Execution { outcome, changes, cost } = invocation.execute(services, settings);
     let validate = |outcome| {
         if changes.has_scan && generation.is_some_and(|before| before != source.state.generation()) {
             return Err(Error::Conflict);

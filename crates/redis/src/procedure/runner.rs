@@ -16,7 +16,7 @@ use coracle_kv::{
 use tokio::runtime;
 
 use super::{
-    invocation::{Execution, Site},
+    invocation::Execution,
     job::{Job, Origin},
     outbox::Outbox,
     portable,
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     command::Services,
-    data::{Changes, ClockReading, Layered, Layout, LocalSource, RemoteSource},
+    data::{Changes, ClockReading, Layered, Layout, LocalSource, RemoteSource, Settings},
 };
 
 /// Runs jobs on the executor thread. Its methods block.
@@ -83,11 +83,8 @@ impl Runner {
         self.on_one_replica(|| {
             let (pending, below) = (speculation.over(self.applied()).ok_or(Error::Conflict)?, self.source(None));
             let source = Layered { pending, below: &below };
-            Ok(self.execute(
-                job,
-                turns,
-                Site { may_scan: Bug::ScanUnchecked.is_on(), ..Site::new(&self.services, &source, Layout::Versioned) },
-            ))
+            let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
+            Ok(self.execute(job, turns, Settings { may_scan: Bug::ScanUnchecked.is_on(), ..settings }))
         })
     }
 
@@ -95,8 +92,8 @@ impl Runner {
     pub(super) fn run_pinned(&self, job: &Job, turns: &Turns) -> Result<(Execution, Revision)> {
         let snapshot = self.runtime.block_on(self.db.snapshot()).map_err(as_retryable)?;
         let source = self.source(Some(snapshot.revision()));
-        let site = Site::new(&self.services, &source, Layout::Versioned);
-        Ok((self.on_one_replica(|| Ok(self.execute(job, turns, site)))?, snapshot.revision()))
+        let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
+        Ok((self.on_one_replica(|| Ok(self.execute(job, turns, settings)))?, snapshot.revision()))
     }
 
     fn source(&self, at: Option<Revision>) -> LocalSource<'_> {
@@ -114,12 +111,13 @@ impl Runner {
         if self.state.epoch() == Some(epoch) { Ok(execution) } else { Err(replaced()) }
     }
 
-    fn execute(&self, job: &Job, turns: &Turns, site: Site<'_>) -> Execution {
+    fn execute(&self, job: &Job, turns: &Turns, settings: Settings<'_>) -> Execution {
         let promised = |key: &[u8]| turns.promised(key, job.invocation.waiter);
         let read_clock = || self.read_clock(job.received).map(Some);
-        let site = Site { promised: &promised, read_clock: &read_clock, ..site };
+        let settings = Settings { promised: &promised, read_clock: &read_clock, ..settings };
+        let execute = AssertUnwindSafe(|| job.invocation.execute(&self.services, settings));
         // A bug in one command must not kill the thread that all others depend on.
-        panic::catch_unwind(AssertUnwindSafe(|| job.invocation.execute(site))).unwrap_or_else(|_| {
+        panic::catch_unwind(execute).unwrap_or_else(|_| {
             let error = Error::Rejected("internal error while executing the command".to_owned());
             Execution { outcome: Err(error), changes: Changes::default(), cost: 0 }
         })
