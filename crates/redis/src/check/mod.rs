@@ -24,7 +24,7 @@ use self::plan::Plan;
 pub use self::repair::{Repair, repair};
 use crate::{
     copy::without_reserved,
-    data::{Head, Kind, keys},
+    data::{Head, Kind, element_prefix, keys},
     number,
 };
 
@@ -119,10 +119,7 @@ impl Located {
     }
 
     fn element_prefix(&self) -> Vec<u8> {
-        match self.head.as_ref().filter(|head| !head.is_in_place) {
-            Some(head) => [&elements_prefix(&self.key, head.version)[..], b"e"].concat(),
-            None => keys::first_layout_prefix(self.kind, &self.key),
-        }
+        element_prefix(self.kind, &self.key, self.head.as_ref())
     }
 
     fn index_prefix(&self) -> Option<Vec<u8>> {

@@ -270,7 +270,7 @@ impl Search {
 }
 
 /// Converts a limit where zero means unlimited.
-fn or_unlimited(limit: u64) -> u64 {
+pub(super) fn or_unlimited(limit: u64) -> u64 {
     if limit == 0 { u64::MAX } else { limit }
 }
 

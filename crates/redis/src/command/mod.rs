@@ -74,7 +74,7 @@ pub(crate) fn cost(request: &[Bytes]) -> usize {
 pub(crate) fn find(request: &[Bytes]) -> Result<&'static Spec, Reply> {
     error::check_size("request", size(request), SIZE_MAX)?;
     let (name, words) = request.split_first().map_or((&[][..], request), |(name, words)| (name, words));
-    let spec = table::find(name).filter(|spec| !spec.has(Flags::INTERNAL)).ok_or_else(|| unknown(name, words))?;
+    let spec = Spec::named(name).ok_or_else(|| unknown(name, words))?;
     let arity = usize::from(spec.arity.unsigned_abs());
     if request.len() < arity || spec.arity > 0 && request.len() > arity {
         return Err(error::wrong_number(spec.name));

@@ -36,8 +36,11 @@ pub(super) async fn command(mut args: Arguments<'_>) -> Result<Reply, Reply> {
             Err(Reply::refusal(format!("ERR too many command names: {}, maximum {NAMES_MAX}", args.len())))
         }
         _ => {
-            let specs: Vec<Option<&Spec>> =
-                if args.is_empty() { public().map(Some).collect() } else { args.rest().iter().map(find).collect() };
+            let specs: Vec<Option<&Spec>> = if args.is_empty() {
+                public().map(Some).collect()
+            } else {
+                args.rest().iter().map(|name| Spec::named(name)).collect()
+            };
             cpu::spend(DESCRIPTION_COST * specs.len()).await;
             if name == "INFO" {
                 return Ok(Reply::Array(specs.into_iter().map(|spec| spec.map_or(Reply::Null, describe)).collect()));
@@ -50,10 +53,6 @@ pub(super) async fn command(mut args: Arguments<'_>) -> Result<Reply, Reply> {
 
 fn public() -> impl Iterator<Item = &'static Spec> {
     command::all().filter(|spec| !spec.has(Flags::INTERNAL))
-}
-
-fn find(name: &Bytes) -> Option<&'static Spec> {
-    Spec::named(name)
 }
 
 async fn list(mut args: Arguments<'_>) -> Result<Reply, Reply> {
@@ -78,7 +77,10 @@ async fn list(mut args: Arguments<'_>) -> Result<Reply, Reply> {
 }
 
 fn keys(request: &[Bytes], has_flags: bool) -> Result<Reply, Reply> {
-    let spec = request.first().and_then(find).ok_or_else(|| Reply::error("ERR Invalid command specified"))?;
+    let spec = request
+        .first()
+        .and_then(|name| Spec::named(name))
+        .ok_or_else(|| Reply::error("ERR Invalid command specified"))?;
     if matches!(spec.keys, Keys::None) {
         return Err(Reply::error("ERR The command has no key arguments"));
     }

@@ -12,7 +12,7 @@ use coracle_kv::{
 
 use super::{Collection, with_prefix};
 use crate::data::{
-    self, Head, Kind,
+    self, Head, Kind, LONG_NAMES,
     hash::{self, ALARMS, BY_DEADLINE, BY_FIELD, TIMERS},
     keys,
 };
@@ -21,8 +21,6 @@ use crate::data::{
 const GUARD_TTL: Duration = Duration::from_secs(600);
 /// Size above which a sorted set without a rank index asks the leader to build one.
 const UNINDEXED_LEN_MAX: u64 = 128;
-/// First byte of the index rows that hold long names.
-const LONG_NAMES: &[u8] = b"#";
 
 /// The destination cluster's properties that a [`Copier`] depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,8 +84,7 @@ impl Copier {
     pub fn new(source: Collection, prefix: &[u8], destination: Destination) -> Copier {
         let kind = source.kind;
         // As in a collection that the Redis port creates, the version ends with the type.
-        let version = fastrand::u64(..) << 8 | u64::from(kind.letter());
-        let head = Head { kind, version, stamp: 0, len: 0, is_in_place: false, has_index: true, extra: Bytes::new() };
+        let head = Head { has_index: true, ..data::new_head(kind, false) };
         let head = destination.is_versioned.then_some(head);
         let target = Collection { kind, key: with_prefix(&source.key, prefix), head };
         Copier { source, target, destination, len: 0, shortest_ttl: None, has_index: false, has_begun: false }

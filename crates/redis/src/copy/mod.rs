@@ -18,7 +18,7 @@ use coracle_kv::{
 pub use self::copier::{Copier, Destination};
 use crate::{
     data::{
-        Head, Kind,
+        Head, Kind, element_prefix,
         hash::{self, ALARMS, BY_FIELD, TIMERS},
         keys::{self, MESSAGES, RESERVED, SWEPT},
         list,
@@ -114,10 +114,7 @@ impl Collection {
     }
 
     fn element_prefix(&self) -> Bytes {
-        match self.head.as_ref().filter(|head| !head.is_in_place) {
-            Some(head) => [&elements_prefix(&self.key, head.version)[..], b"e"].concat().into(),
-            None => keys::first_layout_prefix(self.kind, &self.key).into(),
-        }
+        element_prefix(self.kind, &self.key, self.head.as_ref()).into()
     }
 
     fn index_prefix(&self) -> Option<Bytes> {

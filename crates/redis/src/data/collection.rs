@@ -58,7 +58,7 @@ impl Collection {
         }
         let (key, has_marker) = (db.locate(name, true)?, db.settings.layout == Layout::First);
         let head = new_head(kind, has_marker);
-        let prefix = prefix(&key, &head);
+        let prefix = Bytes::from(element_prefix(head.kind, &key, Some(&head)));
         if has_marker {
             db.discard(&prefix);
         }
@@ -72,7 +72,7 @@ impl Collection {
         let (key, head) = (db.locate(name, false)?, Head::decode(value));
         let (has_marker, mut len) = (head.is_none(), head.as_ref().map(|head| head.len));
         let mut head = head.unwrap_or_else(|| new_head(kind, true));
-        let prefix = prefix(&key, &head);
+        let prefix = Bytes::from(element_prefix(head.kind, &key, Some(&head)));
         // With a head, the worst case is a store read that finds nothing. With a marker, the store may hold stale rows.
         let recent = if has_marker { usize::MAX } else { 4 };
         let is_new = db.changes.created.iter().rev().take(recent).any(|created| *created == prefix);
@@ -257,14 +257,12 @@ pub(crate) fn new_head(kind: Kind, is_in_place: bool) -> Head {
     Head { kind, version, stamp: 0, len: 0, is_in_place, has_index: false, extra: Bytes::new() }
 }
 
-/// Returns a collection's element row prefix.
-fn prefix(key: &[u8], head: &Head) -> Bytes {
-    if head.is_in_place {
-        return keys::first_layout_prefix(head.kind, key).into();
-    }
+/// Returns the prefix of a collection's element rows. A collection without a head uses the first layout.
+pub(crate) fn element_prefix(kind: Kind, key: &[u8], head: Option<&Head>) -> Vec<u8> {
+    let Some(head) = head.filter(|head| !head.is_in_place) else { return keys::first_layout_prefix(kind, key) };
     let mut prefix = elements_prefix(key, head.version);
     prefix.push(b'e');
-    prefix.into()
+    prefix
 }
 
 /// Returns the index row suffix that holds the full name, if the encoded form is truncated.

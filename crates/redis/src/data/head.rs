@@ -60,7 +60,7 @@ impl Kind {
         }
     }
 
-    fn from_letter(letter: u8) -> Option<Kind> {
+    pub(crate) fn from_letter(letter: u8) -> Option<Kind> {
         Kind::FIRST_LAYOUT.into_iter().chain([Kind::Stream]).find(|kind| kind.letter() == letter)
     }
 }

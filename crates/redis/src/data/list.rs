@@ -4,7 +4,7 @@
 use std::{iter, ops::Range};
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, KeyRange};
+use coracle_kv::{Expiry, KeyRange, internal::index_range};
 
 use super::{Collection, Db, Failure, Kind, Layout, Result, Scan};
 
@@ -79,10 +79,8 @@ impl List {
 
     /// Resolves a client's inclusive range, in which -1 is the last element.
     pub(crate) fn indexes(&self, first: i64, last: i64) -> Range<u64> {
-        let len = self.len.cast_signed();
-        let [first, last] = [first, last].map(|index| if index < 0 { index + len } else { index });
-        let (first, last) = (first.max(0), last.min(len - 1));
-        if first <= last { first.unsigned_abs()..last.unsigned_abs() + 1 } else { 0..0 }
+        let Range { start, end } = index_range(self.len.cast_signed(), first, last);
+        start.unsigned_abs()..end.unsigned_abs()
     }
 
     /// Resolves a client's index. Returns `None` if it is out of range.

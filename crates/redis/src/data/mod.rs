@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
     clock::{Clock, ClockReading, TTL_MAX, after, unix_millis},
-    collection::{Collection, LONG_NAMES, long_name_row, new_head},
+    collection::{Collection, LONG_NAMES, element_prefix, long_name_row, new_head},
     db::{Changes, Db, Event, Layout, Message, Settings},
     head::{Head, Kind},
     keyspace::{Object, database_ranges},

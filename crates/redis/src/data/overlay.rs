@@ -1,6 +1,6 @@
 //! Buffers writes that have not reached the store, and merges them into reads.
 
-use std::{collections::BTreeMap, ops::Bound, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use coracle_kv::{
@@ -85,8 +85,7 @@ impl Overlay {
             let ScanPage { entries, more } = below(&rest, want)?;
             let mut covered = rest.clone();
             if let Some((last, _)) = entries.last().filter(|_| more) {
-                *(if reverse { &mut covered.from } else { &mut covered.to }) = Bound::Included(last.clone());
-                *(if reverse { &mut rest.to } else { &mut rest.from }) = Bound::Excluded(last.clone());
+                (covered, rest) = rest.split(last, reverse);
             }
             let (writes, is_end) = (self.range(&covered), !more || entries.is_empty());
             let mut entries =
@@ -180,6 +179,8 @@ impl Source for Layered<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Bound;
+
     use proptest::{collection::btree_map, prelude::*};
 
     use super::*;

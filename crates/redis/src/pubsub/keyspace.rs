@@ -83,7 +83,8 @@ fn changed_collections(changes: &[Change]) -> BTreeMap<(Kind, Bytes), bool> {
             // Every command changes the head along with the elements. Garbage collection does not.
             match heads.get(&key) {
                 Some(head) => (head.version == version).then_some(head.kind),
-                None => kind_of_version(version).filter(|_| deleted.contains(&key)),
+                // The lowest byte of a version is its kind's letter.
+                None => Kind::from_letter(version as u8).filter(|_| deleted.contains(&key)),
             }
             .map(|kind| (kind, key, is_written))
         } else if let Some(key) = row.strip_prefix(GUARDS).filter(|_| !is_written) {
@@ -103,11 +104,6 @@ fn changed_collections(changes: &[Change]) -> BTreeMap<(Kind, Bytes), bool> {
         }
     }
     collections
-}
-
-/// Recovers a collection's type after its head is gone. The version's last byte is the type letter.
-fn kind_of_version(version: u64) -> Option<Kind> {
-    Kind::FIRST_LAYOUT.into_iter().chain([Kind::Stream]).find(|kind| u64::from(kind.letter()) == version & 0xff)
 }
 
 /// Returns the key and version of the collection that owns an element row.

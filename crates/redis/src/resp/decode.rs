@@ -65,7 +65,7 @@ impl Decoder {
                     let count = usize::try_from(count).unwrap_or(0);
                     if count > self.limits.words_max {
                         let max = self.limits.words_max;
-                        return Err(invalid(format!("invalid multibulk length: {count} arguments, maximum {max}")));
+                        return Err(DecodeError(format!("invalid multibulk length: {count} arguments, maximum {max}")));
                     }
                     if count == 0 {
                         // Redis ignores empty requests, too.
@@ -95,14 +95,14 @@ impl Decoder {
         match rest.first() {
             None => return Ok(false),
             Some(b'$') => {}
-            Some(other) => return Err(invalid(format!("expected '$', got '{}'", other.escape_ascii()))),
+            Some(other) => return Err(DecodeError(format!("expected '$', got '{}'", other.escape_ascii()))),
         }
         let Some((len, head)) = number(rest, "invalid bulk length")? else { return Ok(false) };
-        let len = usize::try_from(len).map_err(|_| invalid("invalid bulk length".to_owned()))?;
+        let len = usize::try_from(len).map_err(|_| DecodeError("invalid bulk length".to_owned()))?;
         let begin = self.len + head;
         let max = self.limits.bytes_max;
         if len > max || begin + len > max {
-            return Err(invalid(format!("invalid bulk length: request exceeds {max} bytes")));
+            return Err(DecodeError(format!("invalid bulk length: request exceeds {max} bytes")));
         }
         match input.get(begin + len..begin + len + 2) {
             None => Ok(false),
@@ -112,13 +112,9 @@ impl Decoder {
                 self.missing -= 1;
                 Ok(true)
             }
-            Some(_) => Err(invalid("expected CRLF after bulk string".to_owned())),
+            Some(_) => Err(DecodeError("expected CRLF after bulk string".to_owned())),
         }
     }
-}
-
-fn invalid(reason: String) -> DecodeError {
-    DecodeError(reason)
 }
 
 /// Parses a line such as `$3`. Returns the number and the line's length, or `None` if the line is incomplete.
@@ -131,12 +127,12 @@ fn number(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, DecodeError
 fn any_number(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, DecodeError> {
     let Some(end) = input.iter().take(NUMBER_BYTES_MAX).position(|byte| *byte == b'\n') else {
         let is_incomplete = input.len() < NUMBER_BYTES_MAX;
-        return if is_incomplete { Ok(None) } else { Err(invalid(error.to_owned())) };
+        return if is_incomplete { Ok(None) } else { Err(DecodeError(error.to_owned())) };
     };
     let digits = input[1..end].strip_suffix(b"\r").and_then(|digits| str::from_utf8(digits).ok());
     match digits.and_then(|digits| digits.parse().ok()) {
         Some(number) => Ok(Some((number, end + 1))),
-        None => Err(invalid(error.to_owned())),
+        None => Err(DecodeError(error.to_owned())),
     }
 }
 
@@ -157,9 +153,9 @@ fn short_number(input: &[u8]) -> Option<(i64, usize)> {
 fn take_line(input: &mut BytesMut) -> Result<Option<Request>, DecodeError> {
     let Some(end) = input.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
         let is_incomplete = input.len() < LINE_BYTES_MAX;
-        return if is_incomplete { Ok(None) } else { Err(invalid("too big inline request".to_owned())) };
+        return if is_incomplete { Ok(None) } else { Err(DecodeError("too big inline request".to_owned())) };
     };
     let line = input.split_to(end + 1);
     let words = words::split(&line);
-    words.map(Some).ok_or_else(|| invalid("unbalanced quotes in request".to_owned()))
+    words.map(Some).ok_or_else(|| DecodeError("unbalanced quotes in request".to_owned()))
 }

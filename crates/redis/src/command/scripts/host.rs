@@ -5,7 +5,7 @@ use std::mem;
 use bytes::Bytes;
 
 use crate::{
-    command::{self, Flags, Outcome, Services, Spec, table},
+    command::{self, Flags, Outcome, Services, Spec},
     data::{Db, Result, keys},
     error,
     resp::Reply,
@@ -78,7 +78,7 @@ impl Host for Commands<'_, '_> {
 }
 
 fn is_known(request: &[Bytes]) -> bool {
-    request.first().and_then(|name| table::find(name)).is_some_and(|spec| !spec.has(Flags::INTERNAL))
+    request.first().and_then(|name| Spec::named(name)).is_some()
 }
 
 /// Returns whether a request is `XREAD` or `XREADGROUP` with the option `BLOCK`.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use coracle_kv::collections::Score;
 
-use super::{Arguments, Flags, Keys, Outcome, Spec};
+use super::{Arguments, Flags, Keys, Outcome, Spec, keys, sets::random};
 use crate::{
     data::{
         Db, Result,
@@ -203,11 +203,7 @@ fn zrandmember(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         let Some(set) = SortedSet::open(db, key)? else { return Ok(Reply::Null) };
         return Ok(Reply::value(sample(db, &set, 1, true)?.pop().map(|(name, _)| name)));
     }
-    let count = args.integer()?;
-    if count == i64::MIN {
-        let max = i64::MAX;
-        return Err(Reply::error(format!("ERR value is out of range, value must between -{max} and {max}")).into());
-    }
+    let count = random::parse_count(&mut args)?;
     let with_scores = args.accept("WITHSCORES");
     args.end()?;
     if with_scores && count.abs() > i64::MAX / 2 {
@@ -247,9 +243,7 @@ fn sample(db: &mut Db<'_>, set: &SortedSet, count: u64, may_repeat: bool) -> Res
 pub(super) fn store(db: &mut Db<'_>, key: &Bytes, members: Vec<Member>, event: &'static str) -> Outcome {
     let count = Reply::count(members.len());
     if members.is_empty() {
-        if db.delete(key)? {
-            db.notify(b'g', "del", key);
-        }
+        keys::delete(db, key)?;
         return Ok(count);
     }
     let mut set = SortedSet::create(db, key)?;

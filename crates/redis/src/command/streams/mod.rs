@@ -7,7 +7,7 @@ mod read;
 
 use std::ops::RangeInclusive;
 
-use super::{Arguments, Flags, Keys, Outcome, Spec};
+use super::{Arguments, Flags, Keys, Outcome, Spec, lists::or_unlimited};
 use crate::{
     data::{
         Db, Failure, Result,
@@ -237,11 +237,6 @@ fn unsigned(args: &mut Arguments<'_>, error_if_negative: &'static str) -> Result
 /// Returns a count, or 0 if it is negative.
 fn clamped(count: i64) -> u64 {
     u64::try_from(count).unwrap_or(0)
-}
-
-/// Converts a limit where 0 means unlimited.
-fn or_unlimited(limit: u64) -> u64 {
-    if limit == 0 { u64::MAX } else { limit }
 }
 
 fn invalid_id() -> Failure {
