@@ -126,7 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let node = Arc::new(node.for_connection());
         let mut connection = Connection {
             stream,
-            session: Session::new(client.id),
+            session: Session::default(),
             transaction: Transaction::default(),
             flow: Flow::new(node.clone()),
             node,

@@ -16,16 +16,10 @@ use crate::{
 /// Maximum length for client names, library names and library versions.
 const NAME_BYTES_MAX: usize = 1 << 10;
 
+#[derive(Default)]
 pub(super) struct Session {
-    pub(super) id: u64,
     pub(super) protocol: Protocol,
     pub(super) database: u32,
-}
-
-impl Session {
-    pub(super) fn new(id: u64) -> Session {
-        Session { id, protocol: Protocol::Two, database: 0 }
-    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -37,7 +31,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             "readonly" => Ok(self.read_at(ReadAt::Stale)),
             "readwrite" => Ok(self.read_at(ReadAt::Linearizable)),
             "reset" => {
-                (self.session, self.transaction) = (Session::new(self.session.id), Transaction::default());
+                (self.session, self.transaction) = (Session::default(), Transaction::default());
                 self.mailbox = None;
                 self.client.details.lock().name = Bytes::new();
                 self.calls.mute(Muted::None);
@@ -93,17 +87,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if let Some(name) = name {
             self.client.details.lock().name = name;
         }
-        let text = |text: &'static str| Reply::Bulk(Bytes::from_static(text.as_bytes()));
-        let version = if protocol == Protocol::Two { 2 } else { 3 };
-        let id = i64::try_from(self.session.id).unwrap_or(i64::MAX);
-        Ok(Reply::Map(vec![
-            (text("server"), text("redis")),
-            (text("version"), text(resp::REDIS_VERSION)),
-            (text("proto"), Reply::Integer(version)),
-            (text("id"), Reply::Integer(id)),
-            (text("mode"), text("standalone")),
-            (text("role"), text("master")),
-            (text("modules"), Reply::Array(Vec::new())),
+        Ok(Reply::map([
+            ("server", Reply::copy("redis")),
+            ("version", Reply::copy(resp::REDIS_VERSION)),
+            ("proto", Reply::Integer(if protocol == Protocol::Two { 2 } else { 3 })),
+            ("id", Reply::count(self.client.id)),
+            ("mode", Reply::copy("standalone")),
+            ("role", Reply::copy("master")),
+            ("modules", Reply::Array(Vec::new())),
         ]))
     }
 }

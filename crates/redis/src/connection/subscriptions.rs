@@ -33,7 +33,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     async fn subscribe(&mut self, mut args: Arguments<'_>, topic: fn(Bytes) -> Topic) -> Vec<Reply> {
-        let (id, mut replies) = (self.session.id, Vec::new());
+        let (id, mut replies) = (self.client.id, Vec::new());
         for name in args.rest() {
             cpu::spend(TOPIC_COST).await;
             // A slice would keep the whole request in memory.
