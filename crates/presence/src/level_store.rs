@@ -26,19 +26,11 @@ const BATCH_MAX: usize = 1000;
 /// Maximum number of unconfirmed deaths. Beyond that, new deaths evict existing deaths.
 const DEATHS_MAX: usize = 10_000;
 
-pub(crate) struct LevelStore {
-    kv: Arc<dyn Kv>,
-}
-
-impl LevelStore {
-    pub(crate) fn new(kv: Arc<dyn Kv>) -> LevelStore {
-        LevelStore { kv }
-    }
-}
+pub(crate) struct LevelStore(pub(crate) Arc<dyn Kv>);
 
 impl Backend for LevelStore {
     fn open(&self, options: &Options) -> Box<dyn Session> {
-        Box::new(LevelSession::new(self.kv.clone(), options))
+        Box::new(LevelSession::new(self.0.clone(), options))
     }
 }
 

@@ -13,6 +13,7 @@ use crate::{
 };
 
 /// Clusters by ID. Uses tokio's clock, which tests can pause.
+#[derive(Clone)]
 pub(crate) struct MemoryStore {
     clusters: Arc<Mutex<HashMap<String, Table>>>,
     started: Instant,
@@ -26,18 +27,12 @@ impl MemoryStore {
 
 impl Backend for MemoryStore {
     fn open(&self, options: &Options) -> Box<dyn Session> {
-        Box::new(MemorySession {
-            clusters: self.clusters.clone(),
-            started: self.started,
-            options: options.clone(),
-            seen: None,
-        })
+        Box::new(MemorySession { store: self.clone(), options: options.clone(), seen: None })
     }
 }
 
 struct MemorySession {
-    clusters: Arc<Mutex<HashMap<String, Table>>>,
-    started: Instant,
+    store: MemoryStore,
     options: Options,
     /// Last table version that this process has seen.
     seen: Option<u64>,
@@ -47,8 +42,8 @@ struct MemorySession {
 impl Session for MemorySession {
     async fn call(&mut self, request: &Request) -> Result<Reply> {
         let millis = |duration: std::time::Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-        let mut clusters = self.clusters.lock();
+        let mut clusters = self.store.clusters.lock();
         let table = clusters.entry(self.options.cluster_id.clone()).or_default();
-        Ok(table.call(millis(self.started.elapsed()), millis(self.options.timeout), &mut self.seen, request))
+        Ok(table.call(millis(self.store.started.elapsed()), millis(self.options.timeout), &mut self.seen, request))
     }
 }

@@ -44,6 +44,6 @@ impl Store {
     /// Returns a store backed by a Coracle database, in the `presence` sublevel.
     #[cfg(feature = "level")]
     pub fn level(db: &coracle_kv::Level) -> Store {
-        Store { backend: Arc::new(crate::level_store::LevelStore::new(db.kv().clone())) }
+        Store { backend: Arc::new(crate::level_store::LevelStore(db.kv().clone())) }
     }
 }
