@@ -245,7 +245,9 @@ impl Watchers {
 
     async fn read_queued(&mut self) -> Result<()> {
         let Some(id) = self.queue.pop_front() else { return Ok(()) };
-        let more = self.read(id).await?;
+        let Some(query) = self.watchers.get(&id).map(|watcher| watcher.query.clone()) else { return Ok(()) };
+        let page = self.store.revisions(&query).await;
+        let more = self.send(id, page, None).await?;
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.is_queued = more;
             self.queue.extend(more.then_some(id));
@@ -276,13 +278,6 @@ impl Watchers {
         }
         self.progress = Some((revision, ids));
         Ok(())
-    }
-
-    /// Sends a watcher's next events. Returns whether more follow.
-    async fn read(&mut self, id: i64) -> Result<bool> {
-        let Some(query) = self.watchers.get(&id).map(|watcher| watcher.query.clone()) else { return Ok(false) };
-        let page = self.store.revisions(&query).await;
-        self.send(id, page, None).await
     }
 
     /// Sends the events in a page, up to the revision `last`. Returns whether more follow.
