@@ -14,7 +14,7 @@ use coracle_level::{
 };
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinHandle};
 
 /// Backoff before retrying on a busy node.
@@ -32,12 +32,6 @@ struct Shared {
     added: Notify,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, HoldDeadlines> {
-        self.deadlines.lock()
-    }
-}
-
 impl PinnedRevisions {
     pub(crate) fn new(node: Node) -> PinnedRevisions {
         let shared = Arc::new(Shared::default());
@@ -47,13 +41,13 @@ impl PinnedRevisions {
 
     /// Adds a revision that the state machine has pinned for a user. It expires if it is not read for `duration`.
     pub(crate) fn add(&self, user: UserId, revision: Revision, duration: Duration) {
-        self.shared.lock().hold_of(user, revision, duration, now());
+        self.shared.deadlines.lock().hold_of(user, revision, duration, now());
         self.shared.added.notify_one();
     }
 
     /// Resets the idle timeout for a user's pins on the revision. Returns whether anyone has pinned the revision.
     pub(crate) fn extend(&self, user: UserId, revision: Revision) -> bool {
-        self.shared.lock().touch_of(user, revision, now())
+        self.shared.deadlines.lock().touch_of(user, revision, now())
     }
 
     /// Removes a pin on behalf of a user. If the pin existed, returns its holder, for whom the caller must release it
@@ -64,7 +58,7 @@ impl PinnedRevisions {
         revision: Revision,
         users: &UserTable,
     ) -> coracle_level::Result<Option<UserId>> {
-        self.shared.lock().release_of(user, revision, users)
+        self.shared.deadlines.lock().release_of(user, revision, users)
     }
 }
 
@@ -81,7 +75,7 @@ fn now() -> Instant {
 
 async fn release_expired(shared: Arc<Shared>, node: Node) {
     loop {
-        let next = shared.lock().next();
+        let next = shared.deadlines.lock().next();
         let expired = async {
             match next {
                 Some(next) => tokio::time::sleep_until(next.into()).await,
@@ -93,7 +87,7 @@ async fn release_expired(shared: Arc<Shared>, node: Node) {
             () = shared.added.notified() => continue,
             _ = node.stopped() => return,
         }
-        let expired = shared.lock().expired_with_holders(now());
+        let expired = shared.deadlines.lock().expired_with_holders(now());
         for (revision, holder) in expired {
             // This fails only if the node has stopped, which has released all revisions.
             let _ = release(&node, holder, revision).await;

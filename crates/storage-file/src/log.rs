@@ -11,7 +11,7 @@ use std::{
 
 use coracle_core::{EntryBatch, GroupId, Index, LogRead, Membership};
 use coracle_storage::{LogBatch, LogEnd, LogShape, LogStore, RecoveredLog, Result, StorageError};
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use self::writer::Writer;
 use crate::{
@@ -107,30 +107,18 @@ impl FileLog {
 
     /// Durably deletes a group's log, and the segments that are then mostly unused.
     pub(crate) fn delete(&self, group: GroupId) -> Result<()> {
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         self.check()?;
         let mut deleted = None;
-        if self.groups().contains_key(&group) {
+        if self.groups.read().contains_key(&group) {
             let record = RecordRef { deletes: true, ..RecordRef::new(group) };
             self.stop_on_error(self.write_block(&mut writer, iter::once(record)))?;
-            deleted = self.groups_mut().remove(&group);
+            deleted = self.groups.write().remove(&group);
         }
         // Freeing a long log takes a while, so other groups write meanwhile.
         MutexGuard::unlocked_fair(&mut writer, || drop(deleted));
         self.check()?;
         self.stop_on_error(self.release_after_deletion(writer))
-    }
-
-    fn groups(&self) -> RwLockReadGuard<'_, Groups> {
-        self.groups.read()
-    }
-
-    fn groups_mut(&self) -> RwLockWriteGuard<'_, Groups> {
-        self.groups.write()
-    }
-
-    fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock()
     }
 
     /// Validates the batches. If they do more than append, computes the resulting log shapes.
@@ -151,7 +139,7 @@ impl FileLog {
 
     /// Checks batches that only append. This needs only the end of each log.
     fn check_appended(&self, ends: &mut HashMap<GroupId, LogEnd>, batches: &[LogBatch]) -> Result<()> {
-        let groups = self.groups();
+        let groups = self.groups.read();
         for batch in batches.iter().filter(|batch| !batch.entries.is_empty()) {
             let end = || groups.get(&batch.group).map_or(LogShape::default().end(), |group| group.shape.end());
             let end = ends.entry(batch.group).or_insert_with(end);
@@ -162,7 +150,7 @@ impl FileLog {
 
     /// Computes the shapes of all logs that the batches change.
     fn shapes_after(&self, batches: &[LogBatch]) -> Result<HashMap<GroupId, LogShape>> {
-        let groups = self.groups();
+        let groups = self.groups.read();
         let mut shapes = HashMap::with_capacity(batches.len());
         for batch in batches.iter().filter(|batch| changes_shape(batch)) {
             let shape = match shapes.entry(batch.group) {
@@ -181,7 +169,7 @@ impl FileLog {
         let PlannedWrite { shapes, relocated, .. } = planned;
         let records = relocated.iter().map(relocation).chain(batches.iter().map(RecordRef::from_batch));
         let (segment, mut offset) = self.write_block(writer, records.clone())?;
-        let mut groups = self.groups_mut();
+        let mut groups = self.groups.write();
         for record in records {
             let group = groups.entry(record.group).or_default();
             offset = group.apply(&record, &segment, offset);
@@ -194,7 +182,7 @@ impl FileLog {
             groups.entry(group).or_default().shape = shape;
         }
         drop(groups);
-        writer.reclaim(&self.groups());
+        writer.reclaim(&self.groups.read());
         Ok(())
     }
 
@@ -206,7 +194,7 @@ impl FileLog {
     ) -> Result<(Arc<Segment>, u64)> {
         let mut encoder = writer.take_encoder();
         let bytes = encoder.begin(records.clone());
-        writer.reserve(bytes, &self.groups())?;
+        writer.reserve(bytes, &self.groups.read())?;
         let written = writer.write(&mut encoder, records)?;
         writer.keep_encoder(encoder);
         Ok(written)
@@ -218,19 +206,19 @@ impl LogStore for FileLog {
         // No sync is needed: opening the log synced it, and so did each write since.
         self.check()?;
         // Waiting for the writer would cost a sync for each group that starts on a busy node, so try without it first.
-        let changes = || self.groups().get(&group).map(|log| log.changes);
+        let changes = || self.groups.read().get(&group).map(|log| log.changes);
         let before = changes();
         let recovered = self.read_log(group, tail_bytes_max);
         if changes() == before {
             return recovered;
         }
-        let _no_writes = self.writer();
+        let _no_writes = self.writer.lock();
         self.check()?;
         self.read_log(group, tail_bytes_max)
     }
 
     fn write(&self, batches: &[LogBatch]) -> Result<()> {
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         self.check()?;
         let mut planned = self.plan(&mut writer, batches)?;
         let relocated = self.relocate_old_entries(&mut writer, &mut planned);
@@ -244,7 +232,7 @@ impl LogStore for FileLog {
     fn read(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) -> Result<LogRead> {
         self.check()?;
         let locations = {
-            let groups = self.groups();
+            let groups = self.groups.read();
             let empty = GroupLog::default();
             let log = groups.get(&group).unwrap_or(&empty);
             match log.check_read(from, to)? {
@@ -257,7 +245,7 @@ impl LogStore for FileLog {
     }
 
     fn evict(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) {
-        let locations = self.groups().get(&group).and_then(|log| {
+        let locations = self.groups.read().get(&group).and_then(|log| {
             let to = log.check_read(from, to).ok()?.ok()?;
             Some(log.locations(from, to, bytes_max))
         });
@@ -270,7 +258,7 @@ impl FileLog {
     fn read_log(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
         let memberships = self.memberships(group)?;
         let tail = self.tail(group, tail_bytes_max)?;
-        let groups = self.groups();
+        let groups = self.groups.read();
         let Some(log) = groups.get(&group) else { return Ok(RecoveredLog::default()) };
         Ok(RecoveredLog {
             hard_state: log.hard_state,
@@ -287,10 +275,11 @@ impl FileLog {
     /// Reads the retained membership entries, without the damaged ones.
     fn memberships(&self, group: GroupId) -> Result<Vec<(Index, Membership)>> {
         let indexes: Vec<Index> =
-            self.groups().get(&group).map(|log| log.memberships.iter().copied().collect()).unwrap_or_default();
+            self.groups.read().get(&group).map(|log| log.memberships.iter().copied().collect()).unwrap_or_default();
         let mut memberships = Vec::with_capacity(indexes.len());
         for index in indexes {
-            let locations = self.groups().get(&group).map(|log| log.locations(index, index, 0)).unwrap_or_default();
+            let locations =
+                self.groups.read().get(&group).map(|log| log.locations(index, index, 0)).unwrap_or_default();
             let (runs, _) = self.read_entries(group, &locations)?;
             let Some(entry) = runs.first().and_then(|run| run.entries().first()) else { continue };
             let membership = Membership::decode(entry.data.clone()).map_err(|error| {
@@ -307,7 +296,7 @@ impl FileLog {
     /// Reads the most recent entries, after the last damaged one.
     fn tail(&self, group: GroupId, bytes_max: usize) -> Result<Vec<EntryBatch>> {
         loop {
-            let locations = match self.groups().get(&group) {
+            let locations = match self.groups.read().get(&group) {
                 Some(log) => log.locations(log.tail_start(bytes_max), log.shape.last_index(), usize::MAX),
                 None => Vec::new(),
             };

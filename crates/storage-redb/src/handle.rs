@@ -132,7 +132,7 @@ impl Handle {
         let mut groups = engines.groups.lock();
         let current = engines.current();
         let attached = match groups.get(&group).and_then(Weak::upgrade) {
-            Some(attached) if Arc::ptr_eq(&read(&attached).engine, &current) => attached,
+            Some(attached) if Arc::ptr_eq(&attached.read().engine, &current) => attached,
             // Handles to an earlier engine keep failing, because their owners do not know that the data is gone.
             _ => Arc::new(RwLock::new(Attached::new(current, group)?)),
         };
@@ -141,7 +141,7 @@ impl Handle {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Attached> {
-        read(&self.attached)
+        self.attached.read()
     }
 
     /// Sets this group's data aside, and leaves the other groups alone.
@@ -154,11 +154,6 @@ impl Handle {
         self.attached.write().generation += 1;
         Ok(())
     }
-}
-
-fn read(attached: &RwLock<Attached>) -> RwLockReadGuard<'_, Attached> {
-    // Writers assign complete values.
-    attached.read()
 }
 
 // A method that is not forwarded would silently fall back to its default.
@@ -196,7 +191,7 @@ impl KvStore for Handle {
             let flushed = job();
             engines.delete_superseded();
             // Neither an index nor an error from the old data says anything about the new data.
-            if generation == read(&attached).generation { flushed } else { Ok(Index::ZERO) }
+            if generation == attached.read().generation { flushed } else { Ok(Index::ZERO) }
         })))
     }
 

@@ -10,7 +10,7 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError, files::codec};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockWriteGuard};
 use sled::{Batch, IVec};
 
 use self::{
@@ -81,10 +81,6 @@ impl SledKv {
         let mut memory = self.memory.write();
         memory.pending.clear();
         memory.is_dirty = false;
-    }
-
-    fn memory(&self) -> RwLockReadGuard<'_, Memory> {
-        self.memory.read()
     }
 
     /// Locks the state for a change. Fails unless `is_replacing` matches whether the data is being replaced.
@@ -237,7 +233,7 @@ impl SledKv {
 impl KvStore for SledKv {
     fn applied(&self) -> Result<Option<Index>> {
         self.engine.check()?;
-        Ok(self.memory().state.applied)
+        Ok(self.memory.read().state.applied)
     }
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
@@ -254,7 +250,7 @@ impl KvStore for SledKv {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let memory = self.memory();
+        let memory = self.memory.read();
         if let Some(changed) = memory.pending.get(key) {
             self.engine.check()?;
             return Ok(changed.clone());
@@ -266,7 +262,7 @@ impl KvStore for SledKv {
         if range.is_empty() {
             return Ok(Page::new());
         }
-        let memory = self.memory();
+        let memory = self.memory.read();
         let mut stored = self.rows(range).peekable();
         let mut changed = memory.pending.range(range).peekable();
         let (mut page, mut bytes) = (Page::new(), 0);
@@ -360,7 +356,7 @@ impl Memory {
 
 impl Drop for SledKv {
     fn drop(&mut self) {
-        if !self.memory().is_dirty {
+        if !self.memory.read().is_dirty {
             return;
         }
         // This is not required, but leaves fewer entries to apply after the next start.

@@ -19,7 +19,7 @@ use std::{
 
 use coracle_core::{EntryBatch, EntryKind, GroupId, HardState, Index, LogRead};
 use coracle_storage::{Bounded, LogBatch, LogShape, LogStore, RecoveredLog, Result, StorageError};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock};
 use sled::Batch;
 
 use self::record::{Outline, State};
@@ -108,7 +108,7 @@ impl SledLog {
         for (at, batch) in batches.iter().enumerate() {
             let shape = match latest.insert(batch.group, at) {
                 Some(earlier) => shapes[earlier].after(batch)?,
-                None => groups[at].metadata().shape.after(batch)?,
+                None => groups[at].metadata.read().shape.after(batch)?,
             };
             shapes.push(shape);
         }
@@ -128,7 +128,7 @@ impl LogStore for SledLog {
         let tree = known.as_ref().map_or_else(|| self.tree(group), |log| Ok(log.tree.clone()))?;
         let (metadata, recovered) = self.scan(group, &tree, tail_bytes_max)?;
         match known {
-            Some(log) => *log.metadata_mut() = metadata,
+            Some(log) => *log.metadata.write() = metadata,
             None => drop(groups.insert(group, Arc::new(GroupLog { tree, metadata: RwLock::new(metadata) }))),
         }
         drop(groups);
@@ -146,7 +146,7 @@ impl LogStore for SledLog {
             group.write(&self.engine, batch, shape).inspect_err(|error| self.engine.stop(error))?;
         }
         self.engine.sync()?;
-        let durable = batches.iter().zip(&groups).map(|(batch, group)| (batch.group, group.metadata().mark()));
+        let durable = batches.iter().zip(&groups).map(|(batch, group)| (batch.group, group.metadata.read().mark()));
         self.marks.lock().update(durable);
         Ok(())
     }
@@ -206,17 +206,9 @@ impl Metadata {
 }
 
 impl GroupLog {
-    fn metadata(&self) -> RwLockReadGuard<'_, Metadata> {
-        self.metadata.read()
-    }
-
-    fn metadata_mut(&self) -> RwLockWriteGuard<'_, Metadata> {
-        self.metadata.write()
-    }
-
     /// Writes a batch without a sync.
     fn write(&self, engine: &Engine, batch: &LogBatch, shape: LogShape) -> Result<()> {
-        let mut metadata = self.metadata_mut();
+        let mut metadata = self.metadata.write();
         let mut next = metadata.after(batch, shape);
         let mut changes = Batch::default();
         let truncate_from = batch.truncate_from.filter(|from| *from <= metadata.shape.last_index());
@@ -313,7 +305,7 @@ impl GroupLog {
 
     fn read(&self, engine: &Engine, from: Index, to: Index, bytes_max: usize) -> Result<LogRead> {
         engine.check()?;
-        let metadata = self.metadata();
+        let metadata = self.metadata.read();
         if from <= metadata.shape.base() {
             return Ok(LogRead::Compacted);
         }

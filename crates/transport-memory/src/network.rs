@@ -9,7 +9,7 @@ use std::{
 };
 
 use coracle_transport::{Address, Host, TransportError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::transport::{MemoryTransport, Shared};
 
@@ -82,7 +82,7 @@ impl MemoryNetwork {
 
     /// Binds the address `id`, or the lowest free address if `id` is 0.
     pub(crate) fn bind(&self, id: u64, host: Arc<dyn Host>, shared: &Arc<Shared>) -> Result<u64, TransportError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let id = if id == 0 { (1..).find(|id| !state.listeners.contains_key(id)).unwrap_or(u64::MAX) } else { id };
         if state.listeners.contains_key(&id) {
             let source = std::io::Error::from(std::io::ErrorKind::AddrInUse);
@@ -111,7 +111,7 @@ impl MemoryNetwork {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let changed = change(&mut self.state());
+        let changed = change(&mut self.state.lock());
         self.changes.fetch_add(1, Ordering::AcqRel);
         changed
     }
@@ -119,7 +119,7 @@ impl MemoryNetwork {
     /// Returns the listener at `to`, unless the connection from `from` is cut. A transport that does not listen has no
     /// address, and is affected only by the isolation of `to`.
     pub(crate) fn reach(&self, from: Option<u64>, to: u64) -> Option<Listener> {
-        let state = self.state();
+        let state = self.state.lock();
         let is_cut = |from: u64| state.isolated.contains(&from) || state.cut.contains(&(from.min(to), from.max(to)));
         if state.isolated.contains(&to) || from.is_some_and(is_cut) {
             return None;
@@ -130,13 +130,9 @@ impl MemoryNetwork {
     /// Makes every transport close its invalid connections. No lock is held while the transports call their hosts.
     fn drop_broken(&self) {
         let all: Vec<Arc<Shared>> =
-            self.state().listeners.values().filter_map(|listener| listener.shared.upgrade()).collect();
+            self.state.lock().listeners.values().filter_map(|listener| listener.shared.upgrade()).collect();
         for shared in all {
             shared.drop_broken();
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }

@@ -15,7 +15,7 @@ use coracle_transport::{
     Address, Frame, Host, Hosted, Introduction, Peer, PeerStats, Route, Sent, Transport, TransportError,
     check_introduction, check_message,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::network::{Listener, MemoryNetwork};
 
@@ -121,7 +121,7 @@ impl Transport for MemoryTransport {
             return Err(TransportError::Closed);
         }
         let id = memory_id(bind).ok_or_else(|| unsupported(bind))?;
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         if state.own.is_some() {
             let source = std::io::Error::other("this transport is already listening");
             return Err(TransportError::Listen { address: bind.to_string(), source });
@@ -132,7 +132,7 @@ impl Transport for MemoryTransport {
     }
 
     fn set_peer(&self, peer: Peer) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         let entry = state.peers.remove(&(peer.group, peer.id));
         let stats = entry.as_ref().map(|entry| entry.stats).unwrap_or_default();
         let route = entry.filter(|entry| entry.peer == peer).and_then(|entry| entry.route);
@@ -140,7 +140,7 @@ impl Transport for MemoryTransport {
     }
 
     fn remove_peer(&self, group: GroupId, id: NodeId) {
-        self.shared.state().peers.remove(&(group, id));
+        self.shared.state.lock().peers.remove(&(group, id));
     }
 
     fn greet(&self, group: GroupId, id: NodeId) {
@@ -159,7 +159,7 @@ impl Transport for MemoryTransport {
         let id = memory_id(address).ok_or_else(|| unsupported(address))?;
         let unanswered = |reason: String| TransportError::Unanswered { address: address.to_string(), reason };
         check_size("question", &question).map_err(unanswered)?;
-        let own = self.shared.state().own.as_ref().map(|(own, _)| *own);
+        let own = self.shared.state.lock().own.as_ref().map(|(own, _)| *own);
         let listener = self
             .shared
             .network
@@ -171,7 +171,7 @@ impl Transport for MemoryTransport {
     }
 
     fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let Some(entry) = state.peers.get(&(group, peer)) else { return PeerStats::default() };
         PeerStats { is_connected: entry.route.is_some(), ..entry.stats }
     }
@@ -189,7 +189,7 @@ impl Shared {
         }
         match self.connect(key).and_then(|connection| connection.deliver(frame)) {
             Some(()) => {
-                if let Some(entry) = self.state().peers.get_mut(&key) {
+                if let Some(entry) = self.state.lock().peers.get_mut(&key) {
                     entry.stats.frames_sent += 1;
                     entry.is_reported = false;
                 }
@@ -206,13 +206,13 @@ impl Shared {
     /// Returns a connection to the first address that hosts the receiver's expected incarnation.
     fn connect(&self, key: (GroupId, NodeId)) -> Option<Arc<Connection>> {
         let changes = self.network.changes();
-        let route = self.state().peers.get(&key)?.route.clone();
+        let route = self.state.lock().peers.get(&key)?.route.clone();
         let existing = match route.filter(|(_, connection)| connection.is_current(key.0)) {
             Some((found_at, connection)) if found_at == changes => return Some(connection),
             route => route.map(|(_, connection)| connection),
         };
         let ((own, host), peer) = {
-            let state = self.state();
+            let state = self.state.lock();
             (state.own.clone()?, state.peers.get(&key)?.peer.clone())
         };
         let connection = peer.addresses.iter().filter_map(memory_id).find_map(|address| {
@@ -220,7 +220,7 @@ impl Shared {
             let existing = existing.clone().filter(|existing| existing.listener.generation == listener.generation);
             existing.or_else(|| Connection::open(&host, address, listener, &peer))
         })?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // Another thread may have closed the transport, or changed the peer's addresses.
         if state.own.is_some()
             && let Some(entry) = state.peers.get_mut(&key).filter(|entry| entry.peer == peer)
@@ -233,7 +233,7 @@ impl Shared {
     /// Closes the connections that were cut or whose listener has changed, and reports the peers to the host.
     pub(crate) fn drop_broken(&self) {
         let (own, connections) = {
-            let state = self.state();
+            let state = self.state.lock();
             let routes = state.peers.iter().filter_map(|(key, entry)| Some((*key, entry.route.clone()?.1)));
             (state.own.as_ref().map(|(own, _)| *own), routes.collect::<Vec<_>>())
         };
@@ -248,7 +248,7 @@ impl Shared {
     /// Marks a peer as unreachable, and reports it to the host once per outage.
     fn report_lost(&self, key: (GroupId, NodeId)) {
         let host = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let Some(entry) = state.peers.get_mut(&key) else { return };
             let was_connected = entry.route.take().is_some();
             let is_news = !std::mem::replace(&mut entry.is_reported, true) || was_connected;
@@ -262,7 +262,7 @@ impl Shared {
     fn close(&self) {
         self.closed.store(true, Ordering::Release);
         let own = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             // Connections hold references to other processes' hosts.
             state.peers.values_mut().for_each(|entry| entry.route = None);
             state.own.take()
@@ -273,13 +273,9 @@ impl Shared {
     }
 
     fn count(&self, key: (GroupId, NodeId), add: impl FnOnce(&mut PeerStats)) {
-        if let Some(entry) = self.state().peers.get_mut(&key) {
+        if let Some(entry) = self.state.lock().peers.get_mut(&key) {
             add(&mut entry.stats);
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

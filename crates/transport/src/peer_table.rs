@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use coracle_core::{GroupId, NodeId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::{Host, Peer, PeerStats};
 
@@ -24,7 +24,7 @@ impl PeerTable {
     /// Implements [`set_peer`](crate::Transport::set_peer). Counters are kept, and so is the connection state if
     /// nothing changed.
     pub fn set(&self, peer: Peer) {
-        let mut peers = self.lock();
+        let mut peers = self.peers.lock();
         let entry = peers.remove(&(peer.group, peer.id));
         let mut stats = entry.as_ref().map(|entry| entry.stats).unwrap_or_default();
         stats.is_connected &= entry.is_some_and(|entry| entry.peer == peer);
@@ -33,22 +33,22 @@ impl PeerTable {
 
     /// Removes a peer.
     pub fn remove(&self, group: GroupId, id: NodeId) {
-        self.lock().remove(&(group, id));
+        self.peers.lock().remove(&(group, id));
     }
 
     /// Returns a peer as it was last set.
     pub fn peer(&self, group: GroupId, id: NodeId) -> Option<Peer> {
-        self.lock().get(&(group, id)).map(|entry| entry.peer.clone())
+        self.peers.lock().get(&(group, id)).map(|entry| entry.peer.clone())
     }
 
     /// Returns a peer's counters.
     pub fn stats(&self, group: GroupId, id: NodeId) -> PeerStats {
-        self.lock().get(&(group, id)).map(|entry| entry.stats).unwrap_or_default()
+        self.peers.lock().get(&(group, id)).map(|entry| entry.stats).unwrap_or_default()
     }
 
     /// Counts a delivered frame and marks the peer as connected.
     pub fn sent(&self, group: GroupId, id: NodeId, bytes: u64) {
-        if let Some(entry) = self.lock().get_mut(&(group, id)) {
+        if let Some(entry) = self.peers.lock().get_mut(&(group, id)) {
             entry.stats.is_connected = true;
             entry.stats.frames_sent += 1;
             entry.stats.bytes_sent += bytes;
@@ -58,7 +58,7 @@ impl PeerTable {
 
     /// Counts a frame from the peer.
     pub fn received(&self, group: GroupId, id: NodeId, bytes: u64) {
-        if let Some(entry) = self.lock().get_mut(&(group, id)) {
+        if let Some(entry) = self.peers.lock().get_mut(&(group, id)) {
             entry.stats.frames_received += 1;
             entry.stats.bytes_received += bytes;
         }
@@ -66,7 +66,7 @@ impl PeerTable {
 
     /// Counts a frame that was dropped because the peer is unreachable, and reports the loss to the host.
     pub fn dropped(&self, host: &dyn Host, group: GroupId, id: NodeId) {
-        let is_news = self.lock().get_mut(&(group, id)).is_some_and(|entry| {
+        let is_news = self.peers.lock().get_mut(&(group, id)).is_some_and(|entry| {
             entry.stats.frames_dropped += 1;
             entry.stats.is_connected = false;
             !std::mem::replace(&mut entry.is_reported, true)
@@ -80,16 +80,12 @@ impl PeerTable {
     pub fn lost(&self, host: &dyn Host, which: impl Fn(&Peer) -> bool) {
         // Collected first, so that no lock is held while the host is called.
         let mut lost = Vec::new();
-        for entry in self.lock().values_mut().filter(|entry| which(&entry.peer)) {
+        for entry in self.peers.lock().values_mut().filter(|entry| which(&entry.peer)) {
             entry.stats.is_connected = false;
             if !std::mem::replace(&mut entry.is_reported, true) {
                 lost.push((entry.peer.group, entry.peer.id));
             }
         }
         lost.into_iter().for_each(|(group, id)| host.unreachable(group, id));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<(GroupId, NodeId), Entry>> {
-        self.peers.lock()
     }
 }

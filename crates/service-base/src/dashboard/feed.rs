@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use coracle::{Detail, core::NodeId};
 use futures_util::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 use tokio::{
     sync::{Semaphore, broadcast},
@@ -72,13 +72,9 @@ impl Feed {
     /// Returns a new viewer's initial event, which holds the recent samples and events, and a receiver for later
     /// updates.
     pub(super) fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
-        let (updates, state) = (self.updates.subscribe(), self.lock());
+        let (updates, state) = (self.updates.subscribe(), self.state.lock());
         let history = json!({ "node": self.node.to_string(), "samples": state.samples, "events": state.events });
         (event("history", &history), updates)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 
     /// Reports on the node until it stops.
@@ -105,7 +101,7 @@ impl Feed {
 
     fn update(&self, node: &LocalNode, new_events: Vec<Json>) {
         let (now, has_viewers) = (Instant::now(), self.updates.receiver_count() > 0);
-        let State { meter, samples, next_sample, events, others } = &mut *self.lock();
+        let State { meter, samples, next_sample, events, others } = &mut *self.state.lock();
         push_all(events, new_events.iter().cloned(), EVENTS_MAX);
         let is_sample_due = next_sample.is_none_or(|at| at <= now);
         if !is_sample_due && !has_viewers {
@@ -136,7 +132,7 @@ impl Feed {
             let members = local.node.status().members.into_iter().filter(|member| has_viewers && !member.is_self);
             let requests = members.map(|member| local.measure_member(member.id));
             let measured = join_all(requests).await;
-            let (now, State { meter, others, .. }) = (Instant::now(), &mut *self.lock());
+            let (now, State { meter, others, .. }) = (Instant::now(), &mut *self.state.lock());
             let described = measured.iter().flatten().map(|(other, details, diagnosis)| {
                 node_state::with_diagnosis(node_state::node(other, details, &meter.add(other, now)), diagnosis)
             });

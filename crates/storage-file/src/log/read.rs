@@ -75,7 +75,7 @@ impl FileLog {
     fn mark_damaged(&self, group: GroupId, location: &EntryLocation) {
         let segment = Segment::name(location.segment.header.number);
         tracing::error!(place = %self.place, %segment, %group, index = %location.index, "found a damaged log entry");
-        let mut groups = self.groups_mut();
+        let mut groups = self.groups.write();
         let Some(log) = groups.get_mut(&group) else { return };
         let found = log.locations(location.index, location.index, 0);
         if found

@@ -309,7 +309,7 @@ impl FileLog {
 
     /// Empties the old segments that a deletion has left mostly unused. Other writes run between the steps.
     pub(super) fn release_after_deletion(&self, mut writer: MutexGuard<'_, Writer>) -> Result<()> {
-        writer.reclaim(&self.groups());
+        writer.reclaim(&self.groups.read());
         let newest = writer.current().header.number;
         while writer.segments[0].header.number < newest && self.relocate_step(&mut writer, 2)? {
             MutexGuard::bump(&mut writer);
@@ -321,7 +321,7 @@ impl FileLog {
     /// Relocates some entries from the oldest segment in a separate block, if that is due. Returns whether it did.
     fn relocate_step(&self, writer: &mut Writer, segments_min: usize) -> Result<bool> {
         if writer.relocating.is_empty() {
-            writer.plan_relocation(&self.groups(), segments_min);
+            writer.plan_relocation(&self.groups.read(), segments_min);
         }
         let mut planned = PlannedWrite::default();
         self.relocate_old_entries(writer, &mut planned)?;
@@ -343,7 +343,7 @@ impl FileLog {
             && let Some((group, first)) = writer.relocating.pop_front()
         {
             let locations =
-                self.groups().get(&group).map(|log| log.entries_in_extent(number, first)).unwrap_or_default();
+                self.groups.read().get(&group).map(|log| log.entries_in_extent(number, first)).unwrap_or_default();
             // Damaged entries stay in the segment until they are repaired.
             let (runs, _) = self.read_entries(group, &locations)?;
             bytes += runs.iter().map(|run| run.size() + EXTENT_OVERHEAD).sum::<usize>();

@@ -14,7 +14,7 @@ use std::{
 };
 
 use coracle_storage::files;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use redb::{BackendError, StorageBackend};
 
 use super::checksums::{Checksummed, PAGE};
@@ -136,27 +136,23 @@ struct State {
 }
 
 impl Space {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     pub(crate) fn len(&self) -> u64 {
         self.len.load(Ordering::Relaxed)
     }
 
     /// Returns the blocked write's size, if a write is waiting for space.
     pub(crate) fn missing(&self) -> Option<u64> {
-        self.lock().missing
+        self.state.lock().missing
     }
 
     /// Makes writes wait for space from now on.
     pub(crate) fn enable_waiting(&self) {
-        self.lock().is_waiting = true;
+        self.state.lock().is_waiting = true;
     }
 
     /// Wakes blocked writes. From now on, writes fail if the disk is full.
     pub(crate) fn close(&self) {
-        self.lock().is_waiting = false;
+        self.state.lock().is_waiting = false;
         self.changed.notify_all();
     }
 
@@ -183,7 +179,7 @@ impl Space {
             if is_full && self.free_spare() {
                 continue;
             }
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if !is_full || !state.is_waiting {
                 if state.missing.take().is_some() && result.is_ok() {
                     tracing::info!("disk space is available again for key-value data");

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::{Result, SnapshotStore, SnapshotWriter, StorageError};
 use bytes::Bytes;
@@ -153,10 +153,6 @@ impl Dir {
         read().map_err(files::io("list", &self.path))
     }
 
-    fn lock(&self) -> MutexGuard<'_, ()> {
-        self.scan_lock.lock()
-    }
-
     /// Lists the snapshots, the newest first.
     fn scan(&self) -> Result<Listing> {
         let mut found = Listing::default();
@@ -187,7 +183,7 @@ impl Dir {
     /// Deletes the snapshots that a new one replaces. The newest of the others stays: it may be in transfer to a peer
     /// (C8).
     fn prune(&self, new: u64) -> Result<()> {
-        let _unchanged = self.lock();
+        let _unchanged = self.scan_lock.lock();
         self.delete_all_but(new, 1)
     }
 }
@@ -238,7 +234,7 @@ fn read_meta(path: &Path) -> Result<SnapshotMeta> {
 
 impl SnapshotStore for FileSnapshots {
     fn latest(&self) -> Result<Option<SnapshotMeta>> {
-        let _unchanged = self.dir.lock();
+        let _unchanged = self.dir.scan_lock.lock();
         Ok(self.dir.scan()?.complete.into_iter().next().map(|(meta, _)| meta))
     }
 
@@ -285,20 +281,20 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn keep_only(&self, content: u64) -> Result<()> {
-        let _unchanged = self.dir.lock();
+        let _unchanged = self.dir.scan_lock.lock();
         self.dir.delete_all_but(content, 0)?;
         self.dir.sync()
     }
 
     fn discard(&self, content: u64) -> Result<()> {
-        let _unchanged = self.dir.lock();
+        let _unchanged = self.dir.scan_lock.lock();
         set_aside(&self.dir.file(content, META))?;
         set_aside(&self.dir.file(content, DATA))?;
         self.dir.sync()
     }
 
     fn damaged(&self) -> Result<Vec<StorageError>> {
-        let _unchanged = self.dir.lock();
+        let _unchanged = self.dir.scan_lock.lock();
         let found = self.dir.scan()?.damaged.into_iter().map(|(error, _)| error);
         let aside = self.dir.list(DAMAGED)?;
         // A snapshot is reported once, by its data file. If a crash came between the two renames, only its metadata was

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_core::Index;
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 
 use crate::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError};
 
@@ -27,24 +27,14 @@ struct Data {
     value_buffer: Vec<u8>,
 }
 
-impl MemoryKvStore {
-    fn read(&self) -> RwLockReadGuard<'_, Data> {
-        self.data.read()
-    }
-
-    fn lock(&self) -> RwLockWriteGuard<'_, Data> {
-        self.data.write()
-    }
-}
-
 impl KvStore for MemoryKvStore {
     fn applied(&self) -> Result<Option<Index>> {
-        let data = self.read();
+        let data = self.data.read();
         Ok((!data.is_replacing).then_some(data.applied))
     }
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
-        let mut data = self.lock();
+        let mut data = self.data.write();
         data.check_not_replacing()?;
         for op in &batch {
             if let KvOp::Put(key, value) = op {
@@ -62,7 +52,7 @@ impl KvStore for MemoryKvStore {
     }
 
     fn update(&self, key: &[u8], applied: Index, make: &mut MakeValue<'_>) -> Result<bool> {
-        let mut data = self.lock();
+        let mut data = self.data.write();
         data.check_not_replacing()?;
         let Data { rows, value_buffer, .. } = &mut *data;
         value_buffer.clear();
@@ -84,11 +74,11 @@ impl KvStore for MemoryKvStore {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.read().rows.get(key).map(Bytes::copy_from_slice))
+        Ok(self.data.read().rows.get(key).map(Bytes::copy_from_slice))
     }
 
     fn inspect(&self, key: &[u8], visit: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        visit(self.read().rows.get(key));
+        visit(self.data.read().rows.get(key));
         Ok(())
     }
 
@@ -96,24 +86,24 @@ impl KvStore for MemoryKvStore {
         if range.is_empty() {
             return Ok(Page::new());
         }
-        let data = self.read();
+        let data = self.data.read();
         let rows = data.rows.range(bound(&range.from), bound(&range.to));
         Ok(if range.reverse { page(rows.rev(), count_max, bytes_max) } else { page(rows, count_max, bytes_max) })
     }
 
     fn flush(&self) -> Result<Index> {
-        let data = self.read();
+        let data = self.data.read();
         data.check_not_replacing()?;
         Ok(data.applied)
     }
 
     fn replace_begin(&self) -> Result<()> {
-        *self.lock() = Data { is_replacing: true, ..Data::default() };
+        *self.data.write() = Data { is_replacing: true, ..Data::default() };
         Ok(())
     }
 
     fn replace_add(&self, page: Page) -> Result<()> {
-        let mut data = self.lock();
+        let mut data = self.data.write();
         data.check_replacing()?;
         page.iter().try_for_each(|(key, value)| check_size(key, value))?;
         page.iter().for_each(|(key, value)| data.rows.push(key, value));
@@ -121,7 +111,7 @@ impl KvStore for MemoryKvStore {
     }
 
     fn replace_end(&self, applied: Index) -> Result<()> {
-        let mut data = self.lock();
+        let mut data = self.data.write();
         data.check_replacing()?;
         (data.is_replacing, data.applied) = (false, applied);
         Ok(())
@@ -129,7 +119,7 @@ impl KvStore for MemoryKvStore {
 
     /// Keeps no copy: nothing could read it, and it would hold its memory until the process exits.
     fn set_aside(&self, _: &str) -> Result<bool> {
-        *self.lock() = Data::default();
+        *self.data.write() = Data::default();
         Ok(true)
     }
 

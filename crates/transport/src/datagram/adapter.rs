@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, mpsc},
     task::JoinSet,
@@ -52,18 +52,14 @@ impl<D: Datagrams> DatagramAdapter<D> {
         }
     }
 
-    fn open(&self) -> MutexGuard<'_, Option<Open<D>>> {
-        self.open.lock()
-    }
-
     fn socket(&self) -> Result<Socket<D>, SessionError> {
-        self.open().as_ref().map(|open| open.socket.clone()).ok_or(SessionError::Closed)
+        self.open.lock().as_ref().map(|open| open.socket.clone()).ok_or(SessionError::Closed)
     }
 
     /// Flushes the last frames and tells the other processes that this one is closing. Then drops the application's
     /// socket, which frees its address.
     async fn close(&self) {
-        let Some(Open { socket, mut receiving }) = self.open().take() else { return };
+        let Some(Open { socket, mut receiving }) = self.open.lock().take() else { return };
         self.questions.close();
         // A session may flush its frames for this long. Questions in flight must not take longer.
         let limit = self.options.session.shutdown_timeout;

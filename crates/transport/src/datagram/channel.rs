@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep_until, timeout},
@@ -33,13 +33,9 @@ impl Channel {
         Channel { address, requested_by, end: Mutex::new(end), sending: Notify::new(), streaming: Notify::new() }
     }
 
-    fn end(&self) -> MutexGuard<'_, End> {
-        self.end.lock()
-    }
-
     /// Handles an incoming datagram.
     pub(super) fn handle(&self, now: Duration, datagram: &Datagram<'_>) {
-        self.end().handle(now, datagram);
+        self.end.lock().handle(now, datagram);
         self.sending.notify_one();
         self.streaming.notify_one();
     }
@@ -48,7 +44,7 @@ impl Channel {
     /// `send_timeout` counts as lost.
     pub(super) async fn send(&self, datagrams: &impl Datagrams, start: Instant, send_timeout: Duration) {
         loop {
-            let step = self.end().poll(start.elapsed());
+            let step = self.end.lock().poll(start.elapsed());
             match step {
                 Step::Send(datagram) => {
                     let error = match timeout(send_timeout, datagrams.send(&self.address, &datagram)).await {
@@ -58,7 +54,7 @@ impl Channel {
                     };
                     if error.is_some() {
                         // The segment will be retransmitted.
-                        self.end().send_error = error;
+                        self.end.lock().send_error = error;
                     }
                     self.streaming.notify_one();
                 }
@@ -75,7 +71,7 @@ impl Channel {
     /// Waits until the other process has accepted the connection.
     pub(super) async fn requested(&self) -> Result<(), SessionError> {
         loop {
-            let requested = self.end().requested();
+            let requested = self.end.lock().requested();
             match requested {
                 Some(result) => return result,
                 None => self.streaming.notified().await,
@@ -86,7 +82,7 @@ impl Channel {
     /// Writes all bytes. Returns once they are in flight or queued for transmission.
     pub(super) async fn write(&self, mut bytes: &[u8]) -> Result<(), SessionError> {
         while !bytes.is_empty() {
-            let taken = self.end().write(bytes)?;
+            let taken = self.end.lock().write(bytes)?;
             bytes = &bytes[taken..];
             if taken > 0 {
                 self.sending.notify_one();
@@ -100,7 +96,7 @@ impl Channel {
     /// Waits for bytes. Cancel safe.
     pub(super) async fn read(&self) -> Result<BytesMut, SessionError> {
         loop {
-            let read = self.end().read();
+            let read = self.end.lock().read();
             if let Some(read) = read {
                 self.sending.notify_one();
                 return read;
@@ -112,7 +108,7 @@ impl Channel {
     /// Waits until everything written has been acknowledged, or the connection has closed.
     pub(super) async fn flushed(&self) {
         loop {
-            let is_flushed = self.end().is_flushed();
+            let is_flushed = self.end.lock().is_flushed();
             if is_flushed {
                 return;
             }
@@ -122,7 +118,7 @@ impl Channel {
 
     /// Closes this end, and sends one last datagram to tell the remote process.
     pub(super) fn close(&self) {
-        self.end().close();
+        self.end.lock().close();
         self.sending.notify_one();
     }
 }

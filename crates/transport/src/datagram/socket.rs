@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc},
     time::{Instant, sleep},
@@ -47,13 +47,9 @@ impl<D> Clone for Socket<D> {
 }
 
 impl Shared {
-    fn channels(&self) -> MutexGuard<'_, HashMap<u64, Arc<Channel>>> {
-        self.channels.lock()
-    }
-
     /// Routes a datagram to its connection. A retransmitted request belongs to the connection that the original opened.
     fn receiver(&self, datagram: &Datagram<'_>) -> Option<Arc<Channel>> {
-        let channels = self.channels();
+        let channels = self.channels.lock();
         match datagram.to {
             0 => channels.values().find(|channel| channel.requested_by == datagram.from).cloned(),
             to => channels.get(&to).cloned(),
@@ -113,7 +109,7 @@ impl<D: Datagrams> Socket<D> {
             }
             return;
         };
-        let is_full = || self.shared.channels().len() >= CHANNELS_MAX;
+        let is_full = || self.shared.channels.lock().len() >= CHANNELS_MAX;
         match self.shared.receiver(&datagram) {
             Some(channel) => channel.handle(self.shared.start.elapsed(), &datagram),
             None if datagram.is_closed || is_full() => {}
@@ -138,13 +134,13 @@ impl<D: Datagrams> Socket<D> {
         let (now, segment_bytes_max) = (self.shared.start.elapsed(), self.shared.options.segment_bytes_max());
         let channel = Channel::new(address, other, End::new(number, other, now, timeout, segment_bytes_max));
         let channel = Arc::new(channel);
-        self.shared.channels().insert(number, channel.clone());
+        self.shared.channels.lock().insert(number, channel.clone());
         let (Socket { datagrams, shared }, sending) = (self.clone(), channel.clone());
         tokio::spawn(async move {
             sending.send(&*datagrams, shared.start, timeout).await;
             // The application's socket is released once no connection is left.
             drop(datagrams);
-            shared.channels().remove(&number);
+            shared.channels.lock().remove(&number);
             shared.ended.notify_one();
         });
         DatagramConnection::new(channel, session.queue.frame_bytes_max)
@@ -153,7 +149,7 @@ impl<D: Datagrams> Socket<D> {
     /// Waits until all connections have closed.
     pub(super) async fn ended(&self) {
         loop {
-            let is_ended = self.shared.channels().is_empty();
+            let is_ended = self.shared.channels.lock().is_empty();
             if is_ended {
                 return;
             }
@@ -162,7 +158,7 @@ impl<D: Datagrams> Socket<D> {
     }
 
     pub(super) fn close(&self) {
-        let channels: Vec<Arc<Channel>> = self.shared.channels().values().cloned().collect();
+        let channels: Vec<Arc<Channel>> = self.shared.channels.lock().values().cloned().collect();
         channels.iter().for_each(|channel| channel.close());
     }
 }

@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     sync::{mpsc, watch},
@@ -56,13 +56,9 @@ impl<A: Adapter> Endpoint<A> {
         self.shared.faults.clone()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Marks the transport as listening, which can happen only once.
     fn begin_to_listen(&self, bind: &Address) -> Result<Closing, TransportError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let closing = state.closing.clone().ok_or(TransportError::Closed)?;
         if std::mem::replace(&mut state.is_listening, true) {
             let source = io::Error::other("this transport is already listening");
@@ -136,7 +132,7 @@ impl<A: Adapter> Transport for Endpoint<A> {
         let bound = self.adapter.bind(bind).await;
         if bound.is_err() {
             // The caller may try another address.
-            self.state().is_listening = false;
+            self.state.lock().is_listening = false;
         }
         let (listener, address) = bound.map_err(|error| {
             let address = bind.to_string();
@@ -160,7 +156,7 @@ impl<A: Adapter> Transport for Endpoint<A> {
         }
         for (line, peers) in self.shared.lines() {
             let new = peers.set(peer.clone());
-            if let (Some(link), Some(closing)) = (new, self.state().closing.clone()) {
+            if let (Some(link), Some(closing)) = (new, self.state.lock().closing.clone()) {
                 self.runtime.spawn(outgoing::run(self.adapter.clone(), self.shared.clone(), link, line, closing));
             }
         }
@@ -191,7 +187,7 @@ impl<A: Adapter> Transport for Endpoint<A> {
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
         // Takes no `Closing`: the question has its own timeout, and must not delay a shutdown.
-        if self.state().closing.is_none() {
+        if self.state.lock().closing.is_none() {
             return Err(TransportError::Closed);
         }
         check_support::<A>(address)?;
@@ -216,7 +212,7 @@ impl<A: Adapter> Transport for Endpoint<A> {
 
     async fn shutdown(&self) {
         self.shared.lines().for_each(|(_, peers)| peers.close());
-        drop(self.state().closing.take());
+        drop(self.state.lock().closing.take());
         self.close.send_replace(true);
         // Twice the timeout: once for the current write, and once for the frames that are queued behind it.
         let limit = self.shared.options.shutdown_timeout * 2;

@@ -7,7 +7,7 @@ use std::{
 
 use coracle::level::{Error, Level, internal::Backoff};
 use hdrhistogram::Histogram;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time;
 
 use crate::{commands::latency, common::exit::Outcome};
@@ -72,7 +72,7 @@ impl Work {
     /// Returns the longest time without an acknowledged increment, including the time since the last one while there
     /// are words left.
     pub(crate) fn longest_gap(&self) -> Duration {
-        let times = self.acknowledgements();
+        let times = self.acknowledgements.lock();
         if self.done() < self.total() { times.longest_gap.max(times.last.elapsed()) } else { times.longest_gap }
     }
 
@@ -109,7 +109,7 @@ impl Work {
                 error,
                 Error::NotLeader { .. } | Error::Unavailable(_) | Error::Busy { .. } | Error::NoSpace(_)
             );
-            if !had_no_effect || self.acknowledgements().last.elapsed() > GAP_MAX {
+            if !had_no_effect || self.acknowledgements.lock().last.elapsed() > GAP_MAX {
                 return Err(error);
             }
             time::sleep(backoff.next_pause()).await;
@@ -117,13 +117,9 @@ impl Work {
     }
 
     fn record_acknowledgement(&self) {
-        let mut times = self.acknowledgements();
+        let mut times = self.acknowledgements.lock();
         let now = Instant::now();
         times.longest_gap = times.longest_gap.max(now - times.last);
         times.last = now;
-    }
-
-    fn acknowledgements(&self) -> MutexGuard<'_, Acknowledgements> {
-        self.acknowledgements.lock()
     }
 }
