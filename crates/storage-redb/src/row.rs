@@ -1,5 +1,7 @@
 //! Row encoding. A row holds its value, or a pointer into the [value log](crate::value_log).
 
+use coracle_storage::crc32;
+
 /// Size of a row's trailing CRC-32, which covers the key and the value.
 const CHECKSUM_BYTES: usize = 4;
 const POINTER_BYTES: usize = 20;
@@ -60,11 +62,11 @@ pub(crate) fn encode(key: &[u8], value: Stored<'_>, row: &mut Vec<u8>) {
     let sum = match value {
         Stored::Inline(value) => {
             row.extend_from_slice(value);
-            checksum(key, row)
+            crc32(key, row)
         }
         Stored::Pointer(pointer) => {
             row.extend_from_slice(&pointer.to_bytes());
-            !checksum(key, row)
+            !crc32(key, row)
         }
     };
     row.extend_from_slice(&sum.to_le_bytes());
@@ -73,7 +75,7 @@ pub(crate) fn encode(key: &[u8], value: Stored<'_>, row: &mut Vec<u8>) {
 /// Verifies and decodes a row. Returns `None` if it is damaged.
 pub(crate) fn decode<'a>(key: &[u8], row: &'a [u8]) -> Option<Stored<'a>> {
     let (value, sum) = row.split_last_chunk::<CHECKSUM_BYTES>()?;
-    match u32::from_le_bytes(*sum) ^ checksum(key, value) {
+    match u32::from_le_bytes(*sum) ^ crc32(key, value) {
         0 => Some(Stored::Inline(value)),
         u32::MAX => Pointer::from_bytes(value).map(Stored::Pointer),
         _ => None,
@@ -89,11 +91,4 @@ pub(crate) fn inline<'a>(key: &[u8], row: &'a [u8]) -> Option<&'a [u8]> {
 pub(crate) fn pointer(key: &[u8], row: &[u8]) -> Option<Pointer> {
     let row = Some(row).filter(|row| row.len() == POINTER_BYTES + CHECKSUM_BYTES)?;
     if let Stored::Pointer(pointer) = decode(key, row)? { Some(pointer) } else { None }
-}
-
-pub(crate) fn checksum(key: &[u8], value: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(key);
-    hasher.update(value);
-    hasher.finalize()
 }

@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-use coracle_storage::{Result, StorageError, files, simulation::Bug};
+use coracle_storage::{Result, StorageError, crc32, files, simulation::Bug};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
         device::{DataFile, read_or_damage},
         disk::{Disk, with_suffix},
     },
-    row::{Pointer, checksum},
+    row::Pointer,
 };
 
 /// Values of at least this size go to the value log.
@@ -181,7 +181,7 @@ impl ValueLog {
         match read_or_damage(&*segment.file, value, pointer.offset) {
             Err(error) if crate::file::device::is_damage(&error) => Err(damaged("unreadable value")),
             Err(error) => Err(files::io("read", &self.path(pointer.segment))(error)),
-            Ok(()) if checksum(key, value) != pointer.checksum => Err(damaged("checksum mismatch in the value")),
+            Ok(()) if crc32(key, value) != pointer.checksum => Err(damaged("checksum mismatch in the value")),
             Ok(()) => Ok(()),
         }
     }
@@ -298,7 +298,7 @@ fn write(segment: &Segment, place: Range<u64>, rows: &[(&[u8], &[u8])]) -> io::R
     let (mut pointers, mut written) = (Vec::with_capacity(rows.len()), place.start);
     for (key, value) in rows {
         let (offset, len) = (written + buffer.len() as u64, u32::try_from(value.len()).map_err(io::Error::other)?);
-        pointers.push(Pointer { segment: segment.number, offset, len, checksum: checksum(key, value) });
+        pointers.push(Pointer { segment: segment.number, offset, len, checksum: crc32(key, value) });
         buffer.extend_from_slice(value);
         if buffer.len() >= WRITE_BYTES || pointers.len() == rows.len() {
             segment.file.write_at(&buffer, written)?;

@@ -2,7 +2,7 @@
 //! encoding.
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
-use coracle_storage::{Result, StorageError};
+use coracle_storage::{Result, StorageError, crc32};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Version of all records and rows. It is their first byte.
@@ -27,7 +27,7 @@ pub(crate) fn seal(name: &str, value: &impl Serialize) -> Result<Vec<u8>> {
             out.len()
         )));
     }
-    let checksum = checksum(name, &out[HEADER..]);
+    let checksum = crc32(name.as_bytes(), &out[HEADER..]);
     out[1..HEADER].copy_from_slice(&checksum.to_le_bytes());
     Ok(out)
 }
@@ -40,7 +40,7 @@ pub(crate) fn open<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> std::result
     if header[0] != VERSION {
         return Err(format!("unsupported record version {}, expected version {VERSION}", header[0]));
     }
-    if header[1..] != checksum(name, body).to_le_bytes() {
+    if header[1..] != crc32(name.as_bytes(), body).to_le_bytes() {
         return Err("checksum mismatch".into());
     }
     let (value, consumed) = bincode::serde::decode_from_slice(body, CONFIG)
@@ -49,13 +49,6 @@ pub(crate) fn open<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> std::result
         return Err(format!("{} trailing bytes after the record", body.len() - consumed));
     }
     Ok(value)
-}
-
-pub(crate) fn checksum(name: &str, body: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(name.as_bytes());
-    hasher.update(body);
-    hasher.finalize()
 }
 
 #[cfg(test)]

@@ -42,6 +42,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod checksum;
 mod compat;
 mod error;
 mod external;
@@ -67,6 +68,8 @@ mod rows;
 #[doc(hidden)]
 pub mod simulation;
 
+#[doc(hidden)]
+pub use checksum::crc32;
 #[doc(hidden)]
 pub use error::panic_message;
 pub use error::{Result, StorageError};

@@ -43,10 +43,7 @@ pub(super) fn decode(group: GroupId, index: Index, row: &Bytes) -> Option<(Term,
 }
 
 pub(super) fn checksum(group: GroupId, body: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&group.0.to_le_bytes());
-    hasher.update(body);
-    hasher.finalize()
+    coracle_storage::crc32(&group.0.to_le_bytes(), body)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! The layout is `version u8, CRC-32 u32 LE, body`. The checksum covers the record's name as well as its body, so a
 //! misplaced record is detected.
 
-use crate::{Result, StorageError};
+use crate::{Result, StorageError, crc32};
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -31,7 +31,7 @@ pub fn seal(name: &[u8], value: &impl Serialize, out: &mut Vec<u8>) -> Result<()
         let len = out.len();
         return Err(StorageError::Invalid(format!("record too large: {len} bytes, maximum {RECORD_BYTES_MAX}")));
     }
-    let checksum = checksum(name, &out[HEADER..]);
+    let checksum = crc32(name, &out[HEADER..]);
     out[1..HEADER].copy_from_slice(&checksum.to_le_bytes());
     Ok(())
 }
@@ -47,7 +47,7 @@ pub fn open<T: DeserializeOwned>(name: &[u8], bytes: &[u8]) -> std::result::Resu
     if header[0] != VERSION {
         return Err(format!("unsupported record version {}, expected version {VERSION}", header[0]));
     }
-    if header[1..] != checksum(name, body).to_le_bytes() {
+    if header[1..] != crc32(name, body).to_le_bytes() {
         return Err("checksum mismatch".into());
     }
     let (value, consumed) = bincode::serde::decode_from_slice(body, CONFIG)
@@ -56,13 +56,6 @@ pub fn open<T: DeserializeOwned>(name: &[u8], bytes: &[u8]) -> std::result::Resu
         return Err(format!("{} trailing bytes after the record", body.len() - consumed));
     }
     Ok(value)
-}
-
-fn checksum(name: &[u8], body: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(name);
-    hasher.update(body);
-    hasher.finalize()
 }
 
 #[cfg(test)]
