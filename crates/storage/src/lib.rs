@@ -57,6 +57,9 @@ mod shape;
 mod snapshot;
 mod store;
 
+#[cfg(feature = "codec")]
+#[doc(hidden)]
+pub mod codec;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 #[cfg(feature = "faulty")]
