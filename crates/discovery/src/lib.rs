@@ -75,7 +75,7 @@ impl Discovery {
         // A node that restarts replaces its earlier announcement.
         let instance = format!("{:016x}", hasher.finish());
         let host = format!("coracle-{instance}.local.");
-        let port = addresses.first().and_then(record::port).unwrap_or_default();
+        let port = addresses.first().and_then(Address::port).unwrap_or_default();
         let announcement = ServiceInfo::new(SERVICE, &instance, &host, (), port, &properties[..])?.enable_addr_auto();
 
         let (sender, receiver) = watch::channel(Vec::new());

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use coracle_transport::{Address, Route};
+use coracle_transport::Address;
 use mdns_sd::TxtProperties;
 
 use crate::Error;
@@ -44,16 +44,9 @@ fn address_key(number: usize) -> String {
     format!("address{number}")
 }
 
-pub(crate) fn port(address: &Address) -> Option<u16> {
-    match address.route() {
-        Route::Tcp { port, .. } | Route::Grpc { port, .. } => Some(*port),
-        _ => None,
-    }
-}
-
 /// Returns whether other processes can connect to the address.
 fn is_usable(address: &Address) -> bool {
-    let has_port = port(address).is_some_and(|port| port != 0);
+    let has_port = address.port().is_some_and(|port| port != 0);
     let ip = address.host().and_then(|host| host.parse::<IpAddr>().ok()).map(|ip| ip.to_canonical());
     let is_one_host = ip.is_none_or(|ip| !ip.is_unspecified() && !ip.is_multicast());
     has_port && is_one_host && address.to_string().len() <= TEXT_BYTES_MAX

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use coracle_core::{GroupId, NodeId};
 use coracle_storage::{Identity, Store};
-use coracle_transport::{Address, Route, Transport};
+use coracle_transport::{Address, Transport};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
@@ -283,17 +283,10 @@ async fn listen(
     if options.bind.is_empty() {
         return Ok(bound);
     }
-    let port = bound.first().and_then(port_of);
-    let fill = |address: &Address| match (port_of(address), port) {
+    let port = bound.first().and_then(Address::port);
+    let fill = |address: &Address| match (address.port(), port) {
         (Some(0), Some(port)) => address.with_port(port),
         _ => address.clone(),
     };
     Ok(options.addresses.iter().map(fill).collect())
-}
-
-fn port_of(address: &Address) -> Option<u16> {
-    match address.route() {
-        Route::Tcp { port, .. } | Route::Grpc { port, .. } => Some(*port),
-        _ => None,
-    }
 }

@@ -128,6 +128,15 @@ impl Address {
         self.tls
     }
 
+    /// Returns the port, if the address has one.
+    #[doc(hidden)]
+    pub fn port(&self) -> Option<u16> {
+        match self.route {
+            Route::Tcp { port, .. } | Route::Grpc { port, .. } => Some(port),
+            _ => None,
+        }
+    }
+
     /// Returns the IP address or host name, if the address has one.
     pub fn host(&self) -> Option<&str> {
         match &self.route {
