@@ -7,8 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_core::{GroupId, Index};
-use coracle_storage::{Durability, KvEngine, KvStore, Result, ScanRange, StorageError, Store, files};
+use coracle_core::Index;
+use coracle_storage::{KvEngine, KvStore, Result, ScanRange, StorageError, Store, files};
+use coracle_storage_file::StoreKvEngine;
 use coracle_storage_redb::{RedbEngine, RedbOptions};
 use coracle_storage_sled::{SledOptions, SledStore};
 
@@ -41,7 +42,7 @@ pub(crate) fn migrate(old: &Path, new: &Path) -> Result<Option<Arc<dyn KvEngine>
 
 /// Opens a sled database without migrating it.
 pub(crate) fn open(path: &Path) -> Result<Arc<dyn KvEngine>> {
-    Ok(Arc::new(SledData(open_store(path)?)))
+    Ok(Arc::new(StoreKvEngine(Arc::new(open_store(path)?))))
 }
 
 /// Copies every group's data out of sled, after deleting any leftovers from an earlier attempt.
@@ -101,26 +102,5 @@ fn is_no_space(error: &StorageError) -> bool {
         StorageError::Full { .. } => true,
         StorageError::Io { source, .. } => files::is_full(source),
         _ => false,
-    }
-}
-
-/// The key-value data of a sled store.
-struct SledData(SledStore);
-
-impl KvEngine for SledData {
-    fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
-        self.0.kv(group)
-    }
-
-    fn can_delete_groups(&self) -> bool {
-        self.0.can_delete_groups()
-    }
-
-    fn delete_group(&self, group: GroupId) -> Result<()> {
-        self.0.delete_group(group)
-    }
-
-    fn durability(&self) -> Durability {
-        self.0.durability()
     }
 }

@@ -105,7 +105,7 @@ pub(crate) fn allow_deletions(file: &IdentityFile) -> Result<bool> {
 }
 
 /// Adapts a complete store for use as a key-value engine.
-pub(crate) struct StoreKvEngine(pub(crate) Arc<dyn Store>);
+pub struct StoreKvEngine(pub Arc<dyn Store>);
 
 impl KvEngine for StoreKvEngine {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {

@@ -80,12 +80,14 @@ use coracle_storage::{
 
 use crate::{
     disk::OsDisk,
-    layout::{ENGINE, StoreKvEngine},
+    layout::ENGINE,
     log::{FileLog, LogOptions},
     volatile_kv::VolatileKv,
 };
 
 pub use layout::Layout;
+#[doc(hidden)]
+pub use layout::StoreKvEngine;
 
 /// Minimum segment size: room for the header and some blocks.
 const SEGMENT_BYTES_MIN: u64 = 64 * 1024;
