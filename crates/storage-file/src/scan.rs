@@ -128,7 +128,7 @@ impl Scanner<'_> {
             // another sync would not write it (H35).
             for part in readable(unconfirmed..scanned.position as usize, &unreadable) {
                 let written = last.file.write_at(&buffer[part.clone()], part.start as u64);
-                written.map_err(|error| write_error(disk, &place, part.len(), error))?;
+                written.map_err(|error| write_error(disk, &place, part.len() as u64, error))?;
             }
             last.file.sync().map_err(|error| StorageError::io(format!("sync {place}"), error))?;
         }
@@ -258,7 +258,7 @@ impl SegmentReader<'_, '_> {
         let zeros = vec![0; last + SECTOR - first];
         let file = &self.segment.file;
         let written = file.write_at(&zeros, first as u64);
-        written.map_err(|error| write_error(self.scan.disk, self.place, zeros.len(), error))?;
+        written.map_err(|error| write_error(self.scan.disk, self.place, zeros.len() as u64, error))?;
         file.sync().map_err(|error| StorageError::io(format!("sync {}", self.place), error))
     }
 }
@@ -291,9 +291,10 @@ fn readable(range: Range<usize>, unreadable: &[Range<usize>]) -> Vec<Range<usize
     parts
 }
 
-fn write_error(disk: &dyn Disk, place: &str, bytes: usize, error: io::Error) -> StorageError {
+/// Converts a write error. A write to a full disk can be retried; any other error stops the log.
+pub(crate) fn write_error(disk: &dyn Disk, place: &str, needed: u64, error: io::Error) -> StorageError {
     if is_full(&error) {
-        return StorageError::Full { place: disk.path_of(""), needed: bytes as u64 };
+        return StorageError::Full { place: disk.path_of(""), needed };
     }
     StorageError::io(format!("write {place}"), error)
 }

@@ -2,12 +2,11 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    io,
     sync::Arc,
 };
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::{LogEnd, Result, StorageError, files::is_full, simulation::Bug};
+use coracle_storage::{LogEnd, Result, StorageError, simulation::Bug};
 use parking_lot::MutexGuard;
 
 use super::{FileLog, Groups, LogOptions, PlannedWrite};
@@ -22,7 +21,7 @@ use crate::{
     },
     group::GroupLog,
     mark::Mark,
-    scan::ScannedLog,
+    scan::{ScannedLog, write_error},
     segment::Segment,
 };
 
@@ -168,13 +167,13 @@ impl Writer {
         let zeros = if bytes > self.options.segment_bytes { ZeroFill::Reserved } else { self.next_zero_fill() };
         let mut spare = self.allocator.lock_spare();
         let taken = self.allocator.take(&mut spare, bytes, zeros);
-        let write_error = |error| self.write_error(&place, bytes, error);
-        let (file, bytes) = taken.map_err(write_error)?;
+        let failed = |error| write_error(&*self.disk, &place, bytes, error);
+        let (file, bytes) = taken.map_err(failed)?;
         let header = SegmentHeader { number, first_sequence: self.sequence, salt, bytes };
         // The file joins the log only when it is renamed. If the disk is full, it is created again later.
-        file.write_at(&header.encode(), 0).map_err(write_error)?;
+        file.write_at(&header.encode(), 0).map_err(failed)?;
         file.sync().map_err(io)?;
-        self.disk.rename(self.allocator.name(), &Segment::name(number)).map_err(write_error)?;
+        self.disk.rename(self.allocator.name(), &Segment::name(number)).map_err(failed)?;
         if !Bug::SegmentNameNotSynced.is_on() {
             self.disk.sync_names().map_err(io)?;
         }
@@ -194,18 +193,10 @@ impl Writer {
         let segment = self.current().clone();
         let place = self.disk.path_of(&Segment::name(segment.header.number));
         let written = segment.file.write_at(&vec![0; self.leftover as usize], self.position);
-        written.map_err(|error| self.write_error(&place, self.leftover, error))?;
+        written.map_err(|error| write_error(&*self.disk, &place, self.leftover, error))?;
         segment.file.sync().map_err(|error| StorageError::io(format!("sync {place}"), error))?;
         self.leftover = 0;
         Ok(())
-    }
-
-    /// Converts a write error. A write to a full disk can be retried; any other error stops the log.
-    fn write_error(&self, place: &str, needed: u64, error: io::Error) -> StorageError {
-        if is_full(&error) {
-            return StorageError::Full { place: self.disk.path_of(""), needed };
-        }
-        StorageError::io(format!("write {place}"), error)
     }
 
     /// Chooses how to zero-fill the next segment. With large blocks, writing every byte twice costs more than it saves.
@@ -239,7 +230,7 @@ impl Writer {
         let (len, name) = (block.len() as u64, || self.disk.path_of(&Segment::name(segment.header.number)));
         if let Err(error) = segment.file.write_at(block, self.position) {
             self.leftover = len;
-            return Err(self.write_error(&name(), len, error));
+            return Err(write_error(&*self.disk, &name(), len, error));
         }
         if !Bug::LogNotSynced.is_on() {
             segment.file.sync().map_err(|error| StorageError::io(format!("sync {}", name()), error))?;
