@@ -67,15 +67,17 @@ pub(crate) enum Activity {
     Ended,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MembershipState {
     /// No committed membership in the node's log has listed the node yet.
     Joining,
+    #[default]
     Member,
     /// A committed membership has removed the node.
     Removed,
 }
 
+#[derive(Default)]
 struct State {
     /// Only meaningful once the node belongs to a cluster.
     membership: MembershipState,
@@ -105,17 +107,7 @@ impl SharedNodeState {
         format_max: u32,
         observers: Arc<ObserverList>,
     ) -> SharedNodeState {
-        let state = State {
-            membership: MembershipState::Member,
-            peers: None,
-            rejected_by: BTreeSet::new(),
-            no_space: None,
-            format: 1,
-            peer_formats: BTreeMap::new(),
-            vote: None,
-            status: None,
-            log_end: (Term(0), Index::ZERO),
-        };
+        let state = State { format: 1, ..State::default() };
         SharedNodeState {
             bootstrap: BootstrapState::new(own, machine, cluster, format_max),
             connections: Connections::default(),
