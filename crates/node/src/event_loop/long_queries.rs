@@ -1,8 +1,7 @@
 //! Schedules time slices for long queries, and drops queries whose callers are gone.
 
-use bytes::Bytes;
 use coracle_core::{RejectReason, Time};
-use coracle_replica::{Completion, Input, RequestError, RequestId};
+use coracle_replica::{Completion, RequestError, RequestId};
 
 use crate::{event_loop::EventLoop, inbox::QueryStep};
 
@@ -47,14 +46,10 @@ impl EventLoop {
 
     /// Rejects a query that the state machine has already started.
     fn reject_query(&mut self, now: Time, request: RequestId) {
-        let busy = Err(RequestError::Rejected(RejectReason::Busy));
+        let busy = RequestError::Rejected(RejectReason::Busy);
         if let Some(pending) = self.reads.remove_running(request) {
-            return self.finish(now, pending, busy);
+            return self.finish(now, pending, Err(busy));
         }
-        if let Some(pending) = self.pending.remove(&request) {
-            self.finish(now, pending, busy);
-            self.replica.handle(now, Input::Cancel { request });
-        }
-        self.complete(now, Completion::Answered { request, answer: Bytes::new() });
+        self.fail_query(now, request, busy);
     }
 }

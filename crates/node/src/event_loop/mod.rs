@@ -315,15 +315,15 @@ impl EventLoop {
             Item::Refresh(step) => return self.continue_refresh(now, *step),
             Item::LongQuery(step) => return self.continue_long_queries(now, *step),
             Item::Event(event) => return self.emit(*event),
-            Item::QueryFailed { request, error } => return self.fail_query(now, request, error),
+            Item::QueryFailed { request, error } => return self.fail_query(now, request, RequestError::Query(error)),
         };
         self.replica.handle(now, input);
     }
 
-    /// Fails a query with an external state's error. The replica treats the query as cancelled.
-    fn fail_query(&mut self, now: Time, request: RequestId, error: String) {
+    /// Fails a query. The replica treats the query as cancelled.
+    fn fail_query(&mut self, now: Time, request: RequestId, error: RequestError) {
         if let Some(pending) = self.pending.remove(&request) {
-            self.finish(now, pending, Err(RequestError::Query(error)));
+            self.finish(now, pending, Err(error));
             self.replica.handle(now, Input::Cancel { request });
         }
         self.complete(now, Completion::Answered { request, answer: Bytes::new() });
