@@ -31,6 +31,11 @@ impl Resolve for SystemResolver {
     }
 }
 
+/// Returns the error for a route that this platform lacks, such as a Unix socket on Windows.
+pub(crate) fn unsupported_route() -> SessionError {
+    io::Error::new(io::ErrorKind::Unsupported, "this kind of address is not supported on this platform").into()
+}
+
 impl Tcp {
     /// Connects to an address, and secures the stream if the address requires TLS.
     pub(crate) async fn dial(&self, address: &Address) -> Result<Box<dyn Io>, SessionError> {
@@ -48,11 +53,7 @@ impl Tcp {
                 let stream = connect_within(options.connect_timeout, tokio::net::UnixStream::connect(path)).await?;
                 Ok(Box::new(stream))
             }
-            _ => Err(io::Error::new(
-                io::ErrorKind::Unsupported,
-                "this kind of address is not supported on this platform",
-            )
-            .into()),
+            _ => Err(unsupported_route()),
         }
     }
 }

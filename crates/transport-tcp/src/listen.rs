@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use crate::{
     Resolve, TcpOptions,
     connection::TcpConnection,
+    dial::unsupported_route,
     question::Answering,
     transport::Tcp,
     wire::{Purpose, preamble, read_preamble},
@@ -39,13 +40,7 @@ pub(crate) async fn bind(address: &Address, resolver: &dyn Resolve) -> Result<(L
         }
         #[cfg(unix)]
         Route::Unix { path } => (Socket::Unix(unix::Socket::bind(path).await?), address.clone()),
-        _ => {
-            return Err(io::Error::new(
-                io::ErrorKind::Unsupported,
-                "this kind of address is not supported on this platform",
-            )
-            .into());
-        }
+        _ => return Err(unsupported_route()),
     };
     Ok((Listener { socket, address: address.clone() }, address))
 }
