@@ -8,9 +8,7 @@ use std::sync::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
-use coracle_transport::{Address, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError};
-
-use crate::open::{Network, network};
+use coracle_transport::{Address, Frame, Host, Network, Peer, PeerStats, Sent, Transport, TransportError, network};
 
 /// Combines one transport for each bound address. Frames to a peer go through the first transport that supports one of
 /// the peer's addresses. Frames from the peer may arrive through any transport.

@@ -6,7 +6,7 @@ use coracle_node::BootstrapMode;
 use coracle_storage::{Store, files::identity};
 #[cfg(feature = "redis")]
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
-use coracle_transport::{Address, Route, Transport};
+use coracle_transport::{Address, Network, Transport, network};
 
 #[cfg(feature = "file-redb")]
 use crate::state::DirectoryState;
@@ -153,23 +153,6 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
 #[cfg(not(feature = "file-redb"))]
 fn file_store(path: &Path, _: StateEngine, _: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     Err(BuildError::NotCompiled { what: format!("storage file:{}", path.display()), feature: "file" })
-}
-
-/// The network that an address belongs to. A node can reach every address in the networks that it listens on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Network {
-    Memory,
-    Sockets,
-    Grpc,
-}
-
-pub(crate) fn network(address: &Address) -> Option<Network> {
-    match address.route() {
-        Route::Memory { .. } => Some(Network::Memory),
-        Route::Tcp { .. } | Route::Unix { .. } => Some(Network::Sockets),
-        Route::Grpc { .. } => Some(Network::Grpc),
-        _ => None,
-    }
 }
 
 /// Transport options that are not part of the address.

@@ -41,6 +41,7 @@ mod frame;
 mod hello;
 pub mod links;
 mod message_check;
+mod network;
 mod peer_table;
 pub mod session;
 #[cfg(feature = "tls")]
@@ -53,5 +54,7 @@ pub use fault::{Fault, FaultCounters, LogLimit};
 pub use frame::{Frame, Peer};
 pub use hello::{GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal};
 pub use message_check::{Impossible, check_message};
+#[doc(hidden)]
+pub use network::{Network, network};
 pub use peer_table::PeerTable;
 pub use traits::{Host, PeerStats, Sent, Transport, TransportError};

@@ -2,15 +2,7 @@
 
 use coracle_core::{MemberRole, Membership, NodeRecord};
 use coracle_replica::JoinRefusal;
-use coracle_transport::{Address, Route};
-
-/// The network that an address belongs to. Two nodes can connect if they share a network.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Network {
-    Sockets,
-    Grpc,
-    Memory,
-}
+use coracle_transport::{Address, Network, network};
 
 /// Returns a refusal if a member shares no network with the node in `record`. An address that this version cannot parse
 /// may be in any network.
@@ -30,15 +22,6 @@ pub(super) fn conflict(membership: &Membership, record: &NodeRecord) -> Option<J
 
 fn networks(record: &NodeRecord) -> Option<Vec<Network>> {
     record.addresses.iter().map(|address| network(&address.parse().ok()?)).collect()
-}
-
-fn network(address: &Address) -> Option<Network> {
-    match address.route() {
-        Route::Tcp { .. } | Route::Unix { .. } => Some(Network::Sockets),
-        Route::Grpc { .. } => Some(Network::Grpc),
-        Route::Memory { .. } => Some(Network::Memory),
-        _ => None,
-    }
 }
 
 #[cfg(test)]
