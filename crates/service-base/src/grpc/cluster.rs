@@ -29,8 +29,9 @@ const ADDRESS_BYTES_MAX: usize = 1024;
 /// Maximum time for which one request can make a node avoid leadership.
 const WEAKEN_MAX: Duration = Duration::from_secs(86_400);
 
+/// Serves every gRPC service that only needs the node.
 pub(crate) struct ClusterService {
-    node: Arc<dyn NodeControl>,
+    pub(super) node: Arc<dyn NodeControl>,
     permits: Semaphore,
 }
 
@@ -102,35 +103,31 @@ impl Cluster for ClusterService {
     }
 }
 
-pub(crate) struct MetadataService(pub(crate) Arc<dyn NodeControl>);
-
 #[tonic::async_trait]
-impl Metadata for MetadataService {
+impl Metadata for ClusterService {
     async fn list(&self, _: Request<pb::MetadataRequest>) -> Result<Response<pb::MetadataResponse>, Status> {
-        Ok(Response::new(self.0.metadata()))
+        Ok(Response::new(self.node.metadata()))
     }
 }
 
-pub(crate) struct MonitoringService(pub(crate) Arc<dyn NodeControl>);
-
 #[tonic::async_trait]
-impl Monitoring for MonitoringService {
+impl Monitoring for ClusterService {
     async fn measure(&self, _: Request<pb::MeasureRequest>) -> Result<Response<pb::Measurements>, Status> {
-        Ok(Response::new(self.0.measure()))
+        Ok(Response::new(self.node.measure()))
     }
 }
 
 #[tonic::async_trait]
-impl Inspection for MonitoringService {
+impl Inspection for ClusterService {
     async fn inspect(&self, _: Request<pb::InspectRequest>) -> Result<Response<pb::NodeDetails>, Status> {
-        Ok(Response::new(self.0.details()))
+        Ok(Response::new(self.node.details()))
     }
 }
 
 #[tonic::async_trait]
-impl Diagnostics for MonitoringService {
+impl Diagnostics for ClusterService {
     async fn diagnose(&self, _: Request<pb::DiagnoseRequest>) -> Result<Response<pb::Diagnosis>, Status> {
-        Ok(Response::new(self.0.diagnose()))
+        Ok(Response::new(self.node.diagnose()))
     }
 }
 

@@ -25,13 +25,10 @@ use tonic::{
 };
 
 use super::{
-    cluster::{MetadataService, MonitoringService},
     gate::Right,
     quota::{BodyKind, MeteredBody},
     service::Api,
-    space::SpaceService,
     users::{self, UsersService},
-    verification::VerificationService,
 };
 
 pub(super) type HttpRequest = http::Request<MeteredBody<Incoming>>;
@@ -103,7 +100,7 @@ pub(super) static ROUTES: [Route; 14] = [
         ],
         streams: &[],
         needs_leader: false,
-        serve: serve!(ClusterServer, |api| Arc::clone(&api.cluster)),
+        serve: serve!(ClusterServer, |api| api.cluster.clone()),
     },
     Route {
         name: metadata_server::SERVICE_NAME,
@@ -111,7 +108,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[],
         streams: &[],
         needs_leader: false,
-        serve: serve!(MetadataServer, |api| Arc::new(MetadataService(Arc::clone(&api.node)))),
+        serve: serve!(MetadataServer, |api| api.cluster.clone()),
     },
     Route {
         name: inspection_server::SERVICE_NAME,
@@ -119,7 +116,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[],
         streams: &[],
         needs_leader: false,
-        serve: serve!(InspectionServer, |api| Arc::new(MonitoringService(Arc::clone(&api.node)))),
+        serve: serve!(InspectionServer, |api| api.cluster.clone()),
     },
     Route {
         name: diagnostics_server::SERVICE_NAME,
@@ -127,7 +124,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[],
         streams: &[],
         needs_leader: false,
-        serve: serve!(DiagnosticsServer, |api| Arc::new(MonitoringService(Arc::clone(&api.node)))),
+        serve: serve!(DiagnosticsServer, |api| api.cluster.clone()),
     },
     Route {
         name: monitoring_server::SERVICE_NAME,
@@ -135,7 +132,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[],
         streams: &[],
         needs_leader: false,
-        serve: serve!(MonitoringServer, |api| Arc::new(MonitoringService(Arc::clone(&api.node)))),
+        serve: serve!(MonitoringServer, |api| api.cluster.clone()),
     },
     Route {
         name: users_server::SERVICE_NAME,
@@ -163,7 +160,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[("Usage", Right::User), ("Defragment", Right::Node)],
         streams: &[],
         needs_leader: false,
-        serve: serve!(SpaceServer, |api| Arc::new(SpaceService(Arc::clone(&api.node)))),
+        serve: serve!(SpaceServer, |api| api.cluster.clone()),
     },
     Route {
         name: verification_server::SERVICE_NAME,
@@ -171,7 +168,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[("Start", Right::Cluster)],
         streams: &[],
         needs_leader: false,
-        serve: serve!(VerificationServer, |api| Arc::new(VerificationService(Arc::clone(&api.node)))),
+        serve: serve!(VerificationServer, |api| api.cluster.clone()),
     },
     Route {
         name: maintenance_server::SERVICE_NAME,
@@ -179,7 +176,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[("Backup", Right::Backup), ("LogEnd", Right::Node), ("SetLogLevel", Right::Node)],
         streams: &[("Backup", BodyKind::ResponseStream)],
         needs_leader: false,
-        serve: serve!(MaintenanceServer, |api| Arc::clone(&api.maintenance)),
+        serve: serve!(MaintenanceServer, |api| api.maintenance.clone()),
     },
     Route {
         name: stale_backup_server::SERVICE_NAME,
@@ -187,7 +184,7 @@ pub(super) static ROUTES: [Route; 14] = [
         exceptions: &[],
         streams: &[("Backup", BodyKind::ResponseStream)],
         needs_leader: false,
-        serve: serve!(StaleBackupServer, |api| Arc::clone(&api.maintenance)),
+        serve: serve!(StaleBackupServer, |api| api.maintenance.clone()),
     },
 ];
 

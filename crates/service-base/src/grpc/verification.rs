@@ -1,7 +1,5 @@
 //! The replica comparison gRPC service. The gate ensures that only admins can start one.
 
-use std::sync::Arc;
-
 use coracle::{
     client::pb::{self, verification_server::Verification},
     level::{
@@ -12,23 +10,21 @@ use coracle::{
 use tonic::{Request, Response};
 
 use super::{
-    NodeControl,
+    cluster::ClusterService,
     kv::{RpcResult, to_status},
 };
 
-pub(super) struct VerificationService(pub(super) Arc<dyn NodeControl>);
-
 #[tonic::async_trait]
-impl Verification for VerificationService {
+impl Verification for ClusterService {
     async fn start(&self, request: Request<pb::StartComparisonRequest>) -> RpcResult<pb::StartComparisonResponse> {
-        let revision = self.0.start_comparison(request.into_inner().trust_majority).await.map_err(to_status)?;
+        let revision = self.node.start_comparison(request.into_inner().trust_majority).await.map_err(to_status)?;
         Ok(Response::new(pb::StartComparisonResponse { revision: revision.0 }))
     }
 
     async fn latest(&self, request: Request<pb::LatestComparisonRequest>) -> RpcResult<pb::LatestComparisonResponse> {
-        let comparison = self.0.last_comparison().map(to_wire);
+        let comparison = self.node.last_comparison().map(to_wire);
         let is_pending = comparison.as_ref().map_or(0, |latest| latest.revision) < request.into_inner().revision;
-        let status = self.0.status();
+        let status = self.node.status();
         if is_pending && (status.leader_id.is_none() || status.is_state_behind) {
             let why = "the comparison has not finished, and this node has no leader or is behind";
             return Err(to_status(Error::Unavailable(why.to_owned())));
