@@ -66,74 +66,33 @@ macro_rules! serve {
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
 pub(super) static ROUTES: [Route; 14] = [
     Route {
-        name: key_value_store_server::SERVICE_NAME,
-        right: Right::User,
-        exceptions: &[],
         streams: &[("Pipeline", BodyKind::ResponseStream), ("Watch", BodyKind::Watch), ("WatchMany", BodyKind::Watch)],
         needs_leader: true,
-        serve: serve!(key_value: KeyValueStoreServer),
+        ..Route::new(key_value_store_server::SERVICE_NAME, Right::User, serve!(key_value: KeyValueStoreServer))
     },
     Route {
-        name: kv_server::SERVICE_NAME,
-        right: Right::User,
-        exceptions: &[],
         streams: &[("Exchange", BodyKind::ResponseStream)],
         needs_leader: true,
-        serve: serve!(key_value: KvServer),
+        ..Route::new(kv_server::SERVICE_NAME, Right::User, serve!(key_value: KvServer))
     },
     Route {
-        name: store_server::SERVICE_NAME,
-        right: Right::User,
-        exceptions: &[],
         streams: &[("Exchange", BodyKind::ResponseStream), ("Watch", BodyKind::Watch), ("WatchMany", BodyKind::Watch)],
         needs_leader: true,
-        serve: serve!(key_value: StoreServer),
+        ..Route::new(store_server::SERVICE_NAME, Right::User, serve!(key_value: StoreServer))
     },
     Route {
-        name: cluster_server::SERVICE_NAME,
-        right: Right::Cluster,
         exceptions: &[
             ("Status", Right::User),
             ("Members", Right::User),
             ("Weaken", Right::Node),
             ("Snapshot", Right::Node),
         ],
-        streams: &[],
-        needs_leader: false,
-        serve: serve!(ClusterServer, |api| api.cluster.clone()),
+        ..Route::new(cluster_server::SERVICE_NAME, Right::Cluster, serve!(ClusterServer, |api| api.cluster.clone()))
     },
-    Route {
-        name: metadata_server::SERVICE_NAME,
-        right: Right::User,
-        exceptions: &[],
-        streams: &[],
-        needs_leader: false,
-        serve: serve!(MetadataServer, |api| api.cluster.clone()),
-    },
-    Route {
-        name: inspection_server::SERVICE_NAME,
-        right: Right::User,
-        exceptions: &[],
-        streams: &[],
-        needs_leader: false,
-        serve: serve!(InspectionServer, |api| api.cluster.clone()),
-    },
-    Route {
-        name: diagnostics_server::SERVICE_NAME,
-        right: Right::User,
-        exceptions: &[],
-        streams: &[],
-        needs_leader: false,
-        serve: serve!(DiagnosticsServer, |api| api.cluster.clone()),
-    },
-    Route {
-        name: monitoring_server::SERVICE_NAME,
-        right: Right::User,
-        exceptions: &[],
-        streams: &[],
-        needs_leader: false,
-        serve: serve!(MonitoringServer, |api| api.cluster.clone()),
-    },
+    Route::new(metadata_server::SERVICE_NAME, Right::User, serve!(MetadataServer, |api| api.cluster.clone())),
+    Route::new(inspection_server::SERVICE_NAME, Right::User, serve!(InspectionServer, |api| api.cluster.clone())),
+    Route::new(diagnostics_server::SERVICE_NAME, Right::User, serve!(DiagnosticsServer, |api| api.cluster.clone())),
+    Route::new(monitoring_server::SERVICE_NAME, Right::User, serve!(MonitoringServer, |api| api.cluster.clone())),
     Route {
         name: users_server::SERVICE_NAME,
         right: Right::Users,
@@ -147,48 +106,51 @@ pub(super) static ROUTES: [Route; 14] = [
         },
     },
     Route {
-        name: authentication_server::SERVICE_NAME,
-        right: Right::Cluster,
         exceptions: &[("ChangePassword", Right::Password)],
-        streams: &[],
         needs_leader: true,
-        serve: serve!(AuthenticationServer, |api| Arc::new(UsersService(api.access.clone()))),
+        ..Route::new(
+            authentication_server::SERVICE_NAME,
+            Right::Cluster,
+            serve!(AuthenticationServer, |api| Arc::new(UsersService(api.access.clone()))),
+        )
     },
     Route {
-        name: space_server::SERVICE_NAME,
-        right: Right::Cluster,
         exceptions: &[("Usage", Right::User), ("Defragment", Right::Node)],
-        streams: &[],
-        needs_leader: false,
-        serve: serve!(SpaceServer, |api| api.cluster.clone()),
+        ..Route::new(space_server::SERVICE_NAME, Right::Cluster, serve!(SpaceServer, |api| api.cluster.clone()))
     },
     Route {
-        name: verification_server::SERVICE_NAME,
-        right: Right::User,
         exceptions: &[("Start", Right::Cluster)],
-        streams: &[],
-        needs_leader: false,
-        serve: serve!(VerificationServer, |api| api.cluster.clone()),
+        ..Route::new(
+            verification_server::SERVICE_NAME,
+            Right::User,
+            serve!(VerificationServer, |api| api.cluster.clone()),
+        )
     },
     Route {
-        name: maintenance_server::SERVICE_NAME,
-        right: Right::Cluster,
         exceptions: &[("Backup", Right::Backup), ("LogEnd", Right::Node), ("SetLogLevel", Right::Node)],
         streams: &[("Backup", BodyKind::ResponseStream)],
-        needs_leader: false,
-        serve: serve!(MaintenanceServer, |api| api.maintenance.clone()),
+        ..Route::new(
+            maintenance_server::SERVICE_NAME,
+            Right::Cluster,
+            serve!(MaintenanceServer, |api| api.maintenance.clone()),
+        )
     },
     Route {
-        name: stale_backup_server::SERVICE_NAME,
-        right: Right::StaleBackup,
-        exceptions: &[],
         streams: &[("Backup", BodyKind::ResponseStream)],
-        needs_leader: false,
-        serve: serve!(StaleBackupServer, |api| api.maintenance.clone()),
+        ..Route::new(
+            stale_backup_server::SERVICE_NAME,
+            Right::StaleBackup,
+            serve!(StaleBackupServer, |api| api.maintenance.clone()),
+        )
     },
 ];
 
 impl Route {
+    /// Creates a route for a service that needs no leader, and whose methods are all unary and require `right`.
+    const fn new(name: &'static str, right: Right, serve: fn(&Api, HttpRequest) -> HttpFuture) -> Route {
+        Route { name, right, exceptions: &[], streams: &[], needs_leader: false, serve }
+    }
+
     /// Returns the service and the method that a request path names.
     pub(super) fn find(path: &str) -> Option<(&'static Route, &str)> {
         ROUTES.iter().find_map(|route| Some((route, method_of(route.name, path)?)))
