@@ -128,15 +128,7 @@ impl<R: Read> Records<R> {
             Format::Ndjson => Source::Ndjson { text, line: 0 },
             Format::Csv if first.is_none() => {
                 // An empty file has no column names, and no rows that need them.
-                let layout = Layout {
-                    separator: b',',
-                    rows_above: 0,
-                    columns: None,
-                    key: 0,
-                    value: 1,
-                    ttl: None,
-                    other_ttls: Vec::new(),
-                };
+                let layout = Layout::numbered(b',', 0, 0, 1);
                 Source::Csv { rows: Rows::new(text, b',', false), layout, is_trimmed: false }
             }
             Format::Csv => {
@@ -352,6 +344,11 @@ struct Layout {
 }
 
 impl Layout {
+    /// Returns the layout of a file without a header row.
+    fn numbered(separator: u8, rows_above: u64, key: usize, value: usize) -> Layout {
+        Layout { separator, rows_above, columns: None, key, value, ttl: None, other_ttls: Vec::new() }
+    }
+
     /// Locates the columns from the file's first bytes, or returns why they are ambiguous.
     fn find(head: &[u8], args: &CsvArgs) -> Result<Layout, String> {
         // Some spreadsheets write and read the separator in a first line of its own.
@@ -378,18 +375,7 @@ impl Layout {
                     data.find(|row| !row.is_blank()).is_some_and(|row| row.cells.len() > last)
                 };
                 match separators.iter().filter(fits).collect::<Vec<_>>()[..] {
-                    [separator] => {
-                        let (separator, key, value) = (*separator, *key, *value);
-                        Ok(Layout {
-                            separator,
-                            rows_above,
-                            columns: None,
-                            key,
-                            value,
-                            ttl: None,
-                            other_ttls: Vec::new(),
-                        })
-                    }
+                    [separator] => Ok(Layout::numbered(*separator, rows_above, *key, *value)),
                     [] => Err(format!("the first row has no column {}; set the separator with --separator", last + 1)),
                     _ => Err("ambiguous column separator; choose one with --separator".to_owned()),
                 }
@@ -414,15 +400,8 @@ impl Layout {
                         let ttl = names.iter().position(|name| name.replace([' ', '-'], "_") == TTL);
                         let mut other_ttls: Vec<(usize, String)> = names.iter().cloned().enumerate().collect();
                         other_ttls.retain(|(at, name)| ![key, value].contains(at) && is_ttl_name(name));
-                        Ok(Some(Layout {
-                            separator,
-                            rows_above,
-                            columns: Some(names.len()),
-                            key,
-                            value,
-                            ttl,
-                            other_ttls,
-                        }))
+                        let columns = Some(names.len());
+                        Ok(Some(Layout { separator, rows_above, columns, key, value, ttl, other_ttls }))
                     }
                 };
             }
