@@ -1,9 +1,6 @@
 //! Requests to shut down.
 
-use std::{
-    io::{self, Read},
-    thread,
-};
+use std::{io, thread};
 
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -52,15 +49,7 @@ impl ShutdownRequest {
 pub(crate) fn watch_input() -> Outcome<oneshot::Receiver<()>> {
     let (closing, closed) = oneshot::channel();
     let thread = thread::Builder::new().name("stdin".to_owned()).spawn(move || {
-        let mut input = io::stdin().lock();
-        let mut ignored = [0; 1024];
-        loop {
-            match input.read(&mut ignored) {
-                Ok(0) => break,
-                Err(error) if error.kind() != io::ErrorKind::Interrupted => break,
-                Ok(_) | Err(_) => {}
-            }
-        }
+        let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
         drop(closing);
     });
     thread.map_err(|error| Failure::io("could not watch standard input", &error))?;
