@@ -1,25 +1,15 @@
 //! One viewer's event stream: node updates and, on request, Raft messages (`messages`) and a flat key list (`prefix`).
 
-use std::{
-    convert::Infallible,
-    future::pending,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle::level::{
     Error, KeyRange, Result, Revision,
     store::{ChangeStream, Kv, WatchSpec},
 };
-use futures_util::{
-    StreamExt,
-    future::OptionFuture,
-    stream::{self, BoxStream},
-};
-use http_body::{Body, Frame};
+use futures_util::{StreamExt, future::OptionFuture, stream};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use serde_json::{Value as Json, json};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, broadcast},
@@ -52,29 +42,14 @@ pub(super) fn stream(served: &Served, caller: Caller, query: &Query, request: In
     let viewer = Viewer { caller, history: Some(history), updates, messages, keys, _place: place, _request: request };
     let events = stream::unfold(viewer, |mut viewer| async move {
         let event = viewer.next().await?;
-        Some((event, viewer))
+        Some((Ok::<_, Infallible>(Frame::data(event)), viewer))
     });
-    Ok(with_type("text/event-stream", EventBody(events.boxed())))
+    Ok(with_type("text/event-stream", StreamBody::new(events.boxed())))
 }
 
 /// Formats a server-sent event. The data is a single line, because JSON escapes newlines.
 pub(super) fn event(name: &str, data: &Json) -> Bytes {
     format!("event: {name}\ndata: {}\n\n", text::printable(data)).into()
-}
-
-/// A response body that streams events.
-struct EventBody(BoxStream<'static, Bytes>);
-
-impl Body for EventBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<std::result::Result<Frame<Bytes>, Infallible>>> {
-        self.0.poll_next_unpin(cx).map(|event| event.map(|event| Ok(Frame::data(event))))
-    }
 }
 
 struct Viewer {
