@@ -147,7 +147,7 @@ impl Backup {
 fn read(mut source: Box<dyn SnapshotSource>, pieces: &mpsc::Sender<Piece>, _permit: OwnedSemaphorePermit) {
     let runtime = Handle::current();
     let send = |piece: Piece| runtime.block_on(pieces.send_timeout(piece, SILENCE_MAX)).is_ok();
-    loop {
+    let end = loop {
         match source.read(PIECE_BYTES) {
             Ok(Some(mut piece)) => {
                 // A value can be larger than a chunk.
@@ -158,16 +158,11 @@ fn read(mut source: Box<dyn SnapshotSource>, pieces: &mpsc::Sender<Piece>, _perm
                     }
                 }
             }
-            Ok(None) => {
-                send(Ok(None));
-                return;
-            }
-            Err(error) => {
-                send(Err(to_status(Error::Unavailable(format!("cannot read the state: {error}")))));
-                return;
-            }
+            Ok(None) => break Ok(None),
+            Err(error) => break Err(to_status(Error::Unavailable(format!("cannot read the state: {error}")))),
         }
-    }
+    };
+    send(end);
 }
 
 #[cfg(test)]
