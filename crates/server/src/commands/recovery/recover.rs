@@ -111,11 +111,8 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     report(cluster, &restored, &old, peers.as_deref())
 }
 
-/// The last log entry on another surviving node.
-struct Remaining {
-    term: Term,
-    index: Index,
-}
+/// The last log entry's term and index on each of the other surviving nodes.
+type LogEnds = BTreeMap<NodeId, (Term, Index)>;
 
 /// The facts about this node that the decision needs.
 struct Survey {
@@ -128,11 +125,7 @@ struct Survey {
 
 /// Checks that the cluster cannot continue, and that no other node is a better source. Returns the other members' last
 /// log positions.
-async fn check_others(
-    cluster: &ClusterArgs,
-    options: &ClientOptions,
-    survey: &Survey,
-) -> Outcome<BTreeMap<NodeId, Remaining>> {
+async fn check_others(cluster: &ClusterArgs, options: &ClientOptions, survey: &Survey) -> Outcome<LogEnds> {
     let waited_enough = Instant::now() + LOST_LEADER_TIME;
     loop {
         match ask_others(cluster, options, survey).await {
@@ -146,11 +139,7 @@ async fn check_others(
 }
 
 /// Asks the other members for their last log positions.
-async fn ask_others(
-    cluster: &ClusterArgs,
-    options: &ClientOptions,
-    survey: &Survey,
-) -> Outcome<BTreeMap<NodeId, Remaining>> {
+async fn ask_others(cluster: &ClusterArgs, options: &ClientOptions, survey: &Survey) -> Outcome<LogEnds> {
     let recorded = survey.members.nodes.iter().filter(|node| node.id != survey.own).map(|node| &node.client_address);
     let mut endpoints = cluster.endpoints.clone();
     endpoints.extend(recorded.filter(|address| parse::endpoint(address).is_ok()).cloned());
@@ -181,7 +170,7 @@ async fn ask_others(
             let text = format!("could not get the last log entry from node {id}: {error}");
             Failure::new(Code::Unavailable, text).hint("Upgrade that node to this version, or stop it, and then retry.")
         })?;
-        others.insert(id, Remaining { term: Term(term), index: Index(index) });
+        others.insert(id, (Term(term), Index(index)));
     }
     Ok(others)
 }
@@ -200,7 +189,7 @@ impl Survey {
     }
 
     /// Checks that the cluster cannot continue, and that no other node is a better source.
-    fn check(&self, others: &BTreeMap<NodeId, Remaining>) -> Outcome {
+    fn check(&self, others: &LogEnds) -> Outcome {
         let is_left = |id: &NodeId| others.contains_key(id) || (*id == self.own && self.is_complete);
         let has_majority = |voters: &[NodeId]| 2 * voters.iter().filter(|id| is_left(id)).count() > voters.len();
         let voters: Vec<NodeId> = self.members.voters().collect();
@@ -211,13 +200,12 @@ impl Survey {
                 "Restart this node, and the cluster will continue without data loss. If that is not possible, stop the other nodes and retry.",
             ));
         }
-        match others.iter().find(|(_, other)| (other.term, other.index) > self.end) {
+        match others.iter().find(|(_, other)| **other > self.end) {
             None => Ok(()),
-            Some((id, other)) => {
+            Some((id, (other_term, other_index))) => {
                 let (term, index) = self.end;
                 let text = format!(
-                    "node {id} has a more recent log: it ends at index {} in term {}, while this node's ends at index {index} in term {term}",
-                    other.index, other.term
+                    "node {id} has a more recent log: it ends at index {other_index} in term {other_term}, while this node's ends at index {index} in term {term}"
                 );
                 Err(Failure::new(Code::Refused, text).hint(
                     "Restart this node and recover that one instead. If its data is unusable, stop it and retry.",
@@ -226,11 +214,11 @@ impl Survey {
         }
     }
 
-    fn table(&self, others: &BTreeMap<NodeId, Remaining>) -> String {
+    fn table(&self, others: &LogEnds) -> String {
         let row = |id: NodeId, addresses: &[String]| {
             let (state, end) = match others.get(&id) {
                 _ if id == self.own => ("this node", Some(self.end)),
-                Some(other) => ("running", Some((other.term, other.index))),
+                Some(other) => ("running", Some(*other)),
                 None => ("no response", None),
             };
             let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
@@ -242,7 +230,7 @@ impl Survey {
         text::columns(&rows)
     }
 
-    fn explain(&self, others: &BTreeMap<NodeId, Remaining>) -> String {
+    fn explain(&self, others: &LogEnds) -> String {
         let (term, index) = self.end;
         let damage = if self.is_complete { "" } else { " The next entry is damaged." };
         let mut lines = vec![
@@ -302,8 +290,7 @@ mod tests {
     fn check(voters: &[u64], is_complete: bool, others: &[(u64, u64, u64)]) -> Outcome {
         let members = Membership::of_voters(voters.iter().map(|id| NodeId(*id)));
         let survey = Survey { own: NodeId(1), end: (Term(2), Index(9)), is_complete, members };
-        let remaining =
-            |(id, term, index): &(u64, u64, u64)| (NodeId(*id), Remaining { term: Term(*term), index: Index(*index) });
+        let remaining = |(id, term, index): &(u64, u64, u64)| (NodeId(*id), (Term(*term), Index(*index)));
         let others = others.iter().map(remaining).collect();
         assert_eq!(survey.table(&others).lines().count(), voters.len() + 1);
         survey.check(&others)
