@@ -78,8 +78,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     check::restored_once(&args, &node).await?;
     let mut server = listeners.serve(&node).await.map_err(|error| failed(error, &args))?;
     warn_of_peers(&args, &node);
-    let optional = [("redis", server.address(Port::Redis)), ("http", server.address(Port::Http))];
-    out::result(cluster, ready_json(&node, api, optional), ready(&node, api, optional))?;
+    report_ready(cluster, &node, api, &server)?;
     warn_of_durability(&args, &node.status());
     let readiness = tokio::spawn(manager.clone().report_ready(node.clone()));
     let ended = wait_for_end(&node, &args, &mut shutdown, &mut server).await;
@@ -275,40 +274,27 @@ fn not_ready_reason(args: &ServeArgs) -> &'static str {
     }
 }
 
-/// The optional ports' names, with their addresses if they are enabled.
-type OptionalPorts = [(&'static str, Option<SocketAddr>); 2];
-
-/// Returns the line that tells the parent process that the node is ready, and its addresses.
-fn ready(node: &Node, api: SocketAddr, optional: OptionalPorts) -> String {
-    let status = node.status();
+/// Prints the line that tells the parent process that the node is ready, and its addresses.
+fn report_ready(cluster: &ClusterArgs, node: &Node, api: SocketAddr, server: &Server) -> Outcome {
+    let NodeStatus { id, cluster_name, engine, durability, .. } = node.status();
     let peers: Vec<String> = node.addresses().iter().map(ToString::to_string).collect();
-    let optional = optional.iter().filter_map(|(name, address)| Some(format!(" {name}={}", (*address)?)));
-    format!(
-        "ready node={} cluster={} peers={} api={api} storage={} durability={}{}",
-        status.id,
-        status.cluster_name,
-        peers.join(","),
-        status.engine,
-        status.durability,
-        optional.collect::<String>()
-    )
-}
-
-/// Returns the contents of [`ready`] as JSON.
-fn ready_json(node: &Node, api: SocketAddr, optional: OptionalPorts) -> Json {
-    let status = node.status();
-    let [redis, http] = optional.map(|(_, address)| address.map(|address| address.to_string()));
-    json!({
+    let [redis, http] = [Port::Redis, Port::Http].map(|port| server.address(port).map(|address| address.to_string()));
+    let json = json!({
         "event": "ready",
-        "node": status.id.to_string(),
-        "cluster": status.cluster_name,
-        "peers": node.addresses().iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "node": id.to_string(),
+        "cluster": cluster_name,
+        "peers": peers,
         "api": api.to_string(),
         "redis": redis,
         "http": http,
-        "storage": status.engine,
-        "durability": status.durability.to_string(),
-    })
+        "storage": engine,
+        "durability": durability.to_string(),
+    });
+    let optional = [("redis", redis), ("http", http)].into_iter();
+    let optional: String = optional.filter_map(|(name, address)| Some(format!(" {name}={}", address?))).collect();
+    let addresses = format!("peers={} api={api}", peers.join(","));
+    let storage = format!("storage={engine} durability={durability}");
+    out::result(cluster, json, format_args!("ready node={id} cluster={cluster_name} {addresses} {storage}{optional}"))
 }
 
 /// Warns if --allow-weaker-durability has accepted a store whose acknowledged writes do not survive a power loss.
