@@ -78,10 +78,7 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
                 "Stop the other process first, or choose another directory with --storage:".to_owned(),
                 vec![format!("kill {process}")],
             ),
-            None => (
-                "Stop the other process, or use different storage:".to_owned(),
-                vec![with_option(args, "storage", &format!("file:{}", other_directory(args)))],
-            ),
+            None => new_directory("Stop the other process, or use different storage:", args),
         },
         StorageError::Damaged { .. } => damaged(args),
         StorageError::Lost { .. } => (
@@ -138,10 +135,14 @@ fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
     }
 }
 
-/// Returns an unused directory name next to the node's.
-fn other_directory(args: &ServeArgs) -> String {
+fn new_directory(text: &str, args: &ServeArgs) -> Steps {
+    (text.to_owned(), vec![with_option(args, "storage", &other_storage(args))])
+}
+
+/// Returns the URL of an unused directory next to the node's.
+fn other_storage(args: &ServeArgs) -> String {
     let directory = args.directory().unwrap_or(Path::new(DEFAULT_DIRECTORY)).display().to_string();
-    format!("{}-new", directory.trim_end_matches('/'))
+    format!("file:{}-new", directory.trim_end_matches('/'))
 }
 
 fn damaged(args: &ServeArgs) -> Steps {
@@ -295,10 +296,7 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
 fn not_accepted(refusal: &JoinRefusal, args: &ServeArgs) -> Steps {
     match refusal {
         JoinRefusal::ClusterName { cluster, .. } => cluster_name(args, cluster),
-        JoinRefusal::OtherCluster { .. } => (
-            "Start the node with an empty directory:".to_owned(),
-            vec![with_option(args, "storage", &format!("file:{}", other_directory(args)))],
-        ),
+        JoinRefusal::OtherCluster { .. } => new_directory("Start the node with an empty directory:", args),
         JoinRefusal::Wiped { member } | JoinRefusal::Incarnation { node: member } => wiped(args, *member),
         JoinRefusal::Copied { address, .. } => copied(args, address),
         JoinRefusal::StateMachine { .. } => other_machine(),
@@ -327,7 +325,7 @@ fn wiped(args: &ServeArgs, member: NodeId) -> Steps {
 }
 
 fn copied(args: &ServeArgs, member: &str) -> Steps {
-    let new = format!("file:{}", other_directory(args));
+    let new = other_storage(args);
     let without = [&WAYS[..], &["storage"]].concat();
     (
         "To move the existing node, stop it first. To add a new node, start it with an empty directory:".to_owned(),
@@ -339,9 +337,9 @@ fn configuration(problem: &Configuration, args: &ServeArgs) -> Steps {
     match problem {
         Configuration::ClusterName { found, .. } => cluster_name(args, found),
         Configuration::Engine { .. } => other_engine(args),
-        Configuration::StateMachine { .. } => (
-            "`coracle serve` cannot open data written by another application. Use an empty directory:".to_owned(),
-            vec![with_option(args, "storage", &format!("file:{}", other_directory(args)))],
+        Configuration::StateMachine { .. } => new_directory(
+            "`coracle serve` cannot open data written by another application. Use an empty directory:",
+            args,
         ),
         Configuration::IdentityMissing | Configuration::ClusterId { .. } | Configuration::NotInLog { .. } => {
             damaged(args)
