@@ -2,7 +2,7 @@
 
 use coracle_core::{MemberRole, Membership, NodeRecord};
 use coracle_replica::JoinRefusal;
-use coracle_transport::{Address, Network, network};
+use coracle_transport::{Network, network};
 
 /// Returns a refusal if a member shares no network with the node in `record`. An address that this version cannot parse
 /// may be in any network.

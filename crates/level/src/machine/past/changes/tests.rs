@@ -169,7 +169,7 @@ fn put_wakes_only_the_watcher_of_its_key() {
     });
     assert_eq!(changed.sum::<usize>(), 1000);
     drop(watches);
-    assert!(source.recorder.feed().lock().watchers.is_empty());
+    assert!(source.recorder.feed().state.lock().watchers.is_empty());
 }
 
 #[test]
