@@ -43,7 +43,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new<M: StateMachine + 'static>(machine: M) -> Machine {
-        let feeds = machine.typed_link().and_then(|link| link.downcast::<Feeds>().ok());
+        let feeds = machine.store_link().and_then(|link| link.downcast::<Feeds>().ok());
         let size = feeds.as_ref().map(|feeds| feeds.size.clone());
         let other = || Link::of(&machine).map_or(MachineChanges::Custom, MachineChanges::Typed);
         Machine { changes: feeds.map_or_else(other, MachineChanges::KeyValue), size, machine: Box::new(machine) }

@@ -189,6 +189,10 @@ impl<I: Interceptor> StateMachine for Intercepted<I> {
         self.inner.external()
     }
 
+    fn store_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.inner.store_link()
+    }
+
     fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
         self.inner.typed_link()
     }

@@ -225,7 +225,13 @@ pub trait StateMachine: Send {
         None
     }
 
-    /// Returns the part that a typed state machine or the key-value store shares with its node.
+    /// Returns the part that the key-value store shares with its node.
+    #[doc(hidden)]
+    fn store_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        None
+    }
+
+    /// Returns the part that a typed state machine shares with its handles.
     fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
         None
     }

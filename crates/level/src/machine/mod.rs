@@ -412,7 +412,7 @@ impl StateMachine for LevelMachine {
         coracle_storage::MachineKind::KeyValue
     }
 
-    fn typed_link(&self) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
+    fn store_link(&self) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
         let (changes, users, backups, procedures) = (self.changes(), self.users(), self.backups(), self.procedures());
         Some(Arc::new(Feeds {
             changes,
