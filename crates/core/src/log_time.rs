@@ -16,7 +16,8 @@ use crate::{Entry, EntryKind};
 /// To compute a deadline that never fires early, add both this and the duration to the command's log time.
 pub const TIME_RESOLUTION: Duration = Duration::from_millis(100);
 
-/// First cluster format with time entries.
+/// First cluster format with time entries. It precedes `ClusterFormat::V0_1_1`, because other drivers of the core may
+/// have chosen this number.
 pub(crate) const TIME_FORMAT: u32 = 2;
 
 /// A group's replicated clock: the total time it has had a leader since it started keeping time. It is identical on all

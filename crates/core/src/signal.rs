@@ -7,7 +7,8 @@ use core::time::Duration;
 
 use crate::{Body, Index};
 
-/// First cluster format with hibernation and leader priorities.
+/// First cluster format with hibernation and leader priorities, for drivers of the core. Coracle's own nodes reach it
+/// with [`ClusterFormat::V0_1_2`](crate::ClusterFormat::V0_1_2).
 pub const HIBERNATION_FORMAT: u32 = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

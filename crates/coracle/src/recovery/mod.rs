@@ -76,7 +76,7 @@ pub enum RecoveryError {
         /// Location of the data.
         place: String,
     },
-    /// A newer version wrote the data.
+    /// A newer or unreleased version wrote the data.
     #[error("unsupported cluster format {found}: this version supports up to {supported}")]
     Format {
         /// The data's format.

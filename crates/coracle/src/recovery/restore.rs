@@ -202,7 +202,8 @@ pub(super) fn restore_group(
     };
     let mut snapshot = marker.take_if(|_| group == GROUP).map_or_else(|| FirstSnapshot::begin(&*store, group), Ok)?;
     let (membership, data_index, index, term, summary) = if let Some(origin) = origin {
-        check_format(origin.format)?;
+        let unknown = RecoveryError::Format { found: origin.format, supported: coracle_core::FORMAT_MAX };
+        coracle_core::ClusterFormat::of(origin.format).ok_or(unknown)?;
         let membership = target.new_membership(origin.format)?;
         copy_snapshot(&mut decoder, &mut snapshot, origin.cluster, membership.cluster)?;
         (membership, origin.index, origin.index, origin.term, None)

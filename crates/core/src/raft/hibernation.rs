@@ -58,8 +58,8 @@ impl Raft {
     /// Lets the group hibernate after `idle_timeout` without requests. `None`, the default, disables hibernation.
     ///
     /// A hibernating replica sends no heartbeats and runs no election timer, so the driver must monitor the peers'
-    /// processes and call [`set_peer_down`](Raft::set_peer_down). A group hibernates only in cluster format 6 or later,
-    /// and only if all of its reachable members have enabled it.
+    /// processes and call [`set_peer_down`](Raft::set_peer_down). A group hibernates only from [format
+    /// 6](crate::HIBERNATION_FORMAT) on, and only if all of its reachable members have enabled it.
     pub fn set_hibernation(&mut self, idle_timeout: Option<Duration>) {
         self.hibernation.idle_timeout = idle_timeout;
         self.outputs.dirty = Dirty::Everything;

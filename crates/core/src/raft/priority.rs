@@ -85,7 +85,7 @@ impl Raft {
     /// Sets this replica's leader priority, which is 0 by default and is not persisted. Elections ignore it, but the
     /// leader's [`preferred_leader`](Raft::preferred_leader) names a voter with a higher priority than its own.
     ///
-    /// Priorities require cluster format 6.
+    /// Priorities require [`HIBERNATION_FORMAT`](crate::HIBERNATION_FORMAT).
     pub fn set_leader_priority(&mut self, now: Time, priority: u8) {
         self.now = self.now.max(now);
         if core::mem::replace(&mut self.preference.priority, priority) != priority {

@@ -8,8 +8,8 @@
 //! | reply | `r`, ID, sequence number | version byte, index, reply |
 //! | cluster format | `f` | version byte, format |
 //!
-//! The rows added by format 3 are described in `expiry`, `leases`, `pins` and `deletions`; by format 3 in `users` and
-//! `owners`; by format 9 in `garbage` and `key_counts`; and by format 9 in `history`.
+//! The rows added by format 3 are described in `expiry`, `leases`, `pins`, `deletions`, `users` and `owners`, and those
+//! added by format 9 in `size`, `comparison`, `garbage`, `key_counts` and `history`.
 //!
 //! Integers are big-endian, so that rows sort numerically. Value headers use varints; see `head`. In an escaped key,
 //! each 0 byte is followed by 255, and two 0 bytes terminate the key. Escaped keys therefore sort like the originals,
