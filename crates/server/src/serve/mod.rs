@@ -26,7 +26,7 @@ use coracle::{
 };
 use coracle_discovery::Discovery;
 use coracle_service::{Port, Server, internal::name};
-use serde_json::{Value as Json, json};
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use self::notify::explain_service;
