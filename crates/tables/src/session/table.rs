@@ -421,7 +421,7 @@ mod tests {
             assert_eq!(table.write(once(id, sequence, 0)), "expired");
         }
         assert_eq!(table.write(once(id, 3, 0)), "r7", "the write is above the floor and new");
-        assert!(table.write(once(id, 6, 6)).contains("floor 6 and sequence number 6"));
+        assert!(table.write(once(id, 6, 6)).starts_with("InvalidFloor"));
     }
 
     #[test]

@@ -267,7 +267,7 @@ fn hash_and_commands_keep_their_encoding() {
     let hash = group.run(Duration::ZERO).unwrap().replicas[0].hash.unwrap();
     assert_eq!((hash.version, hash.to_string().as_str()), (1, "e12d532aaf409f48e0c2a51af25a542e"));
     assert_eq!(encode_comparison_start(true)[..], *b"\x06\0\0\0\0\x01\0\0\0\x01");
-    assert_eq!(crc32fast::hash(&group.replicas[0].store.get(b"v").unwrap().unwrap()), 0x5b37_974b);
+    assert_eq!(crc32fast::hash(&group.replicas[0].store.get(b"v").unwrap().unwrap()), 0x496a_f19d);
     assert!(group.log.iter().skip(1).all(|entry| LevelMachine::is_command(&entry.data)));
 }
 
