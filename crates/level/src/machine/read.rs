@@ -96,7 +96,7 @@ pub(super) fn page(view: View<'_>, range: &KeyRange, limits: PageLimits) -> Resu
     }
 }
 
-/// Reads a [`page`] in steps.
+/// Reads a page in steps, at a pinned revision or from the latest state.
 ///
 /// A read at a pinned revision may run while the machine writes batches. The result is still correct, because it first
 /// reads some current values, and then the history for exactly the same keys:

@@ -380,7 +380,7 @@ fn user_key(name: &str) -> Bytes {
 }
 
 pub(super) fn encode_user(user: &User) -> Bytes {
-    command::encode(VERSION, user, 64)
+    command::encode(VERSION, user, command::BUFFER_BYTES)
 }
 
 pub(super) fn parse_user(row: &[u8], bytes: &[u8]) -> Result<(String, User)> {

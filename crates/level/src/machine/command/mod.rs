@@ -38,7 +38,7 @@ pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_us
 pub(crate) use user::{decode_user_command, encode_administered, encode_failure, split_user};
 
 /// Initial buffer size for messages whose length is not computed in advance.
-const BUFFER_BYTES: usize = 64;
+pub(super) const BUFFER_BYTES: usize = 64;
 
 /// Version byte that starts each encoding in this file.
 const VERSION: u8 = 1;
