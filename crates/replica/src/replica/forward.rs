@@ -34,6 +34,8 @@ pub(super) struct Forwarding {
     blocked: Option<Blocked>,
     /// The response time of `target`.
     latency: LatencyEstimate,
+    /// The last time that a timeout raised `latency`.
+    backed_off_at: Time,
 }
 
 #[derive(Debug)]
@@ -58,7 +60,7 @@ struct Blocked {
 impl Forwarding {
     pub(super) fn new(nonce: u64) -> Forwarding {
         let (sent, latency) = (NumberedQueue::new(1), LatencyEstimate::default());
-        Forwarding { nonce, sent, sent_bytes: 0, target: None, blocked: None, latency }
+        Forwarding { nonce, sent, sent_bytes: 0, target: None, blocked: None, latency, backed_off_at: Time::ZERO }
     }
 
     /// Ends the block of an unreachable leader when a message from it arrives.
@@ -218,16 +220,18 @@ impl Replica {
     }
 
     pub(super) fn expire_forwards(&mut self) {
-        let mut waited = None;
+        let mut first_sent_at = None;
         while self.forward_deadline().is_some_and(|deadline| deadline <= self.now)
             && let Some(sent) = self.forwarding.pop()
         {
-            waited = waited.or(Some(self.now.since(sent.sent_at)));
+            first_sent_at.get_or_insert(sent.sent_at);
             self.complete_forward(&sent, Err(RequestError::Unknown));
         }
-        // If the link is only slow, the retries get more time.
-        if let Some(waited) = waited {
-            self.forwarding.latency.record(waited / 2);
+        // If the link is only slow, the retries get more time. Commands that were in flight together back off once, or
+        // each lost one would extend the wait for the next.
+        if let Some(sent_at) = first_sent_at.filter(|sent_at| *sent_at >= self.forwarding.backed_off_at) {
+            self.forwarding.latency.record(self.now.since(sent_at) / 2);
+            self.forwarding.backed_off_at = self.now;
         }
     }
 }

@@ -91,6 +91,29 @@ fn c21_forward_to_a_lost_leader_has_an_unknown_outcome() {
 }
 
 #[test]
+fn forward_timeout_backs_off_once_for_commands_that_are_lost_together() {
+    let mut cluster = Cluster::new(3, false, 7, defaults);
+    let leader = cluster.elect();
+    let follower = cluster.other_than(leader);
+    cluster.lost = |message| matches!(message.body, Body::ProposeResponse { .. });
+    let mut lost = Vec::new();
+    for _ in 0..10 {
+        lost.push(cluster.propose(follower));
+        cluster.run_for(SECOND / 100);
+    }
+    cluster.run_for(8 * SECOND);
+    assert!(lost.iter().all(|request| cluster.reply(*request) == Some(&Err(RequestError::Unknown))));
+    // A retry that times out too backs off further.
+    for seconds in [6, 8] {
+        let retry = cluster.propose(follower);
+        cluster.run_for(seconds * SECOND);
+        assert_eq!(cluster.reply(retry), None);
+        cluster.run_for(SECOND);
+        assert_eq!(cluster.reply(retry), Some(&Err(RequestError::Unknown)));
+    }
+}
+
+#[test]
 fn unreachable_leader_ends_forwards_and_gets_no_more() {
     let mut cluster = Cluster::new(3, false, 8, defaults);
     let leader = cluster.elect();
