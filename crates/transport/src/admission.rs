@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use coracle_core::{GroupId, Incarnation, Message, NodeId, Term};
+use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 
 use crate::{
     Address, Fault, Frame, GroupHello, Hello, Host, Impossible, Introduction, PROTOCOL_VERSION, Peer, Refusal,
@@ -106,10 +106,11 @@ pub(crate) fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> 
 /// Validates a message whose sender's previous message was in `term`, and updates `term`.
 pub(crate) fn check_term_and_message(term: &mut Term, message: &Message) -> Result<(), Impossible> {
     check_message(message)?;
-    if message.term < *term {
+    // The outcome of a forwarded command bears that command's term, however late it is.
+    if message.term < *term && !matches!(message.body, Body::ProposeResponse { .. }) {
         return Err(Impossible::Falls { from: *term, to: message.term });
     }
-    *term = message.term;
+    *term = message.term.max(*term);
     Ok(())
 }
 
@@ -287,7 +288,7 @@ impl Inbound {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_core::Body;
+    use coracle_core::Forwarded;
     use parking_lot::Mutex;
 
     use super::*;
@@ -479,5 +480,14 @@ mod tests {
         assert_eq!(inbound.check(&frame(1, 3)), Ok(()));
         let lower = inbound.check(&frame(1, 2));
         assert_eq!(lower, Err(Impossible::Falls { from: Term(3), to: Term(2) }.into()));
+    }
+
+    #[test]
+    fn c20_outcome_of_a_command_from_an_earlier_term_is_accepted() {
+        let mut inbound = Inbound::admit(host(&[(1, 1)]), &hello(&[(1, 2)])).unwrap();
+        let mut outcome = frame(1, 2);
+        outcome.message.body = Body::ProposeResponse { nonce: 1, sequence: 1, outcomes: vec![Forwarded::NotLeader] };
+        assert_eq!([inbound.check(&frame(1, 3)), inbound.check(&outcome)], [Ok(()), Ok(())]);
+        assert!(inbound.check(&frame(1, 2)).is_err());
     }
 }
