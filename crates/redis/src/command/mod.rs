@@ -31,6 +31,7 @@ pub(crate) use self::{
     args::{Arguments, Unit},
     keys::flushed_databases,
     spec::{Flags, Group, Keys, Run, Spec},
+    streams::consumer_group,
     table::all,
 };
 use crate::{

@@ -90,7 +90,8 @@ async fn run(
     mut invocation: Invocation,
     mut stopped: oneshot::Receiver<()>,
 ) -> Option<Result<Reply, Error>> {
-    let (waiter, started) = (caller.procedures.waiting.join(), Instant::now());
+    let group = invocation.requests.first().and_then(|request| command::consumer_group(request)).cloned();
+    let (waiter, started) = (caller.procedures.waiting.join(group), Instant::now());
     invocation.waiter = Some(waiter.id);
     let mut departure = Departure(caller.procedures.router.as_deref(), waiter.id);
     let reply = loop {

@@ -2,9 +2,12 @@
 //!
 //! Each key has one watch, which wakes only as many clients as the key has elements. The executor on this node wakes
 //! its clients sooner, before the change commits.
+//!
+//! A change to a stream wakes every `XREAD`, but only one consumer per group. Each attempt that ends wakes another,
+//! until one finds nothing.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{HashMap, HashSet, VecDeque},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -47,10 +50,19 @@ struct State {
 
 struct Client {
     notify: Arc<Notify>,
+    /// The consumer group in which the client reads streams.
+    group: Option<Bytes>,
     /// The last attempt's wait condition. `None` during the first attempt.
     block: Option<Block>,
     /// The time at which the client began to sleep. `None` during an attempt.
     asleep_since: Option<Instant>,
+}
+
+impl Client {
+    /// Returns whether the last attempt found nothing in the value with this signature.
+    fn has_seen(&self, key: &Bytes, signature: u64) -> bool {
+        self.block.iter().flat_map(|block| &block.keys).any(|(blocked, seen)| blocked == key && *seen == signature)
+    }
 }
 
 /// The clients that wait for one key, in order.
@@ -76,9 +88,9 @@ impl Waiting {
     }
 
     /// Registers a client before its first attempt.
-    pub(super) fn join(self: &Arc<Waiting>) -> Waiter {
+    pub(super) fn join(self: &Arc<Waiting>, group: Option<Bytes>) -> Waiter {
         let (id, notify) = (fastrand::u64(..), Arc::new(Notify::new()));
-        self.state.lock().clients.insert(id, Client { notify: notify.clone(), block: None, asleep_since: None });
+        self.state.lock().clients.insert(id, Client { notify: notify.clone(), group, block: None, asleep_since: None });
         Waiter { waiting: self.clone(), id, notify }
     }
 
@@ -94,11 +106,17 @@ impl Waiting {
         let (signature, mut state) = (Head::signature(value), self.state.lock());
         let State { clients, queues } = &mut *state;
         let (mut served, mut must_pause) = (0, false);
-        for id in queues.get(key).into_iter().flat_map(|queue| &queue.clients) {
-            let Some(Client { notify, block: Some(block), asleep_since }) = clients.get_mut(id) else { continue };
-            let is_new = block.keys.iter().any(|(blocked, seen)| blocked == key && *seen != signature);
+        let ids = queues.get(key).into_iter().flat_map(|queue| &queue.clients);
+        let consumers = ids.clone().filter_map(|id| clients.get(id)).filter(|client| client.group.is_some());
+        // Groups that have no new entries, or in which a consumer has just been woken.
+        let mut settled: HashSet<Bytes> =
+            consumers.filter(|client| client.has_seen(key, signature)).filter_map(|it| it.group.clone()).collect();
+        for id in ids {
+            let Some(client) = clients.get_mut(id) else { continue };
+            let is_new = !client.has_seen(key, signature);
+            let Client { notify, group, block: Some(block), asleep_since } = client else { continue };
             let is_due = if block.kind == Kind::Stream {
-                is_new
+                is_new && asleep_since.is_some() && group.clone().is_none_or(|group| settled.insert(group))
             } else if served < Head::supply(value, block.kind) {
                 served += 1;
                 let is_rested = asleep_since.is_some_and(|since| since.elapsed() >= RETRY_PAUSE);

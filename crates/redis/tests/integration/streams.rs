@@ -1,7 +1,11 @@
 //! Tests of streams and consumer groups. Most compare the replies with those of a real Redis server.
 
+use std::{iter, net::SocketAddr, sync::Arc};
+
+use coracle_level::{Level, MemoryKv, store::Kv};
+
 use crate::{
-    common::{Client, new_client, wait_for_clients},
+    common::{Client, new_client, start, wait_for_clients},
     sorted_sets::{compare, two_clients},
 };
 
@@ -122,6 +126,63 @@ async fn blocked_consumer_notices_changes_to_its_group() {
         writer.ask(request).await;
         assert_eq!(reader.reply().await, reply, "{request}");
     }
+}
+
+/// Returns clients that are blocked in these requests.
+async fn block_all(address: SocketAddr, requests: impl Iterator<Item = String>) -> Vec<Client> {
+    let (mut clients, mut other) = (Vec::new(), Client::connect(address).await);
+    for request in requests {
+        let mut client = Client::connect(address).await;
+        client.send(format!("{request}\r\n")).await;
+        clients.push(client);
+        wait_for_clients(&mut other, "blocked_clients", clients.len()).await;
+    }
+    clients
+}
+
+fn consumers(group: &str, count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(move |number| format!("XREADGROUP GROUP {group} c{number} COUNT 1 BLOCK 0 STREAMS s >"))
+}
+
+#[tokio::test]
+async fn new_entry_does_not_wake_every_consumer_of_a_group() {
+    const CONSUMERS: usize = 100;
+    const ENTRIES: usize = 10;
+    let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
+    let (db, address) = (Level::new(kv.clone()), start(kv).await);
+    let mut writer = Client::connect(address).await;
+    writer.ask("XGROUP CREATE s g $ MKSTREAM").await;
+    let _consumers = block_all(address, consumers("g", CONSUMERS)).await;
+    let revision = async || db.put("marker", "").await.unwrap().0;
+    let before = revision().await;
+    for added in 1..=ENTRIES {
+        writer.ask("XADD s * f v").await;
+        wait_for_clients(&mut writer, "blocked_clients", CONSUMERS - added).await;
+    }
+    let written = revision().await - before;
+    assert!(written <= 10 * ENTRIES as u64, "{written} log entries");
+}
+
+#[tokio::test]
+async fn entries_that_arrive_together_reach_every_reader_and_enough_consumers_of_each_group() {
+    let address = start(Arc::new(MemoryKv::new())).await;
+    let mut writer = Client::connect(address).await;
+    writer.ask("XGROUP CREATE s g $ MKSTREAM").await;
+    writer.ask("XGROUP CREATE s h $").await;
+    let readers = iter::repeat_n("XREAD BLOCK 0 STREAMS s $".to_owned(), 3);
+    let mut clients = block_all(address, consumers("g", 20).chain(consumers("h", 8)).chain(readers)).await;
+    writer.ask("MULTI").await;
+    for _ in 0..8 {
+        writer.ask("XADD s * f v").await;
+    }
+    writer.ask("EXEC").await;
+    wait_for_clients(&mut writer, "blocked_clients", 12).await;
+    writer.ask("XGROUP DESTROY s g").await;
+    let mut served = 0;
+    for client in &mut clients {
+        served += usize::from(!client.reply().await.starts_with("-NOGROUP"));
+    }
+    assert_eq!(served, 8 + 8 + 3);
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ mod read;
 
 use std::ops::RangeInclusive;
 
+pub(crate) use self::read::consumer_group;
 use super::{Arguments, Flags, Keys, Outcome, Spec, lists::or_unlimited};
 use crate::{
     data::{

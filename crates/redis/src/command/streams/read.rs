@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{clamped, entries_reply, entry_reply, fail, id_reply, no_key_or_group, or_unlimited, strict_id};
 use crate::{
-    command::{Arguments, Outcome},
+    command::{Arguments, Outcome, find_accepted},
     data::{
         Db, Failure, Kind, Result,
         stream::{Group, Id, Pending, Stream},
@@ -37,6 +37,12 @@ pub(super) fn key_positions(request: &[Bytes]) -> Vec<usize> {
         }
     }
     Vec::new()
+}
+
+/// Returns the group in a valid `XREADGROUP` request.
+pub(crate) fn consumer_group(request: &[Bytes]) -> Option<&Bytes> {
+    let spec = find_accepted(request).ok().filter(|spec| spec.name == "xreadgroup")?;
+    Read::parse(Arguments::of(spec, request)).ok()?.reader.map(|(group, _)| group)
 }
 
 #[derive(Default)]
