@@ -221,7 +221,8 @@ impl StateGuard {
             }
         }
         let (&first, &last) = (reset.continuable.start(), reset.continuable.end());
-        let last = if let Rebuild::Before(wrong) = machine.rebuild() { last.min(wrong.prev()) } else { last };
+        let has_wrong_snapshots = machine.rebuild() == Rebuild::WithEarlierSnapshots;
+        let last = if has_wrong_snapshots { last.min(machine.wrong_since().prev()) } else { last };
         let snapshot = verified_snapshot(snapshots, &(first..=last))?;
         if snapshot.is_none() && !has_whole_log && !reset.has_peers {
             let why =

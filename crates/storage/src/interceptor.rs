@@ -177,6 +177,10 @@ impl<I: Interceptor> StateMachine for Intercepted<I> {
         self.inner.rebuild()
     }
 
+    fn wrong_since(&self) -> Index {
+        self.inner.wrong_since()
+    }
+
     fn check_health(&self) -> Result<()> {
         self.inner.check_health()
     }

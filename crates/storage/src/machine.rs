@@ -27,8 +27,9 @@ pub enum Rebuild {
     /// The state may have been wrong for a while. The replica discards its stored snapshots, unless they are its only
     /// source.
     WithoutOwnSnapshots,
-    /// The state has been wrong since this index. The replica ignores the stored snapshots that include it.
-    Before(Index),
+    /// The state has been wrong [since a known index](StateMachine::wrong_since). The replica ignores the stored
+    /// snapshots that include it.
+    WithEarlierSnapshots,
 }
 
 /// A replicated state machine.
@@ -186,6 +187,12 @@ pub trait StateMachine: Send {
     /// snapshots it can trust. To opt in, also implement [`set_aside`](StateMachine::set_aside).
     fn rebuild(&self) -> Rebuild {
         Rebuild::Unsupported
+    }
+
+    /// Returns the first index at which the state was wrong, for [`Rebuild::WithEarlierSnapshots`]. By default, no
+    /// snapshot is trusted.
+    fn wrong_since(&self) -> Index {
+        Index(1)
     }
 
     /// Reports damage that was found in the background. Called about once a second if rebuilds are supported, and must

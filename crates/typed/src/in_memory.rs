@@ -275,10 +275,14 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
 
     fn rebuild(&self) -> Rebuild {
         match self.ledger.wrongly_applied() {
-            Some(index) => Rebuild::Before(index),
+            Some(_) => Rebuild::WithEarlierSnapshots,
             None if self.storage.initial(&self.machine).is_some() => Rebuild::WithOwnSnapshots,
             None => Rebuild::Unsupported,
         }
+    }
+
+    fn wrong_since(&self) -> Index {
+        self.ledger.wrongly_applied().unwrap_or(Index(1))
     }
 
     fn set_aside(&mut self, _: &str, _: Index) -> Result<()> {

@@ -209,7 +209,7 @@ fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
     assert_eq!((&replies[2], link.changes(Index(1)).unwrap().len()), (&Response::Skipped.encode(), 1));
     assert_eq!(diary(&mut copy::<1>(&mut skipping).unwrap()), ["0 v1"]);
     assert!(apply(&mut other, entries.into_iter().chain([confirmation])).unwrap_err().is_damage());
-    assert_eq!(other.rebuild(), Rebuild::Before(Index(3)));
+    assert_eq!((other.rebuild(), other.wrong_since()), (Rebuild::WithEarlierSnapshots, Index(3)));
 }
 
 /// An external state does not replay the log, so the hold must be persisted in its records.
