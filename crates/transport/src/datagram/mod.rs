@@ -2,7 +2,8 @@
 //!
 //! Implement [`Datagrams`], and [`DatagramTransport`] turns it into a [`Transport`](crate::Transport). It performs the
 //! handshake, fragments frames of any size, and reassembles them despite lost, duplicated or reordered datagrams. Its
-//! addresses have the form `custom:TEXT`, where the text is up to you; see [`Address::custom`].
+//! addresses have the form `custom:TEXT`, where the text is up to you; see
+//! [`Address::custom`](crate::Address::custom).
 //!
 //! ```
 //! use std::io;
