@@ -40,9 +40,11 @@ const MOVED: [&[&str]; 3] = [
 ];
 
 /// Findings that break no program: the lint, and part of the reported item.
-const ACCEPTED: [(&str, &str); 6] = [
+const ACCEPTED: [(&str, &str); 7] = [
     // The tool mixes up the methods of two impls. Both are unchanged.
-    ("method_receiver_ref_became_mut", "coracle_level::Typed::"),
+    ("method_receiver_ref_became_mut", "::Typed::"),
+    // The new parameter is the closure's return type, which is inferred.
+    ("method_requires_different_generic_type_params", "coracle::testing::TestCluster::"),
     // Its methods take types that also have hidden paths. `tests/released` shows that it can still be implemented.
     ("trait_newly_sealed", "trait coracle_level::Kv "),
     // Version 0.1.1 inserted variants, so no order matches both releases. Only `Invariant` can be cast to a number.
