@@ -130,6 +130,11 @@ fn stopped_node_is_a_source_and_a_running_cluster_accepts_keys_with_a_prefix() {
     let (data, folder) = (text(&cluster.nodes[0].data), cluster.folder().to_owned());
     let file = text(&folder.join("backup"));
     coracle(["backup", &file, "--from", &data]).expect(0);
+    // Within the data directory, a backup replaces only another backup.
+    coracle(["backup", &format!("{data}/state.redb"), "--from", &data]).expect(2).stderr_has(&["a node's data"]);
+    for _ in 0..2 {
+        coracle(["backup", &format!("{data}/own.backup"), "--from", &data]).expect(0);
+    }
     let copy = folder.join("copy");
     coracle_tests::files::copy_folder(&cluster.nodes[0].data, &copy);
     cluster.restart_all();
@@ -147,6 +152,8 @@ fn stopped_node_is_a_source_and_a_running_cluster_accepts_keys_with_a_prefix() {
     let (endpoints, line) = (cluster.endpoints(), "coracle backup | coracle backup --verify -");
     let checked = shell(line, &folder, &[("CORACLE_ENDPOINTS", &endpoints)], "").expect(0);
     assert!(checked.stdout.contains("6 keys"), "{checked:?}");
+    let line = "cat backup | coracle restore /dev/stdin --prefix piped/";
+    shell(line, &folder, &[("CORACLE_ENDPOINTS", &endpoints)], "").expect(2).stderr_has(&["a pipe"]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `coracle backup`: writes all cluster data to a file, or verifies such a file.
 
 use std::{
+    fs::{self, File},
     io::{self, IsTerminal, Read},
     path::{Path, PathBuf},
 };
@@ -11,7 +12,7 @@ use coracle::{
     BackupReader,
     client::Client,
     internal::BackupContents,
-    storage::{Result, SnapshotSource},
+    storage::{Result, SnapshotSource, files::identity},
 };
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -85,6 +86,9 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
         let failure = Failure::new(Code::Usage, "refusing to write a binary backup to a terminal");
         return Err(failure.hint("Specify a file: coracle backup FILE"));
     }
+    if let Some(file) = file.clone() {
+        blocking(move || check_replaceable(&file)).await?;
+    }
     let (json, text) = match from {
         Some(place) => {
             let file = file.clone();
@@ -104,6 +108,16 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     };
     let Some(file) = file else { return Ok(()) };
     out::result(cluster, json, format_args!("wrote {}: {text}", file.display()))
+}
+
+/// Refuses to replace a file in a node's data directory, unless it is an earlier backup.
+fn check_replaceable(file: &Path) -> Outcome {
+    let Some(path) = fs::canonicalize(file).ok().filter(|path| path.is_file()) else { return Ok(()) };
+    let data = path.ancestors().skip(1).find(|folder| matches!(identity::read(folder), Ok(Some(_))));
+    let is_backup = || File::open(&path).is_ok_and(|file| read(file, None, |_| Ok(())).is_ok());
+    let Some(data) = data.filter(|_| !is_backup()) else { return Ok(()) };
+    let text = format!("refusing to replace {}, which is part of a node's data in {}", file.display(), data.display());
+    Err(Failure::new(Code::Usage, text).hint("Write the backup to another directory."))
 }
 
 /// Backs up a running cluster.

@@ -1,6 +1,6 @@
 //! `coracle restore --prefix`: loads a backup's keys into a running cluster.
 
-use std::{mem, time::Duration};
+use std::{fs, mem, time::Duration};
 
 use coracle::{
     level::{
@@ -29,8 +29,8 @@ const BATCH_KEYS: u64 = 1000;
 const BATCH_BYTES: usize = 1 << 20;
 
 pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String, loss: LossArgs) -> Outcome {
-    if backup == "-" {
-        let text = "--prefix cannot be used with standard input, because the backup is read twice";
+    if backup == "-" || fs::metadata(&backup).is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+        let text = "--prefix cannot be used with standard input or a pipe, because the backup is read twice";
         return Err(Failure::new(Code::Usage, text).hint("Write the backup to a file first."));
     }
     let level = connect::level(cluster)?;

@@ -77,8 +77,9 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     let swap = DirectorySwap::new(path);
     if let Some(taken) = [&swap.old, &swap.new].into_iter().find(|path| path.exists()) {
         let taken = taken.display().to_string();
-        let text = format!("{taken} already exists, possibly from an earlier recovery");
-        return Err(Failure::new(Code::Configuration, text).steps("Move it aside:", [rename(&taken, ".1")]));
+        let text = format!("{taken} already exists, possibly from an earlier or interrupted recovery");
+        let advice = "Move it aside, and run this command again:";
+        return Err(Failure::new(Code::Configuration, text).steps(advice, [rename(&taken, ".1")]));
     }
     let url = directory(&swap.path)?;
     let opened = url.clone();
