@@ -34,7 +34,7 @@ const CPU_SECONDS_MAX: u64 = 600;
 /// for a core.
 const SECONDS_MAX: u32 = 3000;
 const SEEDS: u64 = 100;
-const SEEDS_FOR_BUGS: u64 = 400;
+const SEEDS_FOR_BUGS: u64 = 2000;
 /// Number of consecutive skipped seeds after which no more are expected.
 const SKIPS_MAX: usize = 10_000;
 const TRACES: &str = "target/sim";
@@ -43,7 +43,7 @@ const TRACES: &str = "target/sim";
 #[derive(Parser)]
 #[command(name = "cargo xtask sim --server")]
 struct Options {
-    /// Number of seeds to run [default: 100, 400 with --bugs, no limit with --minutes]
+    /// Number of seeds to run [default: 100, 2000 with --bugs, no limit with --minutes]
     #[arg(long)]
     seeds: Option<u64>,
     /// Start no more seeds after this many minutes
