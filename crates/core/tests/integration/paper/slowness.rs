@@ -193,6 +193,8 @@ fn c18_a_leader_whose_disk_slows_down_gradually_hands_over() {
 #[test]
 fn c18_a_single_stall_does_not_extend_the_write_timeout() {
     let (mut slow, leader) = Slow::start(Duration::ZERO, 5 * SECOND);
+    // The disks are slow only once the cluster runs.
+    slow.run(millis(10));
     slow.cluster.propose(leader, "a");
     slow.run(millis(100));
     slow.sync_times = [Duration::ZERO; 4];
