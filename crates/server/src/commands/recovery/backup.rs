@@ -113,8 +113,12 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
 /// Refuses to replace a file in a node's data directory, unless it is an earlier backup.
 fn check_replaceable(file: &Path) -> Outcome {
     let Some(path) = fs::canonicalize(file).ok().filter(|path| path.is_file()) else { return Ok(()) };
-    let data = path.ancestors().skip(1).find(|folder| matches!(identity::read(folder), Ok(Some(_))));
-    let is_backup = || File::open(&path).is_ok_and(|file| read(file, None, |_| Ok(())).is_ok());
+    // An unreadable identity may be an unrelated file, so it protects only its neighbors.
+    let is_data = |folder: &&Path| identity::read(folder).map_or(Some(*folder) == path.parent(), |it| it.is_some());
+    let data = path.ancestors().skip(1).find(is_data);
+    // A node's snapshot reads like a backup.
+    let is_snapshot = path.extension().is_some_and(|it| it == "snapshot");
+    let is_backup = || !is_snapshot && File::open(&path).is_ok_and(|file| read(file, None, |_| Ok(())).is_ok());
     let Some(data) = data.filter(|_| !is_backup()) else { return Ok(()) };
     let text = format!("refusing to replace {}, which is part of a node's data in {}", file.display(), data.display());
     Err(Failure::new(Code::Usage, text).hint("Write the backup to another directory."))
