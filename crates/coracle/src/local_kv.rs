@@ -174,7 +174,7 @@ impl LocalKv {
 
     /// Returns whether a call needs more than a single command or query.
     fn needs_several_requests(&self, call: &Call) -> bool {
-        match call {
+        match call.uncapped() {
             Call::Snapshot { .. } | Call::Release(_) | Call::Lookup { lookup: ReadRequest::Open { .. }, .. } => true,
             Call::Update { .. } | Call::Lookup { .. } => !self.has_updates.load(Ordering::Relaxed),
             _ => false,
@@ -311,7 +311,7 @@ impl Backend for LocalKv {
         if let Some(hold) = call.hold() {
             return self.hold(call, hold).await;
         }
-        match call {
+        match *call.uncapped() {
             Call::Release(revision) => return self.release_snapshot(revision).await,
             Call::Lookup { .. } => return self.look_up(call).await,
             Call::Update { .. } => self.check_updates().await?,

@@ -77,9 +77,28 @@ pub enum Call {
     OpenSession,
     /// Closes a session. Returns [`Answer::Done`].
     CloseSession(SessionId),
+    /// Runs a read only if its answer fits in memory that the caller has reserved. Otherwise it fails with
+    /// [`Error::LimitExceeded`] for [`Call::CAP`], which names the size to reserve. Only a local replica supports this.
+    #[doc(hidden)]
+    Capped {
+        /// Maximum encoded answer size.
+        bytes_max: usize,
+        /// A read that takes no snapshot.
+        read: Box<Call>,
+    },
 }
 
 impl Call {
+    /// The limit's name in the error from [`Call::Capped`].
+    #[doc(hidden)]
+    pub const CAP: &str = "reserved_bytes";
+
+    /// Returns the read inside a [`Call::Capped`], or else this call.
+    #[doc(hidden)]
+    pub fn uncapped(&self) -> &Call {
+        if let Call::Capped { read, .. } = self { read } else { self }
+    }
+
     /// Builds an unconditional, atomic write. Its answer converts to [`Committed`].
     ///
     /// Deletes, increments and puts without an expiry use the compact encoding, which is cheaper and works in every
@@ -93,7 +112,7 @@ impl Call {
 
     /// Returns the consistency of a read, or `None` for any other call.
     pub fn read_at(&self) -> Option<ReadAt> {
-        match self {
+        match self.uncapped() {
             Call::GetMany { at, .. }
             | Call::ContainsMany { at, .. }
             | Call::Page { at, .. }

@@ -111,6 +111,7 @@ pub trait Kv: Send + Sync {
             Call::OpenSession => self.open_session().await.map(Answer::Session),
             Call::CloseSession(session) => self.close_session(session).await.map(|()| Answer::Done),
             Call::After { .. } => Err(Error::not_implemented("ordered writes")),
+            Call::Capped { .. } => Err(Error::not_implemented("capped reads")),
         }
     }
 

@@ -90,7 +90,7 @@ impl Limits {
             Call::GetMany { keys, .. } | Call::ContainsMany { keys, .. } => self.check_keys(keys),
             Call::Commit { txn, .. } => self.check(txn),
             Call::Update { update, .. } => self.check_update(update),
-            Call::After { write, .. } => self.check_call(write),
+            Call::After { write: inner, .. } | Call::Capped { read: inner, .. } => self.check_call(inner),
             _ => Ok(()),
         }
     }

@@ -325,7 +325,7 @@ impl User {
             Call::Commit { txn, .. } => self.check_txn(txn),
             Call::Update { update, .. } => self.check_update(update),
             Call::Lookup { lookup, .. } => self.check_lookup(lookup),
-            Call::After { write, .. } => self.check_call(write),
+            Call::After { write: inner, .. } | Call::Capped { read: inner, .. } => self.check_call(inner),
             Call::Snapshot { .. } | Call::Release(_) => self.check_reader(),
             Call::OpenSession | Call::CloseSession(_) => self.check_writer(),
         }

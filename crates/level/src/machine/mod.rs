@@ -335,10 +335,12 @@ impl StateMachine for LevelMachine {
     }
 
     fn begin_query(&mut self, query: &[u8]) -> Result<Queried> {
-        match command::read_key(query) {
-            Some(key) => self.get(key).map(Queried::Answer),
-            None => self.answer(query),
-        }
+        let (cap, query) = command::split_cap(query);
+        let queried = match command::read_key(query) {
+            Some(key) => Queried::Answer(self.get(key)?),
+            None => self.answer(query)?,
+        };
+        Ok(command::apply_cap(queried, query, cap.unwrap_or(usize::MAX), self.options.limits.answer_bytes_max))
     }
 
     fn flush(&mut self) -> Result<Index> {
@@ -433,7 +435,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn is_quick_query(&self, query: &[u8]) -> bool {
-        cost::Estimate::new(self).query(query).is_some()
+        cost::Estimate::new(self).query(command::split_cap(query).1).is_some()
     }
 
     fn is_quick_apply(&self, entries: &[EntryBatch]) -> bool {

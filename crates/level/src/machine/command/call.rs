@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    Command, CommandReply, Query, QueryReply, decode_answer, decode_found, decode_reply, decode_updated,
-    encode_command_of, encode_lookup_of, encode_query, encode_query_of, encode_update_of,
+    Command, CommandReply, Query, QueryReply, cap::encode_capped, decode_answer, decode_found, decode_reply,
+    decode_updated, encode_command_of, encode_lookup_of, encode_query, encode_query_of, encode_update_of,
 };
 use crate::api::{Answer, Call, Error, ReadAt, Result, SessionLimits, UserId, WriteRequest};
 use crate::machine::unknown_variant;
@@ -55,6 +55,10 @@ pub fn encode_call(call: Call, author: Option<UserId>, holder: UserId, limits: S
             let command = encode_update_of(author, &update, once);
             EncodedCall::Command(command, |bytes| decode_updated(bytes).map(Answer::Updated))
         }
+        Call::Capped { bytes_max, read } => match encode_call(*read, author, holder, limits)? {
+            EncodedCall::Query(query, at, decode) => EncodedCall::Query(encode_capped(bytes_max, &query), at, decode),
+            EncodedCall::Command(..) => return Err(Error::not_implemented("capped writes")),
+        },
         Call::After { .. } => return Err(Error::not_implemented("ordered writes")),
         _ => unknown_variant(),
     })

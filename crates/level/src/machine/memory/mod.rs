@@ -136,7 +136,7 @@ impl backend::Backend for MemoryKv {
         self.limits.check_call(&call)?;
         let mut inner = self.inner.lock();
         inner.expire()?;
-        match &call {
+        match call.uncapped() {
             Call::Release(revision) => {
                 if let Some(holder) = inner.deadlines.release_of(self.user, *revision, &self.users.table())? {
                     inner.release(holder, *revision)?;
