@@ -227,6 +227,10 @@ impl KvStore for Handle {
         self.read().kv.visit(range, count_max, bytes_max, visit)
     }
 
+    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
+        self.read().kv.visit_keys(range, count_max, visit)
+    }
+
     fn flush(&self) -> Result<Index> {
         let flushed = self.read().kv.flush()?;
         self.engines.delete_superseded();

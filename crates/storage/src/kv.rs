@@ -181,6 +181,15 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
+    /// Calls `visit` with the first keys in the range: at most `count_max`, and at least one if the range has any.
+    /// `visit` must not call the store. A store that keeps values apart from their keys does not read them.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
+        self.visit(range, count_max, 1 << 20, &mut |key, _| visit(key))
+    }
+
     /// Makes all batches durable and returns the applied index of the last one.
     ///
     /// # Errors

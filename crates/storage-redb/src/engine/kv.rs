@@ -16,7 +16,7 @@ use redb::ReadableTable;
 use super::{
     Engine,
     group::{Frozen, Group, Layers},
-    scan::{self, Chunk},
+    scan::{self, Chunk, Request},
 };
 use crate::{
     buffer::{changes::Changes, filter::KeyHash, gaps},
@@ -201,6 +201,35 @@ impl RedbKv {
         }
     }
 
+    fn visit_rows(&self, range: &ScanRange, request: Request, visit: &mut VisitRow<'_>) -> Result<()> {
+        let (mut rest, mut tombstones_max) = (range.clone(), request.count_max.max(2 * GAP_ROWS));
+        let (mut start, mut skipped) = (None, 0);
+        let first = loop {
+            let layers = self.with_table(self.layers()?)?;
+            layers.gaps.skip(&mut rest);
+            start.get_or_insert_with(|| (layers.gaps.version(), rest.clone()));
+            if rest.is_empty() {
+                break None;
+            }
+            let chunk = Chunk::copy(&layers.changed, &rest, request, tombstones_max);
+            let (frozen, table) = (layers.frozen.clone(), layers.table.clone());
+            drop(layers);
+            let (database, layers) = (&self.engine.shared.database, (&chunk, &frozen, table.as_deref()));
+            let first = scan::visit(database, layers, &chunk.covered(&rest), request, &mut skipped, visit);
+            let first = self.stop_on_error(first)?;
+            match chunk.rest(&rest) {
+                // All rows in the covered range are deleted: continue after it.
+                Some(after) if first.is_none() => rest = after,
+                _ => break first,
+            }
+            tombstones_max = tombstones_max.saturating_mul(4).min(TOMBSTONES_MAX).max(request.count_max);
+        };
+        if let Some((version, range)) = start.filter(|_| skipped > GAP_ROWS) {
+            self.record_gap(version, &range, first.as_ref());
+        }
+        Ok(())
+    }
+
     /// Remembers that `range` is empty up to its first row, or entirely if it has none.
     fn record_gap(&self, version: u64, range: &ScanRange, first: Option<&Bytes>) {
         let (start, end) = match first {
@@ -291,33 +320,12 @@ impl KvStore for RedbKv {
     }
 
     fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        let (mut rest, mut tombstones_max) = (range.clone(), count_max.max(2 * GAP_ROWS));
-        let (mut start, mut skipped) = (None, 0);
-        let first = loop {
-            let layers = self.with_table(self.layers()?)?;
-            layers.gaps.skip(&mut rest);
-            start.get_or_insert_with(|| (layers.gaps.version(), rest.clone()));
-            if rest.is_empty() {
-                break None;
-            }
-            let chunk = Chunk::copy(&layers.changed, &rest, (count_max, bytes_max), tombstones_max);
-            let (frozen, table) = (layers.frozen.clone(), layers.table.clone());
-            drop(layers);
-            let (database, layers) = (&self.engine.shared.database, (&chunk, &frozen, table.as_deref()));
-            let first =
-                scan::visit(database, layers, &chunk.covered(&rest), (count_max, bytes_max), &mut skipped, visit);
-            let first = self.stop_on_error(first)?;
-            match chunk.rest(&rest) {
-                // All rows in the covered range are deleted: continue after it.
-                Some(after) if first.is_none() => rest = after,
-                _ => break first,
-            }
-            tombstones_max = tombstones_max.saturating_mul(4).min(TOMBSTONES_MAX).max(count_max);
-        };
-        if let Some((version, range)) = start.filter(|_| skipped > GAP_ROWS) {
-            self.record_gap(version, &range, first.as_ref());
-        }
-        Ok(())
+        self.visit_rows(range, Request { count_max, bytes_max, values: true }, visit)
+    }
+
+    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
+        let request = Request { count_max, bytes_max: usize::MAX, values: false };
+        self.visit_rows(range, request, &mut |key, _| visit(key))
     }
 
     fn flush(&self) -> Result<Index> {

@@ -13,6 +13,15 @@ use crate::{
     row::{Changed, Stored},
 };
 
+/// The rows that a scan asks for: at most `count_max`, stopping once `bytes_max` is reached.
+#[derive(Clone, Copy)]
+pub(crate) struct Request {
+    pub(crate) count_max: usize,
+    pub(crate) bytes_max: usize,
+    /// Whether to read the values. Otherwise they appear empty.
+    pub(crate) values: bool,
+}
+
 /// A copy of the newest changes in a range, so that the group need not stay locked while committed rows are read.
 pub(crate) struct Chunk {
     /// The keys and values, one after the other.
@@ -30,7 +39,7 @@ impl Chunk {
     pub(crate) fn copy(
         changes: &Changes,
         range: &ScanRange,
-        (count_max, bytes_max): (usize, usize),
+        Request { count_max, bytes_max, values: copies_values }: Request,
         tombstones_max: usize,
     ) -> Chunk {
         let (from, to) = (slice(&range.from), slice(&range.to));
@@ -49,7 +58,7 @@ impl Chunk {
             let value = value.and_then(|value| if let Stored::Inline(value) = value { Some(value) } else { None });
             values += usize::from(value.is_some());
             chunk.buffer.extend_from_slice(key);
-            chunk.buffer.extend_from_slice(value.unwrap_or_default());
+            chunk.buffer.extend_from_slice(value.filter(|_| copies_values).unwrap_or_default());
             chunk.rows.push((start..start + key.len(), value.map(|_| chunk.buffer.len())));
         }
         chunk
@@ -170,7 +179,7 @@ pub(crate) fn visit(
     database: &Database,
     (chunk, frozen, table): (&Chunk, &Frozen, Option<&Table>),
     range: &ScanRange,
-    (count_max, bytes_max): (usize, usize),
+    Request { count_max, bytes_max, values }: Request,
     skipped: &mut usize,
     visit: &mut VisitRow<'_>,
 ) -> Result<Option<Bytes>> {
@@ -196,7 +205,7 @@ pub(crate) fn visit(
             Item::Changed(_, Some(value)) => *value,
             Item::Committed(key, row) => database.decode(key.value(), row.value())?,
         };
-        let value = database.value(item.key(), stored, &mut buffer)?;
+        let value = if values { database.value(item.key(), stored, &mut buffer)? } else { &[] };
         first.get_or_insert_with(|| Bytes::copy_from_slice(item.key()));
         visit(item.key(), value);
         (count, bytes) = (count + 1, bytes + item.key().len() + value.len());

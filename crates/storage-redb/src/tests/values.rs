@@ -289,6 +289,23 @@ fn damaged_short_or_missing_segment_is_reported() {
     }
 }
 
+#[test]
+fn key_scan_reads_no_values() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    fill(&kv, 0..4, 1);
+    drop((engine, kv));
+    let mut image = disk.lock().image();
+    let name = segments(&image).pop_first().unwrap().0;
+    image.get_mut(&name).unwrap().fill(0);
+    let (_engine, kv) = SimDisk::new(image).start(Mode::Plain, 0).unwrap();
+    kv.write(vec![KvOp::Delete(key(1).into()), put("0002a", "buffered")], Index(9)).unwrap();
+    let mut keys = Vec::new();
+    kv.visit_keys(&ScanRange::all(), 9, &mut |key| keys.push(key.to_vec())).unwrap();
+    assert_eq!(keys, ["0000", "0002", "0002a", "0003"].map(str::as_bytes));
+    assert!(kv.get(b"0000").is_err(), "reading a value would have failed");
+}
+
 /// Returns a database on the real disk with five large values.
 fn filled_engine() -> (tempfile::TempDir, PathBuf, RedbEngine) {
     let (directory, path, engine) = new_engine();
