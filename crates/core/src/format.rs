@@ -21,8 +21,9 @@ pub enum ClusterFormat {
     /// second collection layout, MVCC history and the backup role.
     V0_1_2 = 9,
     /// Adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica comparison
-    /// to typed state machines.
-    V0_1_3 = 10,
+    /// to typed state machines. The key-value store gains unlimited range deletes, and limits the bytes that one entry
+    /// reads.
+    V0_1_3 = 11,
 }
 
 impl ClusterFormat {
@@ -36,7 +37,7 @@ impl ClusterFormat {
             1 => Some(ClusterFormat::V0_1_0),
             3 => Some(ClusterFormat::V0_1_1),
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
-            10 => Some(ClusterFormat::V0_1_3),
+            11 => Some(ClusterFormat::V0_1_3),
             _ => None,
         }
     }
