@@ -81,8 +81,8 @@ pub fn configure(bug: Option<Bug>, has_small_limits: bool) {
     assert!(is_set, "the simulator's switches can be set only once, and need debug assertions");
 }
 
-/// Returns `usual`, or `small` if the simulator should reach the code beyond a limit with little data. The limit must
-/// not affect what a log entry does.
+/// Returns `usual`, or `small` if the simulator should reach the code beyond a limit with little data. All simulated
+/// nodes share the switch, so they agree on a limit that affects what a log entry does.
 #[inline]
 pub fn limit<T>(usual: T, small: T) -> T {
     if cfg!(debug_assertions) && SWITCHES.get().is_some_and(|(_, is_small)| *is_small) { small } else { usual }

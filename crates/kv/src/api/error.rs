@@ -179,6 +179,7 @@ fn describe_limit(limit: &str, max: u64, got: u64) -> String {
         "ttl_ms_min" | "pin_ms_min" => return format!("TTL too short: minimum {max} ms"),
         "batch_bytes_max" | "command_bytes_max" => ("request too large", " bytes"),
         "answer_bytes_max" => ("response too large", " bytes"),
+        "read_bytes_max" => ("request reads too much data", " bytes"),
         "batch_ops_max" => ("too many operations", ""),
         "checked_keys_max" | "cleared_keys_max" | "counted_keys_max" => ("too many keys in range", ""),
         "expiring_keys_max" | "lease_keys_max" => ("too many expiring keys", ""),

@@ -88,8 +88,8 @@ pub enum Step {
     Clear {
         /// The range.
         range: KeyRange,
-        /// Maximum number of keys to delete, in key order, or `None` for all. A transaction can delete at most 100,000
-        /// keys this way.
+        /// Maximum number of keys to delete, in key order, or `None` for all. Before cluster format 11, a transaction
+        /// can delete at most 100,000 keys this way.
         limit: Option<u32>,
         /// Whether `limit` counts from the upper bound.
         reverse: bool,

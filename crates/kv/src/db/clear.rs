@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 /// Number of keys per batch for [`Clear::at`].
 const BATCH_KEYS: usize = 1000;
-/// Replicas reject a range delete above this many keys, so reading more is pointless.
+/// Replicas reject a condition on a range with more keys, so reading more is pointless.
 const CLEARED_KEYS_MAX: usize = 100_000;
 
 /// A range delete, created by [`Level::clear`]. Await it to run it and get the number of keys deleted.
@@ -35,8 +35,9 @@ pub struct Clear {
 impl Level {
     /// Atomically deletes all keys in `range`.
     ///
-    /// One request deletes at most 100,000 keys. For a larger range, call it repeatedly with a [`limit`](Clear::limit)
-    /// until it returns 0.
+    /// The keys of a large range disappear at once, and their space is reclaimed in the background. Before cluster
+    /// format 11, or if a sublevel has `before_write` hooks, one request deletes at most 100,000 keys. In that case,
+    /// call it repeatedly with a [`limit`](Clear::limit) until it returns 0.
     ///
     /// [`before_write`](Level::before_write) hooks do not run, unless the keys come from a [snapshot](Clear::at).
     ///

@@ -34,7 +34,13 @@ impl LevelMachine {
         let is_large = matches!(cause, Cause::Ranges | Cause::Expiry | Cause::Garbage);
         let split = is_large.then_some((self.options.write_bytes_max, self.applied));
         self.past.keep_replaced(&*self.kv, index, &changes, split, &mut self.batch)?;
-        let mut is_changed = false;
+        self.reclaim_changed(&changes)?;
+        let hidden: Vec<_> = changes.hidden().cloned().collect();
+        let is_hiding = !hidden.is_empty();
+        if is_hiding {
+            self.past.hidden.add(index, hidden);
+        }
+        let mut is_changed = is_hiding;
         for (row, change) in changes {
             let Some(after) = change.after else { continue };
             if change.before.is_none() && after.is_none() {
@@ -55,6 +61,9 @@ impl LevelMachine {
             let recorded = KeyChange { row: &row, before: change.before, after: after.as_ref(), cause };
             self.past.record(index, self.expiry.time(), &recorded, tracks_deletion, &mut self.batch);
             self.batch.set(row, after.map(|(_, bytes)| bytes));
+        }
+        if is_hiding {
+            self.finish_hiding(index);
         }
         self.past.end_commit();
         Ok(is_changed)

@@ -197,7 +197,7 @@ impl Estimate<'_> {
 
     /// Charges for the keys and leases that expire at `time`, and for garbage collection.
     fn expiry(&mut self, time: LogTime) -> Option<()> {
-        if self.machine.is_counting() || !self.machine.garbage.is_empty() {
+        if self.machine.is_counting() || !self.machine.garbage.is_empty() || !self.machine.past.hidden.is_empty() {
             return None;
         }
         // Any earlier work in the batch, even a put, may have removed a large collection.

@@ -16,7 +16,9 @@ use crate::api::{
 impl LevelMachine {
     pub(super) fn apply_effects(&mut self, index: u64, effects: &Effects) -> Fallible<WriteResponse> {
         for expected in &effects.expected {
-            if !self.current(&expected.key, |found| self.is_expected(found, expected))? {
+            let is_expected = self.current(&expected.key, |found| self.is_expected(found, expected))?;
+            self.meter.check()?;
+            if !is_expected {
                 self.procedures.notify(|| Notice::Conflict(expected.key.clone()));
                 return Ok(WriteResponse::Conflict(Some(expected.key.clone())));
             }
@@ -43,6 +45,7 @@ impl LevelMachine {
                 Effect::Delete => drop(transaction.delete(key)?),
                 Effect::Release => transaction.release(key)?,
             }
+            self.meter.check()?;
         }
         for patch in &effects.patches {
             let patched =
@@ -52,6 +55,7 @@ impl LevelMachine {
                 return Ok(Some(patch.key.clone()));
             };
             transaction.put(&patch.key, &value, expiry)?;
+            self.meter.check()?;
         }
         Ok(None)
     }

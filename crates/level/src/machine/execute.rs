@@ -1,7 +1,7 @@
 //! Executes a log entry's command, at most once per session.
 
 use bytes::Bytes;
-use coracle_core::ClusterFormat::V0_1_2;
+use coracle_core::ClusterFormat::{V0_1_2, V0_1_3};
 use coracle_storage::Result;
 
 use super::{
@@ -25,6 +25,7 @@ const REPLY_BYTES: usize = 512;
 impl LevelMachine {
     /// Executes the command in the entry at `index`. Returns the encoded reply.
     pub(super) fn execute(&mut self, index: u64, entry: &Bytes) -> Result<Bytes> {
+        self.meter.start(self.format >= V0_1_3);
         if let Some(reply) = self.execute_comparison(index, entry)? {
             return Ok(reply);
         }

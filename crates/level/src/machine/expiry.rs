@@ -395,13 +395,14 @@ pub(super) fn index_rows(rows: &Page, index: &mut Page) -> Result<()> {
 }
 
 impl LevelMachine {
-    /// Applies the time entry at `index`: deletes expired keys, leases and pins, and collects garbage.
+    /// Applies the time entry at `index`: deletes expired keys, leases and pins, and collects garbage and hidden rows.
     pub(super) fn apply_time(&mut self, index: u64, time: LogTime) -> Result<()> {
         self.expiry.time = self.expiry.time.max(time);
         self.expiry.applied_at = Some(Instant::now());
         let time = self.expiry.time;
         let is_any_due = self.expiry.next_deadline().is_some_and(|next| next <= time);
-        if is_any_due || self.is_counting() || !self.garbage.is_empty() {
+        self.meter.start(false);
+        if is_any_due || self.is_counting() || !self.garbage.is_empty() || !self.past.hidden.is_empty() {
             // The expiry index is read from the store, so all earlier entries must be written first.
             self.write_pending()?;
         }
@@ -415,6 +416,7 @@ impl LevelMachine {
         self.collect_garbage(index, queued)?;
         self.count_size(super::size::TIME_STEP)?;
         self.count_keys(super::size::TIME_STEP)?;
+        self.reclaim()?;
         // After `expire`, the next deadline is exact if it has passed, so all replicas agree.
         let is_behind = self.expiry.is_unlimited && self.expiry.next_deadline().is_some_and(|next| next <= time);
         self.expiry.backlog = is_behind.then_some(0);
@@ -441,13 +443,14 @@ impl LevelMachine {
             return Ok(0);
         }
         let keys = leases::keys(&*self.kv, lease.0).collect::<Result<Vec<Bytes>>>()?;
+        let visible = keys.iter().filter(|key| !self.past.hidden.hides(key)).count();
         self.delete_expired(index, &keys)?;
         self.expiry.leases.remove(lease.0, &mut self.batch);
-        Ok(keys.len())
+        Ok(visible)
     }
 
     fn delete_expired(&mut self, index: u64, keys: &[Bytes]) -> Result<()> {
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), None);
+        let mut transaction = Transaction::new(self.values(), Revision(index), None);
         for key in keys {
             transaction.delete(key)?;
         }

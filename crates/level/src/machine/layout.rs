@@ -9,7 +9,7 @@
 //! | cluster format | `f` | version byte, format |
 //!
 //! The rows added by format 3 are described in `expiry`, `leases`, `pins`, `deletions`, `users` and `owners`, and those
-//! added by format 9 in `size`, `comparison`, `garbage`, `key_counts` and `history`.
+//! added by format 9 in `size`, `comparison`, `garbage`, `key_counts` and `history`. Format 11 adds `hidden`.
 //!
 //! Integers are big-endian, so that rows sort numerically. Value headers use varints; see `head`. In an escaped key,
 //! each 0 byte is followed by 255, and two 0 bytes terminate the key. Escaped keys therefore sort like the originals,
@@ -151,6 +151,41 @@ pub(super) fn visit(
         rows = (rows * 4).min(SCAN_ROWS);
     }
     Ok(())
+}
+
+/// Like [`visit`], but reads no values.
+pub(super) fn visit_keys(
+    kv: &dyn KvStore,
+    mut range: ScanRange,
+    expected: usize,
+    mut each: impl FnMut(&[u8]) -> bool,
+) -> Result<()> {
+    let mut rows = expected.clamp(1, SCAN_ROWS);
+    while !range.is_empty() {
+        let (mut last, mut continues) = (Vec::new(), true);
+        kv.visit_keys(&range, rows, &mut |row| {
+            if continues {
+                continues = each(row);
+                row.clone_into(&mut last);
+            }
+        })?;
+        if !continues || last.is_empty() {
+            break;
+        }
+        *if range.reverse { &mut range.to } else { &mut range.from } = Bound::Excluded(last.into());
+        rows = (rows * 4).min(SCAN_ROWS);
+    }
+    Ok(())
+}
+
+/// Counts the data rows in a range.
+pub(super) fn count_keys(kv: &dyn KvStore, range: &KeyRange) -> Result<u64> {
+    let mut keys = 0;
+    visit_keys(kv, range.data(false), SCAN_ROWS, |_| {
+        keys += 1;
+        true
+    })?;
+    Ok(keys)
 }
 
 /// A paging iterator over a row range. Each key and value keeps its whole page allocated, so copy any that are held for

@@ -138,6 +138,13 @@ impl Leases {
         }
     }
 
+    /// Clears [`Lease::is_writable`] where it is `false`, because a hidden key may have been the reason.
+    pub(super) fn forget_unwritable(&mut self) {
+        if !self.counts.is_empty() {
+            self.table.values_mut().for_each(|lease| lease.is_writable = lease.is_writable.filter(|is| *is));
+        }
+    }
+
     /// Returns a lease that has not expired at `now`.
     ///
     /// The table may still have expired leases, because an entry deletes a limited number of keys.

@@ -13,6 +13,7 @@ use super::{
     LevelMachine,
     owners::Actor,
     past::{
+        hidden::Clears,
         history::RangeRead,
         pins::{Pins, SnapshotPin},
     },
@@ -82,6 +83,7 @@ struct LongRead {
     at: Option<Revision>,
     revision: Revision,
     expired_at: Option<LogTime>,
+    hidden: Clears,
     /// Taken before the read leaves the machine's thread.
     pin: Option<SnapshotPin>,
     task: Task,
@@ -92,7 +94,8 @@ impl LevelMachine {
     pub(super) fn begin_read(&self, at: Option<Revision>, task: Task) -> Result<Queried> {
         let revision = at.unwrap_or(Revision(self.applied.0));
         let (kv, pins, expired_at) = (self.kv.clone(), self.past.pins.clone(), self.view(at).expired_at);
-        let mut read = LongRead { kv, pins, at, revision, expired_at, pin: None, task };
+        let hidden = self.past.hidden.clears.clone();
+        let mut read = LongRead { kv, pins, at, revision, expired_at, hidden, pin: None, task };
         if let Some(answer) = read.run(FIRST_STEP)? {
             return Ok(Queried::Answer(answer));
         }
@@ -112,7 +115,7 @@ impl LongRead {
         let revision = self.revision;
         let is_pinned = self.at.is_some() || self.pin.is_some();
         let pinned = is_pinned.then_some(PinnedRevision { revision: revision.0, pins: &self.pins });
-        let view = View { kv: &*self.kv, pinned, expired_at: self.expired_at };
+        let view = View { kv: &*self.kv, pinned, expired_at: self.expired_at, hidden: &self.hidden };
         let reply = |reply| Some(encode_answer(&Ok(reply)));
         let found = |value| Some(encode_found(&Ok(Versioned { value, revision })));
         Ok(match &mut self.task {
@@ -138,8 +141,8 @@ impl LongRead {
                     if budget.is_spent() {
                         return Ok(None);
                     }
-                    let value = view.get(key)?;
-                    budget.spend(1, value.as_ref().map_or(0, |value| value.value.len()));
+                    let value = view.find(key, false)?;
+                    budget.spend(1, value.as_ref().map_or(0, |value| value.head.value_len));
                     found.push(value.is_some());
                 }
                 reply(QueryReply::Contained(Versioned { value: std::mem::take(found), revision }))

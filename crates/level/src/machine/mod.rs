@@ -9,6 +9,7 @@ pub(crate) mod command;
 mod commit;
 mod comparison;
 mod cost;
+mod current;
 pub(crate) mod deadlines;
 mod effects;
 mod execute;
@@ -71,9 +72,10 @@ use self::{
     batch::Batch,
     collections::{garbage::Garbage, key_counts::KeyCounts},
     comparison::Comparisons,
+    current::Meter,
     expiry::Expiry,
     owners::Actor,
-    past::Past,
+    past::{Past, hidden},
     procedure_feed::ProcedurePublisher,
     sessions::Sessions,
     size::{Size, SizeFeed},
@@ -132,6 +134,8 @@ pub struct LevelMachine {
     actor: Actor,
     /// The user named by the current command.
     author: UserId,
+    /// The bytes that the current entry has read.
+    meter: Meter,
     size_feed: SizeFeed,
     procedures: ProcedurePublisher,
     backups: BackupFeed,
@@ -183,6 +187,7 @@ impl LevelMachine {
             comparisons: Comparisons::default(),
             actor: Actor::Anyone,
             author: UserId::ANYONE,
+            meter: Meter::default(),
             size_feed: SizeFeed::default(),
             procedures: ProcedurePublisher::new(&kv, past.pins.clone()),
             backups: BackupFeed::default(),
@@ -210,6 +215,7 @@ impl LevelMachine {
         // The users come first: a format that supports them would admit anyone while their table is empty.
         self.users.publish();
         self.restore_format(format, index.0);
+        self.past.publish(index.0);
         Ok(())
     }
 
@@ -232,7 +238,7 @@ impl LevelMachine {
     fn source(&self) -> snapshot::Source {
         let pin =
             self.past.pins.pin_for_snapshot(self.applied.0).retaining(self.past.history.span().map(|(floor, _)| floor));
-        snapshot::Source::new(self.kv.clone(), pin, self.format, self.table_rows(), self.garbage.queued_rows())
+        snapshot::Source::new(self, pin)
     }
 
     /// Writes the batch to the store, with the last executed entry's index.
@@ -306,7 +312,7 @@ impl StateMachine for LevelMachine {
         self.users.publish();
         self.publish_size();
         self.publish_for_procedures();
-        self.past.changes.publish(self.applied.0);
+        self.past.publish(self.applied.0);
         self.publish_if_rebuilt();
         Ok(())
     }
@@ -320,7 +326,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn is_overdue(&self) -> bool {
-        self.expiry.expired_at().is_some() || self.garbage.is_overdue()
+        self.expiry.expired_at().is_some() || self.garbage.is_overdue() || !self.past.hidden.is_empty()
     }
 
     fn set_current_time(&mut self, time: Option<LogTime>) {
@@ -369,7 +375,8 @@ impl StateMachine for LevelMachine {
         self.past.pins.clear();
         self.kv.replace_begin()?;
         let mut expiring = Page::new();
-        while let Some(page) = reader.rows()? {
+        while let Some(mut page) = reader.rows()? {
+            hidden::snapshot::restore(&mut page)?;
             expiry::index_rows(&page, &mut expiring)?;
             self.kv.replace_add(page)?;
             // Stores insert fastest in key order, so these rows are written in a few large pages.

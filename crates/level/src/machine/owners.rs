@@ -201,7 +201,8 @@ impl LevelMachine {
         let Some(user) = self.users.get(user) else { return Ok(false) };
         let mut is_writable = true;
         for key in leases::keys(&*self.kv, id.0) {
-            if user.check_key(&key?, true).is_err() {
+            let key = key?;
+            if !self.past.hidden.hides(&key) && user.check_key(&key, true).is_err() {
                 is_writable = false;
                 break;
             }

@@ -21,7 +21,7 @@ use super::{
     collections::SPACES_MAX,
     head::ValueHead,
     layout,
-    past::pins::Pins,
+    past::{hidden::Clears, pins::Pins},
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
 };
 use crate::api::{
@@ -58,6 +58,7 @@ struct Totals {
     time: LogTime,
     /// See [`View::expired_at`].
     expired_at: Option<LogTime>,
+    hidden: Clears,
     /// The latest known log time, and the local time at which it was read.
     reading: (LogTime, Instant),
     /// Key counts by space, if `is_counted`.
@@ -75,8 +76,12 @@ impl ProcedureFeed {
     fn read<T>(&self, at: Option<Revision>, read: impl FnOnce(View<'_>) -> coracle_storage::Result<T>) -> Result<T> {
         let kv = self.kv.upgrade().ok_or(Error::Closed)?;
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
-        let expired_at = at.map_or_else(|| self.totals.lock().expired_at, |revision| self.pins.expired_at(revision.0));
-        let found = read(View { kv: &*kv, pinned, expired_at });
+        // A range is removed after its last rows, so it must be looked up before them.
+        let totals = self.totals.lock();
+        let (newest, hidden) = (totals.expired_at, totals.hidden.clone());
+        drop(totals);
+        let expired_at = at.map_or(newest, |revision| self.pins.expired_at(revision.0));
+        let found = read(View { kv: &*kv, pinned, expired_at, hidden: &hidden });
         // The read may have seen a partial batch. Wait, so that the next read sees all of it.
         drop(self.pins.lock_write());
         match at {
@@ -151,7 +156,7 @@ fn newest_page(view: View<'_>, rows: ScanRange, limit: usize) -> coracle_storage
     let (mut buffer, mut lengths, mut more) = (Vec::new(), SmallVec::<[(usize, usize); 8]>::new(), false);
     layout::visit(view.kv, rows, limit, |row, bytes| {
         let (key, (head, value)) = (layout::user_key(row), ValueHead::decode(row, bytes)?);
-        if !head.is_expired(view.expired_at) {
+        if view.shows(key, head) {
             buffer.reserve(key.len() + value.len());
             buffer.extend_from_slice(key);
             buffer.extend_from_slice(value);
@@ -179,6 +184,7 @@ impl ProcedurePublisher {
             applied: Revision(0),
             time: LogTime::ZERO,
             expired_at: None,
+            hidden: Clears::default(),
             reading: (LogTime::ZERO, Instant::now()),
             key_counts: Vec::new(),
             is_counted: false,
@@ -226,13 +232,14 @@ impl LevelMachine {
     /// the state is hidden, so a reader that has seen a row from these entries also sees their totals.
     pub(super) fn publish_totals(&self) {
         let (mut totals, time, counts) =
-            (self.procedures.feed.totals.lock(), self.expiry.time(), self.key_counts.totals());
+            (self.procedures.feed.totals.lock(), self.expiry.time(), self.exact_key_counts());
         // A new leader's clock may resume from an earlier reading, so even an unchanged one is published again.
         if totals.time != time || self.expiry.current.is_some() {
             totals.reading = (self.expiry.current.unwrap_or(time), Instant::now());
         }
         (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
         (totals.generation, totals.applied) = (totals.generation + 1, Revision(self.applied.0));
+        totals.hidden.clone_from(&self.past.hidden.clears);
         counts.unwrap_or_default().clone_into(&mut totals.key_counts);
     }
 

@@ -17,14 +17,15 @@ impl LevelMachine {
     /// If there are unwritten changes, such as to a session or the data size, the put is staged so that it becomes
     /// durable together with them (C7, C22). These cases need the batch:
     ///
-    /// - History is enabled.
+    /// - History is enabled, or a range is hidden.
     /// - The batch already changes the key.
     /// - A pinned revision needs the old value, which then becomes history.
     /// - The key expires or holds a collection, so that other rows change with it.
     /// - The put may need an error, because it exceeds the quota or a limit, or writes a collection's element.
     /// - Procedures are reading, and would see the put before the batch's earlier changes.
     pub(super) fn put_directly(&mut self, index: u64, key: &[u8], value: &[u8]) -> Result<bool> {
-        if self.past.history.is_enabled() || self.batch.has_data() && self.procedures.is_used() {
+        let is_tracked = self.past.history.is_enabled() || !self.past.hidden.is_empty();
+        if is_tracked || self.batch.has_data() && self.procedures.is_used() {
             return Ok(false);
         }
         if self.is_element(key) || Limits::CEILING.check_lengths([(key, value.len())].into_iter()).is_err() {

@@ -33,10 +33,10 @@ impl LevelMachine {
         let mut row = mem::take(&mut self.row);
         layout::write_data_key(key, &mut row);
         let revision = Revision(self.applied.0);
-        let (mut answer, expired_at) = (Ok(Bytes::new()), self.expiry.expired_at());
+        let (mut answer, view) = (Ok(Bytes::new()), self.view(None));
         let read = self.kv.inspect(&row, &mut |bytes| {
             let found = bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose();
-            let found = found.map(|found| found.filter(|(head, _)| !head.is_expired(expired_at)));
+            let found = found.map(|found| found.filter(|(head, _)| view.shows(key, *head)));
             answer = found.map(|found| {
                 let value = found.map(|(ValueHead { created, modified, version, .. }, value)| ValueRef {
                     value,
@@ -111,7 +111,7 @@ impl LevelMachine {
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.past.pins });
         let expired_at =
             at.map_or_else(|| self.expiry.expired_at(), |revision| self.past.pins.omitted_until(revision.0));
-        View { kv: &*self.kv, pinned, expired_at }
+        View { kv: &*self.kv, pinned, expired_at, hidden: &self.past.hidden.clears }
     }
 
     /// Returns the current revision if it has due keys that are visible in the history or at a replicated pin. A
@@ -198,7 +198,7 @@ impl LevelMachine {
         };
         let view = self.view(at);
         let remaining = |key: &Bytes| {
-            let value = view.get(key)?;
+            let value = view.find(key, false)?;
             Ok(value.map(|value| deadline(value.head.expiry).map(|deadline| deadline.since(since))))
         };
         Ok(keys.iter().map(remaining).collect::<Result<_>>()?)
@@ -210,6 +210,9 @@ impl LevelMachine {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for key in leases::keys(&*self.kv, lease.0) {
             let key = key?;
+            if self.past.hidden.hides(&key) {
+                continue;
+            }
             bytes += key.len();
             within("answer_bytes_max", self.options.limits.answer_bytes_max, bytes)?;
             keys.push(key);

@@ -7,9 +7,12 @@ use coracle_core::LogTime;
 use coracle_storage::{KvStore, Result, ScanRange};
 
 use super::{
-    head::StoredValue,
+    head::{StoredValue, ValueHead},
     layout::{self, RowScan, SCAN_BYTES, SCAN_ROWS},
-    past::pins::Pins,
+    past::{
+        hidden::{self, Clear},
+        pins::Pins,
+    },
 };
 use crate::api::KeyRange;
 use crate::machine::layout::RangeRows;
@@ -49,24 +52,45 @@ pub(crate) struct View<'a> {
     pub(super) pinned: Option<PinnedRevision<'a>>,
     /// Keys with a deadline up to this time count as absent, although they are not deleted yet.
     pub(super) expired_at: Option<LogTime>,
+    /// The unfinished range deletes, as of a time before the read began.
+    pub(super) hidden: &'a [Clear],
 }
 
 impl View<'_> {
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<StoredValue>> {
-        Ok(self.stored(key)?.filter(|value| !value.head.is_expired(self.expired_at)))
+        self.find(key, true)
     }
 
-    /// Reads the current value before the history, for the same reason as [`Pager`].
-    fn stored(&self, key: &[u8]) -> Result<Option<StoredValue>> {
-        let row = layout::lookup_key(key);
-        let current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
-        let Some(PinnedRevision { revision, pins }) = self.pinned else { return Ok(current) };
-        if current.as_ref().is_some_and(|value| value.head.modified.0 <= revision) {
-            return Ok(current);
+    /// Like [`View::get`], but without `values` it copies only the header.
+    pub(super) fn find(&self, key: &[u8], values: bool) -> Result<Option<StoredValue>> {
+        // Read the current value before the history, for the same reason as `Pager`.
+        let (row, mut current) = (layout::lookup_key(key), Ok(None));
+        if values {
+            current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose();
+        } else {
+            self.kv.inspect(&row, &mut |bytes| current = bytes.map(|bytes| header(&row, bytes)).transpose())?;
         }
-        drop(pins.lock_write());
-        past_value(self.kv, key, revision)
+        match (current?, self.pinned) {
+            (current, Some(PinnedRevision { revision, pins }))
+                if current.as_ref().is_none_or(|value| value.head.modified.0 > revision) =>
+            {
+                drop(pins.lock_write());
+                Ok(past_value(self.kv, key, revision, values)?.filter(|it| !it.head.is_expired(self.expired_at)))
+            }
+            (current, _) => Ok(current.filter(|value| self.shows(key, value.head))),
+        }
     }
+
+    /// Returns whether the value in a data row has neither expired nor been deleted with its range.
+    pub(super) fn shows(&self, key: &[u8], head: ValueHead) -> bool {
+        let is_later = |deleted| self.pinned.is_some_and(|pinned| deleted > pinned.revision);
+        !head.is_expired(self.expired_at) && hidden::deleted_at(self.hidden, key, head).is_none_or(is_later)
+    }
+}
+
+/// Decodes a row's header, with an empty value.
+fn header(row: &[u8], bytes: &[u8]) -> Result<StoredValue> {
+    Ok(StoredValue { head: ValueHead::decode(row, bytes)?.0, value: Bytes::new() })
 }
 
 /// Work that a read may still do before it pauses.
@@ -162,7 +186,7 @@ impl Pager {
             let value = StoredValue::decode(&row, bytes)?;
             Ok((row.slice(1..), value))
         });
-        let current = current.filter(|row| !is_expired(row, view));
+        let current = current.filter(|row| !matches!(row, Ok((key, value)) if !view.shows(key, value.head)));
         let paused_at = match view.pinned {
             None => self.out.extend(current).map(|()| None)?,
             Some(pinned) => self.merge(view, pinned, &covered, current, budget)?,
@@ -284,7 +308,7 @@ impl PastValues<'_> {
             if seen.is_none_or(|seen| seen >= VERSIONS_SCANNED_MAX) && self.rows.buffered() == 0 {
                 self.range = self.range.split(&key, self.reverse).1;
                 (self.rows, self.run) = (history_rows(self.kv, &self.range, self.reverse), (key.clone(), None));
-                found = if seen.is_some() { past_value(self.kv, &key, self.revision)? } else { None };
+                found = if seen.is_some() { past_value(self.kv, &key, self.revision, self.values)? } else { None };
             } else {
                 found.take_if(|value| value.head.modified.0 > self.revision || replaced <= self.revision);
                 self.run = (key.clone(), seen.filter(|_| found.is_none()).map(|seen| seen + 1));
@@ -309,14 +333,17 @@ impl Iterator for PastValues<'_> {
 }
 
 /// Returns a key's value at a revision, if a later revision has replaced it.
-fn past_value(kv: &dyn KvStore, key: &[u8], revision: u64) -> Result<Option<StoredValue>> {
+fn past_value(kv: &dyn KvStore, key: &[u8], revision: u64, values: bool) -> Result<Option<StoredValue>> {
     // It can only be in the first row that was replaced after the revision.
     let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };
     let from = Bound::Included(layout::history_key(key, revision + 1));
-    let rows = layout::scan(kv, &ScanRange { from, ..one.history(false) }, 1, SCAN_BYTES)?;
-    let Some((row, bytes)) = rows.into_iter().next() else { return Ok(None) };
-    let value = StoredValue::decode(&row, bytes)?;
-    Ok((value.head.modified.0 <= revision).then_some(value))
+    let (rows, mut found) = (ScanRange { from, ..one.history(false) }, None);
+    if values {
+        found = layout::scan(kv, &rows, 1, SCAN_BYTES)?.pop().map(|(row, bytes)| StoredValue::decode(&row, bytes));
+    } else {
+        kv.visit(&rows, 1, SCAN_BYTES, &mut |row, bytes| found = Some(header(row, bytes)))?;
+    }
+    Ok(found.transpose()?.filter(|value| value.head.modified.0 <= revision))
 }
 
 /// Collects entries until the page is full.

@@ -59,8 +59,7 @@ impl SnapshotSource for Backup {
 impl LevelMachine {
     pub(super) fn backup(&self) -> Box<dyn SnapshotSource> {
         // A backup omits the history, because a restored cluster starts a new one.
-        let (pin, tables) = (self.past.pins.pin_for_snapshot(self.applied.0), self.table_rows());
-        let source = snapshot::Source::new(self.kv.clone(), pin, self.format, tables, self.garbage.queued_rows());
+        let source = snapshot::Source::new(self, self.past.pins.pin_for_snapshot(self.applied.0));
         Box::new(Backup { source: Some(source), damage: self.health.damage.clone() })
     }
 
@@ -112,6 +111,7 @@ impl LevelMachine {
         self.users.publish_again();
         let keeps_buffer = !std::mem::take(&mut self.health.are_changes_suspect);
         self.past.changes.resume((self.format >= V0_1_1).then_some(self.applied.0), keeps_buffer);
+        self.past.publish(self.applied.0);
         self.publish_for_procedures();
     }
 }

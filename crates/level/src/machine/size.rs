@@ -49,8 +49,8 @@ pub struct DataSize {
     pub is_counting: bool,
     /// The storage quota in bytes, if one is set.
     pub quota: Option<u64>,
-    /// The number of keys, where a Redis collection counts as one. `None` before cluster format 9, and while older keys
-    /// are being counted.
+    /// The number of keys, where a Redis collection counts as one. `None` before cluster format 9, while older keys
+    /// are being counted, and while a large range delete is being reclaimed.
     pub keys: Option<u64>,
     /// The number of leases.
     pub leases: u64,
@@ -193,7 +193,7 @@ impl LevelMachine {
             bytes,
             is_counting: uncounted.is_some(),
             quota: (quota != NO_QUOTA).then_some(quota),
-            keys: self.key_counts.totals().map(|spaces| spaces.iter().map(|space| space.keys).sum()),
+            keys: self.exact_key_counts().map(|spaces| spaces.iter().map(|space| space.keys).sum()),
             leases: self.expiry.leases.len() as u64,
         };
         let size = (self.format >= V0_1_2).then_some(size);

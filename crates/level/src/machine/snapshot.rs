@@ -4,8 +4,8 @@
 //! Integers are big-endian.
 //!
 //! - Frames of kind 1 hold store rows, each as `key length u32, key, value length u32, value`. Current values come
-//!   first, then replaced values, the changes in the history, the garbage queue, the cluster format if it is above 1,
-//!   and the other tables.
+//!   first, then hidden values, replaced values, the changes in the history, the garbage queue, the cluster format if
+//!   it is above 1, and the other tables.
 //! - The last frame has kind 2, and holds the number of rows (u64).
 //!
 //! The version is 2 in cluster format 1, and 3 in later formats. Version 2 contains only current values, sessions and
@@ -22,11 +22,12 @@ use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotReader, Snapshot
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
+    LevelMachine,
     collections::garbage::QueuedRows,
     format,
     head::{EXPIRING, StoredValue, ValueHead},
     layout::{self, SCAN_BYTES, SCAN_ROWS},
-    past::{history, pins::SnapshotPin},
+    past::{hidden::snapshot::HiddenRows, history, pins::SnapshotPin},
     read::{self, PageLimits, PinnedRevision, View},
     tables::{self, SnapshotInfo},
 };
@@ -64,6 +65,7 @@ pub(super) struct Source {
     tables: TableRows,
     /// The garbage queue's rows, held until they are written.
     garbage: Option<QueuedRows>,
+    hidden: HiddenRows,
     writer: Writer,
     has_begun: bool,
 }
@@ -72,6 +74,7 @@ pub(super) struct Source {
 enum Rest {
     /// Current values in a key range.
     Values(KeyRange),
+    Hidden,
     /// Replaced values in a row range.
     History(ScanRange),
     /// History changes in a row range.
@@ -81,21 +84,17 @@ enum Rest {
 }
 
 impl Source {
-    pub(super) fn new(
-        kv: Arc<dyn KvStore>,
-        pin: SnapshotPin,
-        format: ClusterFormat,
-        tables: impl Iterator<Item = (Bytes, Bytes)> + Send + 'static,
-        garbage: Option<QueuedRows>,
-    ) -> Source {
-        let tables: Box<dyn Iterator<Item = (Bytes, Bytes)> + Send> = Box::new(tables);
+    /// Starts a snapshot of the machine's current state, which must be in the store.
+    pub(super) fn new(machine: &LevelMachine, pin: SnapshotPin) -> Source {
+        let tables: Box<dyn Iterator<Item = (Bytes, Bytes)> + Send> = Box::new(machine.table_rows());
         Source {
-            kv,
+            kv: machine.kv.clone(),
             pin,
-            version: if format < V0_1_1 { FIRST_VERSION } else { VERSION },
+            version: if machine.format < V0_1_1 { FIRST_VERSION } else { VERSION },
             rest: Some(Rest::Values(KeyRange::ALL)),
             tables: tables.peekable(),
-            garbage,
+            garbage: machine.garbage.queued_rows(),
+            hidden: machine.past.hidden.snapshot(),
             writer: Writer::default(),
             has_begun: false,
         }
@@ -125,7 +124,8 @@ impl Source {
     fn write_values(&mut self, rest: &KeyRange, bytes_max: usize, out: &mut BytesMut) -> Result<KeyRange> {
         let pinned = PinnedRevision { revision: self.pin.revision, pins: &self.pin.pins };
         let limits = PageLimits { entries: PIECE_ROWS_MAX, bytes: bytes_max, values: true };
-        let (entries, more) = read::page(View { kv: &*self.kv, pinned: Some(pinned), expired_at: None }, rest, limits)?;
+        let view = View { kv: &*self.kv, pinned: Some(pinned), expired_at: None, hidden: &self.hidden.clears };
+        let (entries, more) = read::page(view, rest, limits)?;
         self.check_pin()?;
         let left = match entries.last() {
             Some((last, _)) if more => rest.split(last, false).1,
@@ -149,28 +149,50 @@ impl Source {
         Ok(left)
     }
 
+    /// Appends a frame with the next hidden values. Returns the next part.
+    fn write_hidden(&mut self, out: &mut BytesMut) -> Result<Rest> {
+        let page = self.hidden.next_page(&*self.kv, &self.pin.pins);
+        self.check_pin()?;
+        let page = page?;
+        self.writer.write_rows(page.as_ref().unwrap_or(&Page::new()), out);
+        Ok(if page.is_some() { Rest::Hidden } else { self.after_hidden() })
+    }
+
+    fn after_hidden(&mut self) -> Rest {
+        if self.pin.has_history() { Rest::History(layout::all(layout::HISTORY)) } else { self.after_history() }
+    }
+
     /// Appends a frame with the next replaced values. Returns the remaining row range.
     fn write_history(&mut self, rest: ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let rows = layout::scan(&*self.kv, &rest, SCAN_ROWS, SCAN_BYTES)?;
         self.check_pin()?;
         let left = rows.last().map(|(last, _)| ScanRange { from: Bound::Excluded(last.clone()), ..rest });
         let mut page = Page::new();
+        drop(self.pin.pins.lock_write());
         for (row, bytes) in rows {
-            let (_, replaced) = layout::parse_history(&row)?;
-            if self.pin.contains(ValueHead::decode(&row, &bytes)?.0.modified.0, replaced) {
+            let (key, replaced) = layout::parse_history(&row)?;
+            if self.pin.contains(ValueHead::decode(&row, &bytes)?.0.modified.0, replaced)
+                && !self.hidden.contains(&*self.kv, &key, replaced)?
+            {
                 page.push((row, bytes));
             }
         }
+        self.check_pin()?;
         self.writer.write_rows(&page, out);
         Ok(left)
     }
 
     /// Appends a frame with the next rows in a range. Returns the remaining row range.
     fn write_range(&mut self, rest: &ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
-        let rows = layout::scan(&*self.kv, rest, SCAN_ROWS, SCAN_BYTES)?;
+        let mut rows = layout::scan(&*self.kv, rest, SCAN_ROWS, SCAN_BYTES)?;
         self.check_pin()?;
+        let left = rows.last().map(|(last, _)| ScanRange { from: Bound::Excluded(last.clone()), ..rest.clone() });
+        rows.retain(|(row, value)| {
+            row[0] != history::CHANGE
+                || !history::parse_change(row, value).is_ok_and(|(at, ..)| self.hidden.is_later(at))
+        });
         self.writer.write_rows(&rows, out);
-        Ok(rows.last().map(|(last, _)| ScanRange { from: Bound::Excluded(last.clone()), ..rest.clone() }))
+        Ok(left)
     }
 
     /// Returns the part that follows the history.
@@ -263,9 +285,10 @@ impl SnapshotSource for Source {
         let next = match rest {
             Rest::Values(keys) => match self.write_values(&keys, bytes_max, &mut out)? {
                 left if !left.is_empty() => Rest::Values(left),
-                _ if self.pin.has_history() => Rest::History(layout::all(layout::HISTORY)),
-                _ => self.after_history(),
+                _ if self.hidden.clears.is_empty() => self.after_hidden(),
+                _ => Rest::Hidden,
             },
+            Rest::Hidden => self.write_hidden(&mut out)?,
             Rest::History(rows) => match (self.write_history(rows, &mut out)?, self.pin.retained) {
                 (Some(rest), _) => Rest::History(rest),
                 (None, Some(floor)) => Rest::Changes(history::rows_from(floor, self.pin.revision)),

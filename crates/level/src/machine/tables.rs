@@ -14,6 +14,7 @@ use super::{
     layout,
     past::{
         deletions::Deletions,
+        hidden::Hidden,
         history::{Blocks, History},
         pins::SharedPins,
     },
@@ -129,6 +130,7 @@ tables! {
     past.history: History,
     past.blocks: Blocks,
     expiry: Expiry,
+    past.hidden: Hidden,
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod backup;
 mod comparison;
+mod hidden;
 mod history;
 mod limits;
 mod long_reads;

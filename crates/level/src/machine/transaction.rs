@@ -8,11 +8,12 @@ use smallvec::SmallVec;
 
 use super::{
     batch::Batch,
+    current::Current,
     head::{KeyExpiry, StoredValue, ValueHead},
     layout,
+    past::{hidden::ranges, history::Blocks},
 };
-use crate::api::{Error, KeyRange, Revision};
-use crate::machine::layout::RangeRows;
+use crate::api::{Error, KeyRange, Revision, StepResult};
 
 /// Maximum number of key bytes shown in an error.
 const SHOWN_KEY_BYTES: usize = 64;
@@ -52,8 +53,7 @@ pub(super) fn separate<T>(result: Fallible<T>) -> Result<crate::api::Result<T>> 
 
 /// A transaction in progress. It buffers its changes until it succeeds.
 pub(crate) struct Transaction<'a> {
-    kv: &'a dyn KvStore,
-    batch: &'a Batch,
+    values: Current<'a>,
     revision: Revision,
     /// Keys with a deadline up to this time count as absent, although they are not deleted yet.
     expired_at: Option<LogTime>,
@@ -77,22 +77,63 @@ pub(super) struct Changes {
     /// The first changes, as long as their keys ascend.
     sorted: SmallVec<[(Bytes, Change); 1]>,
     rest: IndexMap<Bytes, Change>,
+    /// The steps that hide a range. Keys that the transaction also accesses one by one are deleted like any other.
+    hidings: Vec<Hiding>,
 }
 
+/// A step that hides a range.
+struct Hiding {
+    /// The parts that no earlier step hides.
+    ranges: Vec<KeyRange>,
+    /// The number of keys that earlier steps have added to them.
+    growth: i64,
+    /// The step's position in the results.
+    result: usize,
+}
+
+/// Data rows with their headers from before the transaction.
+pub(super) type Rows = Vec<(Bytes, Option<ValueHead>)>;
+
 impl<'a> Transaction<'a> {
-    /// Begins a transaction at `revision`, on the store overlaid with `batch`.
-    pub(super) fn new(
-        kv: &'a dyn KvStore,
-        batch: &'a Batch,
-        revision: Revision,
-        expired_at: Option<LogTime>,
-    ) -> Transaction<'a> {
-        Transaction { kv, batch, revision, expired_at, changes: Changes::default() }
+    pub(super) fn new(values: Current<'a>, revision: Revision, expired_at: Option<LogTime>) -> Transaction<'a> {
+        Transaction { values, revision, expired_at, changes: Changes::default() }
     }
 
     /// Returns whether the steps so far have changed a key.
     pub(super) fn has_changes(&self) -> bool {
-        self.changes.iter().any(|(_, it)| it.after.as_ref().is_some_and(|after| after.is_some() || it.before.is_some()))
+        let is_change = |(_, it): (_, &Change)| it.after.as_ref().is_some_and(|to| to.is_some() || it.before.is_some());
+        let first = self.changes.iter().position(is_change);
+        self.values.meter.add_comparisons(first.unwrap_or(self.changes.len()));
+        first.is_some() || !self.changes.hidings.is_empty()
+    }
+
+    /// Returns whether the steps so far may have changed a key in a range.
+    pub(super) fn has_changes_in(&self, range: &KeyRange) -> bool {
+        self.changes_in(range).next().is_some() || self.hidden().any(|hidden| ranges::overlap(hidden, range))
+    }
+
+    fn changes_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Change)> {
+        self.values.meter.add_comparisons(self.changes.len());
+        self.changes.iter().filter(|(row, change)| change.after.is_some() && range.contains(layout::user_key(row)))
+    }
+
+    /// Returns whether the steps so far have written or deleted a row.
+    pub(super) fn is_changed(&self, row: &[u8]) -> bool {
+        self.changes.get(row).is_some_and(|change| change.after.is_some())
+    }
+
+    /// Returns the ranges that the steps so far hide.
+    pub(super) fn hidden(&self) -> impl Iterator<Item = &KeyRange> {
+        self.changes.hidden()
+    }
+
+    /// Checks that the entry has not read too much.
+    pub(super) fn check_reads(&self) -> crate::api::Result<()> {
+        self.values.meter.check()
+    }
+
+    pub(super) fn changes(&self) -> &Changes {
+        &self.changes
     }
 
     pub(super) fn into_changes(self) -> Changes {
@@ -153,89 +194,109 @@ impl<'a> Transaction<'a> {
         if let Some(after) = self.changes.get(&row).and_then(|change| change.after.as_ref()) {
             let stored =
                 |(head, bytes): &(ValueHead, Bytes)| StoredValue { head: *head, value: bytes.slice(head.len()..) };
+            self.values.meter.add(after.as_ref().map_or(0, |(head, _)| head.value_len));
             return Ok(after.as_ref().map(stored));
         }
-        let bytes = match self.batch.row(&row) {
-            Some(bytes) => bytes.clone(),
-            None => self.kv.get(&row)?,
-        };
-        let value = bytes.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
-        Ok(value.filter(|value| !value.head.is_expired(self.expired_at)))
+        if self.changes.hides(&row) {
+            return Ok(None);
+        }
+        Ok(self.values.get(&row)?.filter(|value| !value.head.is_expired(self.expired_at)))
     }
 
-    /// Deletes at most `limit` keys from a range, in ascending or descending order, and returns the count. All earlier
-    /// entries must be in the store.
-    pub(super) fn clear(&mut self, range: &KeyRange, limit: usize, reverse: bool) -> Result<usize> {
-        // A transaction may create thousands of collections without elements.
-        if range.is_empty() {
-            return Ok(0);
-        }
-        let rows = self.rows(range, limit, reverse)?;
+    /// Deletes rows, and returns their number.
+    pub(super) fn delete_rows(&mut self, rows: Rows) -> Result<usize> {
         let removed = rows.len();
-        for (row, before) in rows {
-            self.changes.delete(row, before)?;
-        }
+        rows.into_iter().try_for_each(|(row, before)| self.changes.delete(row, before))?;
         Ok(removed)
     }
 
-    /// Returns at most `limit` rows from a range, in ascending or descending order, with their headers from before the
-    /// transaction. All earlier entries must be in the store.
-    pub(super) fn rows(
+    /// Deletes a range without reading it. [`Transaction::count_hidden`] sets the result at position `result`.
+    pub(super) fn hide(&mut self, range: &KeyRange, result: usize) {
+        let ranges: Vec<KeyRange> = self.visible_pieces(range, false).collect();
+        self.values.meter.add_comparisons(self.changes.len());
+        let (Changes { sorted, rest, .. }, mut growth) = (&mut self.changes, 0);
+        for (row, change) in sorted.iter_mut().map(|(row, change)| (&*row, change)).chain(rest) {
+            let key = layout::user_key(row);
+            if range.contains(key) {
+                let is_counted = change.before.is_some() && ranges.iter().any(|piece| piece.contains(key));
+                growth += i64::from(change.present().is_some()) - i64::from(is_counted);
+                change.after = Some(None);
+            }
+        }
+        self.changes.hidings.push(Hiding { ranges, growth, result });
+    }
+
+    /// Sets the results for the steps that hide a range. All earlier entries must be in the store.
+    pub(super) fn count_hidden(&self, blocks: &Blocks, results: &mut [StepResult]) -> Result<()> {
+        for Hiding { ranges, growth, result } in &self.changes.hidings {
+            let stored = ranges.iter().map(|range| self.values.count(range, blocks)).sum::<Result<u64>>()?;
+            results[*result] = StepResult::Removed(stored.saturating_add_signed(*growth));
+        }
+        Ok(())
+    }
+
+    /// Returns the parts of a range that the steps so far do not hide, in scan order.
+    fn visible_pieces(&self, range: &KeyRange, reverse: bool) -> impl Iterator<Item = KeyRange> + use<> {
+        let pieces = ranges::pieces(range, self.hidden(), reverse);
+        pieces.into_iter().filter(|(_, is_hidden)| !is_hidden).map(|(piece, _)| piece)
+    }
+
+    /// Returns at most `limit` rows from a range, in ascending or descending order. All earlier entries must be in the
+    /// store.
+    pub(super) fn rows(&self, range: &KeyRange, limit: usize, reverse: bool) -> Result<Rows> {
+        Ok(self.with_written(self.stored_rows((range, reverse), limit, usize::MAX)?, (range, reverse), limit))
+    }
+
+    /// Like [`Transaction::rows`], but without the rows that the steps so far have written. It also stops once the
+    /// meter has passed `bytes_end`.
+    pub(super) fn stored_rows(
         &self,
-        range: &KeyRange,
+        (range, reverse): (&KeyRange, bool),
         limit: usize,
-        reverse: bool,
-    ) -> Result<Vec<(Bytes, Option<ValueHead>)>> {
-        let is_written = |(row, change): &(&Bytes, &Change)| {
-            matches!(change.after, Some(Some(_))) && range.contains(layout::user_key(row))
-        };
-        let mut rows: Vec<(Bytes, Option<ValueHead>)> =
-            self.changes.iter().filter(is_written).map(|(row, change)| (row.clone(), change.before)).collect();
-        let written = rows.len();
-        if limit > 0 {
-            layout::visit(self.kv, range.data(reverse), limit, |row, bytes| {
-                if self.changes.get(row).is_none_or(|change| change.after.is_none()) {
-                    let (head, _) = ValueHead::decode(row, bytes)?;
+        bytes_end: usize,
+    ) -> Result<Rows> {
+        let mut rows = Rows::new();
+        for piece in self.visible_pieces(range, reverse).filter(|_| limit > 0) {
+            let is_complete = self.values.visit((&piece, reverse), limit, |row, head, _| {
+                if !self.is_changed(row) {
                     rows.push((Bytes::copy_from_slice(row), Some(head)));
                 }
-                Ok(rows.len() - written < limit)
+                rows.len() < limit && self.values.meter.used() <= bytes_end
             })?;
-        }
-        if written > 0 {
-            rows.sort_unstable_by(|(a, _), (b, _)| if reverse { b.cmp(a) } else { a.cmp(b) });
-            rows.truncate(limit);
+            if !is_complete {
+                break;
+            }
         }
         Ok(rows)
     }
 
-    /// Returns whether a range is empty after the steps so far. All earlier entries must be in the store.
-    pub(super) fn is_empty(&self, range: &KeyRange) -> Result<bool> {
-        let is_written = |(row, change): (&Bytes, &Change)| {
-            matches!(change.after, Some(Some(_))) && range.contains(layout::user_key(row))
-        };
-        if self.changes.iter().any(is_written) {
-            return Ok(false);
+    /// Adds the rows that the steps so far have written to those from [`Transaction::stored_rows`].
+    pub(super) fn with_written(&self, mut rows: Rows, (range, reverse): (&KeyRange, bool), limit: usize) -> Rows {
+        // A transaction may create thousands of collections without elements.
+        if range.is_empty() {
+            return rows;
         }
-        let mut is_empty = true;
-        layout::visit(self.kv, range.data(false), 1, |row, _| {
-            is_empty = self.changes.get(row).is_some_and(|change| change.after.is_some());
-            Ok(is_empty)
-        })?;
-        Ok(is_empty)
+        let (stored, written) = (rows.len(), self.changes_in(range).filter(|(_, it)| it.present().is_some()));
+        rows.extend(written.map(|(row, change)| (row.clone(), change.before)));
+        if rows.len() > stored {
+            self.values.meter.add_written(rows.len() - stored);
+            rows.sort_unstable_by(|(a, _), (b, _)| if reverse { b.cmp(a) } else { a.cmp(b) });
+            rows.truncate(limit);
+        }
+        rows
     }
 
     /// Returns a row's pending change and its integer value after the steps so far. The integer is `None` if the value
     /// does not parse.
     fn counter(&mut self, row: Bytes) -> Result<(&mut Change, Option<i64>)> {
-        let (kv, batch, mut before) = (self.kv, self.batch, None);
+        let (values, is_hidden, mut before) = (self.values, self.changes.hides(&row), None);
         let change = self.changes.entry(row, |row| {
-            current(kv, batch, row, |bytes| {
-                let read = bytes.map(|bytes| ValueHead::decode(row, bytes)).transpose()?;
-                before = read.map_or(Some(0), |(_, value)| parse_integer(value));
-                Ok(read.map(|(head, _)| head))
-            })?
+            values.inspect(row, |found| {
+                before = found.map_or(Some(0), |(_, value)| parse_integer(value));
+                found.map(|(head, _)| head)
+            })
         })?;
-        change.delete_if_expired(self.expired_at);
+        change.delete_if_gone(is_hidden, self.expired_at);
         let now = match &change.after {
             Some(after) => after.as_ref().map_or(Some(0), |(head, bytes)| parse_integer(&bytes[head.len()..])),
             None => before,
@@ -244,12 +305,9 @@ impl<'a> Transaction<'a> {
     }
 
     fn change(&mut self, row: Bytes) -> Result<&mut Change> {
-        let (kv, batch) = (self.kv, self.batch);
-        let change = self.changes.entry(row, |row| {
-            let head = |bytes: &[u8]| ValueHead::decode(row, bytes).map(|(head, _)| head);
-            current(kv, batch, row, |bytes| bytes.map(head).transpose())?
-        })?;
-        change.delete_if_expired(self.expired_at);
+        let (values, is_hidden) = (self.values, self.changes.hides(&row));
+        let change = self.changes.entry(row, |row| values.inspect(row, |found| found.map(|(head, _)| head)))?;
+        change.delete_if_gone(is_hidden, self.expired_at);
         Ok(change)
     }
 }
@@ -276,7 +334,7 @@ pub(super) fn current<T>(
 impl Changes {
     /// Returns a row's pending change. On first access, `before` supplies the row's header.
     fn entry(&mut self, row: Bytes, before: impl FnOnce(&Bytes) -> Result<Option<ValueHead>>) -> Result<&mut Change> {
-        let Changes { sorted, rest } = self;
+        let Changes { sorted, rest, .. } = self;
         let unchanged = |row: &Bytes| before(row).map(|before| Change { before, after: None, is_released: false });
         let len = sorted.len();
         if rest.is_empty() && sorted.last().is_none_or(|(last, _)| *last < row) {
@@ -300,6 +358,18 @@ impl Changes {
     pub(super) fn delete(&mut self, row: Bytes, before: Option<ValueHead>) -> Result<()> {
         self.entry(row, |_| Ok(before))?.after = Some(None);
         Ok(())
+    }
+
+    pub(super) fn hidden(&self) -> impl Iterator<Item = &KeyRange> {
+        self.hidings.iter().flat_map(|hiding| &hiding.ranges)
+    }
+
+    fn hides(&self, row: &[u8]) -> bool {
+        self.hidden().any(|range| range.contains(layout::user_key(row)))
+    }
+
+    fn len(&self) -> usize {
+        self.sorted.len() + self.rest.len()
     }
 
     fn get(&self, row: &[u8]) -> Option<&Change> {
@@ -333,9 +403,9 @@ impl Change {
         }
     }
 
-    /// Deletes a key that has expired, so that a write to it starts from an absent key.
-    fn delete_if_expired(&mut self, expired_at: Option<LogTime>) {
-        if self.after.is_none() && self.before.is_some_and(|head| head.is_expired(expired_at)) {
+    /// Deletes a key that has expired or that an earlier step hides, so that a write to it starts from an absent key.
+    fn delete_if_gone(&mut self, is_hidden: bool, expired_at: Option<LogTime>) {
+        if self.after.is_none() && self.before.is_some_and(|head| is_hidden || head.is_expired(expired_at)) {
             self.after = Some(None);
         }
     }

@@ -12,8 +12,8 @@ use super::{
     commit::Cause,
     expiry::{EXPIRED_STEP, Expiry},
     head::{StoredValue, ValueHead},
-    layout::{self, FIRST_SCAN_ROWS},
-    transaction::{self, Failure, Fallible, Transaction},
+    layout,
+    transaction::{Changes, Failure, Fallible, Transaction},
     unknown_variant,
 };
 use crate::api::{
@@ -22,11 +22,10 @@ use crate::api::{
     limits::within,
     procedure::Notice,
 };
-use crate::machine::layout::RangeRows;
 
 /// Maximum number of keys that a transaction's conditions read in ranges.
 pub(super) const CHECKED_KEYS_MAX: usize = 100_000;
-/// Maximum number of keys that a transaction clears.
+/// Maximum number of keys that a transaction clears, apart from the ranges that it hides.
 pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
 
 /// Work done by a transaction's steps so far, checked against its limits.
@@ -37,6 +36,8 @@ pub(crate) struct Totals {
     /// The keys that range steps and nested conditions have read.
     checked: Checked,
     past_ranges: usize,
+    /// The number of results before the current step.
+    pub(super) results: usize,
 }
 
 impl Totals {
@@ -191,7 +192,13 @@ impl LevelMachine {
         let cause = if clears { Cause::Ranges } else { Cause::Steps };
         let (results, revision) = self.transact(index, cause, |machine, transaction| {
             expired.iter().try_for_each(|key| transaction.delete(key).map(drop))?;
-            machine.run_steps(index, transaction, steps)
+            let mut results = machine.run_steps(index, transaction, steps)?;
+            if transaction.hidden().next().is_some() {
+                // A count is not metered, so a transaction must not be able to repeat it by failing afterwards.
+                machine.check_changes(transaction.changes())?;
+                transaction.count_hidden(&machine.past.blocks, &mut results)?;
+            }
+            Ok(results)
         })?;
         Ok(Outcome { revision, held, results })
     }
@@ -204,14 +211,22 @@ impl LevelMachine {
         cause: Cause,
         run: impl FnOnce(&LevelMachine, &mut Transaction<'_>) -> Fallible<T>,
     ) -> Fallible<(T, Revision)> {
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
+        let mut transaction = Transaction::new(self.values(), Revision(index), self.expiry.expired_at());
         let result = run(self, &mut transaction)?;
         let changes = transaction.into_changes();
-        // Plain writes and effects always pass: they attach no lease, and add expiring keys only without a limit.
-        self.expiry.check_room(&changes)?;
-        self.size.check(&changes)?;
+        self.check_changes(&changes)?;
         let is_changed = self.commit(index, changes, cause)?;
         Ok((result, Revision(if is_changed { index } else { index - 1 })))
+    }
+
+    fn check_changes(&self, changes: &Changes) -> crate::api::Result<()> {
+        // Pins also cause copies, but they differ between replicas.
+        let copied =
+            changes.iter().filter(|(_, change)| change.after.is_some()).filter_map(|(_, change)| change.before);
+        self.meter.check_with(if self.past.history.is_enabled() { copied.map(|it| it.value_len).sum() } else { 0 })?;
+        // Plain writes and effects always pass: they attach no lease, and add expiring keys only without a limit.
+        self.expiry.check_room(changes)?;
+        self.size.check(changes)
     }
 
     /// Returns whether all conditions hold, and the expired keys that the entry must delete.
@@ -231,7 +246,7 @@ impl LevelMachine {
     #[deny(clippy::wildcard_enum_match_arm)]
     fn holds(&self, condition: &Condition, checked: &mut Checked) -> Fallible<bool> {
         let modified = |key: &Bytes| self.current(key, |found| found.map(|(head, _)| head.modified));
-        Ok(match condition {
+        let holds = match condition {
             Condition::Exists(key) => modified(key)?.is_some(),
             Condition::Absent(key) => modified(key)?.is_none(),
             Condition::RevisionIs(key, revision) => modified(key)? == Some(*revision),
@@ -242,6 +257,7 @@ impl LevelMachine {
                 self.compare_keys((range, *relation, operand), &mut checked.keys)?
             }
             Condition::Unchanged(range, revision) => {
+                self.meter.add_comparisons(self.past.deletions.count_after(revision.0));
                 self.past.deletions.is_none_after(revision.0, range)
                     && match range.single_key() {
                         Some(key) => self.stored(key, |found| {
@@ -251,7 +267,9 @@ impl LevelMachine {
                     }
             }
             _ => unknown_variant(),
-        })
+        };
+        self.meter.check()?;
+        Ok(holds)
     }
 
     /// Calls `inspect` with a key's current header and value.
@@ -261,19 +279,15 @@ impl LevelMachine {
 
     /// Like [`LevelMachine::current`], but also finds an expired key that is not deleted yet.
     pub(super) fn stored<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
-        let row = layout::lookup_key(key);
-        transaction::current(&*self.kv, &self.batch, &row, |bytes| {
-            bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose().map(inspect)
-        })?
+        self.values().inspect(&layout::lookup_key(key), inspect)
     }
 
     fn is_none_written_after(&self, revision: Revision, range: &KeyRange, checked: &mut Checked) -> Fallible<bool> {
         let mut is_unchanged = true;
-        layout::visit(&*self.kv, range.data(false), FIRST_SCAN_ROWS, |row, bytes| {
+        self.values().visit((range, false), 1, |row, head, _| {
             checked.keys += 1;
-            let (head, _) = ValueHead::decode(row, bytes)?;
             is_unchanged = checked.is_unchanged(layout::user_key(row), head, revision, &self.expiry);
-            Ok(is_unchanged && checked.keys <= CHECKED_KEYS_MAX)
+            is_unchanged && checked.keys <= CHECKED_KEYS_MAX
         })?;
         within("checked_keys_max", CHECKED_KEYS_MAX, checked.keys)?;
         Ok(is_unchanged)
@@ -302,7 +316,9 @@ impl LevelMachine {
                 results.push(StepResult::Done);
                 continue;
             }
+            totals.results = results.len();
             let result = self.run_step(index, transaction, step, &mut totals)?;
+            self.meter.check()?;
             if let Step::If { then, otherwise, .. } = step {
                 let middle = next.saturating_add(*then as usize);
                 match result {
@@ -354,12 +370,7 @@ impl LevelMachine {
                 Err(Failure::Rejected(_)) => totals.value(transaction.get(key)?)?,
                 sum => StepResult::Integer(sum?),
             },
-            Step::Clear { range, limit, reverse } => {
-                let limit = limit.map_or(usize::MAX, |limit| limit as usize);
-                let removed = transaction.clear(range, limit.min(totals.clear_room() + 1), *reverse)?;
-                totals.add_cleared(removed)?;
-                StepResult::Removed(removed as u64)
-            }
+            Step::Clear { range, limit, reverse } => self.clear_step(transaction, (range, *reverse), *limit, totals)?,
             Step::Expire { key, expiry } => StepResult::Found(self.set_expiry(transaction, key, *expiry)?),
             Step::Create { key, value, elements } => {
                 let before = transaction.create(key, value, elements, totals)?;
@@ -367,7 +378,8 @@ impl LevelMachine {
             }
             Step::DeleteEmpty { key, value, elements } => {
                 let is_collection = transaction.get(key)?.is_some_and(|found| found.value == *value);
-                let is_removed = is_collection && transaction.is_empty(elements)? && transaction.delete(key)?;
+                let is_removed =
+                    is_collection && transaction.rows(elements, 1, false)?.is_empty() && transaction.delete(key)?;
                 StepResult::Removed(u64::from(is_removed))
             }
             Step::Push { list, value, front } => StepResult::Integer(transaction.push(list, value, *front)?),

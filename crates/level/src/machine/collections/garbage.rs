@@ -24,7 +24,6 @@ use crate::api::{
     KeyRange,
     collection::{ELEMENTS, GUARDS, elements_prefix},
 };
-use crate::machine::layout::RangeRows;
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     LevelMachine,
@@ -238,16 +237,16 @@ impl LevelMachine {
                 return Ok(true);
             }
         }
-        let (elements, mut is_finished) = (KeyRange::prefix(elements_prefix(key, version)).data(false), true);
-        layout::visit(&*self.kv, elements, FIRST_SCAN_ROWS, |row, bytes| {
-            is_finished = *room > 0;
-            if is_finished && self.batch.row(row).is_none() {
-                let (head, _) = ValueHead::decode(row, bytes)?;
+        let (elements, mut found) = (KeyRange::prefix(elements_prefix(key, version)), Vec::new());
+        let is_finished = self.values().visit((&elements, false), FIRST_SCAN_ROWS, |row, head, _| {
+            let has_room = *room > 0;
+            if has_room && self.batch.row(row).is_none() {
                 *room = room.saturating_sub(element_work(row, head));
-                changes.delete(Bytes::copy_from_slice(row), Some(head))?;
+                found.push((Bytes::copy_from_slice(row), head));
             }
-            Ok(is_finished)
+            has_room
         })?;
+        found.into_iter().try_for_each(|(row, head)| changes.delete(row, Some(head)))?;
         Ok(is_finished)
     }
 }

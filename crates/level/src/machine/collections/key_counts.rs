@@ -136,6 +136,11 @@ impl Table for KeyCounts {
 }
 
 impl LevelMachine {
+    /// Returns the counts by space, unless they are incomplete or still include hidden keys.
+    pub(crate) fn exact_key_counts(&self) -> Option<&[KeyCount]> {
+        self.key_counts.totals().filter(|_| self.past.hidden.is_empty())
+    }
+
     /// Counts the next keys. All earlier entries must be in the store, and this entry may only have deleted keys.
     pub(crate) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let LevelMachine { kv, batch, key_counts: counts, .. } = self;

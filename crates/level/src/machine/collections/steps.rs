@@ -21,7 +21,7 @@ impl Transaction<'_> {
     ) -> Fallible<Option<StoredValue>> {
         let before = self.get(key)?;
         if before.is_none() {
-            let removed = self.clear(elements, totals.clear_room() + 1, false)?;
+            let removed = self.delete_rows(self.rows(elements, totals.clear_room() + 1, false)?)?;
             totals.add_cleared(removed)?;
             self.put(key, value, KeyExpiry::Never)?;
         }
@@ -61,6 +61,7 @@ impl Transaction<'_> {
                 elements.push(element.value);
             }
             self.delete(&key)?;
+            self.check_reads()?;
         }
         if removed > 0 && kept.is_empty() {
             self.delete(list)?;
@@ -128,6 +129,7 @@ impl Transaction<'_> {
             if let Some((name, score)) = keys.parse_entry(&entry) {
                 self.delete(&entry)?;
                 self.delete(&keys.member(&name))?;
+                self.check_reads()?;
                 removed.push((name, score));
             }
         }

@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{ClusterFormat::V0_1_2, Entry, EntryBatch, LogTime, TIME_RESOLUTION, Term};
+use coracle_core::{ClusterFormat::V0_1_3, Entry, EntryBatch, LogTime, TIME_RESOLUTION, Term};
 use coracle_storage::{SnapshotSource, StateMachine, StorageError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -74,7 +74,7 @@ impl MemoryKv {
         let options = LevelOptions { limits: limits.clone(), ..LevelOptions::default() };
         let machine = LevelMachine::open(Arc::new(coracle_storage::MemoryKvStore::default()), options);
         let Ok(mut machine) = machine else { unreachable!("opening an empty map in memory cannot fail") };
-        machine.restore_format((V0_1_2, V0_1_2.number()), 0);
+        machine.restore_format((V0_1_3, V0_1_3.number()), 0);
         let users = machine.users();
         let inner = Inner { machine, deadlines: HoldDeadlines::new(), started: Instant::now(), time: LogTime::ZERO };
         MemoryKv { inner: Arc::new(Mutex::new(inner)), limits, session_limits, users, user: UserId::PROGRAM }

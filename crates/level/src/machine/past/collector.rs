@@ -42,6 +42,8 @@ pub(crate) struct Sweep {
     next: Option<Bound<Bytes>>,
     /// Whether a revision was unpinned since this pass began, which requires another pass.
     is_pass_needed: bool,
+    /// Number of rows below the floor that were added to the batch since the last step.
+    unwritten: usize,
 }
 
 impl Sweep {
@@ -63,12 +65,18 @@ impl Sweep {
                 None => return Ok(Sweep { rows: Some(rows), ..Sweep::default() }),
             }
         }
-        Ok(Sweep { rows: None, kept: rows, next: Some(from), is_pass_needed: false })
+        Ok(Sweep { rows: None, kept: rows, next: Some(from), ..Sweep::default() })
     }
 
     /// Counts a history row that was added to the batch, or that is now below the floor.
     pub(crate) fn row_added(&mut self) {
         (self.rows, self.kept) = (self.rows.map(|rows| rows + 1), self.kept + 1);
+    }
+
+    /// Counts a history row that was added to the batch although it is below the floor.
+    pub(super) fn unwritten_row_added(&mut self) {
+        self.row_added();
+        self.unwritten += 1;
     }
 
     /// Schedules a pass that counts the rows again.
@@ -84,6 +92,7 @@ impl Sweep {
     /// Checks the next rows if a pass is in progress or needed, and adds deletions to the batch.
     pub(crate) fn step(&mut self, kv: &dyn KvStore, pins: &Pins, batch: &mut Batch) -> Result<()> {
         // These revisions' history rows may be in the current batch, which a pass over the store does not see yet.
+        let unwritten = std::mem::take(&mut self.unwritten);
         let is_next_pass_needed = pins.take_released();
         let all = layout::all(layout::HISTORY);
         let from = match self.next.take() {
@@ -95,7 +104,7 @@ impl Sweep {
                 // The rows that this pass deletes may not have been counted.
                 self.rows = self.rows.filter(|_| pins.history().is_none());
                 // The pass does not see the rows in the batch.
-                self.kept = if pins.history().is_none() { batch.len() } else { 0 };
+                self.kept = if pins.history().is_none() { batch.len() } else { unwritten };
                 all.from
             }
             None => return Ok(()),
@@ -162,6 +171,7 @@ impl Past {
     /// Adds the next deletions to the batch. The store must have all entries up to `written`.
     pub(crate) fn collect_garbage(&mut self, kv: &dyn KvStore, written: u64, batch: &mut Batch) -> Result<()> {
         self.sweep.step(kv, &self.pins, batch)?;
+        self.hidden.saved.trim(kv, STEP_ROWS, batch)?;
         self.trim_history(kv, written, batch).map(drop)
     }
 
@@ -181,7 +191,7 @@ impl Past {
             }
         }
         self.blocks.write(batch);
-        Ok(())
+        self.hidden.saved.trim(kv, IDLE_STEPS_MAX * STEP_ROWS, batch)
     }
 
     /// Deletes the next compacted changes, plus twice as many as were added. Returns whether more remain.

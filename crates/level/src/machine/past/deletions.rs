@@ -56,6 +56,11 @@ impl Deletions {
         }
     }
 
+    /// Returns the number of recorded deletions after `revision`.
+    pub(crate) fn count_after(&self, revision: u64) -> usize {
+        self.last.len() - self.last.partition_point(|(deleted, _)| *deleted <= revision)
+    }
+
     /// Returns `true` only if it is certain that no key in `range` was deleted after `revision`.
     pub(crate) fn is_none_after(&self, revision: u64, range: &KeyRange) -> bool {
         let oldest = if self.last.len() < KEPT { None } else { self.last.front() };

@@ -5,11 +5,13 @@
 //! | [`history`] | Every change since the last compaction, while enabled | Reads and watches of past revisions | Yes |
 //! | [`pins`] | The values visible at pinned revisions | Snapshots and long reads | In part |
 //! | [`deletions`] | Recently deleted keys | The `Unchanged` condition | Yes |
+//! | [`hidden`] | Large deleted ranges, until their rows are reclaimed | Every read | Yes |
 //! | [`changes`] | Recent changes, in memory | Watches | No |
 
 pub(super) mod changes;
 mod collector;
 pub(super) mod deletions;
+pub(super) mod hidden;
 pub(super) mod history;
 pub(super) mod pins;
 
@@ -21,7 +23,8 @@ use self::{
     changes::ChangeRecorder,
     collector::{Sweep, Trim},
     deletions::Deletions,
-    history::{Blocks, History},
+    hidden::Hidden,
+    history::{Blocks, History, Kind},
     pins::SharedPins,
 };
 use super::{
@@ -31,13 +34,14 @@ use super::{
     layout,
     transaction::{self, Changes},
 };
-use crate::api::{Change, Revision};
+use crate::api::{Change, Revision, history::Position};
 
 pub(crate) struct Past {
     pub(super) history: History,
     pub(super) blocks: Blocks,
     pub(super) pins: SharedPins,
     pub(super) deletions: Deletions,
+    pub(super) hidden: Hidden,
     pub(super) changes: ChangeRecorder,
     /// Whether any revision may be pinned. Checked when `apply` is called, and set when an entry pins its revision.
     pub(super) is_any_pinned: bool,
@@ -59,9 +63,9 @@ pub(crate) struct KeyChange<'a> {
 impl Past {
     /// Creates an empty record. Watches can start after `revision`.
     pub(super) fn new(revision: u64) -> Past {
-        let (history, blocks, pins, deletions, sweep, trim, watched) = Default::default();
+        let (history, blocks, pins, deletions, hidden, sweep, trim, watched) = Default::default();
         let changes = ChangeRecorder::new(revision);
-        Past { history, blocks, pins, deletions, changes, is_any_pinned: false, sweep, trim, watched }
+        Past { history, blocks, pins, deletions, hidden, changes, is_any_pinned: false, sweep, trim, watched }
     }
 
     /// Restarts garbage collection after the tables were loaded.
@@ -147,6 +151,27 @@ impl Past {
         if tracks_deletion {
             self.deletions.add(index, key());
         }
+    }
+
+    /// Records a hidden value's deletion at its earlier revision, for the readers that still need that revision.
+    fn record_reclaimed(&mut self, at: Position, key: &[u8], (head, bytes): (ValueHead, Bytes), batch: &mut Batch) {
+        let is_in_history = self.history.span().is_some_and(|(floor, _)| floor <= at.revision.0);
+        if is_in_history {
+            self.append(at, Kind::Deleted, key, Some(head), batch);
+        }
+        if self.is_needed(head.modified, at.revision.0) {
+            batch.set(layout::history_key(key, at.revision.0), Some(bytes));
+            if !is_in_history {
+                self.sweep.unwritten_row_added();
+            }
+        }
+        self.blocks.record(key, -1);
+    }
+
+    /// Publishes the changes up to `revision`, which are in the store now.
+    pub(super) fn publish(&mut self, revision: u64) {
+        let (floor, clears) = (self.history.span().map_or(u64::MAX, |(floor, _)| floor), &self.hidden.clears);
+        self.changes.publish(revision, &clears[clears.partition_point(|clear| clear.revision < floor)..]);
     }
 
     /// Passes the changes since the last call to the watchers' feed.

@@ -22,15 +22,15 @@ use crate::{
 
 type State = BTreeMap<Bytes, Record>;
 
-fn entry(update: WriteRequest) -> Entry {
+pub(super) fn entry(update: WriteRequest) -> Entry {
     Entry::command(encode_update(&update, None))
 }
 
-fn steps(then: Vec<Step>) -> WriteRequest {
+pub(super) fn steps(then: Vec<Step>) -> WriteRequest {
     WriteRequest::Transaction(Transaction { then, ..Transaction::default() })
 }
 
-fn run(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<Bytes> {
+pub(super) fn run(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<Bytes> {
     let mut replies = Vec::new();
     machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries)], &mut replies).unwrap();
     replies
@@ -40,7 +40,7 @@ fn update(machine: &mut LevelMachine, update: WriteRequest) -> crate::api::Resul
     decode_updated(&run(machine, vec![entry(update)])[0])
 }
 
-fn look_up<T: TryFrom<ReadResponse, Error = Error>>(
+pub(super) fn look_up<T: TryFrom<ReadResponse, Error = Error>>(
     machine: &mut LevelMachine,
     lookup: ReadRequest,
 ) -> crate::api::Result<T> {

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 
 use super::recent::Block;
-use crate::api::KeyRange;
+use crate::{api::KeyRange, machine::past::hidden::Clear};
 
 /// Maximum number of revisions that a group remembers.
 const HITS_MAX: usize = 1024;
@@ -196,6 +196,18 @@ impl WatcherIndex {
             if range.contains(key) {
                 group.hit(revision, woken);
             }
+        }
+    }
+
+    /// Makes the groups that overlap a clear stop relying on their hits up to it, and moves their wakers to `woken`.
+    pub(super) fn gap_changed(&mut self, clear: &Clear, woken: &mut Vec<Waker>) {
+        let keys = self.keys.iter_mut().filter(|(key, _)| clear.contains(key)).map(|(_, group)| group);
+        let prefixes = self.prefixes.iter_mut().map(|(prefix, group)| (KeyRange::prefix(prefix), group));
+        let ranges = self.ranges.iter_mut().map(|(range, group)| (range.clone(), group)).chain(prefixes);
+        for group in ranges.filter(|(range, _)| clear.overlaps(range)).map(|(_, group)| group).chain(keys) {
+            group.hits.retain(|hit| *hit > clear.revision);
+            group.complete_after = group.complete_after.max(clear.revision);
+            group.wake_all(woken);
         }
     }
 

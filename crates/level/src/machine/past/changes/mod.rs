@@ -21,8 +21,8 @@ use self::{
     stream::{Registration, Watch},
     ticker::Ticker,
 };
-use super::history::Tail;
-use crate::api::{Change, ChangeStream, Error, Revision, WatchSpec, ended_watch};
+use super::{hidden::Clear, history::Tail};
+use crate::api::{Change, ChangeStream, Error, KeyRange, Revision, WatchSpec, ended_watch};
 
 /// The changes applied by a [`LevelMachine`](crate::machine::LevelMachine). Any thread can watch them while the machine
 /// runs on another.
@@ -43,6 +43,21 @@ struct State {
     /// The buffer is complete up to this revision.
     newest: u64,
     condition: Condition,
+    /// In revision order.
+    gaps: Vec<Gap>,
+}
+
+/// A revision whose changes the buffer lacks for some ranges, because it has hidden them. Their watchers wait before
+/// it, and then have to read it from the history.
+struct Gap {
+    clear: Clear,
+    /// The revision since which waiting is pointless, because the history has all the changes or never will.
+    settled_at: Option<u64>,
+}
+
+/// Returns the first gap in a range after `revision`.
+fn next_gap<'a>(gaps: &'a [Gap], range: &KeyRange, revision: u64) -> Option<&'a Gap> {
+    gaps.iter().find(|gap| gap.clear.revision > revision && gap.clear.overlaps(range))
 }
 
 /// The machine's status, as seen by watchers.
@@ -91,7 +106,7 @@ impl ChangeFeed {
             Condition::Closed => Some(Error::Closed),
             Condition::Unsupported => Some(crate::machine::command::unsupported()),
             Condition::Rebuilding => Some(rebuilding()),
-            Condition::Running => state.check_start(position).err(),
+            Condition::Running => state.check_start(&range, position).err(),
         };
         if let Some(error) = error {
             return ended_watch(error);
@@ -113,13 +128,38 @@ impl fmt::Debug for ChangeFeed {
 }
 
 impl State {
-    /// Checks that the buffer has all changes after `revision`.
-    fn check_start(&self, revision: u64) -> crate::api::Result<()> {
+    /// Checks that the buffer has all changes after `revision`, or that the watcher has to wait before the next one.
+    fn check_start(&self, range: &KeyRange, revision: u64) -> crate::api::Result<()> {
         let oldest = self.recent.start();
-        if revision >= oldest {
+        let is_waiting = |gap: &Gap| gap.clear.revision - 1 == revision && gap.settled_at.is_none();
+        if revision >= oldest || next_gap(&self.gaps, range, revision).is_some_and(is_waiting) {
             return Ok(());
         }
         Err(Error::Compacted { after: Revision(revision), oldest: Revision(oldest) })
+    }
+
+    /// Returns the revision after which the buffer has all changes to all keys.
+    fn complete_after(&self) -> u64 {
+        self.gaps.last().map_or(0, |gap| gap.clear.revision).max(self.recent.start())
+    }
+
+    /// Adds and settles gaps, and moves the affected watchers' wakers to `woken`.
+    fn update_gaps(&mut self, added: Vec<Clear>, unsettled: &[Clear], woken: &mut Vec<Waker>) {
+        let State { gaps, watchers, recent, newest, .. } = self;
+        // After a restart or a snapshot installation, the unsettled clears are new too.
+        for clear in added.iter().chain(unsettled) {
+            if let Err(at) = gaps.binary_search_by_key(&clear.revision, |gap| gap.clear.revision) {
+                watchers.gap_changed(clear, woken);
+                gaps.insert(at, Gap { clear: clear.clone(), settled_at: None });
+            }
+        }
+        for gap in gaps.iter_mut().filter(|gap| gap.settled_at.is_none()) {
+            if !unsettled.iter().any(|clear| clear.revision == gap.clear.revision) {
+                watchers.gap_changed(&gap.clear, woken);
+                gap.settled_at = Some(*newest);
+            }
+        }
+        gaps.retain(|gap| gap.settled_at.is_none_or(|settled| settled >= recent.start()));
     }
 }
 
@@ -130,6 +170,8 @@ pub(crate) struct ChangeRecorder {
     effects: Effects,
     /// Blocks that are not published yet.
     blocks: Vec<Block>,
+    /// Gaps that are not published yet.
+    gaps: Vec<Clear>,
     /// Scratch space for evicted blocks.
     removed: Vec<Block>,
     /// Scratch space for the affected watchers' wakers.
@@ -143,10 +185,10 @@ impl ChangeRecorder {
         recent.restart(revision);
         let watchers = WatcherIndex::default();
         let condition = Condition::Unsupported;
-        let state = State { recent, watchers, watchers_added: 0, newest: revision, condition };
+        let state = State { recent, watchers, watchers_added: 0, newest: revision, condition, gaps: Vec::new() };
         let feed = ChangeFeed { state: Arc::new(Mutex::new(state)), ticker: Arc::default() };
         let (blocks, removed, woken) = (Vec::new(), Vec::new(), Vec::new());
-        ChangeRecorder { feed, is_on: false, effects: Effects::default(), blocks, removed, woken }
+        ChangeRecorder { feed, is_on: false, effects: Effects::default(), blocks, gaps: Vec::new(), removed, woken }
     }
 
     pub(crate) fn feed(&self) -> ChangeFeed {
@@ -155,21 +197,21 @@ impl ChangeRecorder {
 
     /// Returns the revision after which the feed has all changes.
     pub(crate) fn oldest(&self) -> u64 {
-        self.feed.state.lock().recent.start()
+        self.feed.state.lock().complete_after()
     }
 
     /// Returns the most recently changed keys, up to about `bytes_max` in total, or `None` if the feed has never had a
     /// watcher.
     pub(crate) fn last_keys(&self, bytes_max: usize) -> Option<Tail> {
         let state = Some(self.feed.state.lock()).filter(|state| self.is_on && state.watchers_added > 0)?;
-        let (mut after, mut keys, mut bytes) = (state.recent.start(), Vec::new(), 0);
+        let (mut after, mut keys, mut bytes) = (state.complete_after(), Vec::new(), 0);
         for block in state.recent.newest_first() {
             block.for_each_key(|revision, key| {
                 bytes += 16 + key.len();
                 keys.extend((bytes <= bytes_max).then(|| (revision, Bytes::copy_from_slice(key))));
             });
             if bytes > bytes_max {
-                after = block.last();
+                after = after.max(block.last());
                 break;
             }
         }
@@ -189,6 +231,7 @@ impl ChangeRecorder {
         }
         self.is_on = true;
         self.blocks.clear();
+        self.gaps.clear();
         state.condition = Condition::Running;
         state.newest = revision;
         state.recent.restart(revision);
@@ -199,6 +242,7 @@ impl ChangeRecorder {
     pub(crate) fn pause(&mut self) {
         (self.is_on, self.effects) = (false, Effects::default());
         self.blocks.clear();
+        self.gaps.clear();
         let mut state = self.feed.state.lock();
         state.condition = Condition::Rebuilding;
         restart_watchers(state);
@@ -227,6 +271,11 @@ impl ChangeRecorder {
         self.effects.set(Effect::List(changes.into()));
     }
 
+    /// Records that the current entry has deleted ranges whose keys it cannot list.
+    pub(crate) fn skip(&mut self, clear: Clear) {
+        self.gaps.extend(self.is_on.then_some(clear));
+    }
+
     /// Finishes an entry. `following` is the number of entries left in its run.
     pub(crate) fn end_entry(&mut self, following: usize) {
         if self.is_on {
@@ -241,8 +290,9 @@ impl ChangeRecorder {
         }
     }
 
-    /// Publishes the changes up to `revision`, which are in the store now.
-    pub(crate) fn publish(&mut self, revision: u64) {
+    /// Publishes the changes up to `revision`, which are in the store now. The history is still recording the changes
+    /// from the `unsettled` clears.
+    pub(crate) fn publish(&mut self, revision: u64, unsettled: &[Clear]) {
         if !self.is_on {
             return;
         }
@@ -255,6 +305,7 @@ impl ChangeRecorder {
             recent.push(block, &mut self.removed);
         }
         *newest = revision;
+        state.update_gaps(std::mem::take(&mut self.gaps), unsettled, &mut self.woken);
         drop(state);
         self.removed.clear();
         self.woken.drain(..).for_each(Waker::wake);

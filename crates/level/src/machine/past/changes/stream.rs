@@ -14,7 +14,7 @@ use std::{
 
 use futures_core::Stream;
 
-use super::{ChangeFeed, Condition, State, index::Place, recent::Block};
+use super::{ChangeFeed, Condition, State, index::Place, next_gap, recent::Block};
 use crate::api::{Changes, Error, KeyRange, Result, Revision};
 
 /// Number of blocks that `poll_next` searches before yielding to other tasks.
@@ -85,6 +85,11 @@ enum Next {
     Unread(Unread),
     /// There is no further change up to the newest revision.
     Wait,
+    /// The position has advanced to a gap.
+    Gap,
+    /// Like `Wait`, but a gap behind the position has settled since the last item. A consumer that reads the history
+    /// whenever the stream yields an item may be waiting for that.
+    Settled,
     End(Error),
 }
 
@@ -137,15 +142,27 @@ impl Watch {
     fn find_next(&mut self, cx: &Context<'_>) -> Next {
         let Registration { place, number, .. } = &self.registration;
         let mut state = self.feed.state.lock();
-        let State { recent, watchers, newest, condition, .. } = &mut *state;
+        let State { recent, watchers, newest, condition, gaps, .. } = &mut *state;
         if *condition == Condition::Rebuilding {
             return Next::End(super::rebuilding());
         }
         let Some(group) = watchers.group_mut(place).filter(|_| *condition != Condition::Closed) else {
             return Next::End(Error::Closed);
         };
+        let gap = next_gap(gaps, &self.range, self.position);
+        if let Some(gap) = gap.filter(|gap| gap.clear.revision - 1 == self.position) {
+            if gap.settled_at.is_some() {
+                return Next::End(Error::Compacted {
+                    after: Revision(self.position),
+                    oldest: Revision(gap.clear.revision),
+                });
+            }
+            self.waiting_since = Some(group.wait(*number, cx.waker()));
+            return Next::Wait;
+        }
+        let has_settled = gaps.iter().any(|gap| gap.settled_at > self.reported && gap.clear.overlaps(&self.range));
         group.forget_read(self.position);
-        let next_hit = group.hits_after(self.position).map(|mut hits| hits.next());
+        let next_hit = group.hits_after(self.position).filter(|_| gap.is_none()).map(|mut hits| hits.next());
         let (after, is_complete) = match next_hit {
             Some(Some(hit)) => (hit - 1, true),
             Some(None) => (*newest, true),
@@ -155,10 +172,19 @@ impl Watch {
             let (after, oldest) = (Revision(self.position), Revision(recent.start()));
             return Next::End(Error::Compacted { after, oldest });
         }
+        if let Some(end) = gap.map(|gap| gap.clear.revision - 1) {
+            let Some(block) = recent.after(after).filter(|block| block.first() <= end) else {
+                self.position = end;
+                return Next::Gap;
+            };
+            let end = end.min(block.last());
+            let revisions = Revisions::Range(block.first().max(after + 1)..=end);
+            return Next::Unread(Unread { block: block.clone(), revisions, end });
+        }
         let Some(block) = recent.after(after) else {
             self.waiting_since = Some(group.wait(*number, cx.waker()));
             self.position = self.position.max(*newest);
-            return Next::Wait;
+            return if has_settled { Next::Settled } else { Next::Wait };
         };
         let revisions = match group.hits_after(self.position).filter(|_| is_complete) {
             Some(hits) => Revisions::from_hits(hits.take_while(|hit| *hit <= block.last())),
@@ -166,7 +192,7 @@ impl Watch {
         };
         let is_last = group.hits_after(block.last()).is_some_and(|mut later| later.next().is_none());
         let end = if is_last { *newest } else { block.last() };
-        if is_last {
+        if is_last && !has_settled {
             // Register now, so that the watcher need not take the lock again just to wait.
             self.waiting_since = Some(group.wait(*number, cx.waker()));
         }
@@ -219,6 +245,10 @@ impl Watch {
             }
             match self.find_next(cx) {
                 Next::Unread(unread) => self.unread = Some(unread),
+                Next::Gap => {}
+                Next::Settled => {
+                    return Poll::Ready(Ok(Changes { revision: Revision(self.position), changes: Vec::new() }));
+                }
                 Next::Wait => {
                     let report = if has_ticked { self.tick() } else { None };
                     return report.map_or(Poll::Pending, Poll::Ready);

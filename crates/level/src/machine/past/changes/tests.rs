@@ -41,7 +41,7 @@ impl Source {
             self.recorder.end_entry(following);
         }
         self.recorder.end_run(&run, LogTime::ZERO);
-        self.recorder.publish(self.revision);
+        self.recorder.publish(self.revision, &[]);
     }
 
     fn watch(&self, range: KeyRange, after: Option<u64>) -> ChangeStream {

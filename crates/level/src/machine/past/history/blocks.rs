@@ -5,7 +5,7 @@
 //! | block | `b`, first key | version byte, number of keys up to the next block (2^64 - 1 if not counted yet) |
 //!
 //! The rows exist while history is enabled. They are local: each replica builds its own, and snapshots do not contain
-//! them.
+//! them. They count hidden rows until those are reclaimed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -73,7 +73,7 @@ impl Blocks {
     }
 
     /// Accounts for a created or deleted key.
-    pub(super) fn record(&mut self, key: &[u8], growth: i64) {
+    pub(crate) fn record(&mut self, key: &[u8], growth: i64) {
         self.created += usize::from(growth > 0);
         let block = (growth != 0).then(|| self.before(Bound::Included(key))).flatten();
         let Some((first, count)) = block.filter(|(_, count)| *count != UNCOUNTED) else { return };
@@ -96,13 +96,13 @@ impl Blocks {
             let next = self.counts.range::<Bytes, _>((Bound::Excluded(&first), Bound::Unbounded)).next();
             let to = next.map_or(Bound::Unbounded, |(next, _)| Bound::Excluded(next.clone()));
             let (block, mut seen, mut middle) = (KeyRange { from: Bound::Included(first.clone()), to }, 0, None);
-            layout::visit(kv, block.data(false), KEYS as usize + 1, |row, _| {
+            layout::visit_keys(kv, block.data(false), KEYS as usize + 1, |row| {
                 if seen == KEYS {
                     middle = Some(Bytes::copy_from_slice(layout::user_key(row)));
                 } else {
                     seen += 1;
                 }
-                Ok(middle.is_none())
+                middle.is_none()
             })?;
             self.set(first, seen);
             if let Some(middle) = middle {
@@ -123,14 +123,7 @@ impl Blocks {
         if first.is_none_or(|(_, count)| count == UNCOUNTED) || within.clone().any(|(_, count)| *count == UNCOUNTED) {
             return Ok(None);
         }
-        let scan = |from, to| {
-            let mut keys = 0;
-            let each = |_: &[u8], _: &[u8]| {
-                keys += 1;
-                Ok(true)
-            };
-            layout::visit(kv, KeyRange { from, to }.data(false), 2 * KEYS as usize, each).map(|()| keys)
-        };
+        let scan = |from, to| layout::count_keys(kv, &KeyRange { from, to });
         let KeyRange { from, to } = range.clone();
         let (Some((first, _)), Some((last, partial))) = (within.clone().next(), within.clone().next_back()) else {
             return scan(from, to).map(Some);

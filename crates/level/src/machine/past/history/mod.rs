@@ -35,6 +35,7 @@ use crate::machine::{
     batch::Batch,
     command,
     commit::Cause,
+    head::ValueHead,
     layout::{VERSION, after_version, damaged, numbered_key, parse_numbered, user_key},
     past::{KeyChange, Past},
 };
@@ -155,6 +156,14 @@ impl History {
         }
     }
 
+    /// Makes `revision` the last one with changes, and returns how many it has so far.
+    pub(super) fn changes_at(&mut self, revision: u64, time: LogTime) -> u32 {
+        if self.span().is_some_and(|(_, last)| last != revision) {
+            self.begin_revision(revision, time);
+        }
+        self.changes
+    }
+
     /// Starts a revision with changes, and compacts what exceeds the retention.
     fn begin_revision(&mut self, revision: u64, time: LogTime) {
         let Some(extent) = &mut self.extent else { return };
@@ -273,19 +282,29 @@ impl Past {
             (.., Cause::Expiry) => Kind::Expired,
             _ => Kind::Deleted,
         };
+        let position = Position { revision: Revision(index), index: self.history.changes_at(index, time) };
+        self.append(position, kind, key, before, batch);
+        self.history.changes += 1;
+        self.blocks.record(key, kind.growth());
+    }
+
+    /// Adds a change row, and counts its size.
+    pub(super) fn append(
+        &mut self,
+        at: Position,
+        kind: Kind,
+        key: &[u8],
+        before: Option<ValueHead>,
+        batch: &mut Batch,
+    ) {
         let history = &mut self.history;
-        if history.span().is_some_and(|(_, last)| last != index) {
-            history.begin_revision(index, time);
-        }
         let Some(extent) = &mut history.extent else { return };
         let bytes = CHANGE_BYTES + key.len() + before.map_or(0, |before| key.len() + before.value_len);
         (extent.bytes, history.is_extent_dirty) = (extent.bytes.saturating_add(bytes as u64), true);
         let mut value = Vec::with_capacity(2 + key.len());
         value.put_slice(&[VERSION, kind as u8]);
         value.put_slice(key);
-        batch.set(change_key(Position { revision: Revision(index), index: history.changes }), Some(value.into()));
-        history.changes += 1;
-        self.blocks.record(key, kind.growth());
+        batch.set(change_key(at), Some(value.into()));
         self.trim.row_added();
     }
 }

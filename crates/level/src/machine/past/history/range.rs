@@ -6,7 +6,6 @@ use bytes::Bytes;
 use coracle_storage::{Result, ScanRange};
 
 use super::{parse_change, rows_from};
-use crate::machine::layout::RangeRows;
 use crate::{
     api::{
         KeyRange, LeaseId, Limits, Revision,
@@ -16,7 +15,7 @@ use crate::{
     machine::{
         LevelMachine,
         head::{KeyExpiry, StoredValue, ValueHead},
-        layout::{self, FIRST_SCAN_ROWS},
+        layout,
         read::{Budget, PageLimits, Pager, PinnedRevision, View},
         transaction::{Fallible, Transaction},
         updates::{CHECKED_KEYS_MAX, Totals},
@@ -138,7 +137,7 @@ impl RangeRead {
     pub(crate) fn advance(&mut self, view: View<'_>, budget: Budget) -> Fallible<Option<RangePage>> {
         let selection = &mut self.selection;
         if let Some(key) = selection.query.range.single_key().cloned() {
-            let found = view.get(&key)?;
+            let found = view.find(&key, selection.needs_values())?;
             let count = u64::from(found.is_some());
             found.map(|stored| selection.add(key, stored)).transpose()?;
             return Ok(Some(selection.finish(count)?));
@@ -209,8 +208,9 @@ impl LevelMachine {
         if query.count && range.single_key().is_none() {
             let revision = query.revision.unwrap_or(latest).0;
             let span = self.past.history.span().filter(|(floor, _)| *floor <= revision);
-            // The blocks include expired keys until they are deleted.
+            // The blocks include expired and hidden keys until they are deleted.
             let span = span.filter(|_| self.view(query.revision).expired_at.is_none());
+            let span = span.filter(|_| self.past.hidden.first_overlap(0, &range).is_none());
             match span.map(|_| self.past.blocks.count(&*self.kv, &range)).transpose()?.flatten() {
                 Some(now) if revision >= latest.0 => count = now,
                 Some(now) => (count, counting) = (now, Counting::Undo(rows_from(revision + 1, latest.0))),
@@ -240,35 +240,27 @@ impl LevelMachine {
         let latest = if transaction.has_changes() { Revision(index) } else { self.past.history.latest(index - 1) };
         let mut selection = Selection::new(query.clone(), latest, Limits::CEILING.answer_bytes_max);
         let pinned = query.revision.map(|revision| PinnedRevision { revision: revision.0, pins: &self.past.pins });
-        let view = View { kv: &*self.kv, pinned, expired_at: None };
-        let room = totals.check_room() + 1;
-        let mut keys: Vec<Bytes> = match (query.range.single_key(), pinned) {
-            _ if query.range.is_empty() => Vec::new(),
-            (Some(key), _) => vec![key.clone()],
-            (None, None) => {
-                transaction.rows(&query.range, room, false)?.iter().map(|(row, _)| row.slice(1..)).collect()
-            }
-            (None, Some(_)) => {
-                totals.add_past_range()?;
-                totals.add_checked(transaction.rows(&query.range, room, false)?.len())?;
-                let (mut pager, mut keys) = (keys_of(&query.range), Vec::new());
-                let mut more = None;
-                while more != Some(false) && keys.len() < room {
-                    more = pager.advance(view, Budget { rows: room, bytes: usize::MAX })?;
-                    keys.extend(pager.take_entries().into_iter().map(|(key, _)| key));
-                }
-                keys
-            }
-        };
-        totals.add_checked(keys.len().min(room))?;
+        let view = View { pinned, expired_at: None, ..self.view(None) };
+        let mut keys = self.keys_for_step(transaction, view, &query.range, totals)?;
         if selection.is_reversed() {
             keys.reverse();
         }
-        let (mut count, mut is_selecting) = (0, true);
-        for key in keys {
-            if !is_selecting && self.expiry.expired_at().is_none() {
-                count += 1;
-            } else if let Some(stored) = if pinned.is_some() { view.get(&key)? } else { transaction.get(&key)? } {
+        let (mut count, mut is_selecting, expired_at) = (0, true, self.expiry.expired_at());
+        for (key, head) in keys {
+            let values = is_selecting && selection.needs_values();
+            let found = match head {
+                _ if !is_selecting && expired_at.is_none() => {
+                    count += 1;
+                    continue;
+                }
+                Some(head) if !values => {
+                    (!head.is_expired(expired_at)).then(|| StoredValue { head, value: Bytes::new() })
+                }
+                _ if pinned.is_some() => view.find(&key, values)?.inspect(|it| self.meter.add(it.head.value_len)),
+                _ => transaction.get(&key)?,
+            };
+            self.meter.check()?;
+            if let Some(stored) = found {
                 count += 1;
                 is_selecting = is_selecting && selection.add(key, stored)?;
             }
@@ -278,6 +270,40 @@ impl LevelMachine {
         let is_cut = page.more && (page.records.len() as u64) < query.limit;
         totals.add_returned(if is_cut { selection.bytes_max + 1 } else { page.records.iter().map(size).sum() })?;
         Ok(page)
+    }
+
+    /// Returns the keys that a range step may select, with the current headers that the scan has already read.
+    fn keys_for_step(
+        &self,
+        transaction: &Transaction<'_>,
+        view: View<'_>,
+        range: &KeyRange,
+        totals: &mut Totals,
+    ) -> Fallible<Vec<(Bytes, Option<ValueHead>)>> {
+        let room = totals.check_room() + 1;
+        let keys = match (range.single_key(), view.pinned) {
+            _ if range.is_empty() => Vec::new(),
+            (Some(key), _) => vec![(key.clone(), None)],
+            (None, None) => {
+                let rows = transaction.rows(range, room, false)?.into_iter();
+                rows.map(|(row, head)| (row.slice(1..), head.filter(|_| !transaction.is_changed(&row)))).collect()
+            }
+            (None, Some(_)) => {
+                totals.add_past_range()?;
+                totals.add_checked(transaction.rows(range, room, false)?.len())?;
+                self.values().meter_skipped(range, transaction.hidden())?;
+                self.meter.check()?;
+                let (mut pager, mut keys) = (keys_of(range), Vec::new());
+                let mut more = None;
+                while more != Some(false) && keys.len() < room {
+                    more = pager.advance(view, Budget { rows: room, bytes: usize::MAX })?;
+                    keys.extend(pager.take_entries().into_iter().map(|(key, _)| (key, None)));
+                }
+                keys
+            }
+        };
+        totals.add_checked(keys.len().min(room))?;
+        Ok(keys)
     }
 
     /// Evaluates a compare condition, and adds the keys that it reads in a range to `checked`. Unless it reads one key,
@@ -302,13 +328,12 @@ impl LevelMachine {
             return Ok(self.current(key, holds)?);
         }
         let mut all_hold = None;
-        layout::visit(&*self.kv, range.data(false), FIRST_SCAN_ROWS, |row, bytes| {
+        self.values().visit((range, false), 1, |_, head, value| {
             *checked += 1;
-            let found = ValueHead::decode(row, bytes)?;
-            if !found.0.is_expired(self.expiry.expired_at()) {
-                all_hold = Some(holds(Some(found)));
+            if !head.is_expired(self.expiry.expired_at()) {
+                all_hold = Some(holds(Some((head, value))));
             }
-            Ok(all_hold != Some(false) && *checked <= CHECKED_KEYS_MAX)
+            all_hold != Some(false) && *checked <= CHECKED_KEYS_MAX
         })?;
         within("checked_keys_max", CHECKED_KEYS_MAX, *checked)?;
         Ok(all_hold.unwrap_or_else(|| holds(None)))
