@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
-    ClusterFormat::{self, V0_1_2},
+    ClusterFormat::{self, V0_1_2, V0_1_3},
     Index, LogTime, TIME_RESOLUTION,
 };
 use coracle_storage::{KvStore, Page, Result, ScanRange};
@@ -54,6 +54,8 @@ const EXPIRED_MAX: usize = 10_000;
 /// Number of keys with a deadline deleted per time entry, from format 9 on. Leases have a separate budget of the same
 /// size.
 pub(super) const EXPIRED_STEP: usize = 1000;
+/// Size of the values with a deadline after which a time entry stops deleting them, from format 11 on.
+const EXPIRED_BYTES: usize = 16 << 20;
 /// Maximum number of extra keys that a time entry deletes to keep up with writes since the previous time entry.
 const CATCH_UP_MAX: u64 = 100_000;
 
@@ -232,21 +234,20 @@ impl Expiry {
         }
     }
 
-    /// Returns up to `max` keys whose deadline has passed. The caller deletes them.
-    fn take_due_keys(&mut self, kv: &dyn KvStore, max: usize) -> Result<Vec<Bytes>> {
-        let mut keys = Vec::new();
-        let Some((_, first)) = self.next_key.take_if(|(next, _)| *next <= self.time) else { return Ok(keys) };
+    /// Returns the index rows for up to `max` keys whose deadline has passed. The caller deletes the keys.
+    fn take_due_rows(&mut self, kv: &dyn KvStore, max: usize) -> Result<Vec<Bytes>> {
+        let mut due = Vec::new();
+        let Some((_, first)) = self.next_key.take_if(|(next, _)| *next <= self.time) else { return Ok(due) };
         let rows = ScanRange { from: Bound::Included(first), ..layout::all(EXPIRING_KEY) };
         layout::visit(kv, rows, FIRST_SCAN_ROWS, |row, _| {
-            let (deadline, key) = parse_numbered(row)?;
-            if deadline > self.time.as_millis() || keys.len() == max {
+            if parse_numbered(row)?.0 > self.time.as_millis() || due.len() == max {
                 self.next_key = Some(position(row)?);
                 return Ok(false);
             }
-            keys.push(Bytes::copy_from_slice(key));
+            due.push(Bytes::copy_from_slice(row));
             Ok(true)
         })?;
-        Ok(keys)
+        Ok(due)
     }
 
     /// Adds expired leases' keys to `keys`, until about `room` keys and leases are taken. Returns the leases that have
@@ -428,11 +429,21 @@ impl LevelMachine {
         let expiry = &mut self.expiry;
         let catch_up = expiry.backlog.unwrap_or(0).min(CATCH_UP_MAX) as usize;
         let max = if expiry.is_unlimited { EXPIRED_STEP + catch_up } else { EXPIRED_MAX };
-        let mut keys = expiry.take_due_keys(&*self.kv, max)?;
+        let (due, mut leased) = (expiry.take_due_rows(&*self.kv, max)?, Vec::new());
         // A separate budget keeps leases, and the locks attached to them, from waiting behind a key backlog.
-        let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - keys.len() };
-        let ended = expiry.take_due_leases(&*self.kv, room, &mut keys)?;
-        self.delete_expired(index, &keys)?;
+        let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - due.len() };
+        let ended = expiry.take_due_leases(&*self.kv, room, &mut leased)?;
+        let (mut transaction, mut left) = (Transaction::new(self.values(), Revision(index), None), None);
+        for (deleted, row) in due.iter().enumerate() {
+            if self.format >= V0_1_3 && deleted > catch_up && self.meter.used() >= EXPIRED_BYTES {
+                left = Some(position(row)?);
+                break;
+            }
+            transaction.delete(parse_numbered(row)?.1)?;
+        }
+        let changes = delete_keys(transaction, &leased)?;
+        self.expiry.next_key = left.or(self.expiry.next_key.take());
+        self.commit(index, changes, Cause::Expiry)?;
         ended.into_iter().for_each(|id| self.expiry.leases.remove(id, &mut self.batch));
         Ok(())
     }
@@ -444,18 +455,10 @@ impl LevelMachine {
         }
         let keys = leases::keys(&*self.kv, lease.0).collect::<Result<Vec<Bytes>>>()?;
         let visible = keys.iter().filter(|key| !self.past.hidden.hides(key)).count();
-        self.delete_expired(index, &keys)?;
+        let changes = delete_keys(Transaction::new(self.values(), Revision(index), None), &keys)?;
+        self.commit(index, changes, Cause::Expiry)?;
         self.expiry.leases.remove(lease.0, &mut self.batch);
         Ok(visible)
-    }
-
-    fn delete_expired(&mut self, index: u64, keys: &[Bytes]) -> Result<()> {
-        let mut transaction = Transaction::new(self.values(), Revision(index), None);
-        for key in keys {
-            transaction.delete(key)?;
-        }
-        let changes = transaction.into_changes();
-        self.commit(index, changes, Cause::Expiry).map(drop)
     }
 
     /// Writes the time row. If nothing else is pending, it goes straight to the store, so that later puts can too.
@@ -474,4 +477,9 @@ impl LevelMachine {
         }
         Ok(())
     }
+}
+
+fn delete_keys(mut transaction: Transaction<'_>, keys: &[Bytes]) -> Result<Changes> {
+    keys.iter().try_for_each(|key| transaction.delete(key).map(drop))?;
+    Ok(transaction.into_changes())
 }

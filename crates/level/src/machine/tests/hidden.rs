@@ -286,3 +286,18 @@ fn large_values_are_hidden_rather_than_copied_into_the_history() {
         assert!(machine.meter.used() < 16 << 20);
     }
 }
+
+#[test]
+fn time_entry_expires_few_large_values_from_format_11_on() {
+    for (format, left) in [(9, 0), (FORMAT, 2)] {
+        let mut machine = in_format(format);
+        for key in (0..5).map(|number| Bytes::from(vec![number])) {
+            let (value, expiry) = (vec![0; 7 << 20].into(), Expiry::After(Duration::from_secs(1)));
+            transact(&mut machine, vec![Step::Put { key, value, expiry }]).unwrap();
+        }
+        pass(&mut machine, 2000);
+        assert_eq!((machine.expiry.keys, machine.is_overdue(), scan_all(&mut machine, None)), (left, left > 0, vec![]));
+        pass(&mut machine, 2001);
+        assert_eq!((machine.size.total(), machine.next_deadline()), (Some(0), None));
+    }
+}

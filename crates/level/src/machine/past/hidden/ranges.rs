@@ -82,7 +82,7 @@ mod tests {
         fn each_key_is_in_one_piece_in_order(range in range(), covers in prop::collection::vec(range(), 0..4)) {
             let (pieces, mut last) = (pieces(&range, &covers, false), 0);
             for key in 0..9_u8 {
-                let found: Vec<_> = pieces.iter().enumerate().filter(|(_, (piece, _))| piece.contains(&[key])).collect();
+                let found: Vec<_> = pieces.iter().enumerate().filter(|(_, (it, _))| it.contains(&[key])).collect();
                 prop_assert_eq!(found.len(), usize::from(range.contains(&[key])));
                 for (at, (_, is_covered)) in found {
                     prop_assert_eq!(*is_covered, covers.iter().any(|cover| cover.contains(&[key])));

@@ -314,7 +314,8 @@ fn actions() -> impl Strategy<Value = Action> {
         24 => transactions().prop_map(entry),
         3 => keys().prop_map(put),
         8 => (0..150_u64).prop_map(|step| Entry::time(LogTime::from_millis(step))),
-        8 => (lease(), 1..2000_u64).prop_map(|(id, ttl)| entry(WriteRequest::GrantWithId(id, Duration::from_millis(ttl)))),
+        8 => (lease(), 1..2000_u64)
+            .prop_map(|(id, ttl)| entry(WriteRequest::GrantWithId(id, Duration::from_millis(ttl)))),
         2 => lease().prop_map(|id| entry(WriteRequest::Revoke(id))),
         1 => hold.prop_map(entry),
         1 => prop_oneof![Just(enable_history()), Just(WriteRequest::History(HistoryCommand::Disable))].prop_map(entry),
