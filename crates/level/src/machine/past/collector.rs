@@ -110,8 +110,9 @@ impl Sweep {
             None => return Ok(()),
         };
         let (kept, next) = check_rows(kv, pins, from, |row| {
+            // Two passes may run before the batch is written, and must not count a deletion twice.
+            self.rows = self.rows.map(|rows| rows.saturating_sub(usize::from(batch.row(&row).is_none())));
             batch.set(row, None);
-            self.rows = self.rows.map(|rows| rows.saturating_sub(1));
         })?;
         (self.kept, self.next) = (self.kept + kept, next);
         if self.next.is_none() {
@@ -159,11 +160,14 @@ pub(super) struct Trim {
     is_empty: bool,
     /// Number of changes added since the last step.
     added: usize,
+    /// Their oldest revision. A hidden range adds changes to a revision that the store already has.
+    first_added: Option<u64>,
 }
 
 impl Trim {
-    pub(super) fn row_added(&mut self) {
+    pub(super) fn row_added(&mut self, revision: u64) {
         (self.added, self.is_empty) = (self.added + 1, false);
+        self.first_added = Some(self.first_added.map_or(revision, |first| first.min(revision)));
     }
 }
 
@@ -201,7 +205,7 @@ impl Past {
             return Ok(false);
         }
         let (added, retained) = (std::mem::take(&mut trim.added), self.pins.retained_from());
-        let before = retained.unwrap_or(u64::MAX).min(written + 1);
+        let before = retained.into_iter().chain(trim.first_added.take()).fold(written + 1, u64::min);
         if before <= trim.done_before {
             return Ok(false);
         }

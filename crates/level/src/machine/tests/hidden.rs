@@ -130,6 +130,19 @@ fn clear_near_the_quota_frees_its_space_at_once() {
 }
 
 #[test]
+fn changes_that_are_reclaimed_and_discarded_in_one_batch_are_deleted() {
+    let mut machine = filled(9);
+    transact(&mut machine, clear(None)).unwrap();
+    machine.maintain().unwrap();
+    let [compact, disable] = [HistoryCommand::Compact(Revision(4)), HistoryCommand::Disable].map(WriteRequest::History);
+    update(&mut machine, compact).unwrap();
+    run(&mut machine, vec![Entry::time(LogTime::ZERO), entry(disable)]);
+    reclaim_all(&mut machine);
+    machine.maintain().unwrap();
+    assert_eq!([b'h', b'j'].map(|kind| layout::RowScan::new(&*machine.kv, layout::all(kind)).count()), [0, 0]);
+}
+
+#[test]
 fn writers_cannot_outrun_reclamation() {
     let mut machine = filled(40);
     transact(&mut machine, clear(None)).unwrap();

@@ -305,7 +305,7 @@ impl Past {
         value.put_slice(&[VERSION, kind as u8]);
         value.put_slice(key);
         batch.set(change_key(at), Some(value.into()));
-        self.trim.row_added();
+        self.trim.row_added(at.revision.0);
     }
 }
 
