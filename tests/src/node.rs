@@ -42,6 +42,8 @@ pub struct Node {
     pub cluster: Option<String>,
     /// Addresses for `--peers`; empty for a node that bootstraps a cluster of its own.
     pub peers: Vec<String>,
+    /// Arguments for the heartbeat interval and the election timeout; empty for the server's defaults.
+    pub timeouts: &'static [&'static str],
     /// Further arguments of `serve`.
     pub extra: Vec<String>,
     /// Environment variables of the process.
@@ -87,6 +89,7 @@ impl Node {
             data,
             cluster: None,
             peers: Vec::new(),
+            timeouts: &TIMEOUTS,
             extra: Vec::new(),
             variables: Vec::new(),
             unix_socket: None,
@@ -154,7 +157,7 @@ impl Node {
             "--storage".to_owned(),
             storage,
         ];
-        arguments.extend(TIMEOUTS.map(str::to_owned));
+        arguments.extend(self.timeouts.iter().map(|&word| word.to_owned()));
         if !self.peers.is_empty() {
             arguments.extend(["--peers".to_owned(), self.peers.join(",")]);
         }

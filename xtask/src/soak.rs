@@ -2,6 +2,7 @@
 
 use std::{
     env::consts::EXE_SUFFIX,
+    mem,
     num::NonZero,
     path::PathBuf,
     process::{Command, Stdio},
@@ -14,7 +15,7 @@ use clap::{Args, ValueEnum};
 
 use crate::{
     alone, examples,
-    process::{cargo, root, shown, stdout_of, step},
+    process::{build_binary, cargo, root, shown, stdout_of, step},
     released::Release,
     semver, sim,
     test::{self, Counts, Suite, failed, skips},
@@ -24,7 +25,7 @@ use crate::{
 /// Sets the duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Duration in minutes, not counting builds and release compatibility checks
+    /// Duration in minutes, not counting builds, release compatibility checks and the greedy test
     ///
     /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds, the model
     /// checker and the server simulator, and the rest to the Raft simulator.
@@ -36,6 +37,8 @@ pub(crate) struct Options {
 const KILLS: &str = "resilience";
 /// Number of these tests.
 const KILLED_CLUSTERS: u32 = 4;
+/// Tests in which one user sends the most expensive requests.
+const GREEDY: &str = "greedy";
 /// Other tests of real processes with faults at random moments. Each repetition has different faults.
 const REPEATED_TESTS: [&str; 11] = [
     "crashes",
@@ -131,11 +134,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     } else {
         "SKIPPED release compatibility, which needs the full git history".to_owned()
     };
+    let greedy = soak.send_greedy_requests()?;
     soak.start = Instant::now();
     // The Raft simulator comes last, because it can stop at any time. It makes up for checks that took longer than
     // planned.
     let results = [
         compatibility,
+        greedy,
         soak.kill_nodes()?,
         soak.repeat_tests()?,
         soak.multiply_rounds()?,
@@ -165,6 +170,14 @@ impl Soak {
     /// Runs every test that uses a released binary once, however short the soak is. Returns the number of tests.
     fn upgrade(&self) -> Result<u64> {
         self.run_tests(PROCESSES, UPGRADE_TESTS, &[], &[])
+    }
+
+    /// Runs the greedy test at its full scale, on a release build: a debug build is too slow for such requests.
+    fn send_greedy_requests(&mut self) -> Result<String> {
+        let debug = mem::replace(&mut self.binary, build_binary("coracle-server", "coracle", "release")?);
+        let result = self.run_tests(PROCESSES, &format!("{GREEDY}::greedy_user"), &[("CORACLE_GREEDY_FULL", 1)], &[]);
+        self.binary = debug;
+        result.map(|_| "every command and call from a greedy user, at the full scale".to_owned())
     }
 
     /// Kills random nodes of one cluster after the other. Other work on the machine would make their pauses longer.
@@ -318,7 +331,7 @@ mod tests {
 
     #[test]
     fn each_group_of_tests_has_a_module() {
-        for module in REPEATED_TESTS.into_iter().chain([KILLS]) {
+        for module in REPEATED_TESTS.into_iter().chain([KILLS, GREEDY]) {
             let file = root().join(format!("tests/tests/integration/{module}.rs"));
             assert!(file.is_file(), "{} is missing", file.display());
         }

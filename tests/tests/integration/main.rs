@@ -17,6 +17,7 @@ mod discovery;
 mod failover;
 mod file_damage;
 mod full_disk;
+mod greedy;
 mod history;
 mod hostile;
 mod http;

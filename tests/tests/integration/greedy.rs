@@ -1,0 +1,268 @@
+//! No client can hurt another: a user with few rights sends every command and call, as expensively as the limits allow.
+//!
+//! Each entry of the tables in `greedy/` first runs alone, which shows that it is valid and expensive. It then runs on
+//! many connections to the leader and a follower, most of which never read. Meanwhile, another user's small requests
+//! must succeed without a retry, the term must not change, and each node must stay below the memory cap.
+//!
+//! `CORACLE_GREEDY_FULL=1` selects the full scale, and `CORACLE_GREEDY_ONLY` the entries that contain a text.
+
+mod connection;
+mod memory;
+mod request;
+mod site;
+mod table;
+mod template;
+
+use std::{
+    collections::BTreeSet,
+    env,
+    pin::pin,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use coracle_tests::{
+    cluster::Cluster,
+    http,
+    skip::skip,
+    wait::{TIMEOUT, eventually_correct},
+};
+use tokio::{runtime::Builder, task::JoinSet, time};
+
+use self::{
+    connection::Connection,
+    memory::Cap,
+    request::Request,
+    site::{Modest, Site},
+    table::{Api, Entry, Kind},
+};
+
+/// The budgets that a node derives from a cgroup with [`memory::CAP_BYTES`].
+const BUDGETS: [&str; 4] = ["--memory-budget", "128MiB", "--client-memory", "384MiB"];
+const PORTS: [&str; 5] = ["--etcd", "--redis", "127.0.0.1:0", "--http", "127.0.0.1:0"];
+/// Memory that may stay reserved at the end, for the connections that read the gauge and the status.
+const RESERVED_BYTES_MAX: f64 = 1_048_576.0;
+/// Pause between two rounds of small requests, and before a retry.
+const PAUSE: Duration = Duration::from_millis(100);
+
+struct Scale {
+    timeouts: &'static [&'static str],
+    /// Number of connections for an entry.
+    connections: usize,
+    /// Number of connections for entries of the kinds `huge` and `feed`.
+    crowd: usize,
+    listeners: usize,
+    /// Number of times that each connection has the entry in flight.
+    depth: usize,
+    /// Time after which connections that still wait are closed. The server may make a heavy user wait indefinitely.
+    window: Duration,
+    /// Number of large values that the admin writes and publishes for watchers and subscribers.
+    feeds: usize,
+    value_bytes: usize,
+    /// Number of elements in a collection, and of arguments in a long request.
+    items: usize,
+    /// Further variables, which `table.rs` describes.
+    variables: &'static [(&'static str, &'static str)],
+}
+
+/// The scale for debug builds on a busy machine.
+const SHORT: Scale = Scale {
+    timeouts: &["--election-timeout", "5s..6s"],
+    connections: 2,
+    crowd: 32,
+    listeners: 6,
+    depth: 1,
+    window: Duration::from_millis(500),
+    feeds: 4,
+    value_bytes: 64 << 10,
+    items: 20,
+    variables: &[
+        ("values", "3"),
+        ("batches", "1"),
+        ("many", "3"),
+        ("huge", "1600"),
+        ("spins", "1e4"),
+        ("wait", "0.01"),
+        ("lcs", "300"),
+    ],
+};
+
+const FULL: Scale = Scale {
+    timeouts: &[],
+    connections: 64,
+    crowd: 128,
+    listeners: 128,
+    depth: 4,
+    window: Duration::from_secs(2),
+    feeds: 16,
+    value_bytes: 1_500_000,
+    items: 10_000,
+    variables: &[
+        ("values", "32"),
+        ("batches", "10"),
+        ("many", "64"),
+        ("huge", "160"),
+        ("spins", "1e12"),
+        ("wait", "1"),
+        ("lcs", "5600"),
+    ],
+};
+
+#[test]
+fn every_command_and_call_has_an_entry() {
+    let cluster = Cluster::with_nodes(1, &PORTS);
+    let redis = redis::Client::open(format!("redis://{}", http::address(&cluster.nodes[0], "redis"))).unwrap();
+    let commands: Vec<String> = redis::cmd("COMMAND").arg("LIST").query(&mut redis.get_connection().unwrap()).unwrap();
+    let entries = table::all();
+    for api in Api::ALL {
+        let offered: BTreeSet<String> = match api {
+            Api::Redis => commands.iter().map(|name| name.to_uppercase()).collect(),
+            Api::Grpc | Api::Etcd => request::methods(api).keys().cloned().collect(),
+        };
+        let listed: BTreeSet<String> = entries.iter().filter(|it| it.api == api).flat_map(Entry::names).collect();
+        let (missing, unknown): (Vec<_>, Vec<_>) =
+            (offered.difference(&listed).collect(), listed.difference(&offered).collect());
+        assert!(missing.is_empty() && unknown.is_empty(), "{}: add {missing:?}, and remove {unknown:?}", api.table());
+    }
+}
+
+#[test]
+fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
+    let scale = if env::var_os("CORACLE_GREEDY_FULL").is_some() { &FULL } else { &SHORT };
+    let only = env::var("CORACLE_GREEDY_ONLY").unwrap_or_default();
+    let mut entries = table::all();
+    entries.retain(|entry| entry.to_string().contains(&only));
+    assert!(!entries.is_empty(), "no entry contains {only:?}");
+    if scale.items < FULL.items {
+        entries.iter_mut().filter(|entry| entry.kind == Kind::Limit).for_each(|entry| entry.kind = Kind::Large);
+    }
+    // The other entries write so much that the seeded history is compacted.
+    entries.sort_by_key(|entry| !entry.text.contains("$revision"));
+
+    let options = [&PORTS[..], &BUDGETS].concat();
+    let cluster =
+        Cluster::configured(3, &options, |nodes| nodes.iter_mut().for_each(|it| it.timeouts = scale.timeouts));
+    if cluster.nodes[0].peak_bytes().is_none() {
+        return skip("proc", "the memory cap reads /proc");
+    }
+    // The greedy connections run on the worker, so that they do not delay the small requests on this thread.
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let (site, failures) = thread::scope(|scope| {
+        let cap = Cap::enforce(scope, &cluster.nodes);
+        runtime.block_on(async {
+            let site = Arc::new(Site::prepare(&cluster, scale).await);
+            let failures = run_all(&site, &entries, &cap).await;
+            (site, failures)
+        })
+    });
+    assert!(failures.is_empty(), "failed entries:\n{}", failures.join("\n"));
+    drop(runtime);
+    for node in &cluster.nodes {
+        eventually_correct("the reserved memory is released", || match site.reserved_bytes(node) {
+            bytes if bytes <= RESERVED_BYTES_MAX => Ok(()),
+            bytes => Err(format!("{} still reserves {bytes} bytes", node.name)),
+        });
+    }
+}
+
+/// Runs the entries until a node is lost, and prints each one's peak memory. Returns the failures.
+async fn run_all(site: &Arc<Site>, entries: &[Entry], cap: &Cap) -> Vec<String> {
+    let mut modest = Modest::default();
+    let (mut failures, mut terms) = (Vec::new(), site.terms().await);
+    eprintln!("{:5} MiB after seeding", cap.take_peak() >> 20);
+    for entry in entries {
+        let started = Instant::now();
+        let mut problems = run(site, entry, &mut modest).await;
+        let before = std::mem::replace(&mut terms, site.terms().await);
+        if terms != before {
+            problems.push(format!("the terms changed from {before:?} to {terms:?}"));
+        }
+        eprintln!("{:5} MiB {:6.2} s  {entry}", cap.take_peak() >> 20, started.elapsed().as_secs_f64());
+        if let Some(violation) = cap.violation() {
+            failures.push(format!("{entry}\n    {violation}"));
+            break;
+        }
+        if !problems.is_empty() {
+            problems.dedup();
+            failures.push(format!("{entry}\n    {}", problems.join("\n    ")));
+        }
+    }
+    failures
+}
+
+/// Runs one entry beside the small requests. Returns the problems.
+async fn run(site: &Arc<Site>, entry: &Entry, modest: &mut Modest) -> Vec<String> {
+    let (own_site, entry) = (Arc::clone(site), entry.clone());
+    let mut greedy = tokio::spawn(async move { (probe(&own_site, &entry).await, flood(&own_site, &entry).await) });
+    let mut problems = Vec::new();
+    let (probed, open) = loop {
+        match time::timeout(PAUSE, &mut greedy).await {
+            Ok(result) => break result.unwrap(),
+            Err(_) => problems.extend(modest.round(site).await),
+        }
+    };
+    // The stalled connections hold the most memory now.
+    problems.extend(modest.round(site).await);
+    drop(open);
+    problems.extend(probed.err());
+    problems
+}
+
+/// Runs an entry alone, and checks its outcome. Retries while the previous entry's work keeps the node busy.
+async fn probe(site: &Site, entry: &Entry) -> Result<(), String> {
+    let deadline = Instant::now() + TIMEOUT;
+    let is_feed = entry.kind == Kind::Feed;
+    loop {
+        let request = site.request(entry, 0);
+        let mut connection = site.connect(entry.api, 0, "greedy").await?;
+        let outcome = tokio::select! {
+            outcome = connection.send(&request, 1, if is_feed { site.large_bytes() } else { usize::MAX }) => outcome,
+            // A stream reports a rejected watcher in a message, and stays open.
+            () = site.feed(8 * site.scale.feeds), if is_feed => continue,
+            () = time::sleep_until(deadline.into()) => return Err(format!("alone, it takes over {TIMEOUT:?}")),
+        };
+        match entry.kind.check(&outcome, request.len(), site.large_bytes()) {
+            Err(_) if outcome.is_transient() && Instant::now() + 2 * PAUSE < deadline => time::sleep(PAUSE).await,
+            checked => return checked,
+        }
+    }
+}
+
+/// Runs an entry on many connections, whose outcomes do not matter. They stay open until the result is dropped.
+async fn flood(site: &Site, entry: &Entry) -> (JoinSet<Connection>, Vec<Connection>) {
+    let Scale { connections, crowd, listeners, depth, window, feeds, .. } = *site.scale;
+    let mut ready: Vec<(usize, Connection, Arc<Request>)> = Vec::new();
+    let connections = match entry.kind {
+        Kind::Huge => crowd,
+        Kind::Feed => listeners,
+        _ => connections,
+    };
+    for number in 1..=connections {
+        let request = match ready.last() {
+            Some((.., request)) if !entry.is_per_connection() => Arc::clone(request),
+            _ => Arc::new(site.request(entry, number)),
+        };
+        if let Ok(connection) = site.connect(entry.api, number, "greedy").await {
+            ready.push((number, connection, request));
+        }
+    }
+    let (mut tasks, mut open) = (JoinSet::new(), Vec::new());
+    for (number, mut connection, request) in ready {
+        // Five is odd, so that both nodes have readers.
+        let bytes_max = if number % 5 == 1 { usize::MAX } else { 1 };
+        tasks.spawn(async move {
+            connection.send(&request, depth, bytes_max).await;
+            connection
+        });
+    }
+    if entry.kind == Kind::Feed {
+        site.feed(feeds).await;
+    } else {
+        let mut end = pin!(time::sleep(window));
+        while let Some(connection) = tokio::select! { done = tasks.join_next() => done, () = &mut end => None } {
+            open.push(connection.unwrap());
+        }
+    }
+    (tasks, open)
+}
