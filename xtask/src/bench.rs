@@ -18,9 +18,11 @@ use crate::{
 const DEFAULT: &str = "core";
 
 /// Benchmarks that start server processes. They do not need the other benchmarks' dependencies.
-const PROCESS_BENCHMARKS: [&str; 7] = [CLUSTER, "connections", "etcd", "expiry", "growth", REDIS, WAN];
+const PROCESS_BENCHMARKS: [&str; 7] = [CLUSTER, CONNECTIONS, "etcd", "expiry", "growth", REDIS, WAN];
 /// Benchmark that compares with etcd by default.
 const CLUSTER: &str = "cluster";
+/// Benchmark that compares a part of its rows with etcd, if etcd is available.
+const CONNECTIONS: &str = "connections";
 /// Benchmark that always compares with etcd and Redis.
 const REDIS: &str = "redis";
 /// Benchmark that always compares with etcd.
@@ -50,6 +52,12 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
         if name == CLUSTER && peers(&args).is_empty() {
             match etcd() {
                 Ok(_) => args.extend(["--against".into(), "etcd".into()]),
+                Err(error) => eprintln!("warning: running without etcd: {error:#}"),
+            }
+        }
+        if name == CONNECTIONS {
+            match etcd() {
+                Ok(path) => _ = command.env("CORACLE_BENCH_ETCD", path),
                 Err(error) => eprintln!("warning: running without etcd: {error:#}"),
             }
         }

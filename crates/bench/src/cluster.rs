@@ -36,7 +36,7 @@ use self::{
 };
 pub(crate) use self::{
     load::{Data, Filling, Load, Work, fill, key, run as run_load, run_during, scatter},
-    meter::{Recorder, Sample, Timing, measure as measure_tasks},
+    meter::{Recorder, Sample, Timing, deferred_cpu, measure as measure_tasks},
     redis::Client as RedisClient,
     system::{Client, Kind, System},
 };

@@ -5,7 +5,10 @@
 //! and half on the Redis port of the same node. Their clients have the lowest priority, so that they delay others only
 //! through the node. The measured client has its operations at a constant rate. An operation that waits for an earlier
 //! one counts from the time at which it was due.
+//!
+//! A second table shows the latency beside [`neighbours`] with expensive requests, for Coracle and for etcd.
 
+mod neighbours;
 mod open_files;
 mod others;
 mod requests;
@@ -18,13 +21,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use clap::ValueEnum;
 use tokio::{
     runtime::{Builder, Handle},
     task::JoinSet,
     time,
 };
 
-use self::others::{LARGE, LARGE_BYTES, Numbers, Others, SMALL};
+use self::{
+    neighbours::Neighbour,
+    others::{LARGE, LARGE_BYTES, Numbers, Others, SMALL},
+};
 use crate::{
     ENTRY_BYTES,
     cluster::{self, Client, Data, Failure, Filling, Kind, Progress, RedisClient, System, key, scatter},
@@ -48,12 +55,16 @@ const HEAD: &str = "\
 |---|---|---|---|
 ";
 
-/// Client latency with and without thousands of idle, slow and misbehaving connections. Takes about three minutes.
+/// Client latency with and without thousands of idle, slow and misbehaving connections, and beside neighbours with
+/// expensive requests. Each of the two tables takes a few minutes.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run one short round with a tenth of the connections, as a smoke test. The results are not reliable.
+    /// Run one short round with fewer connections and less data, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
+    /// Measure only the neighbours: all of them, or those in this comma-separated list.
+    #[arg(long, value_name = "NAMES", num_args = 0.., value_delimiter = ',')]
+    neighbours: Option<Vec<Neighbour>>,
     /// Number of idle connections [default: 2000].
     #[arg(long, value_name = "NUMBER")]
     idle: Option<u16>,
@@ -79,7 +90,11 @@ pub struct Options {
 
 /// Settings of a benchmark run.
 struct Plan {
+    is_quick: bool,
+    /// Whether the table with the other connections is measured.
+    has_others: bool,
     others: Numbers,
+    neighbours: Vec<Neighbour>,
     /// Number of operations per second, for each row.
     rate: u32,
     duration: Duration,
@@ -90,10 +105,15 @@ struct Plan {
 
 impl From<Options> for Plan {
     fn from(options: Options) -> Plan {
-        let Options { quick, idle, slow, misbehaving, rate, seconds, rounds, dir } = options;
+        let Options { quick, neighbours, idle, slow, misbehaving, rate, seconds, rounds, dir } = options;
         let number =
             |given: Option<u16>, usual: usize| given.map_or(if quick { usual / 10 } else { usual }, usize::from);
         Plan {
+            is_quick: quick,
+            has_others: neighbours.is_none(),
+            neighbours: neighbours
+                .filter(|chosen| !chosen.is_empty())
+                .unwrap_or_else(|| Neighbour::value_variants().to_vec()),
             others: Numbers { idle: number(idle, 2000), slow: number(slow, 200), misbehaving: number(misbehaving, 50) },
             rate: rate as u32,
             duration: Duration::from_secs(seconds.unwrap_or(if quick { 2 } else { 15 }) as u64),
@@ -142,14 +162,20 @@ struct Measured {
 /// Runs the benchmark and prints a table. On Ctrl-C, it stops all processes that it started.
 ///
 /// # Errors
-/// If the limit of open files is too low, a node fails, a request of the measured client is rejected, or the output
-/// cannot be written.
+/// If the limit of open files is too low, a node fails, a request beside the other connections is rejected, or the
+/// output cannot be written.
 pub fn run(options: Options) -> io::Result<()> {
     let plan = Plan::from(options);
     // The other clients have a thread of their own, so that they do not delay the measured client in this process.
     let runtime =
         Builder::new_multi_thread().worker_threads(1).on_thread_start(others::lower_priority).enable_all().build()?;
-    cluster::until_interrupted(measure(&plan, runtime.handle()))
+    cluster::until_interrupted(async {
+        if plan.has_others {
+            measure(&plan, runtime.handle()).await?;
+            writeln!(io::stdout())?;
+        }
+        neighbours::measure(&plan, runtime.handle()).await
+    })
 }
 
 async fn measure(plan: &Plan, runtime: &Handle) -> Result<(), Failure> {
@@ -185,7 +211,7 @@ async fn measure(plan: &Plan, runtime: &Handle) -> Result<(), Failure> {
 }
 
 fn write_method(out: &mut impl Write, plan: &Plan) -> io::Result<()> {
-    let Plan { others: Numbers { idle, slow, misbehaving }, rate, duration, rounds, dir } = plan;
+    let Plan { others: Numbers { idle, slow, misbehaving }, rate, duration, rounds, dir, .. } = plan;
     let (machine, load) = (machine::describe(), machine::load().unwrap_or_else(|| "unknown".to_owned()));
     let file_system = machine::file_system(dir).unwrap_or_else(|| "an unknown file system".to_owned());
     writeln!(
@@ -312,7 +338,9 @@ mod tests {
         assert_eq!((idle, slow, misbehaving, rounds), (2000, 200, 50, 5));
         let Plan { others: Numbers { idle, slow, misbehaving }, rounds, .. } = plan("--quick --slow 0").unwrap();
         assert_eq!((idle, slow, misbehaving, rounds), (200, 0, 5, 1));
-        for wrong in ["--rate 0", "--idle x", "--rounds 0"] {
+        let parts = |options| plan(options).map(|plan| (plan.has_others, plan.neighbours.len())).unwrap();
+        assert_eq!(["", "--neighbours", "--neighbours lists,storm"].map(parts), [(true, 5), (false, 5), (false, 2)]);
+        for wrong in ["--neighbours x", "--rate 0", "--idle x", "--rounds 0"] {
             assert!(plan(wrong).is_err(), "{wrong}");
         }
     }
