@@ -7,6 +7,7 @@ import ssl
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,18 +25,18 @@ class Api:
     def connect(self) -> http.client.HTTPSConnection:
         return http.client.HTTPSConnection("127.0.0.1", self.port, context=self.tls, timeout=120)
 
-    def get(self, path: str) -> http.client.HTTPResponse:
+    def get(self, path: str, accept: str = "*/*") -> http.client.HTTPResponse:
         connection = self.connect()
-        connection.request("GET", path, headers=self.headers)
+        connection.request("GET", path, headers=self.headers | {"Accept": accept})
         return connection.getresponse()
 
-    def create(self, names: list[str]) -> list[int]:
-        """Creates ConfigMaps of 2 KB on several connections. Returns the status codes."""
+    def create(self, names: list[str], size: int = 2000) -> list[int]:
+        """Creates ConfigMaps of this size on several connections. Returns the status codes."""
 
         def write(share: list[str]) -> list[int]:
             connection, codes = self.connect(), []
             for name in share:
-                body = {"metadata": {"name": name, "labels": {"test": "yes"}}, "data": {"text": "x" * 2000}}
+                body = {"metadata": {"name": name, "labels": {"test": "yes"}}, "data": {"text": "x" * size}}
                 connection.request("POST", MAPS, json.dumps(body), self.headers)
                 with connection.getresponse() as response:
                     response.read()
@@ -55,13 +56,20 @@ class Api:
                 return page["metadata"]["resourceVersion"], found
 
 
-@contextmanager
-def api_server(urls: list[str]) -> Iterator[Api]:
-    """Runs an API server without its watch cache, so that every list and watch reaches the store."""
-    port, token = free_port(), secrets.token_hex(16)
+@cache
+def credentials() -> str:
+    """Writes the certificate and the token file that all API servers share. Returns the token."""
+    token = secrets.token_hex(16)
     Path("tokens.csv").write_text(f"{token},test,test,system:masters\n")
     subject = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1"]
     run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-keyout", "key.pem", "-out", "cert.pem")
+    return token
+
+
+@contextmanager
+def api_server(urls: list[str], watch_cache: bool = False) -> Iterator[Api]:
+    """Runs an API server. Without its watch cache, every list and watch reaches the store."""
+    port, token = free_port(), credentials()
     flags = {
         "etcd-servers": ",".join(urls),
         "bind-address": "127.0.0.1",
@@ -75,7 +83,7 @@ def api_server(urls: list[str]) -> Iterator[Api]:
         "service-account-key-file": "key.pem",
         "service-account-signing-key-file": "key.pem",
         "service-cluster-ip-range": "192.0.2.0/24",
-        "watch-cache": "false",
+        "watch-cache": str(watch_cache).lower(),
     }
     with started("kube-apiserver", *(f"--{name}={value}" for name, value in flags.items())):
         api = Api(port, token)

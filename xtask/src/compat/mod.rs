@@ -9,7 +9,8 @@
 //! - `ETCD_PORTS`: three loopback ports for etcd clients
 //! - `CORACLE`: the server binary
 //!
-//! The etcd applications take their programs, such as `kube-apiserver`, from `PATH`.
+//! The etcd applications take their programs, such as `kube-apiserver`, from `PATH`. `KUBERNETES_MB` changes the amount
+//! of data in `etcd/kubernetes_large`.
 //!
 //! An application starts its [`Disruption`] by printing a line, and each round is announced on its standard input. A
 //! line that starts with `result: ` appears in the report.
