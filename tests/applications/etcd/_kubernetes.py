@@ -48,7 +48,8 @@ class Api:
 
     def list(self) -> tuple[str, dict[str, Any]]:
         """Reads the ConfigMaps in pages. Returns the list's version, and each one's metadata by name."""
-        found, token = {}, ""
+        found: dict[str, Any] = {}
+        token = ""
         while True:
             page = json.load(self.get(f"{MAPS}?labelSelector=test&limit=500&continue={token}"))
             found |= {item["metadata"]["name"]: item["metadata"] for item in page["items"]}
