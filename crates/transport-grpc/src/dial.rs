@@ -88,7 +88,7 @@ fn endpoint(host: &str, port: u16, options: &GrpcOptions) -> Result<Endpoint, Se
     Ok(Endpoint::from_shared(uri)
         .map_err(|error| connection_failed(&error))?
         .initial_stream_window_size(options.window_bytes)
-        .initial_connection_window_size(options.window_bytes)
+        .initial_connection_window_size(options.connection_window_bytes())
         .http2_max_header_list_size(HEADER_BYTES_MAX)
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.write_timeout)

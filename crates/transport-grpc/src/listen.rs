@@ -55,7 +55,7 @@ fn http2_server(options: &GrpcOptions) -> tonic::transport::Server {
     const FRAME_BYTES_MAX: u32 = 256 << 10;
     tonic::transport::Server::builder()
         .initial_stream_window_size(options.window_bytes)
-        .initial_connection_window_size(options.window_bytes)
+        .initial_connection_window_size(options.connection_window_bytes())
         .max_concurrent_streams(STREAMS_MAX)
         .max_frame_size(FRAME_BYTES_MAX)
         .http2_max_header_list_size(HEADER_BYTES_MAX)

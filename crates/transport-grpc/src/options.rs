@@ -23,7 +23,7 @@ pub struct GrpcOptions {
     pub connections_max: usize,
     /// Maximum number of inbound connections that have not completed the handshake.
     pub handshakes_max: usize,
-    /// HTTP/2 flow-control window for each stream and connection, in bytes.
+    /// HTTP/2 flow-control window for each stream, in bytes.
     pub window_bytes: u32,
     /// Connect timeout per IP address.
     pub connect_timeout: Duration,
@@ -44,6 +44,14 @@ pub struct GrpcOptions {
     pub tls: Option<coracle_transport::tls::Tls>,
     /// Time that [`shutdown`](coracle_transport::Transport::shutdown) allows for flushing queued frames.
     pub shutdown_timeout: Duration,
+}
+
+impl GrpcOptions {
+    /// Returns a connection's flow control window. The streams' windows limit the buffered bytes, but h2 derives its
+    /// limit on small frames from this one, and closes a connection that exceeds it.
+    pub(crate) fn connection_window_bytes(&self) -> u32 {
+        self.window_bytes.saturating_mul(32).min(i32::MAX.unsigned_abs())
+    }
 }
 
 impl Default for GrpcOptions {
