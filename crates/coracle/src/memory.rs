@@ -19,9 +19,18 @@ pub fn machine_memory() -> Option<u64> {
 /// Returns the lowest limit among the process's cgroup and its ancestors, such as systemd's `MemoryMax`. sysinfo reads
 /// only the root.
 fn cgroup_limit(root: &Path, cgroups: &str) -> Option<u64> {
-    let own = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let limit = |cgroup: &Path| fs::read_to_string(root.join(cgroup).join("memory.max")).ok()?.trim().parse().ok();
-    Path::new(own).ancestors().filter_map(limit).min()
+    let lowest = |line: &str| {
+        let (folder, file, own) = match line.split_once(':')?.1.split_once(":/")? {
+            ("", own) => ("", "memory.max", own),
+            // Version 1 has a tree for each controller.
+            ("memory", own) => ("memory", "memory.limit_in_bytes", own),
+            _ => return None,
+        };
+        let limit =
+            |cgroup: &Path| fs::read_to_string(root.join(folder).join(cgroup).join(file)).ok()?.trim().parse().ok();
+        Path::new(own).ancestors().filter_map(limit).min()
+    };
+    cgroups.lines().filter_map(lowest).min()
 }
 
 /// Returns an embedded node's default memory budget, which leaves most memory to the application.
@@ -44,5 +53,8 @@ mod tests {
         assert_eq!(limit("slice/service", "max\n"), None);
         assert_eq!(limit("slice", "2000\n"), Some(2000));
         assert_eq!(limit("slice/service", "1000\n"), Some(1000));
+        fs::create_dir_all(root.path().join("memory/old")).unwrap();
+        fs::write(root.path().join("memory/old/memory.limit_in_bytes"), "500\n").unwrap();
+        assert_eq!(cgroup_limit(root.path(), "4:memory:/old\n0::/\n"), Some(500));
     }
 }
