@@ -384,6 +384,11 @@ impl LocalReplica for Replica {
         Leadership { term: status.term.0, is_leader: status.leader == Some(status.id) }
     }
 
+    fn live_watch(&self, spec: WatchSpec) -> Option<ChangeStream> {
+        let node = self.kv.node.clone();
+        Some(self.kv.changes.as_ref()?.watch_with_leader(spec, move || node.raft_status().leader.is_some()))
+    }
+
     async fn wait_for_support(&self) {
         while !self.state.is_supported() && self.kv.wait_for_switch(Error::Unsupported(String::new())).await.is_ok() {}
     }

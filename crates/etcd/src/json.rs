@@ -2,7 +2,8 @@
 
 use std::{convert::Infallible, sync::LazyLock};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
+use coracle_listener::{Account, Purpose, cpu};
 use coracle_proto::etcd::FILE_DESCRIPTOR_SET;
 use coracle_proto::framing::PREFIX_BYTES;
 use futures_util::{StreamExt, stream};
@@ -23,10 +24,14 @@ use crate::{
     error::{self, Result},
     grpc::Messages,
     method::Method,
+    range::Pages,
 };
 
 /// Maximum number of objects and commas in a request body. Each item takes far more memory than its text.
 const ITEMS_MAX: usize = 65_536;
+
+/// [Cost](cpu) of converting one encoded byte.
+const BYTE_COST: usize = 10;
 
 fn descriptor(method: Method) -> Result<MethodDescriptor> {
     static POOL: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).ok());
@@ -60,31 +65,80 @@ pub(crate) async fn requests(method: Method, body: Body, bytes_max: usize) -> Re
     Ok(stream::iter(requests).boxed())
 }
 
-fn encode(output: MessageDescriptor, frame: &Bytes, out: &mut Vec<u8>) -> Result<()> {
-    let message = DynamicMessage::decode(output, frame.slice(PREFIX_BYTES..)).map_err(|_| error::unexpected())?;
+fn encode(output: MessageDescriptor, message: Bytes, out: &mut Vec<u8>) -> Result<()> {
+    let message = DynamicMessage::decode(output, message).map_err(|_| error::unexpected())?;
     let options = SerializeOptions::new().use_proto_field_name(true);
     message.serialize_with_options(&mut serde_json::Serializer::new(out), &options).map_err(|_| error::unexpected())
 }
 
-pub(crate) async fn respond(method: Method, mut responses: Messages) -> Result<Response<Body>> {
+/// Removes the first of some gRPC messages, and returns it without its prefix.
+fn take_message(messages: &mut Bytes) -> Option<Bytes> {
+    let len = messages.get(1..PREFIX_BYTES)?.get_u32() as usize;
+    Some(messages.split_to(PREFIX_BYTES + len).slice(PREFIX_BYTES..))
+}
+
+pub(crate) async fn respond(method: Method, mut responses: Messages, account: Account) -> Result<Response<Body>> {
     let output = descriptor(method)?.output();
     let first = responses.next().await.transpose()?;
     if !method.is_stream() {
-        let mut text = Vec::new();
-        encode(output, &first.ok_or_else(error::unexpected)?, &mut text)?;
+        let (message, mut text) =
+            (first.and_then(|mut first| take_message(&mut first)).ok_or_else(error::unexpected)?, Vec::new());
+        spend(&account, message.len()).await;
+        encode(output, message, &mut text)?;
         return Ok(response(StatusCode::OK, text));
     }
-    let lines = stream::iter(first.map(Ok)).chain(responses).map(move |frame| {
-        let mut line = br#"{"result":"#.to_vec();
-        if let Err(status) = frame.and_then(|frame| encode(output.clone(), &frame, &mut line)) {
-            let (code, http_code) = (status.code() as i32, http_status(status.code()).as_u16());
-            let error = json!({ "grpc_code": code, "code": code, "http_code": http_code, "message": status.message() });
-            line = format!(r#"{{"error":{error}"#).into_bytes();
+    let lines = stream::iter(first.map(Ok))
+        .chain(responses)
+        .then(move |messages| lines(output.clone(), messages, account.clone()));
+    let frames = lines.map(|lines| Ok::<_, Infallible>(Frame::data(lines)));
+    Ok(response(StatusCode::OK, Bytes::new()).map(|_| Body::new(StreamBody::new(frames))))
+}
+
+/// Declares the conversion of this many bytes. Their size as JSON stays charged while it waits for a thread.
+async fn spend(account: &Account, bytes: usize) {
+    let mut memory = account.reservation(Purpose::Read);
+    memory.resize(bytes + bytes / 3);
+    cpu::spend(BYTE_COST * bytes).await;
+}
+
+/// Returns a line for each of a stream's messages, or for its error.
+async fn lines(output: MessageDescriptor, messages: Result<Bytes>, account: Account) -> Bytes {
+    spend(&account, messages.as_ref().map_or(0, Bytes::len)).await;
+    let mut lines = Vec::new();
+    let encoded = messages.and_then(|mut messages| {
+        while let Some(message) = take_message(&mut messages) {
+            lines.extend(br#"{"result":"#);
+            encode(output.clone(), message, &mut lines)?;
+            lines.extend(b"}\n");
         }
-        line.extend(b"}\n");
-        Ok::<_, Infallible>(Frame::data(Bytes::from(line)))
+        Ok(())
     });
-    Ok(response(StatusCode::OK, Bytes::new()).map(|_| Body::new(StreamBody::new(lines))))
+    cpu::settle();
+    let Err(status) = encoded else { return lines.into() };
+    let (code, http_code) = (status.code() as i32, http_status(status.code()).as_u16());
+    let error = json!({ "grpc_code": code, "code": code, "http_code": http_code, "message": status.message() });
+    format!("{}\n", json!({ "error": error })).into()
+}
+
+/// Responds with a large range as one object, in pieces. A failure on the way aborts the response.
+pub(crate) fn respond_in_pages(pages: Pages) -> Result<Response<Body>> {
+    let output = descriptor(Method::Range)?.output();
+    let pieces = pages.parts().enumerate().map(move |(number, part)| -> Result<_> {
+        let (part, mut text) = (part?, Vec::new());
+        encode(output.clone(), part.encode_to_vec().into(), &mut text)?;
+        if number > 0 {
+            cpu::settle();
+        }
+        // Each part is an object of its own, whose brackets are replaced.
+        let (skipped, before, after): ((usize, usize), &[u8], &[u8]) = match number {
+            0 => ((0, 1), b"", br#","kvs":["#),
+            _ if part.count > 0 => ((1, 0), b"],", b""),
+            _ if part.kvs.is_empty() => ((1, 1), b"", b""),
+            _ => ((br#"{"kvs":["#.len(), 2), if number > 1 { b"," } else { b"" }, b""),
+        };
+        Ok(Frame::data(Bytes::from([before, &text[skipped.0..text.len() - skipped.1], after].concat())))
+    });
+    Ok(response(StatusCode::OK, Bytes::new()).map(|_| Body::new(StreamBody::new(pieces))))
 }
 
 pub(crate) fn response(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {

@@ -32,6 +32,8 @@ mod kv;
 mod lease;
 mod lock;
 mod method;
+mod range;
+mod read_txn;
 mod server;
 mod store;
 mod txn;

@@ -114,6 +114,11 @@ impl Method {
         METHODS.iter().find(|(method, ..)| *method == self).map_or("", |(_, path, _)| path)
     }
 
+    /// Returns whether clients call the method before they authenticate.
+    pub(crate) fn is_open(self) -> bool {
+        matches!(self, Method::Authenticate | Method::AuthStatus | Method::MemberList)
+    }
+
     pub(crate) fn is_stream(self) -> bool {
         matches!(self, Method::Watch | Method::KeepAlive | Method::Observe)
     }

@@ -3,6 +3,7 @@
 use std::{collections::HashMap, fmt, future::ready, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use coracle_kv::{
     Error, HandleOptions, ReadAt,
     auth::UserId,
@@ -10,17 +11,14 @@ use coracle_kv::{
     history::{HistoryCommand, HistoryStatus, Retention},
     store::{Kv, ReadRequest, WriteRequest},
 };
+use coracle_listener::{Account, Budget, Reservation, cpu};
 use coracle_proto::framing;
-use futures_util::{
-    FutureExt, Stream, StreamExt, TryStreamExt,
-    future::BoxFuture,
-    stream::{self, BoxStream},
-};
+use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use parking_lot::Mutex;
 use prost::Message;
 use serde_json::json;
 use tokio::{
-    sync::{OnceCell, Semaphore, watch},
+    sync::{OnceCell, watch},
     time::{sleep, timeout},
 };
 use tonic::{
@@ -39,16 +37,18 @@ use crate::{
     json, kv, lease, lock,
     method::{self, Method},
     pb,
+    range::{self, Listing, Pages},
     store::Store,
     txn,
+    watch::Hub,
 };
 
 /// Maximum size of a request. The store's limits apply too.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of each streamed request. Two maximum-length keys fit.
 const STREAM_REQUEST_BYTES_MAX: usize = 132 << 10;
-/// Maximum number of watchers. A watcher with long keys counts as several.
-const WATCHERS_MAX: usize = 100_000;
+/// Maximum size of a request that needs no authentication.
+const OPEN_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of in-flight lease renewals per stream.
 const RENEWALS_MAX: usize = 256;
 /// Timeout for the health check's linearizable read.
@@ -66,6 +66,13 @@ pub trait Login: Send + Sync {
     /// itself may identify the user.
     async fn log_in(&self, token: Option<&str>) -> coracle_kv::Result<(UserId, Arc<dyn Kv>)>;
 
+    /// Returns the connection's account in the server's budget. The stores from `log_in` must then be the server's own,
+    /// with nothing but Coracle's permission checks and reservations in between.
+    #[doc(hidden)]
+    fn account(&self) -> Option<Account> {
+        None
+    }
+
     /// Checks a password. Returns a token that all nodes accept, or `None` if the store has no users.
     async fn authenticate(&self, name: &str, password: &str) -> coracle_kv::Result<Option<String>>;
 }
@@ -76,9 +83,15 @@ pub struct Server {
     root: Store,
     sessions: Mutex<HashMap<UserId, Sessions>>,
     has_history: OnceCell<()>,
-    watchers: Arc<Semaphore>,
+    hub: Arc<Hub>,
     leader: watch::Receiver<LeaderStatus>,
     is_stopped: watch::Sender<bool>,
+}
+
+enum Reply {
+    Messages(Messages),
+    /// A range that is sent in pieces, which gRPC and JSON frame differently.
+    Pages(Box<Pages>),
 }
 
 impl fmt::Debug for Server {
@@ -95,12 +108,21 @@ pub fn refuse(path: &str, status: Status) -> Response<Body> {
 impl Server {
     /// Creates a server for a store that runs in this process.
     pub fn new(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>) -> Server {
+        Server::with_budget(kv, cluster, &Budget::default())
+    }
+
+    /// Like [`Server::new`], but shares a memory budget with other ports.
+    #[doc(hidden)]
+    pub fn with_budget(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>, budget: &Budget) -> Server {
+        let (leader, sessions, account) =
+            (cluster.leader_status(), Sessions::new(kv.clone()), budget.account("etcd", None));
+        let root = Store { root: Some(kv.clone()), kv, account, sessions, cluster };
         Server {
-            leader: cluster.leader_status(),
-            root: Store { sessions: Sessions::new(kv.clone()), kv, cluster },
+            leader,
+            hub: Hub::new(root.clone()),
+            root,
             sessions: Mutex::default(),
             has_history: OnceCell::new(),
-            watchers: Arc::new(Semaphore::new(WATCHERS_MAX)),
             is_stopped: watch::Sender::new(false),
         }
     }
@@ -146,12 +168,18 @@ impl Server {
             if headers.contains_key(ORIGIN) {
                 return Err(Status::permission_denied("requests with an Origin header are not allowed"));
             }
-            let bytes_max =
-                |method: Method| if method.is_stream() { STREAM_REQUEST_BYTES_MAX } else { REQUEST_BYTES_MAX };
+            let bytes_max = |method: Method| match method {
+                _ if method.is_stream() => STREAM_REQUEST_BYTES_MAX,
+                _ if method.is_open() => OPEN_REQUEST_BYTES_MAX,
+                _ => REQUEST_BYTES_MAX,
+            };
             if method::is_grpc(uri.path()) {
                 let method = Method::find(uri.path())?;
                 let requests = grpc::requests(body, &headers, bytes_max(method));
-                return Ok(grpc::respond(self.call(method, &headers, requests, login).await));
+                return Ok(grpc::respond(match self.call(method, &headers, requests, login).await? {
+                    Reply::Messages(messages) => Ok(messages),
+                    Reply::Pages(pages) => pages.into_message().await,
+                }));
             }
             let method = match uri.path() {
                 "/health" => return Ok(self.health().await),
@@ -164,7 +192,13 @@ impl Server {
             };
             // The body is parsed only once the client is authenticated.
             let requests = stream::once(json::requests(method, body, bytes_max(method))).try_flatten().boxed();
-            json::respond(method, self.call(method, &headers, requests, login).await?).await
+            match self.call(method, &headers, requests, login).await? {
+                Reply::Messages(messages) => {
+                    let account = login.and_then(Login::account).unwrap_or_else(|| self.root.account.clone());
+                    json::respond(method, messages, account).await
+                }
+                Reply::Pages(pages) => json::respond_in_pages(*pages),
+            }
         };
         respond.await.unwrap_or_else(|status| refuse(uri.path(), status))
     }
@@ -197,7 +231,10 @@ impl Server {
             pools.retain(|id, _| table.values().any(|user| user.id == *id));
         }
         let sessions = pools.entry(user).or_insert_with(|| Sessions::new(self.root.kv.clone())).clone();
-        Ok(Store { kv, sessions, cluster: self.root.cluster.clone() })
+        let account = login.account();
+        let root = account.as_ref().map(|_| self.root.kv.clone());
+        let account = account.unwrap_or_else(|| self.root.account.clone());
+        Ok(Store { kv, root, account, sessions, cluster: self.root.cluster.clone() })
     }
 
     async fn call(
@@ -206,22 +243,20 @@ impl Server {
         headers: &HeaderMap,
         mut requests: Messages,
         login: Option<&dyn Login>,
-    ) -> Result<Messages> {
+    ) -> Result<Reply> {
         let requires_leader = self.check_leader(headers).await?;
         self.require_history().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        // Clients call these before they authenticate.
-        let is_open = matches!(method, Method::Authenticate | Method::AuthStatus | Method::MemberList);
-        let store = self.store(headers, login.filter(|_| !is_open)).await?;
+        let store = self.store(headers, login.filter(|_| !method.is_open())).await?;
         match method {
             Method::Watch => {
                 let requests = requests.map(|request| request.and_then(grpc::decode)).boxed();
-                let responses = crate::watch::watch(store, requests, requires_leader, self.watchers.clone());
+                let responses = crate::watch::watch(store, self.hub.clone(), requests, requires_leader);
                 return Ok(self.stream(responses, requires_leader));
             }
             Method::KeepAlive => {
                 let renew = move |request: Result<_>| {
                     let store = store.clone();
-                    async move { lease::keep_alive(&store, grpc::decode(request?)?).await }
+                    async move { framing::encode(&lease::keep_alive(&store, grpc::decode(request?)?).await?) }
                 };
                 return Ok(self.stream(requests.map(renew).buffered(RENEWALS_MAX), requires_leader));
             }
@@ -235,12 +270,16 @@ impl Server {
             };
         }
         let response = match method {
-            Method::Range => unary!(kv::range),
+            Method::Range => match Box::pin(range::range(&store, grpc::decode(request)?)).await? {
+                Listing::Whole(response, memory) => encode_large(&response, memory).await,
+                Listing::Paged(pages) => return Ok(Reply::Pages(pages)),
+            },
             Method::Put => unary!(kv::put),
             Method::DeleteRange => unary!(kv::delete_range),
             Method::Txn => {
                 txn::check_size(&request)?;
-                unary!(txn::txn)
+                let (response, memory) = Box::pin(txn::txn(&store, grpc::decode(request)?)).await?;
+                encode_large(&response, memory).await
             }
             Method::Compact => unary!(kv::compact),
             Method::Grant => unary!(lease::grant),
@@ -258,10 +297,13 @@ impl Server {
             Method::Proclaim => unary!(lock::proclaim),
             Method::Leader => unary!(lock::leader),
             Method::Resign => unary!(lock::resign),
-            Method::Observe => return Ok(self.stream(lock::observe(store, grpc::decode(request)?), requires_leader)),
+            Method::Observe => {
+                let leaders = lock::observe(store, grpc::decode(request)?).map(|leader| framing::encode(&leader?));
+                return Ok(self.stream(leaders, requires_leader));
+            }
             Method::Watch | Method::KeepAlive => Err(error::unexpected()),
         };
-        Ok(stream::once(ready(response)).boxed())
+        Ok(Reply::Messages(stream::once(ready(response)).boxed()))
     }
 
     /// Aborts a potentially unbounded call when the server stops.
@@ -284,13 +326,8 @@ impl Server {
         if matches!(status, Ok(LeaderStatus::Known)) { Ok(true) } else { Err(error::no_leader()) }
     }
 
-    /// Encodes a stream's responses. Closes the stream when the server stops, or when the node loses its leader and the
-    /// client requires one.
-    fn stream<T: Message + 'static>(
-        &self,
-        responses: impl Stream<Item = Result<T>> + Send + 'static,
-        requires_leader: bool,
-    ) -> Messages {
+    /// Closes a stream when the server stops, or when the node loses its leader and the client requires one.
+    fn stream(&self, responses: impl Stream<Item = Result<Bytes>> + Send + 'static, requires_leader: bool) -> Reply {
         let (mut is_stopped, mut leader) = (self.is_stopped.subscribe(), self.leader.clone());
         let interrupted = async move {
             let is_lost = async { leader.wait_for(|status| *status == LeaderStatus::Lost).await.is_ok() };
@@ -299,17 +336,24 @@ impl Server {
                 true = is_lost, if requires_leader => error::no_leader(),
             }
         };
-        let next = async |open: Option<(BoxStream<'static, Result<T>>, BoxFuture<'static, Status>)>| {
+        let next = async |open: Option<(Messages, BoxFuture<'static, Status>)>| {
             let (mut responses, mut interrupted) = open?;
             let response = tokio::select! {
                 biased;
                 status = &mut interrupted => return Some((Err(status), None)),
                 response = responses.next() => response?,
             };
-            Some((response.and_then(|response| framing::encode(&response)), Some((responses, interrupted))))
+            Some((response, Some((responses, interrupted))))
         };
-        stream::unfold(Some((responses.boxed(), interrupted.boxed())), next).boxed()
+        Reply::Messages(stream::unfold(Some((responses.boxed(), interrupted.boxed())), next).boxed())
     }
+}
+
+/// Encodes a response, and keeps any memory that was reserved for it until the result is dropped.
+async fn encode_large(response: &impl Message, memory: Option<Reservation>) -> Result<Bytes> {
+    let Some(memory) = memory.filter(|memory| memory.bytes() > 0) else { return framing::encode(response) };
+    cpu::spend(memory.bytes()).await;
+    framing::encode(response).map(|message| memory.attach(message))
 }
 
 async fn authenticate(

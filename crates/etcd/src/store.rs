@@ -5,10 +5,10 @@ use std::sync::Arc;
 use coracle_kv::{
     Error, HandleOptions, KeyRange, ReadAt, Revision,
     handle::Sessions,
-    history::{EventPage, EventQuery, RangePage, RangeQuery},
-    internal::read_revisions,
-    store::{Kv, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
+    history::{EventPage, EventQuery, Position, RangePage, RangeQuery},
+    store::{ChangeStream, Kv, ReadRequest, ReadResponse, WatchSpec, WriteRequest, WriteResponse},
 };
+use coracle_listener::Account;
 
 use crate::{
     Cluster, Identity,
@@ -21,6 +21,9 @@ use crate::{
 pub(crate) struct Store {
     /// The store, with the client's permissions.
     pub(crate) kv: Arc<dyn Kv>,
+    /// The store without permission checks or reservations, if `kv` only adds those and its account to it.
+    pub(crate) root: Option<Arc<dyn Kv>>,
+    pub(crate) account: Account,
     /// The user's session pool.
     pub(crate) sessions: Sessions,
     pub(crate) cluster: Arc<dyn Cluster>,
@@ -62,9 +65,24 @@ impl Store {
         self.read(at, ReadRequest::Range(Box::new(query))).await
     }
 
-    /// Reads this node's events, in whole revisions.
-    pub(crate) async fn revisions(&self, query: &EventQuery) -> coracle_kv::Result<EventPage> {
-        Sessions::retry(&HandleOptions::default(), || read_revisions(&*self.kv, query.clone())).await
+    /// Checks that the client may read a range. Returns the latest revision at which this node applied a change.
+    pub(crate) async fn probe(&self, range: &KeyRange) -> coracle_kv::Result<Revision> {
+        let from = Position::before(Revision(u64::MAX));
+        let query = EventQuery { range: range.clone(), from, values: false, previous: false };
+        Ok(self.read::<EventPage>(ReadAt::Stale, ReadRequest::Events(query)).await?.latest)
+    }
+
+    /// Returns the store for a caller that has checked the client's permissions, and reserves its own memory.
+    pub(crate) fn unmetered(&self) -> Store {
+        Store { kv: self.root.as_ref().unwrap_or(&self.kv).clone(), ..self.clone() }
+    }
+
+    /// Reports each revision that changes a range, and may fail with `Compacted` if it is not read promptly. The caller
+    /// must check the client's permissions.
+    pub(crate) fn signals(&self, range: &KeyRange) -> ChangeStream {
+        let spec = WatchSpec { range: range.clone(), after: None, values: false };
+        let live = self.root.as_ref().and_then(|root| root.replica()?.live_watch(spec.clone()));
+        live.unwrap_or_else(|| self.kv.watch(spec))
     }
 
     /// Applies a write exactly once, and waits until this node has applied it too.

@@ -12,6 +12,7 @@ use coracle_kv::{
     history::{RangePage, RangeQuery},
     store::WriteRequest,
 };
+use coracle_listener::Reservation;
 use coracle_proto::etcd::count_operations;
 use tonic::Status;
 
@@ -19,6 +20,7 @@ use crate::{
     convert,
     error::{Result, invalid, too_many_operations, unexpected},
     pb::{self, request_op::Request, response_op::Response},
+    read_txn,
     store::{Store, latest_query},
 };
 
@@ -34,13 +36,17 @@ pub(crate) fn check_size(request: &[u8]) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn txn(store: &Store, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
+/// Runs a transaction. Also returns the memory that was reserved for the response and its encoding.
+pub(crate) async fn txn(store: &Store, request: pb::TxnRequest) -> Result<(pb::TxnResponse, Option<Reservation>)> {
     let mut writes = Writes::default();
     let mut transaction = translate(&request, &mut writes)?;
     for steps in [&mut transaction.then, &mut transaction.otherwise] {
         steps.push(Step::Range(Box::new(latest_query())));
     }
     let is_read = writes.puts.is_empty() && writes.deletes.is_empty();
+    if is_read && let Some((response, memory)) = Box::pin(read_txn::evaluate(store, &request)).await? {
+        return Ok((response, Some(memory)));
+    }
     let run = async |transaction| -> Result<Outcome> {
         let update = WriteRequest::Transaction(transaction);
         if is_read { store.retry(update).await } else { store.write(update).await }
@@ -62,11 +68,12 @@ pub(crate) async fn txn(store: &Store, request: pb::TxnRequest) -> Result<pb::Tx
         break run(transaction).await.map(|outcome| (outcome.held, outcome.results))?;
     };
     let Some(StepResult::Range(RangePage { latest, .. })) = results.pop() else { return Err(unexpected()) };
-    Results { rest: results.into_iter(), header: store.header(latest) }.txn(&request, held)
+    Ok((Results { rest: results.into_iter(), header: store.header(latest) }.txn(&request, held)?, None))
 }
 
 fn exceeds_limit(error: &Status) -> bool {
-    error.message().contains("checked_keys_max") || error.message() == too_many_operations().message()
+    ["checked_keys_max", "read_bytes_max"].iter().any(|limit| error.message().contains(limit))
+        || error.message() == too_many_operations().message()
 }
 
 /// Returns conditions that fail while a range read by the transaction contains an expired but undeleted key. The

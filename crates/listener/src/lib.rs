@@ -3,9 +3,13 @@
 //! [`serve`] accepts connections and runs a task for each. At the connection limit, it evicts the connection that has
 //! been idle longest, or rejects the new client if none is idle. Each protocol defines "idle" through [`Activity`].
 //!
+//! All ports share one [`Budget`] for memory, and one [scheduler](cpu) for CPU time.
+//!
 //! To serve clients from an application, use `coracle-service` instead.
 
+mod budget;
 mod cluster;
+pub mod cpu;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -22,6 +26,7 @@ use tokio::{
 
 use self::slots::EVICTED_MAX;
 pub use self::{
+    budget::{Account, Budget, Purpose, Reservation, SMALL_BYTES, Usage},
     cluster::{Appointment, LeaderStatus},
     slots::{Activity, Slots},
 };

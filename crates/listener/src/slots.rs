@@ -13,6 +13,8 @@ use tokio::{
     time::Instant,
 };
 
+use crate::Account;
+
 /// Maximum number of evicted connections that are still closing. They do not count toward the connection limit.
 pub(crate) const EVICTED_MAX: usize = 8;
 
@@ -29,6 +31,16 @@ pub trait Activity: Send + Sync {
 
     /// Asks the connection to finish its requests and close, because the server is shutting down.
     fn drain(&self);
+
+    /// Returns when the client last read a part of the replies that wait for it. The default is the idle time.
+    fn stalled_since(&self) -> Option<Instant> {
+        self.idle_since()
+    }
+
+    /// Returns the connection's account, which lets the [`Budget`](crate::Budget) close it.
+    fn account(&self) -> Option<&Account> {
+        None
+    }
 }
 
 /// A port's open connections.
@@ -70,6 +82,7 @@ impl Slots {
     }
 
     /// Evicts the idle connection that buffers the most, if it holds at least `bytes_min`. Returns whether it did.
+    #[doc(hidden)]
     pub fn evict_largest(&self, bytes_min: usize) -> bool {
         self.evict(|_, activity| Some(activity.bytes()).filter(|bytes| *bytes >= bytes_min))
     }
@@ -109,6 +122,10 @@ impl Slots {
         activity: Arc<dyn Activity>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
+        // The last sixteenth of the slots is for users who have at most half of them.
+        let is_crowded = self.connections() >= self.connections_max - self.connections_max / 16;
+        let user_connections_max = if is_crowded { self.connections_max / 2 } else { usize::MAX };
+        let account = activity.account().inspect(|account| account.attach(&activity, user_connections_max)).cloned();
         let id = {
             let State { next_id, open, .. } = &mut *self.state.lock();
             *next_id += 1;
@@ -119,7 +136,12 @@ impl Slots {
         // Not under the lock: a runtime that is shutting down drops the task, and with it the slot, right here.
         let task = tasks.spawn(async move {
             let _slot = slot;
-            connection.await;
+            let Some(account) = account else { return connection.await };
+            tokio::select! {
+                biased;
+                () = account.wait_for_cut_off() => {}
+                () = connection => {}
+            }
         });
         if let Some((_, handle)) = self.state.lock().open.get_mut(&id) {
             *handle = Some(task);

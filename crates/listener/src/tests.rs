@@ -19,6 +19,7 @@ struct Fake {
     bytes: usize,
     is_evicted: AtomicBool,
     draining: Notify,
+    account: Option<Account>,
 }
 
 impl Activity for Fake {
@@ -36,6 +37,10 @@ impl Activity for Fake {
 
     fn drain(&self) {
         self.draining.notify_one();
+    }
+
+    fn account(&self) -> Option<&Account> {
+        self.account.as_ref()
     }
 }
 
@@ -79,6 +84,21 @@ async fn idle_connection_with_the_largest_buffers_gives_way() {
     assert_eq!(connections.each_ref().map(is_evicted), [false, false, true, false]);
     assert!(slots.evict_largest(50));
     assert!(!slots.evict_largest(50), "the rest are small or busy");
+}
+
+#[tokio::test]
+async fn c34_last_slots_are_kept_from_a_user_with_most_connections() {
+    let (slots, budget, mut tasks) = (Slots::new("test", 32, IDLE_TIME_MIN), Budget::default(), JoinSet::new());
+    let mut connect = |user: u64| {
+        let account = budget.account("test", None);
+        slots.spawn(&mut tasks, Arc::new(Fake { account: Some(account.clone()), ..Fake::default() }), pending());
+        account.set_user(user, "user");
+    };
+    (0..31).for_each(|_| connect(1));
+    connect(2);
+    tasks.join_next().await.unwrap().unwrap();
+    yield_now().await;
+    assert_eq!(slots.connections(), 31);
 }
 
 #[tokio::test]

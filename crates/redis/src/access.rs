@@ -5,6 +5,7 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_kv::{Error, KeyRange, Result, auth::User, store::Kv};
+use coracle_listener::Account;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -32,6 +33,12 @@ pub trait Login: Send + Sync {
     /// # Errors
     /// [`Error::Unauthenticated`] with a reason to show to the client.
     async fn log_in(&self, credentials: Option<&Credentials>) -> Result<Arc<dyn Rights>>;
+
+    /// Returns the connection's account in the server's budget, if the gate has opened one.
+    #[doc(hidden)]
+    fn account(&self) -> Option<Account> {
+        None
+    }
 
     /// Reports malformed credentials, or a command that failed with `NOAUTH`, for an audit log.
     fn unauthenticated(&self, _error: &Error) {}

@@ -26,6 +26,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bytes::Bytes;
 pub use coracle_listener::Appointment;
 use parking_lot::Mutex;
 use tokio::{
@@ -79,6 +80,16 @@ pub trait Topology: Send + Sync {
     ///
     /// By default there are no appointments, and the master changes with the leader.
     fn appointment(&self) -> Option<&watch::Sender<Option<Appointment>>> {
+        None
+    }
+
+    /// Delivers a note to the leader's [`notes`](Self::notes), outside the log. It may be lost, but must not take long.
+    #[doc(hidden)]
+    async fn tell_leader(&self, _note: Bytes) {}
+
+    /// Returns the notes from other members, or `None` if the topology does not carry them.
+    #[doc(hidden)]
+    fn notes(&self) -> Option<tokio::sync::broadcast::Receiver<Bytes>> {
         None
     }
 }

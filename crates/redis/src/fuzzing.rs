@@ -18,7 +18,7 @@ use crate::{
 const LIMITS: RequestLimits = RequestLimits { words_max: 1000, bytes_max: 1 << 16 };
 /// Keeps endless scripts from slowing the fuzzer down.
 const SCRIPT_LIMITS: Limits =
-    Limits { timeout: Duration::from_millis(50), elapsed: Duration::ZERO, memory_bytes_max: 4 << 20 };
+    Limits { timeout: Duration::from_millis(50), elapsed: Duration::ZERO, memory_bytes_max: 4 << 20, is_trial: false };
 
 /// Decodes and executes requests that arrive in chunks. The first byte is the chunk size.
 ///

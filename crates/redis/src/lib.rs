@@ -35,7 +35,6 @@ pub mod check;
 mod command;
 mod connection;
 pub mod copy;
-mod cpu;
 mod cursors;
 mod data;
 mod discovery;
@@ -55,6 +54,8 @@ mod score;
 mod script;
 mod server;
 mod sweeper;
+
+use coracle_listener::cpu;
 
 pub use access::{Credentials, Gate, Login, Rights, Stream};
 pub use discovery::{Appointment, Member, Topology};

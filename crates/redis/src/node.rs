@@ -17,14 +17,13 @@ use coracle_kv::{
     handle::Sessions,
     store::Kv,
 };
-use coracle_listener::Slots;
+use coracle_listener::{Account, Budget, Slots};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
     access::{Access, Rights},
     command::Services,
-    cpu::Scheduler,
     cursors::Cursors,
     data::Clock,
     discovery::Discovery,
@@ -57,7 +56,7 @@ pub(crate) struct Node {
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) config: Config,
-    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) budget: Budget,
     pub(crate) services: Arc<Services>,
     pub(crate) procedures: Arc<Procedures>,
     pub(crate) started: Instant,
@@ -98,17 +97,17 @@ impl Deref for Node {
 impl Node {
     /// Returns the node for unrestricted clients.
     pub(crate) fn new(kv: Arc<dyn Kv>, setup: impl Into<Setup>) -> Node {
-        let Setup { options, has_scripting, master_name, topology, resources, port } = setup.into();
-        let scheduler = Arc::new(Scheduler::default());
-        let hub = Arc::new(Hub::new(Level::new(kv.clone()), scheduler.clone()));
+        let Setup { options, has_scripting, master_name, topology, resources, budget, port } = setup.into();
+        let account = budget.account("Redis", None);
+        let hub = Arc::new(Hub::new(Level::new(kv.clone()), budget.scheduler().clone()));
         let clients = Arc::new(Clients::default());
-        let discovery = Arc::new(Discovery::new(master_name, topology, hub.clone(), clients.clone(), port));
+        let discovery = Arc::new(Discovery::new(master_name, topology.clone(), hub.clone(), clients.clone(), port));
         let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(has_scripting));
         let services = Arc::new(Services { clock, cursors, hub, scripts });
         let shared = Shared {
-            procedures: Arc::new(Procedures::new(kv.clone(), services.clone())),
+            procedures: Arc::new(Procedures::new(kv.clone(), services.clone(), topology, &account)),
             services,
-            scheduler,
+            budget,
             slots: Slots::new("Redis", options.connections_max, IDLE_TIME_MIN),
             config: Config::new(port, options.connections_max),
             options,
@@ -124,7 +123,7 @@ impl Node {
             kv,
             pools: Mutex::default(),
         };
-        Node::of_client(Arc::new(shared), None, None)
+        Node::of_client(Arc::new(shared), account, None, None)
     }
 
     /// Returns the store's users by name.
@@ -133,8 +132,8 @@ impl Node {
     }
 
     /// Returns the node for a new connection.
-    pub(crate) fn for_connection(&self) -> Node {
-        Node::of_client(self.shared.clone(), None, None)
+    pub(crate) fn for_connection(&self, account: Account) -> Node {
+        Node::of_client(self.shared.clone(), account, None, None)
     }
 
     /// Returns the node for the same connection after authentication.
@@ -142,10 +141,10 @@ impl Node {
         // The new user's writes must not overtake the previous user's.
         self.admit(ReadAt::Linearizable).await?;
         let user = rights.user()?.id;
-        Ok(Node::of_client(self.shared.clone(), Some(rights), Some(user)))
+        Ok(Node::of_client(self.shared.clone(), self.caller.account.clone(), Some(rights), Some(user)))
     }
 
-    fn of_client(shared: Arc<Shared>, rights: Option<Arc<dyn Rights>>, user: Option<UserId>) -> Node {
+    fn of_client(shared: Arc<Shared>, account: Account, rights: Option<Arc<dyn Rights>>, user: Option<UserId>) -> Node {
         let sessions = {
             let mut pools = shared.pools.lock();
             if pools.len() >= POOLS_MAX {
@@ -153,7 +152,7 @@ impl Node {
             }
             pools.entry(user).or_insert_with(|| Sessions::new(shared.kv.clone())).clone()
         };
-        let caller = Arc::new(Caller::new(shared.procedures.clone(), Access(rights), &sessions));
+        let caller = Arc::new(Caller::new(shared.procedures.clone(), account, Access(rights), &sessions));
         Node { caller, failures: AtomicUsize::new(0), shared }
     }
 

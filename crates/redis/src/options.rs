@@ -2,6 +2,8 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use coracle_listener::Budget;
+
 use crate::{access::Gate, discovery::Topology};
 
 /// Options for [`serve`](crate::serve) and [`Server::options`](crate::Server::options).
@@ -44,6 +46,7 @@ pub(crate) struct Setup {
     pub(crate) master_name: String,
     pub(crate) topology: Option<Arc<dyn Topology>>,
     pub(crate) resources: Box<dyn Fn() -> Resources + Send + Sync>,
+    pub(crate) budget: Budget,
     /// The listener's port.
     pub(crate) port: u16,
 }
@@ -51,7 +54,15 @@ pub(crate) struct Setup {
 impl From<Options> for Setup {
     fn from(options: Options) -> Setup {
         let (master_name, resources) = ("mymaster".to_owned(), Box::new(Resources::default));
-        Setup { options, has_scripting: true, master_name, topology: None, resources, port: 0 }
+        Setup {
+            options,
+            has_scripting: true,
+            master_name,
+            topology: None,
+            resources,
+            budget: Budget::default(),
+            port: 0,
+        }
     }
 }
 

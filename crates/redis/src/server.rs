@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use coracle_kv::store::Kv;
-use coracle_listener::Activity;
+use coracle_listener::{Activity, Budget, cpu::Scheduler};
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpListener, TcpStream},
@@ -79,6 +79,13 @@ impl Server {
         self
     }
 
+    /// Shares a memory budget with other ports. By default, the server has 2 GiB of its own.
+    #[doc(hidden)]
+    pub fn budget(mut self, budget: Budget) -> Server {
+        self.setup.budget = budget;
+        self
+    }
+
     /// Serves Redis clients on `listener` until `stop` completes, then waits for the commands in flight.
     ///
     /// That wait has no timeout, except for clients that do not read: drop the future to close all connections at once.
@@ -110,7 +117,7 @@ impl Server {
                     tracing::debug!(%error, "Redis connection failed");
                 }
             });
-            (usage, node.scheduler.clone().run(task))
+            (usage.clone(), Scheduler::run_for(usage.account.clone(), task))
         };
         let reject = |stream| {
             node.stats.rejected_connections.add(1);

@@ -40,7 +40,7 @@ const PAGE_LEN: u32 = 1000;
 pub(crate) async fn run(node: Weak<Node>) {
     let Some(node) = node.upgrade() else { return };
     // Each has one command in flight, like a connection.
-    let sweeper = || Sweeper(node.for_connection());
+    let sweeper = || Sweeper(node.for_connection(node.caller.account.clone()));
     tokio::join!(sweeper().tend_first_layout(), sweeper().tend_timers());
 }
 

@@ -6,18 +6,20 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use coracle::{
     Detail, Node,
     client::Credentials,
     core::MemberRole,
     level::{Error, Result, auth::User, store::Kv},
 };
+use coracle_listener::Account;
 use coracle_redis::{Appointment, Member, Options, Resources, Rights, Server, Status, Stream, Topology};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{oneshot, watch},
+    sync::{broadcast, oneshot, watch},
 };
 
 use crate::{
@@ -72,7 +74,7 @@ async fn serve(
     settings: RedisSettings,
     connections_max: usize,
 ) {
-    let secure = |stream| -> Box<dyn Stream> { Box::new(security.accept(stream).0) };
+    let secure = |stream| -> Box<dyn Stream> { Box::new(security.accept("Redis", stream).0) };
     let node = tokio::select! {
         // A client that connects right after the `ready` line must not be rejected.
         biased;
@@ -82,10 +84,12 @@ async fn serve(
     // The listeners were dropped before a node was served.
     let Ok((local, access)) = node else { return };
     let (node, monitor) = (local.node.clone(), local.resources.clone());
+    let budget = security.budget.clone();
     let gate = Gate { security, access, local: local.clone() };
     *local.redis.lock() = settings.advertised.or_else(|| Some(default_address(&node, listener.local_addr().ok()?)));
     let mut server = Server::new(node.kv())
         .options(Options { connections_max, status: Arc::new(move || status(&node)), gate: Some(Arc::new(gate)) })
+        .budget(budget)
         .scripting(!settings.disables_scripting)
         .topology(Arc::new(Members(local.clone())))
         .resources(move || {
@@ -107,8 +111,10 @@ async fn serve(
 }
 
 /// Executes commands for other nodes' Redis clients on a node without a Redis port.
-pub(crate) fn serve_peers(node: &Node, settings: &RedisSettings) -> impl Future<Output = ()> + use<> {
-    let (server, node) = (Server::new(node.kv()).scripting(!settings.disables_scripting), node.clone());
+pub(crate) fn serve_peers(local: &Arc<LocalNode>, settings: &RedisSettings) -> impl Future<Output = ()> + use<> {
+    let node = local.node.clone();
+    let server = Server::new(node.kv()).budget(local.budget().clone()).scripting(!settings.disables_scripting);
+    let server = server.topology(Arc::new(Members(local.clone())));
     server.options(Options { status: Arc::new(move || status(&node)), ..Options::default() }).serve_peers()
 }
 
@@ -166,6 +172,14 @@ impl Topology for Members {
     fn appointment(&self) -> Option<&watch::Sender<Option<Appointment>>> {
         Some(&self.0.redis_master)
     }
+
+    async fn tell_leader(&self, note: Bytes) {
+        self.0.send_redis_note(note).await;
+    }
+
+    fn notes(&self) -> Option<broadcast::Receiver<Bytes>> {
+        Some(self.0.redis_notes.subscribe())
+    }
 }
 
 /// Applies TLS to Redis connections, and authenticates their clients like all others.
@@ -177,7 +191,7 @@ struct Gate {
 
 impl coracle_redis::Gate for Gate {
     fn accept(&self, stream: TcpStream) -> (Box<dyn Stream>, Box<dyn coracle_redis::Login>) {
-        let (socket, peer) = self.security.accept(stream);
+        let (socket, peer) = self.security.accept("Redis", stream);
         let stream: Box<dyn Stream> = match socket.into_plain() {
             Ok(stream) => Box::new(stream),
             Err(socket) => Box::new(socket),
@@ -211,6 +225,10 @@ impl coracle_redis::Login for Login {
         };
         *self.audit.lock() = caller.audit().clone();
         Ok(Arc::new(caller))
+    }
+
+    fn account(&self) -> Option<Account> {
+        Some(self.peer.account.clone())
     }
 
     fn unauthenticated(&self, error: &Error) {

@@ -41,6 +41,16 @@ impl Client {
         self.read_once(node.diagnose(pb::DiagnoseRequest {})).await
     }
 
+    /// Fetches the users and connections that load the node at `endpoint` most, without retrying. Requires the admin
+    /// role.
+    ///
+    /// # Errors
+    /// As for [`measure`](Client::measure).
+    pub async fn heaviest_clients(&self, endpoint: &str) -> Result<pb::ListClientsResponse> {
+        let mut node = self.endpoint(endpoint).map_err(read_error)?.diagnostics();
+        self.read_once(node.list_clients(pb::ListClientsRequest {})).await
+    }
+
     pub(super) async fn read_once<T>(&self, call: impl Future<Output = RpcResult<Response<T>>>) -> Result<T> {
         let time_max = self.inner.options.status;
         match time::timeout(time_max, call).await {

@@ -232,6 +232,12 @@ pub trait LocalReplica: Send + Sync {
     /// Returns the term and this node's role in it.
     fn leadership(&self) -> Leadership;
 
+    /// Opens a watch that fails with `Compacted` when it falls behind, instead of catching up from the history. It
+    /// checks no permissions.
+    fn live_watch(&self, _spec: crate::api::WatchSpec) -> Option<crate::api::ChangeStream> {
+        None
+    }
+
     /// Waits until procedures are supported, if the cluster is new and about to switch its format.
     async fn wait_for_support(&self);
 }

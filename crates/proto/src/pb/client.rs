@@ -9140,6 +9140,49 @@ pub struct PeerTiming {
     #[prost(sint64, optional, tag = "3")]
     pub clock_skew_us: ::core::option::Option<i64>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListClientsRequest {}
+/// A node's heaviest clients. Rates cover the time since an earlier call, and at least a second.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListClientsResponse {
+    /// The users, then the connections, that lead in memory, CPU time, traffic or requests.
+    #[prost(message, repeated, tag = "1")]
+    pub clients: ::prost::alloc::vec::Vec<ClientUsage>,
+    /// The memory that all clients have reserved, in bytes.
+    #[prost(uint64, tag = "2")]
+    pub memory_bytes: u64,
+    /// The node's memory budget for clients, in bytes.
+    #[prost(uint64, tag = "3")]
+    pub memory_bytes_max: u64,
+}
+/// One connection's load, or the sum over a user's connections.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClientUsage {
+    /// The user's name. Unset if the client has not authenticated.
+    #[prost(string, optional, tag = "1")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+    /// The connection's port: "gRPC", "Redis" or "HTTP". Empty for a user.
+    #[prost(string, tag = "2")]
+    pub port: ::prost::alloc::string::String,
+    /// The connection's remote address. Empty for a user.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// The number of open connections.
+    #[prost(uint64, tag = "4")]
+    pub connections: u64,
+    /// The reserved memory in bytes.
+    #[prost(uint64, tag = "5")]
+    pub memory_bytes: u64,
+    /// The completed requests per second.
+    #[prost(double, tag = "6")]
+    pub requests_per_second: f64,
+    /// The bytes received and sent per second.
+    #[prost(double, tag = "7")]
+    pub bytes_per_second: f64,
+    /// The CPU time per second spent on the connections, excluding the state machine.
+    #[prost(double, tag = "8")]
+    pub cpu_share: f64,
+}
 /// Generated client implementations.
 pub mod monitoring_client {
     #![allow(
@@ -9858,6 +9901,31 @@ pub mod diagnostics_client {
                 .insert(GrpcMethod::new("coracle.v1.Diagnostics", "Diagnose"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the users and connections that load this node most. Requires the admin role, and works without a leader.
+        pub async fn list_clients(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListClientsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListClientsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.Diagnostics/ListClients",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.Diagnostics", "ListClients"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -9878,6 +9946,14 @@ pub mod diagnostics_server {
             &self,
             request: tonic::Request<super::DiagnoseRequest>,
         ) -> std::result::Result<tonic::Response<super::Diagnosis>, tonic::Status>;
+        /// Returns the users and connections that load this node most. Requires the admin role, and works without a leader.
+        async fn list_clients(
+            &self,
+            request: tonic::Request<super::ListClientsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListClientsResponse>,
+            tonic::Status,
+        >;
     }
     /// Explains why a node or its cluster is slow.
     ///
@@ -9988,6 +10064,51 @@ pub mod diagnostics_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DiagnoseSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.Diagnostics/ListClients" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListClientsSvc<T: Diagnostics>(pub Arc<T>);
+                    impl<
+                        T: Diagnostics,
+                    > tonic::server::UnaryService<super::ListClientsRequest>
+                    for ListClientsSvc<T> {
+                        type Response = super::ListClientsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListClientsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Diagnostics>::list_clients(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListClientsSvc(inner);
                         let codec = crate::codec::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -7,6 +7,7 @@ use std::{
     collections::VecDeque,
     mem,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -32,6 +33,7 @@ struct Call {
     /// `None` for a rejected request.
     spec: Option<&'static Spec>,
     arrived: Instant,
+    request_bytes: usize,
     /// The leading words and the total word count, if the command is timed.
     request: Option<(Request, usize)>,
     /// The connection's total reply count after this command's last reply. Unknown until the command has started.
@@ -50,15 +52,18 @@ pub(super) struct Calls {
     /// Number of started calls that may write.
     writes: usize,
     muted: Muted,
+    /// Total size of the requests.
+    pub(super) request_bytes: usize,
 }
 
 impl Calls {
     pub(super) fn new(client: Arc<Client>) -> Calls {
-        Calls { client, calls: VecDeque::new(), taken: 0, last_reply: Instant::now(), writes: 0, muted: Muted::None }
+        let (calls, last_reply) = (VecDeque::new(), Instant::now());
+        Calls { client, calls, taken: 0, last_reply, writes: 0, muted: Muted::None, request_bytes: 0 }
     }
 
     /// Adds a request. The methods up to [`Calls::started`] refer to the newest one.
-    pub(super) fn add(&mut self, spec: Option<&'static Spec>, arrived: Instant) {
+    pub(super) fn add(&mut self, spec: Option<&'static Spec>, arrived: Instant, request_bytes: usize) {
         if let Some(spec) = spec {
             self.client.record_command(spec, arrived);
         }
@@ -66,7 +71,16 @@ impl Calls {
         if self.muted == Muted::Next {
             self.muted = Muted::None;
         }
-        self.calls.push_back(Call { spec, arrived, request: None, end: u64::MAX, is_muted, is_write: false });
+        self.request_bytes += request_bytes;
+        self.calls.push_back(Call {
+            spec,
+            arrived,
+            request_bytes,
+            request: None,
+            end: u64::MAX,
+            is_muted,
+            is_write: false,
+        });
     }
 
     /// Times the command, and keeps its request for the slow log.
@@ -145,11 +159,17 @@ impl Calls {
         let is_complete = self.calls.front().is_some_and(|call| call.end <= self.taken);
         let Some(call) = is_complete.then(|| self.calls.pop_front()).flatten() else { return is_sent };
         let duration = now.duration_since(call.arrived.max(mem::replace(&mut self.last_reply, now)));
+        self.request_bytes -= call.request_bytes;
         if call.is_write {
             self.writes -= 1;
             self.client.is_writing.store(self.has_writes(), Ordering::Relaxed);
         }
         let Some(spec) = call.spec else { return is_sent };
+        // A command that is not timed may have asked to wait.
+        self.client
+            .usage
+            .account
+            .record_request(spec.name, if call.request.is_some() { duration } else { Duration::ZERO });
         let stats = node.stats.command(spec);
         stats.calls.add(1);
         if error.is_some() {

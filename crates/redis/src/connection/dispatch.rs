@@ -31,7 +31,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) fn prepare(&mut self, request: Request, arrived: Instant) -> Next {
         let reply = |reply| Next::Work(Work::Reply(reply));
         let found = command::find(&request).and_then(|spec| self.check(spec));
-        self.calls.add(found.as_ref().ok().copied(), arrived);
+        self.calls.add(found.as_ref().ok().copied(), arrived, command::size(&request));
         if command::is_http(&request) {
             self.is_closing = true;
             return reply(Reply::error("ERR HTTP request sent to the Redis port"));

@@ -1,5 +1,6 @@
 //! A client connection: reads requests, executes them in order, and writes the replies.
 
+mod buffers;
 mod calls;
 mod catalog;
 mod clients;
@@ -18,7 +19,7 @@ mod transaction;
 
 use std::{
     future::poll_fn,
-    io, mem,
+    io,
     pin::pin,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll},
@@ -33,7 +34,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use self::{calls::Calls, dispatch::Next, flow::Flow, session::Session, transaction::Transaction};
+use self::{buffers::Buffers, calls::Calls, dispatch::Next, flow::Flow, session::Session, transaction::Transaction};
 use crate::{
     access::Login,
     command::{self, Flags},
@@ -56,8 +57,6 @@ const AHEAD_BYTES: usize = 64 << 10;
 const KEPT_BYTES: usize = 64 << 10;
 /// The output is flushed at this size, even if more replies are ready.
 const WRITE_BYTES: usize = 256 << 10;
-/// Maximum total buffer size across all connections.
-const BUFFERS_MAX: usize = 512 << 20;
 /// Timeout for a socket write to make progress.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -108,22 +107,22 @@ pub(crate) struct Connection<S> {
     drain_start: Option<Instant>,
     pub(crate) client: Arc<Client>,
     calls: Calls,
-    /// This connection's contribution to the node's buffer total.
-    counted_bytes: usize,
+    buffers: Buffers,
 }
 
 impl<S> Drop for Connection<S> {
     fn drop(&mut self) {
         self.node.clients.remove(self.client.id);
-        self.node.buffer_bytes.fetch_sub(self.counted_bytes, Ordering::Relaxed);
+        self.node.buffer_bytes.fetch_sub(self.buffers.bytes(), Ordering::Relaxed);
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(crate) fn new(stream: S, login: Option<Box<dyn Login>>, node: &Node) -> Connection<S> {
         node.stats.connections.add(1);
-        let client = node.clients.add();
-        let node = Arc::new(node.for_connection());
+        let account = login.as_ref().and_then(|it| it.account()).unwrap_or_else(|| node.budget.account("Redis", None));
+        let (client, buffers) = (node.clients.add(account.clone()), Buffers::new(&account));
+        let node = Arc::new(node.for_connection(account));
         let mut connection = Connection {
             stream,
             session: Session::default(),
@@ -146,7 +145,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             drain_start: None,
             calls: Calls::new(client.clone()),
             client,
-            counted_bytes: 0,
+            buffers,
         };
         connection.log_out();
         connection
@@ -226,10 +225,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 continue;
             }
             self.client.usage.record_progress(self.flow.is_idle() && !self.is_subscribed());
-            self.count_buffers()?;
+            self.count_buffers();
             if self.flow.is_empty() {
                 cpu::settle();
             }
+            self.admit_large_input().await?;
             if self.denied.is_some() {
                 self.wait_for_login().await?;
             } else {
@@ -305,7 +305,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn has_room(&self) -> bool {
         // Authentication needs an idle flow.
         let awaits_login = self.has_credentials_to_check() && !self.flow.is_idle();
-        self.flow.has_room() && self.output.len() < WRITE_BYTES && !awaits_login
+        self.flow.has_room() && self.output.len() < WRITE_BYTES && self.has_room_for_requests() && !awaits_login
     }
 
     /// Starts commands until one has to wait, or the input is exhausted.
@@ -314,6 +314,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.waiting = self.start(next).await;
         }
         let mut arrived = None;
+        self.check_memory();
         while !self.is_closing && self.waiting.is_none() && self.has_room() {
             // A long pipeline must not starve other connections on this thread.
             consume_budget().await;
@@ -359,17 +360,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             if self.output.len() > WRITE_BYTES {
                 // The client may take long to read a large reply.
-                self.count_buffers()?;
+                self.count_buffers();
             }
             let mut written = 0;
             while written < self.output.len() {
                 let (is_idle, write) = (self.flow.is_idle(), self.stream.write(&self.output[written..]));
                 match within_limit(&self.client.usage, is_idle, beside(&mut self.flow, write)).await? {
                     Some(0) => return Err(io::ErrorKind::WriteZero.into()),
-                    Some(bytes) => written += bytes,
+                    Some(bytes) => {
+                        self.client.usage.set_stalled(false);
+                        written += bytes;
+                    }
                     None => {
                         has_progress = true;
-                        self.count_buffers()?;
+                        self.count_buffers();
                     }
                 }
             }
@@ -380,41 +384,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 .is_none()
             {
                 has_progress = true;
-                self.count_buffers()?;
+                self.count_buffers();
             }
+            self.client.usage.set_stalled(false);
+            self.client.usage.account.record_bytes(self.output.len());
             self.node.stats.output_bytes.add(self.output.len());
             self.output.clear();
             if self.output.capacity() > KEPT_BYTES {
                 self.output = Vec::new();
+                self.count_buffers();
             }
         }
-    }
-
-    /// Updates the node's memory accounting for this connection.
-    ///
-    /// # Errors
-    /// If this connection has large buffers, the total exceeds the limit, and there is no idle connection with large
-    /// buffers to evict.
-    fn count_buffers(&mut self) -> io::Result<()> {
-        if self.input.is_empty() && self.input.capacity() > KEPT_BYTES {
-            self.input = BytesMut::new();
-        }
-        let topics = self.mailbox.as_ref().map_or(0, Mailbox::topic_bytes);
-        let held = self.transaction.bytes() + self.flow.held_bytes() + topics;
-        let bytes = self.input.capacity() + self.output.capacity() + held;
-        let before = mem::replace(&mut self.counted_bytes, bytes);
-        if bytes == before {
-            return Ok(());
-        }
-        self.client.usage.record_bytes(bytes);
-        let others = self.node.buffer_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.node.buffer_bytes.fetch_sub(before, Ordering::Relaxed);
-        let is_over_limit = bytes > 2 * KEPT_BYTES && others - before + bytes > BUFFERS_MAX;
-        // A client that does not read its replies must not use up everyone else's buffer space.
-        if is_over_limit && !self.node.slots.evict_largest(2 * KEPT_BYTES) {
-            return Err(io::Error::other("total client buffer limit reached"));
-        }
-        Ok(())
     }
 
     /// Waits for replies, messages, further input, or a shutdown.
@@ -455,6 +435,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.poll_read(cx).map_ok(|bytes| {
             // Decoding also takes time if the input contains only empty requests.
             cpu::charge(4 * bytes);
+            self.client.usage.account.record_bytes(bytes);
             self.node.stats.input_bytes.add(bytes);
             self.input_closed = (bytes == 0).then(Instant::now);
         })
@@ -503,6 +484,7 @@ async fn within_limit<T>(usage: &Usage, is_idle: bool, write: impl Future<Output
         return written;
     }
     usage.record_progress(is_idle);
+    usage.set_stalled(true);
     let ended = async {
         poll_fn(|cx| usage.poll_end(cx)).await;
         // An eviction cannot wait.

@@ -64,7 +64,7 @@ async fn is_offloaded(node: &Arc<Node>, requests: &[u8]) -> bool {
         seen.fetch_or(thread::current().id() != runtime, Ordering::Relaxed);
         running.as_mut().poll(cx).map(Result::unwrap)
     });
-    node.scheduler.clone().run(Box::pin(task)).await;
+    node.budget.scheduler().clone().run(Box::pin(task)).await;
     offloaded.load(Ordering::Relaxed)
 }
 

@@ -46,6 +46,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) user: Option<&'a User>,
     /// Maximum [cost](cpu), above which the procedure fails with a conflict and runs again on another thread.
     pub(crate) budget: usize,
+    /// Reserves memory up to this total for the procedure. If that fails, so does the procedure.
+    pub(crate) reserve: &'a dyn Fn(usize) -> coracle_kv::Result<()>,
     /// Whether writes cannot be committed.
     pub(crate) is_read_only: bool,
     /// Whether to record keyspace events.
@@ -67,6 +69,7 @@ impl<'a> Settings<'a> {
             layout,
             user: None,
             budget: usize::MAX,
+            reserve: &|_| Ok(()),
             is_read_only: false,
             has_events: false,
             promised: &|_| 0,
@@ -138,6 +141,8 @@ pub(crate) struct Db<'a> {
     pub(crate) is_nested: bool,
     /// The time at which the first script began. All of a transaction's scripts share one timeout.
     pub(crate) scripts_started: Option<Instant>,
+    /// Whether scripts may use their whole heap, for which memory is then reserved.
+    pub(crate) has_script_heap: bool,
     pub(super) seen: BTreeMap<Bytes, Seen>,
     pub(super) writes: Overlay,
     /// The undo log: the previous effect for each write, oldest first.
@@ -148,6 +153,8 @@ pub(crate) struct Db<'a> {
     spent: usize,
     kept_bytes: usize,
     written_bytes: usize,
+    /// Memory for the encoded replies and the script heap.
+    held_bytes: usize,
 }
 
 impl<'a> Db<'a> {
@@ -157,6 +164,7 @@ impl<'a> Db<'a> {
             database,
             is_nested: false,
             scripts_started: None,
+            has_script_heap: false,
             seen: BTreeMap::new(),
             writes: Overlay::default(),
             undo: Vec::new(),
@@ -165,6 +173,7 @@ impl<'a> Db<'a> {
             spent: 0,
             kept_bytes: 0,
             written_bytes: 0,
+            held_bytes: 0,
         }
     }
 
@@ -202,7 +211,14 @@ impl<'a> Db<'a> {
     pub(crate) fn keep(&mut self, bytes: usize) -> Result<()> {
         self.kept_bytes = self.kept_bytes.saturating_add(bytes);
         within("bytes read per command", KEPT_BYTES_MAX, self.kept_bytes)?;
-        self.spend(bytes.saturating_mul(2))
+        self.spend(bytes.saturating_mul(2))?;
+        Ok(self.hold(0)?)
+    }
+
+    /// Reserves further memory until the procedure ends, and whatever it has kept or written so far.
+    pub(crate) fn hold(&mut self, bytes: usize) -> coracle_kv::Result<()> {
+        self.held_bytes += bytes;
+        (self.settings.reserve)(self.kept_bytes + self.written_bytes + self.held_bytes)
     }
 
     /// Starts a command, which can be undone by rolling back to the result.
@@ -330,6 +346,7 @@ impl<'a> Db<'a> {
     fn count_write(&mut self, bytes: usize) -> Result<()> {
         self.written_bytes += 2 * ROW_BYTES + bytes;
         within("transaction or script size", WRITTEN_BYTES_MAX, self.written_bytes)?;
+        self.hold(0)?;
         self.spend(cpu::ITEM)
     }
 

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_kv::auth::UserId;
+use coracle_listener::Account;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -123,10 +124,10 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn add(&self) -> Arc<Client> {
+    pub(crate) fn add(&self, account: Account) -> Arc<Client> {
         let client = Arc::new(Client {
             id: self.last_id.fetch_add(1, Relaxed) + 1,
-            usage: Arc::new(Usage::new()),
+            usage: Arc::new(Usage::new(account)),
             details: Mutex::default(),
             is_writing: AtomicBool::new(false),
             uses_store: AtomicBool::new(false),

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_listener::Activity;
+use coracle_listener::{Account, Activity};
 use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
 
@@ -27,6 +27,9 @@ pub(crate) struct Usage {
     pub(super) opened: Instant,
     /// When the connection started waiting for its client, in nanoseconds after `opened`, or [`BUSY`].
     idle_since: AtomicU64,
+    /// When a write began to wait for the client, likewise, or [`BUSY`] if none waits.
+    stalled_since: AtomicU64,
+    pub(crate) account: Account,
     /// Buffer size.
     bytes: AtomicUsize,
     /// Whether the connection must close, and why.
@@ -35,15 +38,29 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    pub(crate) fn new() -> Usage {
+    pub(crate) fn new(account: Account) -> Usage {
         let (idle_since, bytes, ending) = (AtomicU64::new(0), AtomicUsize::new(0), AtomicU8::new(OPEN));
-        Usage { opened: Instant::now(), idle_since, bytes, ending, task: AtomicWaker::new() }
+        let stalled_since = AtomicU64::new(BUSY);
+        Usage { opened: Instant::now(), idle_since, stalled_since, account, bytes, ending, task: AtomicWaker::new() }
     }
 
     /// Records progress by the client or a command. `is_idle` means that the connection now only waits for its client.
     pub(crate) fn record_progress(&self, is_idle: bool) {
         let idle_since = if is_idle { self.opened.elapsed().as_nanos() as u64 } else { BUSY };
         self.idle_since.store(idle_since, Ordering::Relaxed);
+    }
+
+    /// Records that a write has to wait for the client, or that it has succeeded.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        match is_stalled {
+            true => drop(self.stalled_since.fetch_min(self.opened.elapsed().as_nanos() as u64, Ordering::Relaxed)),
+            false => self.stalled_since.store(BUSY, Ordering::Relaxed),
+        }
+    }
+
+    fn time(&self, nanos: &AtomicU64) -> Option<Instant> {
+        let nanos = nanos.load(Ordering::Relaxed);
+        (nanos != BUSY).then(|| self.opened + Duration::from_nanos(nanos))
     }
 
     pub(crate) fn record_bytes(&self, bytes: usize) {
@@ -94,8 +111,15 @@ impl Usage {
 
 impl Activity for Usage {
     fn idle_since(&self) -> Option<Instant> {
-        let nanos = self.idle_since.load(Ordering::Relaxed);
-        (nanos != BUSY).then(|| self.opened + Duration::from_nanos(nanos))
+        self.time(&self.idle_since)
+    }
+
+    fn stalled_since(&self) -> Option<Instant> {
+        self.time(&self.stalled_since).or_else(|| self.idle_since())
+    }
+
+    fn account(&self) -> Option<&Account> {
+        Some(&self.account)
     }
 
     fn bytes(&self) -> usize {
@@ -115,11 +139,13 @@ impl Activity for Usage {
 mod tests {
     use std::task::Waker;
 
+    use coracle_listener::Budget;
+
     use super::*;
 
     #[test]
     fn stop_ends_connections_and_leaves_time_to_write_replies() {
-        let (usage, cx) = (Usage::new(), Context::from_waker(Waker::noop()));
+        let (usage, cx) = (Usage::new(Budget::default().account("Redis", None)), Context::from_waker(Waker::noop()));
         assert!(usage.poll_end(&cx).is_pending());
         usage.drain();
         assert!(usage.poll_end(&cx).is_ready());
@@ -128,7 +154,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn progress_restarts_the_idle_time() {
-        let usage = Usage::new();
+        let usage = Usage::new(Budget::default().account("Redis", None));
         usage.record_progress(false);
         assert_eq!(usage.idle_since(), None);
         tokio::time::advance(Duration::from_secs(3)).await;

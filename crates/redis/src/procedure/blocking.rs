@@ -1,4 +1,7 @@
 //! Blocking commands, which run again whenever one of their keys may have something for them.
+//!
+//! A command first looks at this node's replica. If there is nothing, it takes its place in the leader's queue outside
+//! the log, so an idle client writes nothing.
 
 use std::{
     future::pending,
@@ -76,11 +79,16 @@ impl Wait {
 }
 
 /// Releases a client's place in the leader's queues when dropped, unless its command has finished.
-struct Departure<'a>(Option<&'a Router>, u64);
+struct Departure<'a> {
+    router: Option<&'a Router>,
+    waiter: u64,
+    /// Whether an executor may have received the command.
+    is_ordered: bool,
+}
 
 impl Drop for Departure<'_> {
     fn drop(&mut self) {
-        self.0.inspect(|router| router.leave(self.1));
+        self.router.inspect(|router| router.leave(self.waiter, self.is_ordered));
     }
 }
 
@@ -91,11 +99,23 @@ async fn run(
     mut stopped: oneshot::Receiver<()>,
 ) -> Option<Result<Reply, Error>> {
     let group = invocation.requests.first().and_then(|request| command::consumer_group(request)).cloned();
+    let is_consumer = group.is_some();
     let (waiter, started) = (caller.procedures.waiting.join(group), Instant::now());
     invocation.waiter = Some(waiter.id);
-    let mut departure = Departure(caller.procedures.router.as_deref(), waiter.id);
+    let router = caller.procedures.router.as_deref();
+    let mut departure = Departure { router, waiter: waiter.id, is_ordered: false };
+    let mut may_look = !invocation.is_read && router.is_some_and(|router| is_consumer || router.can_enqueue());
     let reply = loop {
-        let (mut block, reply) = match caller.invoke(at, invocation.clone()).await {
+        let nothing = if may_look { caller.find_nothing(&invocation).await } else { None };
+        // The leader wakes a client for a list or sorted set before the element commits, so another look would miss it.
+        may_look &= is_consumer;
+        let needs_place = nothing.is_some() && !is_consumer;
+        departure.is_ordered |= nothing.is_none() && !invocation.is_read;
+        let outcome = match nothing {
+            Some(blocked) => Ok(blocked),
+            None => caller.invoke(at, invocation.clone()).await,
+        };
+        let (mut block, reply) = match outcome {
             Ok(Outcome::Blocked(block, reply)) => (block, reply),
             outcome => break outcome.map(Outcome::into_reply),
         };
@@ -112,14 +132,20 @@ async fn run(
                 None => pending().await,
             }
         };
+        let woken = async {
+            if let Some(router) = router.filter(|_| needs_place) {
+                router.enqueue(waiter.id, &block).await;
+            }
+            waiter.sleep(*block).await;
+        };
         tokio::select! {
             biased;
             _ = &mut stopped => return None,
             () = timeout => break Ok(Reply::Encoded(reply)),
-            () = waiter.sleep(*block) => {}
+            () = woken => {}
         }
     };
     // After an error, the command may still be queued.
-    departure.0.take_if(|_| reply.is_ok());
+    departure.router.take_if(|_| reply.is_ok());
     Some(reply)
 }

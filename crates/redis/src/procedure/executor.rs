@@ -41,6 +41,7 @@ use coracle_kv::{
 
 use super::{
     Outcome,
+    fairness::Penalties,
     invocation::Execution,
     job::Job,
     link::{Event, ExecutorHandle, Link},
@@ -113,6 +114,7 @@ pub(super) struct Executor {
     /// Blocked clients that have stopped waiting.
     departed: Recent<u64>,
     turns: Turns,
+    penalties: Penalties,
     /// A key whose promised elements the first job would take, and the deadline until which that job yields.
     yielding: Option<(Bytes, Instant)>,
     /// Local blocked clients that are about to retry.
@@ -140,6 +142,7 @@ impl Executor {
             completed: Recent::new(COMPLETED_KEPT),
             departed: Recent::new(DEPARTED_KEPT),
             turns: Turns::new(),
+            penalties: Penalties::default(),
             yielding: None,
             expected: Vec::new(),
         };
@@ -157,6 +160,10 @@ impl Executor {
             loop {
                 match events.try_recv() {
                     Ok(Event::Job(job)) => self.accept(job),
+                    Ok(Event::Blocked(waiter, ..)) if self.departed.contains(&waiter) => {}
+                    Ok(Event::Blocked(waiter, is_local, block)) => {
+                        self.turns.wait(waiter, is_local, &block, &self.waiting)
+                    }
                     Ok(Event::Left(waiter)) => {
                         self.turns.leave(waiter);
                         self.departed.insert(waiter);
@@ -174,7 +181,9 @@ impl Executor {
             let remaining = self.group.map_or(GROUP_TIME, |started| GROUP_TIME.saturating_sub(started.elapsed()));
             if !remaining.is_zero() {
                 if let Some(job) = self.next_job() {
+                    let (author, began) = (job.author, Instant::now());
                     self.execute(job);
+                    self.penalties.record(author, began);
                     continue;
                 }
                 // A push and the pop that it wakes should commit together, as they do in Redis.
@@ -214,7 +223,9 @@ impl Executor {
         }
         self.yielding.take_if(|(key, until)| self.turns.promised(key, None) == 0 || Instant::now() >= *until);
         // A blocking command is alone on its connection, so it can overtake others.
-        let at = self.queue.iter().position(|job| self.yielding.is_none() || job.invocation.waiter.is_some())?;
+        let may_run = |(_, job): &(usize, &Job)| self.yielding.is_none() || job.invocation.waiter.is_some();
+        let at =
+            self.penalties.pick(self.queue.iter().enumerate().filter(may_run).map(|(at, job)| (at, job.author)))?;
         self.queue.remove(at)
     }
 
@@ -226,6 +237,11 @@ impl Executor {
             // The popped element's client may give up while this job runs.
             None if self.has_pop => self.submit(),
             _ => {}
+        }
+        // Other users' entries must not wait for a job that is probably slow.
+        let is_others = |proposal: &Proposal| proposal.job.author != job.author;
+        if self.penalties.contains(job.author) && self.proposals.values().next_back().is_some_and(is_others) {
+            self.submit();
         }
         self.group.get_or_insert_with(Instant::now);
         if job.needs_pin && job.verdict.is_none() {

@@ -6,12 +6,14 @@ use coracle_kv::{
     auth::{User, UserRole},
     internal::within,
 };
+use coracle_listener::{Reservation, SMALL_BYTES};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{self, Services},
     data::{Block, Changes, Db, Failure, Layout, Settings},
     resp::{Protocol, Reply, Request},
+    script,
 };
 
 /// Maximum size of a procedure's replies.
@@ -82,6 +84,16 @@ impl Outcome {
         if let Outcome::Replies { replies, .. } = self { replies.iter().map(Bytes::len).sum() } else { 0 }
     }
 
+    /// Keeps the memory for large replies reserved until they are dropped.
+    pub(super) fn attach(mut self, mut memory: Reservation) -> Outcome {
+        if let Outcome::Replies { replies, .. } = &mut self {
+            for reply in replies.iter_mut().filter(|reply| reply.len() > SMALL_BYTES) {
+                *reply = memory.split(reply.len()).attach(std::mem::take(reply));
+            }
+        }
+        self
+    }
+
     /// Returns the reply to a single command.
     pub(crate) fn into_reply(self) -> Reply {
         match self {
@@ -116,8 +128,15 @@ impl Invocation {
     pub(super) fn execute(&self, services: &Services, settings: Settings<'_>) -> Execution {
         let user = self.roles.clone().map(|roles| User { roles, ..User::anyone() });
         let has_events = services.hub.has_events();
-        let mut db = Db::new(Settings { user: user.as_ref(), has_events, ..settings }, self.database);
+        let settings = Settings { user: user.as_ref(), has_events, ..settings };
+        let mut db = Db::new(settings, self.database);
         let mut outcome = self.run(&mut db, services);
+        if matches!(&outcome, Err(Error::LimitExceeded { limit, .. }) if limit == script::TRIAL) {
+            let started = db.scripts_started;
+            db = Db::new(settings, self.database);
+            (db.scripts_started, db.has_script_heap) = (started, true);
+            outcome = db.hold(services.scripts.limits.memory_bytes_max).and_then(|()| self.run(&mut db, services));
+        }
         let (cost, mut changes) = (db.spent(), db.finish());
         if let Ok(Outcome::Replies { has_messages, .. }) = &mut outcome {
             *has_messages = !changes.messages.is_empty();
@@ -145,7 +164,10 @@ impl Invocation {
             db.is_nested = self.is_transaction;
             let spec = command::find_accepted(request).map_err(Failure::Command);
             let reply = match spec.and_then(|spec| command::call(db, services, spec, request)) {
-                Ok(reply) | Err(Failure::Command(reply)) => self.encode(&reply),
+                Ok(reply) | Err(Failure::Command(reply)) => {
+                    db.hold(reply.bytes())?;
+                    self.encode(&reply)
+                }
                 Err(Failure::Blocked(block, reply)) => return Ok(Outcome::Blocked(block, self.encode(&reply))),
                 Err(Failure::Store(error)) => return Err(error),
             };
@@ -163,7 +185,8 @@ impl Invocation {
     }
 
     fn encode(&self, reply: &Reply) -> Bytes {
-        let mut out = Vec::new();
+        // Growing by doubling could take twice the memory that was reserved.
+        let mut out = Vec::with_capacity(reply.bytes());
         reply.encode(self.protocol, &mut out);
         out.into()
     }

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use coracle_kv::{Result, auth::UserId};
+use coracle_listener::Account;
 
 use super::{
     Invocation, Outcome,
@@ -24,6 +25,8 @@ pub(super) struct Job {
     /// The decoded invocation, once the executor has received the job.
     pub(super) invocation: Invocation,
     pub(super) author: UserId,
+    /// The account for the memory that it takes while it runs.
+    pub(super) account: Account,
     pub(super) origin: Origin,
     pub(super) received: Instant,
     pub(super) attempts: u32,
@@ -36,11 +39,12 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn new(order: Order, author: UserId, origin: Origin) -> Job {
+    pub(super) fn new(order: Order, author: UserId, account: Account, origin: Origin) -> Job {
         Job {
             order,
             invocation: Invocation::default(),
             author,
+            account,
             origin,
             received: Instant::now(),
             attempts: 0,

@@ -24,11 +24,13 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::{job::Job, message::TicketKey, tickets::Tickets};
+use crate::data::Block;
 
 /// An input to the executor.
-#[expect(clippy::large_enum_variant, reason = "half of all events are jobs, and a box would allocate for each")]
 pub(super) enum Event {
     Job(Job),
+    /// The client with this ID has found nothing on its own replica. The flag tells whether it is on this node.
+    Blocked(u64, bool, Block),
     /// The blocked client with this ID has stopped waiting.
     Left(u64),
     /// The answer to the entry with this number. It arrives before any job that its client sends in response.

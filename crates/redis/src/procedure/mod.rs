@@ -7,11 +7,13 @@
 mod blocking;
 mod contention;
 mod executor;
+mod fairness;
 mod flush;
 mod invocation;
 mod job;
 mod link;
 mod message;
+mod notes;
 mod outbox;
 mod portable;
 mod query;
@@ -19,6 +21,7 @@ mod recent;
 mod router;
 mod runner;
 mod speculation;
+mod threads;
 mod tickets;
 mod turns;
 mod waiting;
@@ -31,7 +34,7 @@ use coracle_kv::{
     procedure::{LocalReplica, StateReader},
     store::{Answer, Call, Kv, OrderedWriter, WriteRequest, WriteResponse},
 };
-use tokio::sync::Semaphore;
+use coracle_listener::Account;
 
 pub(crate) use self::{
     blocking::Wait,
@@ -41,17 +44,14 @@ pub(crate) use self::{
 use self::{
     portable::Portable,
     router::{RoutedKv, Router},
+    threads::Threads,
     waiting::Waiting,
 };
 use crate::{
     access::Access,
     command::{Services, direct::Context},
+    discovery::Topology,
 };
-
-/// Maximum number of procedures that run on blocking threads. Each may use a lot of memory.
-const THREADS_MAX: usize = 8;
-/// Maximum number of those threads that run read-only scripts, so that slow scripts cannot starve large reads.
-const SCRIPT_THREADS_MAX: usize = 4;
 
 /// The state that all connections share for their procedures.
 pub(crate) struct Procedures {
@@ -62,16 +62,21 @@ pub(crate) struct Procedures {
     router: Option<Arc<Router>>,
     portable: Portable,
     waiting: Arc<Waiting>,
-    threads: Arc<Semaphore>,
-    script_threads: Semaphore,
+    threads: Threads,
 }
 
 impl Procedures {
-    pub(crate) fn new(kv: Arc<dyn Kv>, services: Arc<Services>) -> Procedures {
+    /// Creates the state. Other nodes' procedures are charged to `account`.
+    pub(crate) fn new(
+        kv: Arc<dyn Kv>,
+        services: Arc<Services>,
+        topology: Option<Arc<dyn Topology>>,
+        account: &Account,
+    ) -> Procedures {
         let waiting = Arc::new(Waiting::new(Level::new(kv.clone())));
-        let router = kv.replica().map(|it| Arc::new(Router::new(kv.clone(), it, services.clone(), waiting.clone())));
-        let (threads, script_threads) = (Arc::new(Semaphore::new(THREADS_MAX)), Semaphore::new(SCRIPT_THREADS_MAX));
-        Procedures { services, kv, router, portable: Portable::default(), waiting, threads, script_threads }
+        let router = |replica| Router::new(kv.clone(), replica, services.clone(), waiting.clone(), topology, account);
+        let router = kv.replica().map(router).map(Arc::new);
+        Procedures { services, kv, router, portable: Portable::default(), waiting, threads: Threads::default() }
     }
 
     /// Receives the other nodes' procedures and replies until dropped.
@@ -106,6 +111,7 @@ impl Procedures {
 /// One connection's access to the store.
 pub(crate) struct Caller {
     procedures: Arc<Procedures>,
+    pub(crate) account: Account,
     pub(crate) access: Access,
     /// The store with the client's permissions, for reads.
     pub(crate) db: Level,
@@ -116,16 +122,26 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    pub(crate) fn new(procedures: Arc<Procedures>, access: Access, sessions: &Sessions) -> Caller {
+    pub(crate) fn new(procedures: Arc<Procedures>, account: Account, access: Access, sessions: &Sessions) -> Caller {
         let kv = access.0.as_ref().map_or_else(|| procedures.kv.clone(), |rights| rights.kv());
         let (writes, replica): (Arc<dyn Kv>, _) = match procedures.router.clone().zip(kv.replica()) {
             Some((router, replica)) => {
                 let state = router.state.clone();
-                (Arc::new(RoutedKv { kv: kv.clone(), router, user: replica.user() }), Some((replica, state)))
+                (
+                    Arc::new(RoutedKv { kv: kv.clone(), router, user: replica.user(), account: account.clone() }),
+                    Some((replica, state)),
+                )
             }
             None => (kv.clone(), None),
         };
-        Caller { procedures, access, db: Level::new(kv), writer: OrderedWriter::new(writes, sessions), replica }
+        Caller {
+            procedures,
+            account,
+            access,
+            db: Level::new(kv),
+            writer: OrderedWriter::new(writes, sessions),
+            replica,
+        }
     }
 
     /// Returns the replica's state if procedures can use it, and can be pipelined with [`Invocation::call`].
@@ -190,6 +206,17 @@ impl Caller {
             outcomes.push((number, outcome));
         }
         outcomes
+    }
+
+    /// Runs a blocking command on this node's replica. Returns its outcome if that is to wait, which writes nothing.
+    async fn find_nothing(self: &Arc<Caller>, invocation: &Invocation) -> Option<Outcome> {
+        let state = self.state()?;
+        let is_blocked = |outcome: &Outcome| matches!(outcome, Outcome::Blocked(..));
+        let look = async || query::run(self, state, ReadAt::Stale, invocation.clone()).await.ok().filter(is_blocked);
+        // The first look spares a busy queue the read barrier.
+        look().await?;
+        self.read_barrier(ReadAt::Linearizable).await.ok()?;
+        look().await
     }
 
     /// Waits until the replica's state has the consistency `at`.

@@ -24,11 +24,10 @@ use coracle_kv::{
 use tokio::{
     runtime::Handle,
     sync::OnceCell,
-    task::spawn_blocking,
     time::{Instant, sleep},
 };
 
-use super::{Caller, Invocation, Outcome, invocation::Execution};
+use super::{Caller, Invocation, Outcome, invocation::Execution, threads};
 use crate::{
     command::{
         self,
@@ -109,25 +108,25 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
     {
         return Ok(outcome);
     }
-    let permit = caller.procedures.threads.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
-    let snapshot = caller.db.snapshot().await?;
-    let (revision, shared) = (snapshot.revision(), (caller.clone(), invocation.clone()));
-    let running = spawn_blocking(move || {
-        let (_permit, (caller, invocation), runtime) = (permit, shared, Handle::current());
+    let shared = (caller.clone(), invocation.clone());
+    let run = move |at: Option<Revision>, reserve: threads::Reserve<'_>| {
+        let ((caller, invocation), revision, runtime) = (&shared, at.unwrap_or_default(), Handle::current());
         let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), runtime: &runtime };
         let services = &caller.procedures.services;
         let settings = Settings::new(&source, &services.clock, layout);
         let is_read_only = !caller.access.is_writer();
         let reading = LazyCell::new(|| runtime.block_on(ClockReading::take(&*caller.procedures.kv)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
-        invocation.execute(services, Settings { is_read_only, read_clock: &read_clock, ..settings })
-    });
-    let Execution { outcome, mut changes, .. } = running.await.map_err(|_| Error::Closed)?;
+        (
+            invocation.execute(services, Settings { is_read_only, reserve, read_clock: &read_clock, ..settings }),
+            revision,
+        )
+    };
+    let ((Execution { outcome, mut changes, .. }, revision), _memory) = threads::run(caller, false, true, run).await?;
     if invocation.roles.is_some() {
         // The user may not write these rows in a transaction, so the receivers derive the events from the changes.
         changes.writes.retain(|(key, _)| !key.starts_with(pubsub::EVENTS));
     }
-    drop(snapshot);
     let outcome = outcome?;
     let is_head = |effect: &Effect| matches!(effect, Effect::Put(value, _) if Head::decode(value).is_some());
     if layout == Layout::First && changes.writes.iter().any(|(_, effect)| is_head(effect)) {

@@ -10,9 +10,9 @@ use coracle_kv::{
     Error, ReadAt, Result, Revision,
     procedure::{Expected, StateReader, fingerprint},
 };
-use tokio::{runtime::Handle, task::spawn_blocking};
+use tokio::runtime::Handle;
 
-use super::{Caller, Invocation, Outcome, invocation::Execution};
+use super::{Caller, Invocation, Outcome, invocation::Execution, threads};
 use crate::{
     command::{self, Flags, Services, Spec},
     cpu,
@@ -46,8 +46,9 @@ pub(super) async fn run(
     let is_inline = !has_scripts && state.is_quick();
     if is_inline {
         let source = LocalSource { state: &**state, at: None, remote: None };
-        let (outcome, cost) =
-            attempt(&invocation, &caller.procedures.services, &source, Mode::Unpinned { budget: BUDGET, is_stale });
+        // The budget keeps its memory small too.
+        let mode = Mode::Unpinned { budget: BUDGET, is_stale };
+        let (outcome, cost) = attempt(&invocation, &caller.procedures.services, &source, mode, &|_| Ok(()));
         cpu::spend(cost).await;
         if outcome != Err(Error::Conflict) {
             return outcome;
@@ -55,8 +56,6 @@ pub(super) async fn run(
     }
     let invocation = Arc::new(invocation);
     let budget = if is_stale { Some(usize::MAX) } else { (!is_inline).then_some(BUDGET) };
-    let procedures = &caller.procedures;
-    let _script = if has_scripts { procedures.script_threads.acquire().await.ok() } else { None };
     if let Some(budget) = budget {
         let outcome = Box::pin(offload(caller, state, &invocation, Mode::Unpinned { budget, is_stale })).await;
         if outcome != Err(Error::Conflict) {
@@ -76,18 +75,16 @@ async fn offload(
     invocation: &Arc<Invocation>,
     mode: Mode,
 ) -> Result<Outcome> {
-    let permit = caller.procedures.threads.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
-    let snapshot = if mode == Mode::Pinned { Some(caller.db.snapshot().await?) } else { None };
-    let at: Option<Revision> = snapshot.as_ref().map(|snapshot| snapshot.revision());
-    let (caller, state, invocation) = (caller.clone(), state.clone(), invocation.clone());
-    let running = spawn_blocking(move || {
-        let (_permit, runtime) = (permit, Handle::current());
-        let remote =
-            RemoteSource { kv: &**caller.db.kv(), at: at.map_or(ReadAt::Stale, ReadAt::Revision), runtime: &runtime };
+    let has_scripts = has_command(invocation, |spec| spec.has(Flags::SCRIPTING));
+    let (shared, state, invocation) = (caller.clone(), state.clone(), invocation.clone());
+    let run = move |at: Option<Revision>, reserve: threads::Reserve<'_>| {
+        let (kv, runtime) = (&**shared.db.kv(), &Handle::current());
+        let remote = RemoteSource { kv, at: at.map_or(ReadAt::Stale, ReadAt::Revision), runtime };
         let source = LocalSource { state: &*state, at, remote: Some(remote) };
-        attempt(&invocation, &caller.procedures.services, &source, mode).0
-    });
-    running.await.map_err(|_| Error::Closed)?
+        attempt(&invocation, &shared.procedures.services, &source, mode, reserve).0
+    };
+    let (outcome, memory) = threads::run(caller, has_scripts, mode == Mode::Pinned, run).await?;
+    Ok(outcome?.attach(memory))
 }
 
 /// Runs a procedure once. Returns its outcome and cost. The outcome is a conflict if it did not see a consistent state.
@@ -96,6 +93,7 @@ fn attempt(
     services: &Services,
     source: &LocalSource<'_>,
     mode: Mode,
+    reserve: threads::Reserve<'_>,
 ) -> (Result<Outcome>, usize) {
     let epoch = source.state.epoch();
     let (budget, is_stale) = match mode {
@@ -110,7 +108,7 @@ fn attempt(
     let may_scan = !needs_one_state || invocation.is_transaction || has_command(invocation, scans);
     let generation = (needs_one_state && may_scan).then(|| source.state.generation());
     let settings = Settings::new(source, &services.clock, Layout::Versioned);
-    let settings = Settings { budget, is_read_only: true, may_scan, ..settings };
+    let settings = Settings { budget, reserve, is_read_only: true, may_scan, ..settings };
     let Execution { outcome, changes, cost } = invocation.execute(services, settings);
     let validate = |outcome| {
         if changes.has_scan && generation.is_some_and(|before| before != source.state.generation()) {

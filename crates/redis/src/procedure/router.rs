@@ -6,6 +6,7 @@
 
 use std::{
     collections::VecDeque,
+    pin::pin,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -22,6 +23,8 @@ use coracle_kv::{
     procedure::{Leadership, LocalReplica, Notice, StateReader},
     store::{self, Answer, Call, IdempotencyKey, Kv, KvPipeline, Pipeline, WriteRequest},
 };
+use coracle_listener::Account;
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::{
     runtime,
@@ -35,11 +38,12 @@ use super::{
     job::{Job, Origin},
     link::{Event, ExecutorHandle},
     message::{self, Message, Order, TicketKey, ticket_key},
+    notes::{Note, Notes},
     runner::Runner,
     tickets::{Inbox, Receiver, Tickets},
     waiting::Waiting,
 };
-use crate::command::Services;
+use crate::{command::Services, data::Block, discovery::Topology};
 
 /// Interval at which forwarded procedures are checked for a leader change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,6 +66,10 @@ pub(super) struct Router {
     services: Arc<Services>,
     waiting: Arc<Waiting>,
     tickets: Arc<Tickets>,
+    /// `None` if blocked clients can only reach the leader through the log.
+    notes: Option<Notes>,
+    /// The account for other nodes' procedures.
+    account: Account,
     /// Started by the first procedure. Its thread exits when this is dropped.
     executor: OnceLock<Option<ExecutorHandle>>,
     /// The last term whose leader has confirmed that it has an executor.
@@ -81,6 +89,8 @@ impl Router {
         replica: Arc<dyn LocalReplica>,
         services: Arc<Services>,
         waiting: Arc<Waiting>,
+        topology: Option<Arc<dyn Topology>>,
+        account: &Account,
     ) -> Router {
         Router {
             kv,
@@ -89,6 +99,8 @@ impl Router {
             services,
             waiting,
             tickets: Arc::default(),
+            notes: topology.and_then(Notes::new),
+            account: account.clone(),
             executor: OnceLock::new(),
             serving: AtomicU64::new(0),
             probed: Mutex::new(None),
@@ -98,12 +110,18 @@ impl Router {
         }
     }
 
-    /// Handles the log's notices, and the timeouts of forwarded procedures.
+    /// Handles the log's notices, other nodes' notes, and the timeouts of forwarded procedures.
     pub(super) fn run(self: Arc<Router>) -> impl Future<Output = ()> + Send {
         let (mut notices, mut next_check) = (self.state.subscribe(), None);
         async move {
+            let receive = |note| match note {
+                Note::Blocked(waiter, block) => drop(self.send_event(Event::Blocked(waiter, false, block))),
+                Note::Left(waiter) => self.forget(waiter),
+            };
+            let mut notes = pin!(OptionFuture::from(self.notes.as_ref().map(|notes| notes.exchange(receive))));
             loop {
                 tokio::select! {
+                    _ = &mut notes, if self.notes.is_some() => {}
                     received = notices.recv() => match received {
                         Ok(notices) => notices.iter().for_each(|notice| self.receive(notice)),
                         // The affected procedures time out and are resent.
@@ -134,7 +152,7 @@ impl Router {
             Ok(Message::Probe) => self.answer_probe(is_leader.then_some(term)),
             Ok(Message::Serving(term)) => drop(self.serving.fetch_max(term, Ordering::Relaxed)),
             Ok(Message::Order(sent_in, order)) if is_leader && sent_in == term => {
-                self.execute(Job::new(order, author, Origin::Forwarded { term }))
+                self.execute(Job::new(order, author, self.account.clone(), Origin::Forwarded { term }))
             }
             Ok(Message::Part(key, attempt, part)) => self.tickets.hold(key, attempt, part),
             Ok(Message::Failed(key, error)) => self.tickets.fail(key, true, error),
@@ -155,10 +173,31 @@ impl Router {
         });
     }
 
+    /// Returns whether [`Router::enqueue`] reaches the executor.
+    pub(super) fn can_enqueue(&self) -> bool {
+        self.notes.is_some() || self.replica.leadership().is_leader
+    }
+
+    /// Gives a client that has found nothing its place in the executor's queues, outside the log.
+    pub(super) async fn enqueue(&self, waiter: u64, block: &Block) {
+        match &self.notes {
+            Some(notes) if !self.replica.leadership().is_leader => {
+                // This probes for the leader's executor, so that the client's pop goes where its place is.
+                self.forwarding_term();
+                // The sender is dropped either way.
+                let _ = notes.send(&Note::Blocked(waiter, block.clone())).await;
+            }
+            _ => drop(self.send_event(Event::Blocked(waiter, true, block.clone()))),
+        }
+    }
+
     /// Tells the executors that a blocked client has stopped waiting, so that they neither pop nor reserve an element
-    /// for it.
-    pub(super) fn leave(&self, waiter: u64) {
+    /// for it. If its command `is_ordered`, this must follow that order through the log.
+    pub(super) fn leave(&self, waiter: u64, is_ordered: bool) {
         self.forget(waiter);
+        if !is_ordered {
+            return drop(self.notes.as_ref().map(|notes| notes.send(&Note::Left(waiter))));
+        }
         // A runtime that shuts down drops its tasks outside its context.
         if !self.replica.leadership().is_leader && self.state.is_supported() && runtime::Handle::try_current().is_ok() {
             let (kv, signal) = (self.kv.clone(), WriteRequest::Signal(message::encode(&Message::Left(waiter))));
@@ -207,14 +246,19 @@ impl Router {
     }
 
     fn execute(&self, job: Job) {
+        let key = job.key();
+        if !self.send_event(Event::Job(job)) {
+            self.tickets.fail(key, false, Error::Closed);
+        }
+    }
+
+    /// Starts the executor if necessary. Returns whether it has received the event.
+    fn send_event(&self, event: Event) -> bool {
         let executor = self.executor.get_or_init(|| {
             let runner = Runner::new(self.kv.clone(), self.replica.clone(), self.services.clone());
             Executor::spawn(runner, self.tickets.clone(), self.waiting.clone())
         });
-        let key = job.key();
-        if !executor.as_ref().is_some_and(|executor| executor.send(Event::Job(job))) {
-            self.tickets.fail(key, false, Error::Closed);
-        }
+        executor.as_ref().is_some_and(|executor| executor.send(event))
     }
 }
 
@@ -223,6 +267,7 @@ pub(super) struct RoutedKv {
     pub(super) kv: Arc<dyn Kv>,
     pub(super) router: Arc<Router>,
     pub(super) user: UserId,
+    pub(super) account: Account,
 }
 
 impl store::Backend for RoutedKv {
@@ -235,6 +280,7 @@ impl store::Backend for RoutedKv {
             store: self.kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(self.kv.clone()))),
             router: self.router.clone(),
             user: self.user,
+            account: self.account.clone(),
             inbox: Arc::default(),
             open: VecDeque::new(),
             signals: Vec::new(),
@@ -248,6 +294,7 @@ struct RoutedPipeline {
     store: Box<dyn Pipeline>,
     router: Arc<Router>,
     user: UserId,
+    account: Account,
     inbox: Arc<Inbox>,
     /// The tickets that may still be open, with their call numbers.
     open: VecDeque<(u64, TicketKey)>,
@@ -272,9 +319,11 @@ impl RoutedPipeline {
         let term = router.forwarding_term().filter(|_| invocation.len() <= FORWARDED_BYTES_MAX);
         let timeout = FORWARD_TIMEOUT + TIME_PER_KIB * (invocation.len() >> 10) as u32;
         let forwarded = term.map(|term| (term, Instant::now() + timeout));
-        router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded });
+        router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded }, &self.account);
         let order = Order { once, previous, invocation };
-        let Some((term, _)) = forwarded else { return router.execute(Job::new(order, self.user, Origin::Local)) };
+        let Some((term, _)) = forwarded else {
+            return router.execute(Job::new(order, self.user, self.account.clone(), Origin::Local));
+        };
         router.forwarded.notify_one();
         self.next_signal += 1;
         self.signals.push((SIGNAL | self.next_signal, key));

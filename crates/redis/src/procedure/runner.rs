@@ -1,7 +1,7 @@
 //! Runs an executor's jobs on this node's replica.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     panic::{self, AssertUnwindSafe},
     sync::Arc,
     time::Instant,
@@ -13,6 +13,7 @@ use coracle_kv::{
     procedure::{LocalReplica, StateReader},
     store::Kv,
 };
+use coracle_listener::Purpose;
 use tokio::runtime;
 
 use super::{
@@ -114,7 +115,10 @@ impl Runner {
     fn execute(&self, job: &Job, turns: &Turns, settings: Settings<'_>) -> Execution {
         let promised = |key: &[u8]| turns.promised(key, job.invocation.waiter);
         let read_clock = || self.read_clock(job.received).map(Some);
-        let settings = Settings { promised: &promised, read_clock: &read_clock, ..settings };
+        // The executor cannot wait for memory. The client's node retries instead.
+        let memory = RefCell::new(job.account.reservation(Purpose::Write));
+        let reserve = |total| memory.borrow_mut().try_cover(total);
+        let settings = Settings { reserve: &reserve, promised: &promised, read_clock: &read_clock, ..settings };
         let execute = AssertUnwindSafe(|| job.invocation.execute(&self.services, settings));
         // A bug in one command must not kill the thread that all others depend on.
         panic::catch_unwind(execute).unwrap_or_else(|_| {

@@ -14,6 +14,7 @@ use coracle_kv::{
     Error, Revision,
     store::{Answer, WriteResponse},
 };
+use coracle_listener::{Account, Purpose, Reservation};
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -52,12 +53,13 @@ pub(super) struct Receiver {
     pub(super) forwarded: Option<(u64, Instant)>,
 }
 
-#[derive(Default)]
 struct Ticket {
     /// `None` between a failure and the retry.
     receiver: Option<Receiver>,
     /// Large replies from attempts that may still be applied.
     replies: Vec<(u64, Vec<u8>)>,
+    /// The memory for those replies.
+    memory: Reservation,
 }
 
 #[derive(Default)]
@@ -65,8 +67,9 @@ pub(super) struct Tickets(Mutex<HashMap<TicketKey, Ticket>>);
 
 impl Tickets {
     /// Starts a call. The ticket remains until the procedure completes, or until [`Tickets::close`].
-    pub(super) fn open(&self, key: TicketKey, receiver: Receiver) {
-        self.0.lock().entry(key).or_default().receiver = Some(receiver);
+    pub(super) fn open(&self, key: TicketKey, receiver: Receiver, account: &Account) {
+        let new = || Ticket { receiver: None, replies: Vec::new(), memory: account.reservation(Purpose::Write) };
+        self.0.lock().entry(key).or_insert_with(new).receiver = Some(receiver);
     }
 
     pub(super) fn close(&self, key: TicketKey) {
@@ -76,7 +79,8 @@ impl Tickets {
     /// Appends a chunk to an attempt's reply.
     pub(super) fn hold(&self, key: TicketKey, attempt: u64, part: Bytes) {
         let mut tickets = self.0.lock();
-        let Some(Ticket { replies, .. }) = tickets.get_mut(&key) else { return };
+        let Some(Ticket { replies, memory, .. }) = tickets.get_mut(&key) else { return };
+        memory.resize(replies.iter().map(|(_, reply)| reply.len()).sum::<usize>() + part.len());
         match replies.iter_mut().find(|(held, _)| *held == attempt) {
             Some((_, reply)) => reply.extend_from_slice(&part),
             None => replies.push((attempt, part.into())),
@@ -97,7 +101,7 @@ impl Tickets {
         let Some(Receiver { inbox, number, .. }) = tickets.get_mut(&key).and_then(|it| it.receiver.take()) else {
             return;
         };
-        let replies = tickets.remove(&key).unwrap_or_default().replies;
+        let replies = tickets.remove(&key).map(|ticket| ticket.replies).unwrap_or_default();
         drop(tickets);
         let reply = match kept.split_first_chunk() {
             Some((attempt, [])) => {

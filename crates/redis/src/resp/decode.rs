@@ -18,6 +18,9 @@ pub(crate) struct RequestLimits {
     pub(crate) bytes_max: usize,
 }
 
+/// Number of words for which the decoder keeps room between requests.
+const KEPT_WORDS: usize = 1024;
+
 /// A protocol error, after which the connection must close.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DecodeError(String);
@@ -50,6 +53,11 @@ impl Decoder {
     /// Changes the limits, including for a partially decoded request.
     pub(crate) fn set_limits(&mut self, limits: RequestLimits) {
         self.limits = limits;
+    }
+
+    /// Returns the memory that an incomplete request takes besides its input.
+    pub(crate) fn bytes(&self) -> usize {
+        self.words.capacity() * size_of::<Range<usize>>()
     }
 
     /// Removes the next request from the input. Returns `None` if it is incomplete.
@@ -86,7 +94,9 @@ impl Decoder {
             }
         }
         let request = input.split_to(mem::take(&mut self.len)).freeze();
-        Ok(Some(self.words.drain(..).map(|word| request.slice(word)).collect()))
+        let request = self.words.drain(..).map(|word| request.slice(word)).collect();
+        self.words.shrink_to(KEPT_WORDS);
+        Ok(Some(request))
     }
 
     /// Parses the request's next word. Returns whether it is complete.

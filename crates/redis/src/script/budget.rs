@@ -7,7 +7,7 @@ use std::{
 
 use mlua::{Error, Result};
 
-use super::Limits;
+use super::{Limits, TRIAL};
 use crate::{data::Failure, resp::Reply};
 
 /// Maximum stack that a run uses. A blocking thread has 2 MiB, and the rest is for the commands that it calls.
@@ -27,7 +27,12 @@ pub(super) struct Budget {
 impl Budget {
     pub(super) fn new() -> Budget {
         Budget {
-            limits: Cell::new(Limits { timeout: Duration::ZERO, elapsed: Duration::ZERO, memory_bytes_max: 0 }),
+            limits: Cell::new(Limits {
+                timeout: Duration::ZERO,
+                elapsed: Duration::ZERO,
+                memory_bytes_max: 0,
+                is_trial: false,
+            }),
             deadline: Cell::new(Instant::now()),
             stack_start: Cell::new(0),
             failure: RefCell::new(None),
@@ -57,7 +62,12 @@ impl Budget {
     }
 
     pub(super) fn out_of_memory(&self) -> Error {
-        self.refuse(format!("script uses too much memory: maximum {} bytes", self.limits.get().memory_bytes_max))
+        let Limits { memory_bytes_max: max, is_trial, .. } = self.limits.get();
+        if is_trial {
+            let (limit, max) = (TRIAL.to_owned(), max as u64);
+            return self.abort(coracle_kv::Error::LimitExceeded { limit, max, got: max + 1 }.into());
+        }
+        self.refuse(format!("script uses too much memory: maximum {max} bytes"))
     }
 
     pub(super) fn is_overdue(&self) -> bool {

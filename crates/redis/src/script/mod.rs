@@ -44,14 +44,23 @@ pub(crate) struct Scripts {
 
 impl Scripts {
     pub(crate) fn new(is_enabled: bool) -> Scripts {
-        let limits = Limits { timeout: Duration::from_secs(5), elapsed: Duration::ZERO, memory_bytes_max: 128 << 20 };
+        let limits = Limits {
+            timeout: Duration::from_secs(5),
+            elapsed: Duration::ZERO,
+            memory_bytes_max: 128 << 20,
+            is_trial: false,
+        };
         Scripts { is_enabled, limits, local: LocalCache::default() }
     }
 
     /// Returns the limits for a procedure's next scripting command, or fails if it must not start.
     pub(crate) fn admit(&self, db: &mut Db<'_>) -> Result<Limits> {
         self.check_enabled()?;
-        let limits = Limits { elapsed: db.scripts_started.get_or_insert_with(Instant::now).elapsed(), ..self.limits };
+        let mut limits =
+            Limits { elapsed: db.scripts_started.get_or_insert_with(Instant::now).elapsed(), ..self.limits };
+        if !db.has_script_heap {
+            (limits.memory_bytes_max, limits.is_trial) = (TRIAL_BYTES, true);
+        }
         if limits.elapsed > limits.timeout { Err(limits.timed_out()) } else { Ok(limits) }
     }
 
@@ -61,6 +70,11 @@ impl Scripts {
     }
 }
 
+/// The heap with which a script is tried first. It needs no reservation, because only a few threads run scripts.
+const TRIAL_BYTES: usize = 16 << 20;
+/// The limit's name when a script outgrows that heap.
+pub(crate) const TRIAL: &str = "script trial memory";
+
 /// The budget of one run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
@@ -69,6 +83,8 @@ pub(crate) struct Limits {
     pub(crate) elapsed: Duration,
     /// Maximum size for the Lua heap, and for each reply, request or encoding that is built from it.
     pub(crate) memory_bytes_max: usize,
+    /// Whether exceeding that size fails the procedure with [`TRIAL`], after which it runs again with the whole heap.
+    pub(crate) is_trial: bool,
 }
 
 impl Limits {

@@ -11,9 +11,9 @@ use crate::{
 };
 
 const GENEROUS: Limits =
-    Limits { timeout: Duration::from_secs(60), elapsed: Duration::ZERO, memory_bytes_max: 8 << 20 };
+    Limits { timeout: Duration::from_secs(60), elapsed: Duration::ZERO, memory_bytes_max: 8 << 20, is_trial: false };
 const BRIEF: Limits =
-    Limits { timeout: Duration::from_millis(20), elapsed: Duration::ZERO, memory_bytes_max: 64 << 20 };
+    Limits { timeout: Duration::from_millis(20), elapsed: Duration::ZERO, memory_bytes_max: 64 << 20, is_trial: false };
 
 /// Counts its calls, and fails the command `conflict`.
 #[derive(Default)]

@@ -247,7 +247,7 @@ pub(crate) struct ClearArgs {
     /// Delete every key
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
     pub(crate) all: bool,
-    /// Delete at most this many keys. A single command can delete up to 100,000
+    /// Delete at most this many keys
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<u32>,
     /// With --limit: delete from the end of the range

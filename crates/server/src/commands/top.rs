@@ -1,4 +1,4 @@
-//! `coracle top`: a live view of roles, log positions and throughput.
+//! `coracle top`: a live view of roles, log positions, throughput and the heaviest clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -38,6 +38,8 @@ const INTERVAL: Duration = Duration::from_millis(1010);
 /// Width of each log's tail display, in characters.
 const LOG_WIDTH: u64 = 16;
 const EVENTS_MAX: usize = 8;
+/// Maximum number of users, and of connections, in the client table.
+const CLIENTS_MAX: usize = 5;
 /// Number of ID digits in the table.
 const ID_DIGITS: usize = 4;
 /// Maximum name width in the table.
@@ -73,10 +75,11 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
             let text = format!("no node responded at {}", cluster.endpoints.join(", "));
             return Err(Failure::new(Code::Unavailable, text));
         }
-        let nodes = view.nodes.values().map(|(measured, details, rates)| {
+        let nodes = view.nodes.iter().map(|(id, (measured, details, rates))| {
             let mut node = node_state::node(measured, details, rates);
             // With names, because a script has no legend.
             node["rates"] = json!(rates);
+            node["clients"] = view.clients.get(id).map(node_state::clients).unwrap_or_default();
             node
         });
         return out::result(cluster, Json::Array(nodes.collect()), view.text(usize::MAX));
@@ -126,6 +129,10 @@ struct View {
     meter: RateMeter,
     /// Nodes that respond, by their IDs.
     nodes: BTreeMap<u64, (pb::Measurements, pb::NodeDetails, Rates)>,
+    /// Each node's heaviest clients, by its ID.
+    clients: BTreeMap<u64, pb::ListClientsResponse>,
+    /// Whether the user may not see them. Asking again would fill the audit log.
+    lacks_admin: bool,
     /// Latest membership.
     members: Vec<pb::Member>,
     events: VecDeque<(Instant, String)>,
@@ -137,7 +144,12 @@ impl View {
         // Members that are not among the given endpoints are shown, too.
         let known = self.members.iter().map(|member| member.client_address.clone()).filter(|known| !known.is_empty());
         let addresses: BTreeSet<String> = client.endpoints().into_iter().chain(known).collect();
-        let measured = join_all(addresses.iter().map(|address| measure(client, address))).await;
+        let clients = addresses.iter().filter(|_| !self.lacks_admin).map(|address| client.heaviest_clients(address));
+        let measured = addresses.iter().map(|address| measure(client, address));
+        let (measured, clients) = tokio::join!(join_all(measured), join_all(clients));
+        self.lacks_admin |= clients.iter().any(|clients| matches!(clients, Err(Error::PermissionDenied(_))));
+        let both = measured.iter().zip(clients);
+        self.clients = both.filter_map(|(it, clients)| Some((node_id(&it.as_ref().ok()?.0), clients.ok()?))).collect();
         let before = self.summary();
         let now = Instant::now();
         self.nodes.clear();
@@ -234,8 +246,39 @@ impl View {
             String::new(),
             legend.to_owned(),
         ];
-        let lines = head.into_iter().chain(problems).chain([String::new()]).chain(events);
+        let lines = head.into_iter().chain(problems).chain([String::new()]).chain(self.client_table()).chain(events);
         lines.collect::<Vec<_>>().join("\n")
+    }
+
+    /// Returns the heaviest users, then the heaviest connections, across all nodes.
+    fn client_table(&self) -> Option<String> {
+        let mut all = Vec::new();
+        for (node, heaviest) in &self.clients {
+            let weight =
+                |it: &pb::ClientUsage| it.cpu_share + it.memory_bytes as f64 / heaviest.memory_bytes_max as f64;
+            all.extend(heaviest.clients.iter().map(|client| (weight(client), *node, client)));
+        }
+        all.sort_by(|one, other| other.0.total_cmp(&one.0));
+        let first =
+            |is_user: bool| all.iter().filter(move |(.., it)| it.address.is_empty() == is_user).take(CLIENTS_MAX);
+        let row = |(_, node, client): &(f64, u64, &pb::ClientUsage)| {
+            let connection = match client.address.is_empty() {
+                true => text::count(client.connections, "connection", "connections"),
+                false => format!("{} {}", client.port, client.address),
+            };
+            [
+                short_id(*node),
+                client.user.as_ref().map_or_else(|| "-".to_owned(), |name| text::line(name.as_bytes())),
+                connection,
+                ByteSize(client.memory_bytes).to_string(),
+                format!("{:.0}%", 100.0 * client.cpu_share),
+                format!("{:.0}", client.requests_per_second),
+                ByteSize(client.bytes_per_second as u64).to_string(),
+            ]
+        };
+        let head = ["ON", "USER", "CLIENT", "MEMORY", "CPU", "REQUESTS/S", "TRAFFIC/S"].map(str::to_owned);
+        let rows = Vec::from_iter([head].into_iter().chain(first(true).chain(first(false)).map(row)));
+        (rows.len() > 1).then(|| text::columns(&rows) + "\n")
     }
 }
 
@@ -347,6 +390,28 @@ mod tests {
         let row = |id: &str| text.lines().skip(1).find(|line| line.starts_with(id)).unwrap().to_owned();
         assert!(row("0001").contains("leader") && row("0002").contains("follower"), "{text}");
         assert!(row("0003").contains("unreachable"), "{text}");
+    }
+
+    #[test]
+    fn client_table_starts_with_the_heaviest_user() {
+        let client = |user: &str, address: &str, memory_bytes| pb::ClientUsage {
+            user: Some(user.to_owned()),
+            port: "Redis".to_owned(),
+            address: address.to_owned(),
+            connections: 2,
+            memory_bytes,
+            ..Default::default()
+        };
+        let clients = vec![client("web", "", 1), client("batch", "10.0.0.1:5", 50), client("batch", "", 60)];
+        let mut view = View::default();
+        assert_eq!(view.client_table(), None);
+        view.clients.insert(1 << 48, pb::ListClientsResponse { clients, memory_bytes: 61, memory_bytes_max: 100 });
+        let table = view.client_table().unwrap();
+        let starts = table.lines().skip(1).map(|line| line.split_whitespace().take(4).collect::<Vec<_>>().join(" "));
+        assert!(
+            starts.eq(["0001 batch 2 connections", "0001 web 2 connections", "0001 batch Redis 10.0.0.1:5"]),
+            "{table}"
+        );
     }
 
     #[test]

@@ -132,6 +132,9 @@ fn server(args: &ServeArgs) -> Outcome<coracle_service::Builder> {
         .connections_max(open_files::clients_max(args.addresses.len(), ports)?)
         .not_ready_message(not_ready_reason(args))
         .on_log_level(log::set_level);
+    if let Some(bytes) = args.client_memory {
+        server = server.client_memory(bytes);
+    }
     if let Some(address) = args.redis {
         server = server.redis(address).redis_scripting(!args.no_redis_scripting);
     }

@@ -16,7 +16,7 @@ use coracle::{
 use coracle_listener::{Appointment, LeaderStatus};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tonic::{Code, Status};
 
 use super::{
@@ -32,6 +32,9 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for a cluster change. The leader may wait for other nodes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// Number of notes from other members' Redis ports that may wait for this node's executor.
+const REDIS_NOTES_MAX: usize = 64;
+
 // Request tags. The gRPC API's message follows the tag byte.
 pub(super) const MEMBERS: u8 = 1;
 pub(super) const JOIN: u8 = 2;
@@ -42,6 +45,7 @@ const DESCRIBE: u8 = 6;
 const INSPECT: u8 = 7;
 pub(super) const NOTES: u8 = 8;
 const DIAGNOSE: u8 = 9;
+const REDIS_NOTE: u8 = 10;
 
 // Response tags.
 const DONE: u8 = 0;
@@ -88,6 +92,7 @@ impl LocalNode {
             settings,
             redis: Mutex::default(),
             redis_master: watch::Sender::new(None),
+            redis_notes: broadcast::Sender::new(REDIS_NOTES_MAX),
         });
         // The node owns the handler, so a strong reference would keep it running after the application dropped it.
         let weak = Arc::downgrade(&local);
@@ -175,6 +180,13 @@ impl LocalNode {
         }
     }
 
+    /// Passes a note from the Redis port to the leader's. It is lost if that fails, or if the leader is too old.
+    pub(crate) async fn send_redis_note(&self, note: Bytes) {
+        if let Some(leader) = self.node.raft_status().leader.filter(|leader| *leader != self.node.id()) {
+            let _ = self.ask(leader, [&[REDIS_NOTE][..], &note].concat(), READ_TIMEOUT).await;
+        }
+    }
+
     fn describe(&self) -> Description {
         let ((redis_host, port), status) = (self.redis.lock().clone().unwrap_or_default(), self.node.raft_status());
         let has_leader = status.leader.is_some() && self.node.is_running();
@@ -206,6 +218,11 @@ impl LocalNode {
             MEASURE => self.measure().encode_to_vec(),
             INSPECT => self.details().encode_to_vec(),
             DIAGNOSE => self.diagnose().encode_to_vec(),
+            REDIS_NOTE => {
+                // An error means that this node executes no Redis commands.
+                let _ = self.redis_notes.send(Bytes::copy_from_slice(message));
+                Vec::new()
+            }
             NOTES => self.answer_notes(decode(message)?).encode_to_vec(),
             JOIN => {
                 let pb::JoinRequest { address, learner } = decode(message)?;

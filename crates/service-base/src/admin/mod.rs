@@ -55,6 +55,7 @@ pub(crate) struct NodeSettings {
     pub(crate) name: String,
     pub(crate) set_log_level: Option<SetLogLevel>,
     pub(crate) completeness: Completeness,
+    pub(crate) budget: coracle_listener::Budget,
     /// The public key that verifies this process's etcd tokens.
     pub(crate) token_key: Vec<u8>,
     /// The client ports' certificates.
@@ -72,6 +73,8 @@ pub(crate) struct LocalNode {
     settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
     pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
+    /// Notes from other members' Redis ports for this node's executor.
+    pub(crate) redis_notes: tokio::sync::broadcast::Sender<bytes::Bytes>,
     /// The node that Sentinel and Cluster clients should use. Nodes without a Redis port also propagate it.
     pub(crate) redis_master: tokio::sync::watch::Sender<Option<coracle_listener::Appointment>>,
 }
@@ -107,6 +110,26 @@ impl NodeControl for LocalNode {
 
     fn diagnose(&self) -> pb::Diagnosis {
         self.own_diagnosis()
+    }
+
+    fn heaviest_clients(&self) -> pb::ListClientsResponse {
+        let describe = |usage: coracle_listener::Usage| pb::ClientUsage {
+            user: usage.user,
+            port: usage.connection.map(|(port, _)| port.to_owned()).unwrap_or_default(),
+            address: usage.connection.map(|(_, address)| address.to_string()).unwrap_or_default(),
+            connections: usage.connections as u64,
+            memory_bytes: usage.memory_bytes as u64,
+            requests_per_second: usage.requests,
+            bytes_per_second: usage.bytes,
+            cpu_share: usage.cpu,
+        };
+        let budget = self.budget();
+        let clients = budget.heaviest().into_iter().map(describe).collect();
+        pb::ListClientsResponse {
+            clients,
+            memory_bytes: budget.bytes() as u64,
+            memory_bytes_max: budget.bytes_max() as u64,
+        }
     }
 
     fn record_backup(&self) {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use coracle::{Metric, Metrics, Samples, client::pb, core::NodeId};
+use coracle_listener::Budget;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
@@ -105,6 +106,11 @@ impl LocalNode {
         expiries.min()
     }
 
+    /// Returns the budget that the node's clients share.
+    pub(crate) fn budget(&self) -> &Budget {
+        &self.settings.budget
+    }
+
     /// Returns a member's name, once this node has learned it.
     pub(crate) fn name_of(&self, member: NodeId) -> Option<String> {
         self.monitor.notes.borrow().names.get(&member.0).cloned()
@@ -155,6 +161,12 @@ impl LocalNode {
             ("coracle_ready", "1 if the readiness check succeeds.", u64::from(details.not_ready.is_none())),
             ("coracle_last_backup_timestamp_seconds", "Unix time of the last backup, or 0.", last_backup),
             ("process_resident_memory_bytes", "Resident memory size in bytes.", resources.memory_bytes),
+            ("coracle_client_memory_bytes", "Memory reserved for clients in bytes.", self.budget().bytes() as u64),
+            (
+                "coracle_client_memory_max_bytes",
+                "Memory budget for clients in bytes.",
+                self.budget().bytes_max() as u64,
+            ),
             ("process_open_fds", "Number of open file descriptors.", resources.open_files),
             ("coracle_disk_used_bytes", "Data directory size in bytes.", resources.disk_used_bytes),
             ("coracle_disk_free_bytes", "Free space on the data volume in bytes.", resources.disk_free_bytes),

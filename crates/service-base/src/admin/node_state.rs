@@ -117,6 +117,28 @@ pub fn with_details(mut node: Json, status: &StatusResponse, details: &pb::NodeD
     node
 }
 
+/// Describes a node's heaviest users and connections.
+pub fn clients(heaviest: &pb::ListClientsResponse) -> Json {
+    let describe = |client: &pb::ClientUsage| {
+        let is_connection = !client.address.is_empty();
+        json!({
+            "user": client.user,
+            "port": is_connection.then_some(&client.port),
+            "address": is_connection.then_some(&client.address),
+            "connections": client.connections,
+            "memory_bytes": client.memory_bytes,
+            "requests_per_second": client.requests_per_second,
+            "bytes_per_second": client.bytes_per_second,
+            "cpu_share": client.cpu_share,
+        })
+    };
+    json!({
+        "memory_bytes": heaviest.memory_bytes,
+        "memory_bytes_max": heaviest.memory_bytes_max,
+        "heaviest": Vec::from_iter(heaviest.clients.iter().map(describe)),
+    })
+}
+
 /// Adds a diagnosis to a node's JSON object. Times are in milliseconds.
 pub fn with_diagnosis(mut node: Json, diagnosis: &pb::Diagnosis) -> Json {
     let peer = |peer: &pb::PeerTiming| {

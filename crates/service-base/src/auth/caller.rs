@@ -7,9 +7,11 @@ use coracle::level::{
     auth::{User, UserId, UserRole, UserTable},
     store::Kv,
 };
+use coracle_listener::Account;
 use parking_lot::Mutex;
 
 use super::{AccessControl, Audit, NEW_STATE_TIMEOUT, REFRESH_TIMEOUT, denied, store::CheckedKv};
+use crate::listener::MeteredKv;
 
 /// An authenticated client. Clones are cheap, and share the cached roles.
 #[derive(Clone)]
@@ -19,6 +21,8 @@ struct State {
     access: AccessControl,
     audit: Audit,
     login: Login,
+    /// The account of the client's connection, if it has one.
+    account: Option<Account>,
     /// The cached user, with the user table version that it came from.
     latest: Mutex<Option<(u64, Result<Arc<User>>)>>,
 }
@@ -82,8 +86,8 @@ impl Proof {
 }
 
 impl Caller {
-    pub(super) fn new(access: AccessControl, audit: Audit, login: Login) -> Caller {
-        Caller(Arc::new(State { access, audit, login, latest: Mutex::default() }))
+    pub(super) fn new(access: AccessControl, audit: Audit, login: Login, account: Option<Account>) -> Caller {
+        Caller(Arc::new(State { access, audit, login, account, latest: Mutex::default() }))
     }
 
     /// Returns the user with its roles from this node's local state. This takes nanoseconds unless a user has changed.
@@ -111,11 +115,14 @@ impl Caller {
 
     /// Like [`Caller::kv`], but records denied calls only if there is an `audit`.
     pub(crate) fn kv_with(&self, audit: Option<Audit>) -> Arc<dyn Kv> {
-        let access = &self.0.access;
-        match &access.users {
-            Some(users) => Arc::new(CheckedKv::new(self.clone(), users.store_of(self.id()), audit)),
-            None => access.kv.clone(),
+        let State { access, account, .. } = &*self.0;
+        let Some(mut kv) = access.users.as_ref().map(|users| users.store_of(self.id())) else {
+            return access.kv.clone();
+        };
+        if let Some(account) = account {
+            kv = Arc::new(MeteredKv::new(kv, account.clone()));
         }
+        Arc::new(CheckedKv::new(self.clone(), kv, audit))
     }
 
     pub(crate) fn audit(&self) -> &Audit {

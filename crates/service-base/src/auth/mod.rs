@@ -147,7 +147,10 @@ impl AccessControl {
     }
 
     fn caller(&self, peer: &Peer, login: Login) -> Caller {
-        Caller::new(self.clone(), self.audit.of(peer, login.audit_name()), login)
+        if let Login::User { name, id, .. } = &login {
+            peer.account.set_user(id.0, name);
+        }
+        Caller::new(self.clone(), self.audit.of(peer, login.audit_name()), login, Some(peer.account.clone()))
     }
 
     fn is_recovery_token(&self, token: &str) -> bool {
@@ -156,7 +159,7 @@ impl AccessControl {
 
     /// Returns a client without credentials.
     pub(crate) fn anyone(&self) -> Caller {
-        Caller::new(self.clone(), self.audit.clone(), Login::Anyone)
+        Caller::new(self.clone(), self.audit.clone(), Login::Anyone, None)
     }
 
     /// Returns a snapshot of all data, for an admin.

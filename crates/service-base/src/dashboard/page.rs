@@ -16,6 +16,7 @@ pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
         "/nodes.js" => (SCRIPT, include_str!("page/nodes.js")),
         "/chart.js" => (SCRIPT, include_str!("page/chart.js")),
         "/keys.js" => (SCRIPT, include_str!("page/keys.js")),
+        "/clients.js" => (SCRIPT, include_str!("page/clients.js")),
         "/dom.js" => (SCRIPT, include_str!("page/dom.js")),
         "/health.js" => (SCRIPT, include_str!("page/health.js")),
         "/overview.js" => (SCRIPT, include_str!("page/overview.js")),

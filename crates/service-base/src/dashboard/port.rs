@@ -6,17 +6,17 @@ use std::{
     time::Duration,
 };
 
-use coracle_listener::Slots;
+use coracle_listener::{Slots, cpu::Scheduler};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{net::TcpListener, task::JoinSet};
+use tokio::{net::TcpListener, task::JoinSet, time::Instant};
 use tonic::codegen::http;
 
 use super::{feed::Feed, host, login::Connection, respond::respond};
 use crate::{
     admin::LocalNode,
     auth::AccessControl,
-    listener::{Activity, PortSecurity, Scheduler, ServingTask},
+    listener::{Activity, PortSecurity, ServingTask},
 };
 
 /// Connection limit. A browser opens up to six.
@@ -77,17 +77,19 @@ async fn serve(
     served: Arc<OnceLock<Served>>,
     stop: impl Future<Output = ()>,
 ) {
-    let (mut protocol, scheduler) = (http1::Builder::new(), Scheduler::default());
+    let mut protocol = http1::Builder::new();
     protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
     let admit = |stream| {
-        let (socket, peer) = security.accept(stream);
-        let activity = Activity::new();
+        let (socket, peer) = security.accept("HTTP", stream);
+        let (activity, account) = (Activity::new(peer.account.clone()), peer.account.clone());
         let connection = Arc::new(Connection::new(Arc::clone(&served), peer, activity.clone()));
         let service = service_fn(move |request: http::Request<Incoming>| {
             let (connection, (head, _)) = (Arc::clone(&connection), request.into_parts());
             async move {
-                let _busy = connection.activity.begin_request();
-                Ok::<_, Infallible>(respond(&connection, &head).await)
+                let (_busy, began) = (connection.activity.begin_request(), Instant::now());
+                let response = respond(&connection, &head).await;
+                connection.activity.account().record_request(head.uri.path(), began.elapsed());
+                Ok::<_, Infallible>(response)
             }
         });
         let serving = protocol.serve_connection(TokioIo::new(socket), service);
@@ -103,7 +105,7 @@ async fn serve(
                 () = activity.draining() => {}
             }
         });
-        (tracked, scheduler.clone().run(task))
+        (tracked, Scheduler::run_for(account, task))
     };
     coracle_listener::serve(listener, &slots, admit, |_| async {}, stop).await;
 }

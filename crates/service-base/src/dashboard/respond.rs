@@ -25,7 +25,10 @@ use super::{
     port::Served,
     viewer,
 };
-use crate::{admin::NodeControl, text::printable};
+use crate::{
+    admin::{NodeControl, node_state},
+    text::printable,
+};
 
 pub(super) type Response = http::Response<Body>;
 
@@ -71,6 +74,11 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
     Ok(match head.uri.path() {
         "/metrics" => with_type("text/plain; version=0.0.4; charset=utf-8", served.local.metrics().to_string()),
         "/events" => viewer::stream(served, caller, &query, connection.activity.begin_request())?,
+        // Every viewer's page asks, so the lack of the role is not an error.
+        "/clients" => {
+            let clients = caller.user()?.is_admin().then(|| node_state::clients(&served.local.heaviest_clients()));
+            with_type("application/json", printable(clients.unwrap_or_default()))
+        }
         "/key" => with_type("application/json", printable(keys::value(&*caller.kv(), &query).await?)),
         "/folder" => with_type("application/json", printable(folder::list(&served.feed, &caller, &query).await?)),
         path => match page::file(path) {

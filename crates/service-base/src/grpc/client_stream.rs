@@ -7,12 +7,13 @@ use std::{
     time::Duration,
 };
 
+use coracle_listener::Account;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{self, Instant, Sleep},
 };
 
-use super::quota::Activity;
+use super::{quota::Activity, spool::Allowance};
 use crate::listener::ClientSocket;
 
 /// Writes up to this size are delayed for coalescing. Larger writes are worth their own system call.
@@ -27,6 +28,7 @@ pub(crate) struct ClientStream {
     /// Number of preface bytes that have not arrived yet.
     preface_missing: usize,
     activity: Activity,
+    allowance: Option<Allowance>,
     idle_time_max: Duration,
     /// Whether the current write attempt has already yielded to other tasks.
     has_yielded: bool,
@@ -37,15 +39,26 @@ pub(crate) struct ClientStream {
 impl ClientStream {
     /// Wraps a connection. It fails unless the HTTP/2 preface arrives within `handshake_time_max`, and is asked to
     /// close through its activity after `idle_time_max` without a request.
-    pub(crate) fn new(stream: ClientSocket, handshake_time_max: Duration, idle_time_max: Duration) -> ClientStream {
+    pub(crate) fn new(
+        stream: ClientSocket,
+        account: Account,
+        handshake_time_max: Duration,
+        idle_time_max: Duration,
+    ) -> ClientStream {
         ClientStream {
             stream,
             preface_missing: PREFACE_LEN,
-            activity: Activity::new(),
+            activity: Activity::new(account),
+            allowance: None,
             idle_time_max,
             has_yielded: false,
             timer: Box::pin(time::sleep(handshake_time_max)),
         }
+    }
+
+    /// Limits the bytes that are read between two runs of the connection's spools.
+    pub(super) fn within(self, allowance: Allowance) -> ClientStream {
+        ClientStream { allowance: Some(allowance), ..self }
     }
 
     /// Returns the connection's activity, which its requests update.
@@ -55,6 +68,8 @@ impl ClientStream {
 
     /// Records bytes read. Once the preface is complete, the idle timeout applies.
     fn record_read(&mut self, bytes: usize) {
+        self.activity.account().record_bytes(bytes);
+        self.allowance.iter().for_each(|allowance| allowance.spend(bytes));
         let missing = self.preface_missing.saturating_sub(bytes);
         if self.preface_missing > 0 && missing == 0 {
             self.timer.as_mut().reset(Instant::now() + self.idle_time_max);
@@ -80,6 +95,9 @@ impl ClientStream {
 
     fn record_write(&mut self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.has_yielded = result.is_pending();
+        if let Poll::Ready(Ok(bytes)) = result {
+            self.activity.account().record_bytes(bytes);
+        }
         result
     }
 
@@ -106,14 +124,21 @@ impl ClientStream {
 
 impl AsyncRead for ClientStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let allowed = ready!(self.allowance.as_ref().map_or(Poll::Ready(usize::MAX), |it| it.poll_remaining(cx)));
         let before = buf.filled().len();
-        match Pin::new(&mut self.stream).poll_read(cx, buf) {
-            Poll::Pending => self.poll_timeout(cx),
-            ready => {
-                self.record_read(buf.filled().len() - before);
-                ready
-            }
+        let read = if buf.remaining() <= allowed {
+            Pin::new(&mut self.stream).poll_read(cx, buf)
+        } else {
+            let mut part = ReadBuf::new(buf.initialize_unfilled_to(allowed));
+            let (read, bytes) = (Pin::new(&mut self.stream).poll_read(cx, &mut part), part.filled().len());
+            buf.advance(bytes);
+            read
+        };
+        if read.is_pending() {
+            return self.poll_timeout(cx);
         }
+        self.record_read(buf.filled().len() - before);
+        read
     }
 }
 
@@ -150,14 +175,11 @@ impl AsyncWrite for ClientStream {
 
 #[cfg(test)]
 mod tests {
-    use std::{future::poll_fn, sync::Arc};
+    use std::future::poll_fn;
 
     use tokio::net::{TcpListener, TcpStream};
 
-    use super::{
-        super::quota::{ByteBudget, Reservation},
-        *,
-    };
+    use super::*;
     use crate::listener::PortSecurity;
 
     /// Returns the client and server ends of a new connection.
@@ -165,8 +187,8 @@ mod tests {
         const LONG: Duration = Duration::from_secs(60);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (socket, _) = PortSecurity::plaintext(false).accept(listener.accept().await.unwrap().0);
-        (client, ClientStream::new(socket, LONG, LONG))
+        let (socket, peer) = PortSecurity::plaintext(false).accept("test", listener.accept().await.unwrap().0);
+        (client, ClientStream::new(socket, peer.account, LONG, LONG))
     }
 
     /// Returns whether the first attempt to write succeeds.
@@ -183,13 +205,12 @@ mod tests {
     #[tokio::test]
     async fn concurrent_requests_let_other_tasks_run_before_each_write() {
         let (_client, mut stream) = connect().await;
-        let budget = Arc::new(ByteBudget::new(1));
         let activity = stream.activity();
-        let first = Reservation::new(&budget, Some(&activity));
+        let first = activity.begin_request();
         for _ in 0..2 {
             assert!(is_written(&mut stream, b"x").await, "a single request causes no delay");
         }
-        let second = Reservation::new(&budget, Some(&activity));
+        let second = activity.begin_request();
         for _ in 0..2 {
             assert!(!is_written(&mut stream, b"x").await);
             assert!(is_written(&mut stream, b"x").await);

@@ -129,6 +129,13 @@ impl Diagnostics for ClusterService {
     async fn diagnose(&self, _: Request<pb::DiagnoseRequest>) -> Result<Response<pb::Diagnosis>, Status> {
         Ok(Response::new(self.node.diagnose()))
     }
+
+    async fn list_clients(
+        &self,
+        _: Request<pb::ListClientsRequest>,
+    ) -> Result<Response<pb::ListClientsResponse>, Status> {
+        Ok(Response::new(self.node.heaviest_clients()))
+    }
 }
 
 /// Parses a node address from a request.

@@ -9,10 +9,11 @@ use std::{
 
 use bytes::Bytes;
 use coracle::{client::status, level::Error as LevelError};
-use coracle_listener::Slots;
+use coracle_listener::{Account, Purpose, Reservation, Slots, cpu::Scheduler};
 use http_body::Body;
 use hyper::{
     body::Incoming,
+    rt::Executor,
     service::{Service, service_fn},
 };
 use hyper_util::{
@@ -20,26 +21,26 @@ use hyper_util::{
     server::conn::auto,
 };
 use tokio::{net::TcpListener, time::Instant};
-use tonic::codegen::http;
+use tonic::{Status, codegen::http};
 
 use super::{
     ApiLimits,
     authority::AuthorityFilter,
     client_stream::ClientStream,
     goaway, protocol,
-    quota::{Activity, ByteBudget},
+    quota::Activity,
+    routes,
+    spool::{RequestBody, Spools, WINDOW_BYTES},
 };
-use crate::listener::{ClientSocket, Peer, PortSecurity, Scheduler};
+use crate::listener::{ClientSocket, Peer, PortSecurity};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time that an evicted client gets to acknowledge the GOAWAY frame.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection with fewer unread response bytes is not blamed for exceeding the byte budget.
-const UNREAD_BYTES_MIN: usize = 64 << 10;
-/// Minimum time between searches for unread responses. A search visits every connection.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Approximate memory for a request's task, and for a stream's task and buffers, without their headers.
+const OVERHEAD_BYTES: (usize, usize) = (4 << 10, 8 << 10);
 /// Time that a client over the connection limit gets to send a request and read the rejection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -49,59 +50,86 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// Serves each connection with its own service until `stop` completes. Then waits for the requests in flight; the
 /// caller applies the timeout.
 ///
-/// When a request exceeds the budget, closes a connection whose client does not read its responses. All connections are
-/// closed when this returns or is dropped.
+/// All connections are closed when this returns or is dropped.
 pub(crate) async fn serve<S, B>(
     listener: TcpListener,
     security: &PortSecurity,
     limits: ApiLimits,
-    budget: &ByteBudget,
     new_service: impl Fn(Activity, Peer) -> S,
     stop: impl Future<Output = ()>,
 ) where
-    S: Service<http::Request<Incoming>, Response = http::Response<B>, Error = Infallible> + Send + 'static,
+    S: Service<http::Request<RequestBody>, Response = http::Response<B>, Error = Infallible> + Send + 'static,
     S::Future: Send + 'static,
     B: Body<Data = Bytes> + Default + Send + Unpin + 'static,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let security = security.with_protocols(&PROTOCOLS[..1 + usize::from(limits.serves_etcd)]);
-    let scheduler = Scheduler::default();
     let slots = Slots::new("gRPC", limits.connections_max, limits.idle_time_min);
     let confirmation_time_max = CONFIRMATION_TIMEOUT.min(limits.idle_time_max);
     let admit = |stream| {
-        let (stream, peer) = security.accept(stream);
-        let stream = ClientStream::new(stream, limits.handshake_time_max, limits.idle_time_max);
-        let activity = stream.activity();
-        let service = new_service(activity.clone(), peer);
-        let service = service_fn(move |request| protocol::respond(&service, limits.serves_etcd, request));
-        let http = http(&limits, scheduler.for_requests(&activity));
+        let (stream, peer) = security.accept("gRPC", stream);
+        let (account, spools) = (peer.account.clone(), Spools::new(peer.account.clone()));
+        let stream = ClientStream::new(stream, account.clone(), limits.handshake_time_max, limits.idle_time_max);
+        let (activity, stream) = (stream.activity(), stream.within(spools.allowance()));
+        let (service, intake) = (new_service(activity.clone(), peer), spools.intake());
+        let service = service_fn(move |request: http::Request<Incoming>| {
+            let is_stream = routes::is_stream(request.uri().path());
+            let (memory, stream) = reserve(intake.account(), request.headers(), is_stream);
+            let timed =
+                (!is_stream && !may_block(request.uri().path())).then(|| (request.uri().clone(), Instant::now()));
+            let is_spooled = is_stream && request.version() == http::Version::HTTP_2;
+            let request = request.map(|body| if is_spooled { intake.spool(body) } else { RequestBody::Direct(body) });
+            let response = protocol::respond(&service, limits.serves_etcd, request, stream);
+            async move {
+                let response = response.await;
+                timed.inspect(|(uri, began)| memory.account().record_request(uri.path(), began.elapsed()));
+                response
+            }
+        });
+        let http = http(&limits, Tasks(account.clone()));
         let stream = AuthorityFilter::new(stream, limits.serves_etcd);
         let connection = http.serve_connection(TokioIo::new(stream), service).into_owned();
         let tracked = activity.for_listener();
         let task = Box::pin(async move {
-            if let Err(error) = goaway::serve(connection, &activity, activity.draining(), confirmation_time_max).await {
+            let serving = goaway::serve(connection, &activity, activity.draining(), confirmation_time_max);
+            if let Err(error) = spools.beside(serving).await {
                 tracing::debug!(%error, "gRPC connection failed");
             }
         });
-        (tracked, scheduler.clone().run(task))
+        (tracked, Scheduler::run_for(account, task))
     };
-    let reject = |stream| reject(security.accept(stream).0, limits);
-    tokio::select! {
-        () = coracle_listener::serve(listener, &slots, admit, reject, stop) => {}
-        () = evict_slow_readers(&slots, budget) => {}
-    }
+    let reject = |stream| reject(security.accept("gRPC", stream), limits);
+    coracle_listener::serve(listener, &slots, admit, reject, stop).await;
 }
 
-/// Whenever a request exceeds the budget, evicts the idle connection with the most unread responses.
-async fn evict_slow_readers(slots: &Slots, budget: &ByteBudget) {
-    let mut search_at = Instant::now();
-    loop {
-        budget.exceeded().await;
-        if Instant::now() >= search_at {
-            // An evicted connection takes a while to free its bytes. Searching earlier would evict another for them.
-            let pause = if slots.evict_largest(UNREAD_BYTES_MIN) { 2 * CONFIRMATION_TIMEOUT } else { SEARCH_INTERVAL };
-            search_at = Instant::now() + pause;
-        }
+/// Charges for a request until it is answered, and reserves the memory for a stream.
+fn reserve(
+    account: &Account,
+    headers: &http::HeaderMap,
+    is_stream: bool,
+) -> (Reservation, Result<Option<Reservation>, Status>) {
+    let header_bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let mut request = account.reservation(Purpose::Write);
+    request.resize(OVERHEAD_BYTES.0 + header_bytes);
+    let stream = is_stream.then(|| account.try_reserve(Purpose::Stream, OVERHEAD_BYTES.1 + header_bytes)).transpose();
+    // The client then tries another node.
+    let reason = || "too many streams: this user has taken its share of the node's client memory".to_owned();
+    (request, stream.map_err(|_| status::from_error(&LevelError::Unavailable(reason()))))
+}
+
+/// Returns whether a call waits for other clients, so that its duration says nothing about the node.
+fn may_block(path: &str) -> bool {
+    let method = path.rsplit('/').next().unwrap_or_default();
+    ["lock", "campaign"].iter().any(|name| method.eq_ignore_ascii_case(name))
+}
+
+/// Spawns a connection's requests.
+#[derive(Clone)]
+struct Tasks(Account);
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Tasks {
+    fn execute(&self, task: F) {
+        tokio::spawn(Scheduler::run_for(self.0.clone(), Box::pin(task)));
     }
 }
 
@@ -112,7 +140,8 @@ fn http<E>(limits: &ApiLimits, executor: E) -> auto::Builder<E> {
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .max_concurrent_streams(u32::try_from(limits.requests_max).unwrap_or(u32::MAX))
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_concurrent_streams(limits.streams_max)
         .max_pending_accept_reset_streams(limits.resets_max)
         .max_local_error_reset_streams(limits.resets_max)
         .auto_date_header(false);
@@ -120,16 +149,18 @@ fn http<E>(limits: &ApiLimits, executor: E) -> auto::Builder<E> {
 }
 
 /// Tells a client that the port is full, and closes its connection. The client then retries here or on another node.
-async fn reject(socket: ClientSocket, limits: ApiLimits) {
-    let service = service_fn(move |_: http::Request<Incoming>| {
+async fn reject((socket, peer): (ClientSocket, Peer), limits: ApiLimits) {
+    let service = service_fn(move |_: http::Request<RequestBody>| {
         let reason = format!("too many client connections: this node allows {}", limits.connections_max);
         ready(Ok::<http::Response<tonic::body::Body>, Infallible>(
             status::from_error(&LevelError::Unavailable(reason)).into_http(),
         ))
     });
-    let stream = ClientStream::new(socket, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
+    let stream = ClientStream::new(socket, peer.account, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
     let activity = stream.activity();
-    let service = service_fn(move |request| protocol::respond(&service, false, request));
+    let service = service_fn(move |request: http::Request<Incoming>| {
+        protocol::respond(&service, false, request.map(RequestBody::Direct), Ok(None))
+    });
     let connection = http(&limits, TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).into_owned();
     // The connection closes either way.
     let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT).await;

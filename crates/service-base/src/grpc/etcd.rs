@@ -7,17 +7,18 @@ use coracle::{
     level::{Error, Result, auth::UserId, store::Kv},
 };
 use coracle_etcd::{Cluster, Identity, LeaderStatus, Login, Member, NodeState, Server, refuse};
+use coracle_listener::Account;
 use futures_util::stream;
 use http_body::Body as _;
 use http_body_util::StreamBody;
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Status, body::Body, codegen::http::Request};
 
 use super::{
-    quota::{Activity, BodyKind, MeteredBody, Reservation, StreamSlot},
+    quota::{Activity, BodyKind, Meter, MeteredBody},
     service::{Api, HttpResponse, ResponseBody},
+    spool::RequestBody,
 };
 use crate::{
     admin::LocalNode,
@@ -36,7 +37,8 @@ impl EtcdApi {
     pub(crate) fn new(tickets: Tickets, scheme: &'static str) -> EtcdApi {
         let local = Arc::clone(&tickets.local);
         let cluster = local.node.status().cluster.map_or(0, |cluster| cluster.0);
-        EtcdApi { server: Server::new(local.node.kv(), Arc::new(Members { local, cluster, scheme })), tickets }
+        let (kv, budget) = (local.node.kv(), local.budget().clone());
+        EtcdApi { server: Server::with_budget(kv, Arc::new(Members { local, cluster, scheme }), &budget), tickets }
     }
 }
 
@@ -101,10 +103,10 @@ impl EtcdClient {
     }
 
     /// Responds to a request within the port's limits.
-    pub(super) async fn respond(&self, api: &Api, mut request: Request<Incoming>, activity: Activity) -> HttpResponse {
+    pub(super) async fn respond(&self, api: &Api, request: Request<RequestBody>, activity: Activity) -> HttpResponse {
         let (uri, limits) = (request.uri().clone(), &api.kv.limits);
         let is_stream = coracle_etcd::is_stream(uri.path());
-        let reservation = Reservation::new(&api.kv.budget, Some(&activity));
+        let meter = Meter::new(&activity);
         let response = async {
             if uri.path() != "/health" {
                 // This includes unauthenticated calls: `AuthStatus` would report that there are no users.
@@ -113,33 +115,31 @@ impl EtcdClient {
                     _ => Status::unavailable(error.to_string()),
                 })?;
             }
-            request.extensions_mut().insert(activity);
-            let slot = if is_stream { StreamSlot::open(request.extensions(), limits.streams_max) } else { Ok(None) };
-            let slot = slot.map_err(|error| Status::resource_exhausted(error.to_string()))?;
             let request = request.map(|body| match coracle_etcd::has_request_stream(uri.path()) {
                 true => Body::new(body),
                 false => {
-                    let body = MeteredBody::new(body, BodyKind::Request, reservation.clone());
+                    let body = MeteredBody::new(body, BodyKind::Request, meter.clone());
                     Body::new(body.arriving_within(Some(limits.request_time_max)))
                 }
             });
-            let response = self.etcd.server.respond(request, Some(self)).await;
-            Ok(if is_stream { response.map(|body| streamed(body, slot, reservation.clone())) } else { response })
+            Ok(self.etcd.server.respond(request, Some(self)).await)
         };
         let response = response.await.unwrap_or_else(|status: Status| refuse(uri.path(), status));
-        if !is_stream {
-            reservation.mark_answered();
-        }
-        let kind = if is_stream { BodyKind::Watch } else { BodyKind::Response };
-        response.map(|body| ResponseBody::Metered(MeteredBody::new(body, kind, reservation)))
+        meter.mark_answered();
+        let kind = if is_stream { BodyKind::ResponseStream } else { BodyKind::Response };
+        response.map(|body| {
+            // A whole JSON response has a length, which old HTTP clients need.
+            let body = if body.size_hint().exact().is_some() { body } else { in_pieces(body, meter.clone()) };
+            ResponseBody::Metered(MeteredBody::new(body, kind, meter))
+        })
     }
 }
 
-/// Wraps a stream's body. A quiet stream keeps its connection busy, but one whose client has stopped reading does not.
-fn streamed(mut body: Body, slot: Option<StreamSlot>, reservation: Arc<Reservation>) -> Body {
+/// Wraps a body that may wait for its next piece. That keeps the connection busy, whereas an unread piece does not.
+fn in_pieces(mut body: Body, meter: Arc<Meter>) -> Body {
     Body::new(StreamBody::new(stream::poll_fn(move |cx| {
-        let (frame, _) = (Pin::new(&mut body).poll_frame(cx), &slot);
-        reservation.set_answered(frame.is_ready());
+        let frame = Pin::new(&mut body).poll_frame(cx);
+        meter.set_answered(frame.is_ready());
         frame
     })))
 }
@@ -156,6 +156,10 @@ impl Login for EtcdClient {
         let (user, kv) = (caller.user()?.id, caller.kv());
         *self.latest.lock() = Some(LoggedIn { token: token.map(str::to_owned), caller, kv: kv.clone() });
         Ok((user, kv))
+    }
+
+    fn account(&self) -> Option<Account> {
+        Some(self.peer.account.clone())
     }
 
     async fn authenticate(&self, name: &str, password: &str) -> Result<Option<String>> {

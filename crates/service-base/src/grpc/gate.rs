@@ -259,6 +259,7 @@ mod tests {
             ("/coracle.v1.New/Call", Right::User),
             ("/coracle.v1.Metadata/List", Right::User),
             ("/coracle.v1.Monitoring/Measure", Right::User),
+            ("/coracle.v1.Diagnostics/ListClients", Right::Node),
             ("/coracle.v1.Cluster/Status", Right::User),
             ("/coracle.v1.Cluster/Members", Right::User),
             ("/coracle.v1.Cluster/Join", Right::Cluster),

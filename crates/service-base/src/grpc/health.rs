@@ -19,8 +19,7 @@ use tonic_reflection::server::Builder;
 
 use super::{
     NodeControl,
-    kv::to_status,
-    quota::{StreamSlot, closing},
+    quota::closing,
     routes::{HttpFuture, HttpRequest, ROUTES, method_of},
     service::unknown_path,
 };
@@ -51,14 +50,12 @@ pub(super) struct StandardServices {
 }
 
 impl StandardServices {
-    /// Creates the services. Each connection may open up to `streams_max` health watches.
-    pub(super) fn new(node: Arc<dyn NodeControl>, streams_max: usize) -> StandardServices {
+    pub(super) fn new(node: Arc<dyn NodeControl>) -> StandardServices {
         let (Ok(v1), Ok(v1alpha)) = (descriptors().build_v1(), descriptors().build_v1alpha()) else {
             unreachable!("the generated descriptors are valid")
         };
         StandardServices {
-            health: HealthServer::new(HealthService::new(Some(node), streams_max))
-                .max_decoding_message_size(REQUEST_BYTES_MAX),
+            health: HealthServer::new(HealthService::new(Some(node))).max_decoding_message_size(REQUEST_BYTES_MAX),
             reflection_v1: reflection(v1.max_decoding_message_size(REQUEST_BYTES_MAX)),
             reflection_v1alpha: reflection(v1alpha.max_decoding_message_size(REQUEST_BYTES_MAX)),
         }
@@ -97,12 +94,11 @@ where
 pub(super) struct HealthService {
     /// `None` if the node does not belong to a cluster yet.
     node: Option<Arc<dyn NodeControl>>,
-    streams_max: usize,
 }
 
 impl HealthService {
-    pub(super) fn new(node: Option<Arc<dyn NodeControl>>, streams_max: usize) -> HealthService {
-        HealthService { node, streams_max }
+    pub(super) fn new(node: Option<Arc<dyn NodeControl>>) -> HealthService {
+        HealthService { node }
     }
 
     fn serving_status(&self, service: &str) -> ServingStatus {
@@ -135,10 +131,9 @@ impl Health for HealthService {
     type WatchStream = BoxStream<HealthCheckResponse>;
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let slot = StreamSlot::open(request.extensions(), self.streams_max).map_err(to_status)?;
         let end = Box::pin(closing(request.extensions()));
         let (health, service) = (self.clone(), request.into_inner().service);
-        let changes: Self::WatchStream = Box::pin(stream::unfold((None, end, slot), move |(last, mut end, slot)| {
+        let changes: Self::WatchStream = Box::pin(stream::unfold((None, end), move |(last, mut end)| {
             let (health, service) = (health.clone(), service.clone());
             async move {
                 let mut status = health.serving_status(&service);
@@ -148,7 +143,7 @@ impl Health for HealthService {
                         () = sleep(WATCH_INTERVAL) => status = health.serving_status(&service),
                     }
                 }
-                Some((Ok(HealthCheckResponse { status: status.into() }), (Some(status), end, slot)))
+                Some((Ok(HealthCheckResponse { status: status.into() }), (Some(status), end)))
             }
         }));
         Ok(Response::new(changes))

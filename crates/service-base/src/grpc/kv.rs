@@ -24,8 +24,7 @@ use super::{
     ApiLimits,
     pipeline::PipelineStream,
     protocol::{answer_bytes_max, is_old_client},
-    quota::ByteBudget,
-    watch::{WatchStream, Watches},
+    watch::WatchStream,
     watch_many::WatchManyStream,
 };
 
@@ -39,10 +38,8 @@ pub(super) type RpcResult<T> = std::result::Result<Response<T>, Status>;
 pub(super) struct KvService {
     pub(super) kv: Arc<dyn Kv>,
     pub(super) limits: ApiLimits,
-    pub(super) budget: Arc<ByteBudget>,
     /// Becomes true when the server shuts down, which closes all streams.
     pub(super) stopping: watch::Receiver<bool>,
-    pub(super) watches: Watches,
 }
 
 /// A unary key-value RPC's request message.
@@ -68,10 +65,6 @@ impl KvService {
         if len > max {
             let code = if is_write { Code::Unknown } else { Code::ResourceExhausted };
             return Err(status::with_code(code, &too_large(len, max, is_write)));
-        }
-        // A write has already been applied, so its response may exceed the budget. Later requests are rejected instead.
-        if !is_write {
-            self.budget.check_room(len)?;
         }
         Ok(response)
     }
@@ -173,15 +166,14 @@ implement! {
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<pb::WatchRequest>) -> RpcResult<WatchStream> {
-        let stream = WatchStream::open(&self.watches, &*self.kv, request, self.stopping.clone());
+        let stream = WatchStream::open(&*self.kv, request, self.stopping.clone());
         stream.map(Response::new).map_err(to_status)
     }
 
     type WatchManyStream = WatchManyStream;
 
     async fn watch_many(&self, request: Request<Streaming<pb::WatchManyRequest>>) -> RpcResult<WatchManyStream> {
-        let streams_max = self.limits.streams_max;
-        let stream = WatchManyStream::open(request, &self.kv, &self.watches, streams_max, self.stopping.clone());
+        let stream = WatchManyStream::open(request, &self.kv, self.stopping.clone());
         stream.map(Response::new).map_err(to_status)
     }
 

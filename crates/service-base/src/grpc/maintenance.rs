@@ -55,13 +55,13 @@ impl MaintenanceService {
         let caller = super::gate::caller(&request)?;
         let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
         let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(busy)?;
+        let mut quota = WatchQuota::open(request.extensions()).map_err(to_status)?;
         let source = source.await.map_err(to_status)?;
         let is_stale = recorder.is_none();
         caller.audit().backup_started(is_stale);
         let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
         tokio::task::spawn_blocking(move || read(source, &sender, permit));
         // The connection is busy until the stream ends.
-        let mut quota = WatchQuota::open(request.extensions());
         quota.set_waiting(true);
         let backup = Backup { recorder, pieces, stopping: self.stopping.clone(), _quota: quota };
         let stream: BoxStream<_> = Box::pin(stream::unfold(Some(backup), Backup::next));

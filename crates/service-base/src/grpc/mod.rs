@@ -13,6 +13,7 @@ mod protocol;
 mod quota;
 mod routes;
 mod service;
+mod spool;
 mod unary;
 
 // Services.

@@ -15,7 +15,7 @@ use coracle::{
     level::Error,
 };
 use futures_util::future::BoxFuture;
-use hyper::{body::Incoming, service::service_fn};
+use hyper::service::service_fn;
 use tokio::{net::TcpListener, time};
 use tonic::{
     Request, Response, Status,
@@ -29,9 +29,10 @@ use super::{
     cluster::parse_address,
     connections,
     health::HealthService,
-    quota::{Activity, ByteBudget},
+    quota::Activity,
     routes::{Route, method_of},
     service::unknown_path,
+    spool::RequestBody,
 };
 use crate::listener::{Peer, PortSecurity};
 
@@ -53,11 +54,11 @@ pub(crate) async fn reject_requests(
 ) {
     let reason: Arc<str> = reason.into();
     let bootstrap = BootstrapServer::new(BootstrapService(control)).max_decoding_message_size(REQUEST_BYTES_MAX);
-    let health = HealthServer::new(HealthService::new(None, limits.streams_max));
+    let health = HealthServer::new(HealthService::new(None));
     let health = health.max_decoding_message_size(REQUEST_BYTES_MAX);
     let new_service = |activity: Activity, peer: Peer| {
         let (reason, bootstrap, health) = (Arc::clone(&reason), bootstrap.clone(), health.clone());
-        service_fn(move |mut request: http::Request<Incoming>| -> BoxFuture<'static, HttpResult> {
+        service_fn(move |mut request: http::Request<RequestBody>| -> BoxFuture<'static, HttpResult> {
             let rejection = match request.uri().path() {
                 path if method_of(bootstrap_server::SERVICE_NAME, path).is_some() => match peer.check_trusted() {
                     Ok(()) => return Box::pin(in_time(bootstrap.clone().call(request))),
@@ -79,8 +80,7 @@ pub(crate) async fn reject_requests(
             Box::pin(async move { Ok(rejection.into_http()) })
         })
     };
-    let budget = ByteBudget::new(limits.bytes_in_flight_max);
-    connections::serve(listener, security, limits, &budget, new_service, stop).await;
+    connections::serve(listener, security, limits, new_service, stop).await;
 }
 
 /// Returns the response, or an error if the request does not arrive in time.

@@ -8,7 +8,7 @@
 pub(in crate::grpc) mod tests;
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     mem,
     pin::Pin,
     task::{Context, Poll},
@@ -24,6 +24,7 @@ use coracle::{
 };
 use futures_util::{Stream, StreamExt, future::BoxFuture};
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Request, Status, codegen::BoxStream};
 
 use super::{
@@ -56,6 +57,8 @@ pub(super) struct PipelineStream<Q, A> {
     waiting: vec::IntoIter<Q>,
     /// Number of calls that the pipeline has not answered.
     in_flight: usize,
+    /// The name and start time of each of these calls, for the slow request log.
+    started: HashMap<u64, (&'static str, Instant)>,
     /// Scratch buffer for pipeline answers. Empty between polls.
     answered: Vec<(u64, Result<Answer>)>,
     /// Answers that have not been sent.
@@ -87,9 +90,6 @@ enum End {
 
 impl<Q: 'static, A: Message> PipelineStream<Q, A> {
     /// Opens a stream. `decode` returns a call with its ID, and `encode` builds the reply for an ID.
-    ///
-    /// # Errors
-    /// Fails if the connection has too many streams.
     pub(super) fn open(
         service: &KvService,
         request: Request<impl Stream<Item = std::result::Result<Vec<Q>, Status>> + Send + 'static>,
@@ -101,8 +101,7 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         let is_old_client = is_old_client(headers);
         let answer_bytes_max = answer_bytes_max(headers, limits.message_bytes_max);
         let closing = closing(request.extensions());
-        let quota =
-            StreamQuota::open(request.extensions(), limits.streams_max).map_err(|error| status::from_error(&error))?;
+        let quota = StreamQuota::open(request.extensions()).map_err(|error| status::from_error(&error))?;
         let pipeline = kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())));
         Ok(PipelineStream {
             calls: Box::pin(request.into_inner()),
@@ -115,6 +114,7 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
             quota,
             waiting: Vec::new().into_iter(),
             in_flight: 0,
+            started: HashMap::new(),
             answered: Vec::new(),
             queued: VecDeque::new(),
             queued_bytes: 0,
@@ -186,11 +186,13 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
 
     /// Moves waiting calls to the pipeline while there is room.
     fn push_waiting(&mut self) {
+        let mut now = None;
         while self.has_room() {
             let Some(call) = self.waiting.next() else { break };
             let (number, call) = (self.decode)(call);
             match call {
                 Ok(call) => {
+                    self.started.insert(number, (name(&call), *now.get_or_insert_with(Instant::now)));
                     self.pipeline.push(number, with_defaults(call, self.is_old_client));
                     self.in_flight += 1;
                 }
@@ -211,8 +213,11 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         if self.pipeline.poll_answers(cx, &mut answered).is_ready() {
             self.quota.calls_answered(answered.len(), self.unanswered());
             self.in_flight = self.in_flight.saturating_sub(answered.len());
-            let mut bytes = 0;
+            let (mut bytes, now) = (0, Instant::now());
             for (number, result) in answered.drain(..) {
+                if let Some((name, started)) = self.started.remove(&number) {
+                    self.quota.account().record_request(name, now - started);
+                }
                 match result {
                     // The client resends the call, which reauthenticates it. An unanswered call had no effect.
                     Err(error @ Error::Unauthenticated(_)) => {
@@ -271,6 +276,17 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
             Some(End::Rejected(status)) => Poll::Ready(Some(status)),
             _ => Poll::Ready(None),
         }
+    }
+}
+
+/// Describes a call for the log.
+fn name(call: &Call) -> &'static str {
+    match call {
+        Call::GetMany { .. } | Call::ContainsMany { .. } => "get",
+        Call::Page { .. } => "scan",
+        Call::Lookup { .. } => "query",
+        Call::Commit { .. } | Call::Update { .. } => "write",
+        _ => "call",
     }
 }
 

@@ -15,8 +15,9 @@ use coracle::{
     },
     level::Error,
 };
+use coracle_listener::Reservation;
 use http_body::{Body, Frame, SizeHint};
-use hyper::{body::Incoming, service::Service};
+use hyper::service::Service;
 use prost::Message;
 use tonic::{
     Code, Status,
@@ -26,7 +27,7 @@ use tonic::{
     },
 };
 
-use super::routes::method_of;
+use super::{routes::method_of, spool::RequestBody};
 
 // Parsed once rather than for each request.
 static ANSWER_BYTES: HeaderName = HeaderName::from_static(ANSWER_BYTES_HEADER);
@@ -69,14 +70,15 @@ pub(super) fn connection_closes() -> Status {
 }
 
 /// Rejects requests that are not gRPC, and converts response errors to the form that each client expects. Requests for
-/// etcd's API pass unchanged if the port serves it.
+/// etcd's API pass unchanged if the port serves it. `stream` is the memory for a stream, or the reason to refuse it.
 pub(super) fn respond<S, B>(
     service: &S,
     serves_etcd: bool,
-    mut request: Request<Incoming>,
+    mut request: Request<RequestBody>,
+    stream: Result<Option<Reservation>, Status>,
 ) -> impl Future<Output = Result<Response<ResponseBody<B>>, Infallible>> + Send + use<S, B>
 where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
+    S: Service<Request<RequestBody>, Response = Response<B>, Error = Infallible>,
     S::Future: Send,
     B: Default,
 {
@@ -86,18 +88,27 @@ where
     }
     let is_etcd = serves_etcd && super::is_etcd_path(request.uri().path());
     let is_old = (!is_etcd).then(|| is_old_client(request.headers()));
-    let response =
-        (is_etcd || request.version() == Version::HTTP_2 && is_grpc(request.headers())).then(|| service.call(request));
+    let is_supported = is_etcd || request.version() == Version::HTTP_2 && is_grpc(request.headers());
+    let (response, memory) = match stream {
+        _ if !is_supported => (Err(empty(StatusCode::UNSUPPORTED_MEDIA_TYPE)), None),
+        Ok(memory) => (Ok(service.call(request)), memory),
+        Err(_) if !is_grpc(request.headers()) => (Err(empty(StatusCode::SERVICE_UNAVAILABLE)), None),
+        Err(status) => (Err(status.into_http()), None),
+    };
     async move {
-        let Some(response) = response else {
-            let mut rejection = Response::new(ResponseBody { inner: B::default(), is_old });
-            *rejection.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-            return Ok(rejection);
+        let Ok(mut response) = match response {
+            Ok(response) => response.await,
+            Err(rejection) => Ok(rejection.map(|()| B::default())),
         };
-        let Ok(mut response) = response.await;
         convert_error(response.headers_mut(), is_old);
-        Ok(response.map(|inner| ResponseBody { inner, is_old }))
+        Ok(response.map(|inner| ResponseBody { inner, is_old, _memory: memory }))
     }
+}
+
+fn empty(status: StatusCode) -> Response<()> {
+    let mut response = Response::new(());
+    *response.status_mut() = status;
+    response
 }
 
 /// Returns whether the content type is `application/grpc`, optionally with an encoding or parameters. gRPC-Web does not
@@ -129,6 +140,7 @@ pub(super) struct ResponseBody<B> {
     inner: B,
     /// `None` for an etcd client, whose errors are not converted.
     is_old: Option<bool>,
+    _memory: Option<Reservation>,
 }
 
 impl<B: Body + Unpin> Body for ResponseBody<B> {

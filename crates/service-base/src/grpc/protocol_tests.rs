@@ -297,22 +297,23 @@ async fn only_the_client_limits_the_duration_of_a_call() {
     let gated = Gated::new();
     // The request has to arrive within this timeout, even on a busy machine. The calls below take longer.
     let request_time_max = Duration::from_millis(300);
-    let limits = ApiLimits { request_time_max, bytes_in_flight_max: 5000, ..ApiLimits::default() };
+    let limits = ApiLimits { request_time_max, ..ApiLimits::default() };
     let served = start_with(gated.clone(), limits).await;
     let client = PlainClient::connect(&served.address).await;
     let mut patient = client.open(COMMIT, &[]);
     patient.send(&put("k", 2000));
     patient.finish();
     gated.wait_for_in_flight(1).await;
+    let reserved = served.budget.bytes();
     let join = pb::JoinRequest { address: "/memory/404".to_owned(), ..pb::JoinRequest::default() };
     for _ in 0..4 {
-        // Together, these calls would exceed the byte budget if they did not release their bytes.
         let metadata = [("grpc-timeout", "50m")];
         let status = client.call::<pb::CommitResponse>(COMMIT, &metadata, &put("k", 2000)).await.unwrap_err();
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
         let status = client.call::<pb::JoinResponse>(JOIN, &metadata, &join).await.unwrap_err();
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
     }
+    served.wait_for_bytes(|bytes| bytes <= reserved).await;
     gated.allow(1);
     assert!(patient.next::<pb::CommitResponse>().await.unwrap().is_some());
 }

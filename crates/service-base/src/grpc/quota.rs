@@ -1,24 +1,20 @@
-//! Limits the memory used by requests and responses in flight, and the streams per connection.
+//! Charges gRPC requests and responses to their connection's account, and tracks when they keep it busy.
 
 mod watch;
 
 use std::{
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Buf;
 use coracle::{client::status, level::Error};
+use coracle_listener::{Account, Purpose, Reservation, cpu};
 use http_body::{Frame, SizeHint};
-use tokio::{
-    sync::Notify,
-    time::{Sleep, sleep},
-};
+use parking_lot::Mutex;
+use tokio::time::{Sleep, sleep};
 use tonic::{
     Status,
     codegen::{Body as HttpBody, StdError, http},
@@ -29,112 +25,54 @@ pub(super) use crate::listener::{Activity, InFlight};
 
 /// Maximum response chunk size. HTTP/2 accepts a whole chunk as soon as the client has room for one byte.
 pub(crate) const CHUNK_BYTES_MAX: usize = 16 << 10;
+/// A larger request is decoded on another thread.
+const INLINE_BYTES_MAX: usize = 256 << 10;
 
-/// Time after which a client should retry a request that exceeds the budget.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
-
-/// Limits the request and response bytes in flight across all connections.
-pub(crate) struct ByteBudget {
-    bytes_max: usize,
-    bytes: AtomicUsize,
-    /// Notified when a request is rejected because it exceeds the budget.
-    exceeded: Notify,
-}
-
-impl ByteBudget {
-    pub(crate) fn new(bytes_max: usize) -> ByteBudget {
-        ByteBudget { bytes_max, bytes: AtomicUsize::new(0), exceeded: Notify::new() }
-    }
-
-    /// Waits until a request is rejected because it exceeds the budget.
-    pub(crate) async fn exceeded(&self) {
-        self.exceeded.notified().await;
-    }
-
-    /// Fails with `Busy` if `bytes` more would exceed the budget.
-    pub(super) fn check_room(&self, bytes: usize) -> Result<(), Status> {
-        if self.bytes.load(Ordering::Acquire).saturating_add(bytes) <= self.bytes_max {
-            Ok(())
-        } else {
-            Err(self.reject())
-        }
-    }
-
-    fn reject(&self) -> Status {
-        self.exceeded.notify_one();
-        status::from_error(&Error::Busy { retry_after: RETRY_AFTER })
-    }
-
-    #[cfg(test)]
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Acquire)
-    }
-}
-
-/// The bytes reserved for one request and its response. Dropping it returns them to the budget.
-pub(crate) struct Reservation {
-    budget: Arc<ByteBudget>,
-    bytes: AtomicUsize,
+/// The memory for one request and its response. Dropping it returns that memory to the budget.
+pub(crate) struct Meter {
+    memory: Mutex<Reservation>,
+    activity: Activity,
+    /// Set if the request keeps its connection busy until this is dropped.
     in_flight: Option<InFlight>,
-    /// For a stream, its connection, which the reservation does not keep busy.
-    stream_of: Option<Activity>,
     /// Whether the request leaves its connection idle.
     is_passive: bool,
 }
 
-impl Reservation {
-    /// Creates an empty reservation. With `activity`, the connection counts as busy until this is dropped.
-    pub(crate) fn new(budget: &Arc<ByteBudget>, activity: Option<&Activity>) -> Arc<Reservation> {
-        let in_flight = activity.map(Activity::begin_request);
-        Arc::new(Reservation {
-            budget: Arc::clone(budget),
-            bytes: AtomicUsize::new(0),
-            in_flight,
-            stream_of: None,
-            is_passive: false,
-        })
+impl Meter {
+    /// Creates the meter for a request that makes its connection busy.
+    pub(crate) fn new(activity: &Activity) -> Arc<Meter> {
+        Meter::create(activity, Some(activity.begin_request()), false)
     }
 
-    /// Creates an empty reservation for a stream, which does not make its connection busy.
-    pub(crate) fn of_stream(budget: &Arc<ByteBudget>, activity: &Activity) -> Arc<Reservation> {
-        let (budget, stream_of) = (Arc::clone(budget), Some(activity.clone()));
-        Arc::new(Reservation { budget, bytes: AtomicUsize::new(0), in_flight: None, stream_of, is_passive: false })
+    /// Creates the meter for a stream, which does not make its connection busy.
+    pub(crate) fn of_stream(activity: &Activity) -> Arc<Meter> {
+        Meter::create(activity, None, false)
     }
 
-    /// Creates an empty reservation whose bytes count against a connection without resetting its idle time.
-    pub(crate) fn passive(budget: &Arc<ByteBudget>, activity: &Activity) -> Arc<Reservation> {
-        let (budget, stream_of) = (Arc::clone(budget), Some(activity.clone()));
-        Arc::new(Reservation { budget, bytes: AtomicUsize::new(0), in_flight: None, stream_of, is_passive: true })
+    /// Creates the meter for a request that does not reset its connection's idle time.
+    pub(crate) fn passive(activity: &Activity) -> Arc<Meter> {
+        Meter::create(activity, None, true)
     }
 
-    /// Returns the connection that holds the bytes.
-    fn activity(&self) -> Option<&Activity> {
-        self.in_flight.as_ref().map(|in_flight| &in_flight.activity).or(self.stream_of.as_ref())
+    fn create(activity: &Activity, in_flight: Option<InFlight>, is_passive: bool) -> Arc<Meter> {
+        let memory = Mutex::new(activity.account().reservation(Purpose::Write));
+        Arc::new(Meter { memory, activity: activity.clone(), in_flight, is_passive })
     }
 
-    /// Tracks bytes that have already been charged to the budget.
-    fn add(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes, Ordering::AcqRel);
-        if let Some(activity) = self.activity() {
-            activity.add_bytes(bytes);
-        }
+    fn bytes(&self) -> usize {
+        self.memory.lock().bytes()
     }
 
-    /// Reserves bytes for a request. Fails if they exceed the budget.
+    /// Reserves bytes for a request. It fails rather than waits, because an unread body would fill the connection's
+    /// flow control window, and block the requests that hold the memory.
     fn reserve(&self, bytes: usize) -> Result<(), Status> {
-        let fits = |sum: usize| sum.checked_add(bytes).filter(|sum| *sum <= self.budget.bytes_max);
-        match self.budget.bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) {
-            Ok(_) => {
-                self.add(bytes);
-                Ok(())
-            }
-            Err(_) => Err(self.budget.reject()),
-        }
+        self.memory.lock().try_grow(bytes).map_err(|error| status::from_error(&error))
     }
 
     /// Records that the response is ready. From now on, the connection counts as busy only while the client keeps
     /// reading.
     pub(crate) fn mark_answered(&self) {
+        cpu::settle();
         self.set_answered(true);
     }
 
@@ -147,32 +85,30 @@ impl Reservation {
 
     /// Records that the client has read another response chunk.
     pub(crate) fn mark_progress(&self) {
-        if let Some(activity) = self.activity().filter(|_| !self.is_passive) {
-            activity.touch();
+        if !self.is_passive {
+            self.activity.touch();
         }
     }
 
-    /// Reserves bytes for a response, even if they exceed the budget. Later requests are rejected instead.
+    /// Charges for an encoded response, which takes the place of the memory that its call had reserved.
     pub(crate) fn charge(&self, bytes: usize) {
-        self.budget.bytes.fetch_add(bytes, Ordering::AcqRel);
-        self.add(bytes);
+        let memory = &mut *self.memory.lock();
+        memory.resize(memory.bytes() + bytes);
     }
 
     /// Returns some bytes to the budget early.
     fn release(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        if let Some(activity) = self.activity() {
-            activity.release_bytes(bytes);
-        }
-        self.budget.bytes.fetch_sub(bytes, Ordering::AcqRel);
+        self.memory.lock().release(bytes);
+    }
+
+    fn release_all(&self) {
+        self.memory.lock().resize(0);
     }
 }
 
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let bytes = *self.bytes.get_mut();
-        self.release(bytes);
-    }
+/// Returns a stream's meter for its requests, which [`dispatch`](super::service::Api) has attached.
+fn stream_meter(extensions: &http::Extensions) -> Result<Arc<Meter>, Error> {
+    extensions.get().cloned().ok_or_else(|| Error::Protocol("the method is not registered as a stream".to_owned()))
 }
 
 /// Returns a future that completes when a request's connection must close. The request's extensions contain its
@@ -193,10 +129,9 @@ pub(super) async fn stopped(stopping: &mut tokio::sync::watch::Receiver<bool>) {
     let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
 }
 
-/// Accounts for a call stream's request and response bytes, and counts it toward its connection's stream limit.
+/// Accounts for a call stream's request and response bytes.
 pub(crate) struct StreamQuota {
-    reservation: Option<Arc<Reservation>>,
-    slot: Option<StreamSlot>,
+    meter: Arc<Meter>,
     /// Marks the connection as busy while calls are in flight.
     in_use: Option<InFlight>,
     /// Bytes held by unanswered calls, including any part of the next message that arrived in the same frame.
@@ -205,56 +140,23 @@ pub(crate) struct StreamQuota {
     answer_bytes: usize,
 }
 
-/// A stream's slot under its connection's stream limit.
-pub(crate) struct StreamSlot(Activity);
-
-impl StreamSlot {
-    /// Counts a new stream. The request's extensions contain its connection's activity.
-    ///
-    /// # Errors
-    /// Returns `LimitExceeded` if the connection has `streams_max` streams.
-    pub(crate) fn open(extensions: &http::Extensions, streams_max: usize) -> Result<Option<StreamSlot>, Error> {
-        let slot = extensions.get::<Activity>().map(|activity| StreamSlot(activity.clone()));
-        if let Some(StreamSlot(activity)) = &slot {
-            let got = activity.open_stream();
-            if got > streams_max {
-                let limit = "streams per connection".to_owned();
-                return Err(Error::LimitExceeded { limit, max: streams_max as u64, got: got as u64 });
-            }
-        }
-        Ok(slot)
-    }
-}
-
-impl Drop for StreamSlot {
-    fn drop(&mut self) {
-        self.0.close_stream();
-    }
-}
-
 impl StreamQuota {
-    /// Creates the quota for a new stream. The request's extensions contain its reservation and its connection's
-    /// activity.
-    ///
-    /// # Errors
-    /// Returns `LimitExceeded` if the connection has `streams_max` streams.
-    pub(crate) fn open(extensions: &http::Extensions, streams_max: usize) -> Result<StreamQuota, Error> {
-        let slot = StreamSlot::open(extensions, streams_max)?;
-        let reservation = extensions.get::<Arc<Reservation>>().cloned();
-        Ok(StreamQuota { reservation, slot, in_use: None, call_bytes: 0, answer_bytes: 0 })
+    /// Creates the quota for a new stream.
+    pub(crate) fn open(extensions: &http::Extensions) -> Result<StreamQuota, Error> {
+        Ok(StreamQuota { meter: stream_meter(extensions)?, in_use: None, call_bytes: 0, answer_bytes: 0 })
+    }
+
+    pub(crate) fn account(&self) -> &Account {
+        self.meter.activity.account()
     }
 
     /// Records that a whole message has arrived. `unanswered` includes this message's calls.
     pub(crate) fn message_received(&mut self, unanswered: usize) {
-        if let Some(reservation) = &self.reservation {
-            self.call_bytes = reservation.bytes.load(Ordering::Acquire) - self.answer_bytes;
-        }
+        self.call_bytes = self.meter.bytes() - self.answer_bytes;
         if unanswered == 0 {
             return self.release(self.call_bytes);
         }
-        if let (None, Some(StreamSlot(activity))) = (&self.in_use, &self.slot) {
-            self.in_use = Some(activity.begin_request());
-        }
+        self.in_use.get_or_insert_with(|| self.meter.activity.begin_request());
     }
 
     /// Returns the share of `count` answered calls to the budget. `unanswered` includes these calls.
@@ -277,23 +179,20 @@ impl StreamQuota {
     /// Charges for answers that are queued for sending.
     pub(crate) fn answers_queued(&mut self, bytes: usize) {
         self.answer_bytes += bytes;
-        if let Some(reservation) = &self.reservation {
-            reservation.charge(bytes);
-        }
+        self.meter.charge(bytes);
     }
 
     /// Records that answers were sent. From now on, their bytes count toward the response body.
     pub(crate) fn answers_sent(&mut self, bytes: usize) {
         self.answer_bytes -= bytes;
-        if let Some(reservation) = &self.reservation {
-            reservation.release(bytes);
-        }
+        self.meter.release(bytes);
     }
 
     fn release(&mut self, bytes: usize) {
         self.call_bytes -= bytes;
-        if let Some(reservation) = &self.reservation {
-            reservation.release(bytes);
+        self.meter.release(bytes);
+        if self.call_bytes <= INLINE_BYTES_MAX {
+            cpu::settle();
         }
     }
 }
@@ -303,22 +202,20 @@ impl StreamQuota {
 pub(crate) enum BodyKind {
     /// A request body. It fails if its bytes exceed the budget.
     Request,
-    /// A unary response. Its bytes count until the whole response is written.
+    /// A unary response.
     Response,
-    /// A streaming response. Each frame's bytes count until the next frame.
+    /// A streaming response.
     ResponseStream,
-    /// A watch stream. Each frame's bytes count until the client has room for the next frame, which may come much
-    /// later.
-    Watch,
 }
 
-/// Body whose bytes count towards the budget as soon as they arrive or are encoded.
+/// Body whose bytes count towards the budget as soon as they arrive or are encoded. A response frame counts until the
+/// client has room for the next one.
 pub(crate) struct MeteredBody<B> {
     inner: B,
     /// The latest frame's unsent bytes.
     rest: bytes::Bytes,
     kind: BodyKind,
-    reservation: Arc<Reservation>,
+    meter: Arc<Meter>,
     /// Timeout for receiving the remaining request body.
     arrival_time_max: Option<Duration>,
     /// Started the first time the body has to wait.
@@ -326,8 +223,8 @@ pub(crate) struct MeteredBody<B> {
 }
 
 impl<B> MeteredBody<B> {
-    pub(crate) fn new(inner: B, kind: BodyKind, reservation: Arc<Reservation>) -> MeteredBody<B> {
-        MeteredBody { inner, rest: bytes::Bytes::new(), kind, reservation, arrival_time_max: None, arrival: None }
+    pub(crate) fn new(inner: B, kind: BodyKind, meter: Arc<Meter>) -> MeteredBody<B> {
+        MeteredBody { inner, rest: bytes::Bytes::new(), kind, meter, arrival_time_max: None, arrival: None }
     }
 
     /// Sets a timeout for receiving the body.
@@ -360,11 +257,13 @@ where
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<bytes::Bytes>, Status>>> {
         if !self.rest.is_empty() {
-            self.reservation.mark_progress();
+            self.meter.mark_progress();
             return Poll::Ready(Some(Ok(Frame::data(self.next_chunk()))));
         }
-        if self.kind == BodyKind::Watch {
-            self.reservation.release(self.reservation.bytes.load(Ordering::Acquire));
+        match self.kind {
+            BodyKind::Request if self.meter.bytes() > INLINE_BYTES_MAX => ready!(cpu::poll_offloaded(cx)),
+            BodyKind::Request => {}
+            BodyKind::Response | BodyKind::ResponseStream => self.meter.release_all(),
         }
         let frame = match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => frame,
@@ -373,18 +272,14 @@ where
             Poll::Pending => return self.poll_late(cx).map(|status| Some(Err(status))),
         };
         let bytes = frame.data_ref().map_or(0, Buf::remaining);
-        match self.kind {
-            BodyKind::Request => {
-                // A client that only sends is not idle either.
-                if self.reservation.stream_of.is_some() {
-                    self.reservation.mark_progress();
-                }
-                return Poll::Ready(Some(self.reservation.reserve(bytes).map(|()| frame)));
-            }
-            BodyKind::ResponseStream => self.reservation.release(self.reservation.bytes.load(Ordering::Acquire)),
-            BodyKind::Response | BodyKind::Watch => {}
+        // A stream's client that only sends is not idle either.
+        if self.kind != BodyKind::Request || self.meter.in_flight.is_none() {
+            self.meter.mark_progress();
         }
-        self.reservation.charge(bytes);
+        if self.kind == BodyKind::Request {
+            return Poll::Ready(Some(self.meter.reserve(bytes).map(|()| frame)));
+        }
+        self.meter.charge(bytes);
         Poll::Ready(Some(Ok(match frame.into_data() {
             Ok(data) => {
                 self.rest = data;

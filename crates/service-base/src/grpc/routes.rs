@@ -18,7 +18,6 @@ use coracle::client::pb::{
     users_server::{self, UsersServer},
     verification_server::{self, VerificationServer},
 };
-use hyper::body::Incoming;
 use tonic::{
     body::Body,
     codegen::{BoxFuture, Service as _, http},
@@ -26,12 +25,14 @@ use tonic::{
 
 use super::{
     gate::Right,
-    quota::{BodyKind, MeteredBody},
+    health,
+    quota::MeteredBody,
     service::Api,
+    spool::RequestBody,
     users::{self, UsersService},
 };
 
-pub(super) type HttpRequest = http::Request<MeteredBody<Incoming>>;
+pub(super) type HttpRequest = http::Request<MeteredBody<RequestBody>>;
 pub(super) type HttpFuture = BoxFuture<http::Response<Body>, Infallible>;
 
 /// A service that a cluster member offers.
@@ -41,7 +42,7 @@ pub(super) struct Route {
     right: Right,
     exceptions: &'static [(&'static str, Right)],
     /// The methods that stream their response.
-    streams: &'static [(&'static str, BodyKind)],
+    streams: &'static [&'static str],
     /// Whether health checks require the node to be ready, rather than just running.
     pub(super) needs_leader: bool,
     pub(super) serve: fn(&Api, HttpRequest) -> HttpFuture,
@@ -66,17 +67,17 @@ macro_rules! serve {
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
 pub(super) static ROUTES: [Route; 14] = [
     Route {
-        streams: &[("Pipeline", BodyKind::ResponseStream), ("Watch", BodyKind::Watch), ("WatchMany", BodyKind::Watch)],
+        streams: &["Pipeline", "Watch", "WatchMany"],
         needs_leader: true,
         ..Route::new(key_value_store_server::SERVICE_NAME, Right::User, serve!(key_value: KeyValueStoreServer))
     },
     Route {
-        streams: &[("Exchange", BodyKind::ResponseStream)],
+        streams: &["Exchange"],
         needs_leader: true,
         ..Route::new(kv_server::SERVICE_NAME, Right::User, serve!(key_value: KvServer))
     },
     Route {
-        streams: &[("Exchange", BodyKind::ResponseStream), ("Watch", BodyKind::Watch), ("WatchMany", BodyKind::Watch)],
+        streams: &["Exchange", "Watch", "WatchMany"],
         needs_leader: true,
         ..Route::new(store_server::SERVICE_NAME, Right::User, serve!(key_value: StoreServer))
     },
@@ -91,7 +92,14 @@ pub(super) static ROUTES: [Route; 14] = [
     },
     Route::new(metadata_server::SERVICE_NAME, Right::User, serve!(MetadataServer, |api| api.cluster.clone())),
     Route::new(inspection_server::SERVICE_NAME, Right::User, serve!(InspectionServer, |api| api.cluster.clone())),
-    Route::new(diagnostics_server::SERVICE_NAME, Right::User, serve!(DiagnosticsServer, |api| api.cluster.clone())),
+    Route {
+        exceptions: &[("ListClients", Right::Node)],
+        ..Route::new(
+            diagnostics_server::SERVICE_NAME,
+            Right::User,
+            serve!(DiagnosticsServer, |api| api.cluster.clone()),
+        )
+    },
     Route::new(monitoring_server::SERVICE_NAME, Right::User, serve!(MonitoringServer, |api| api.cluster.clone())),
     Route {
         name: users_server::SERVICE_NAME,
@@ -128,7 +136,7 @@ pub(super) static ROUTES: [Route; 14] = [
     },
     Route {
         exceptions: &[("Backup", Right::Backup), ("LogEnd", Right::Node), ("SetLogLevel", Right::Node)],
-        streams: &[("Backup", BodyKind::ResponseStream)],
+        streams: &["Backup"],
         ..Route::new(
             maintenance_server::SERVICE_NAME,
             Right::Cluster,
@@ -136,7 +144,7 @@ pub(super) static ROUTES: [Route; 14] = [
         )
     },
     Route {
-        streams: &[("Backup", BodyKind::ResponseStream)],
+        streams: &["Backup"],
         ..Route::new(
             stale_backup_server::SERVICE_NAME,
             Right::StaleBackup,
@@ -159,10 +167,15 @@ impl Route {
     pub(super) fn right(&self, method: &str) -> Right {
         self.exceptions.iter().find(|(name, _)| *name == method).map_or(self.right, |(_, right)| *right)
     }
+}
 
-    pub(super) fn response_kind(&self, method: &str) -> BodyKind {
-        self.streams.iter().find(|(name, _)| *name == method).map_or(BodyKind::Response, |(_, kind)| *kind)
+/// Returns whether a request path names a method that streams its response, in any of the port's APIs.
+pub(super) fn is_stream(path: &str) -> bool {
+    #[cfg(feature = "etcd")]
+    if coracle_etcd::is_etcd_path(path) {
+        return coracle_etcd::is_stream(path);
     }
+    Route::find(path).map_or_else(|| health::is_stream(path), |(route, method)| route.streams.contains(&method))
 }
 
 /// Returns the method name if the request path belongs to `service`.
@@ -216,7 +229,7 @@ mod tests {
         for Service { name, methods } in services {
             let (route, _) = Route::find(&format!("/coracle.v1.{name}/")).expect(name);
             for method in methods {
-                let is_stream = route.response_kind(&method.name) != BodyKind::Response;
+                let is_stream = route.streams.contains(&&*method.name);
                 assert_eq!(is_stream, method.streams_response, "{name}/{}", method.name);
             }
             for (exception, _) in route.exceptions {

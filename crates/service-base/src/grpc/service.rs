@@ -16,7 +16,6 @@ use coracle::{
 };
 use futures_util::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
-use hyper::body::Incoming;
 use tokio::{net::TcpListener, sync::watch, time};
 use tonic::{Status, body::Body, codegen::http};
 
@@ -27,13 +26,13 @@ use super::{
     cluster::ClusterService,
     connections,
     gate::{Claim, Gate},
-    health::{self, StandardServices},
+    health::StandardServices,
     kv::KvService,
     maintenance::MaintenanceService,
-    quota::{Activity, BodyKind, ByteBudget, MeteredBody, Reservation},
-    routes::Route,
+    quota::{Activity, BodyKind, Meter, MeteredBody},
+    routes::{self, Route},
+    spool::RequestBody,
     unary,
-    watch::Watches,
 };
 use crate::{
     admin::ConnectionCount,
@@ -45,19 +44,17 @@ use crate::{
 pub(crate) struct ApiLimits {
     /// Maximum message size, in either direction.
     pub(crate) message_bytes_max: usize,
-    /// Maximum number of in-flight requests per connection, and of in-flight calls per stream. Excess requests wait.
+    /// Maximum number of in-flight calls per stream. Excess calls wait.
     pub(crate) requests_max: usize,
     /// Maximum number of calls per stream message. Exceeding it ends the stream.
     pub(crate) calls_max: usize,
-    /// Maximum number of call or watch streams per connection. Excess streams are rejected. Libraries for other
-    /// languages share one connection among all clients in a process.
-    pub(crate) streams_max: usize,
+    /// Maximum number of requests and streams per connection. Excess ones wait. Some libraries open a stream for each
+    /// watch or lease, and share one connection among all clients in a process.
+    pub(crate) streams_max: u32,
     /// Maximum number of requests on a connection that are cancelled before the server accepts them, or that violate
     /// HTTP/2. Beyond this, h2 closes the connection. It is generous because a client may cancel thousands of calls on
     /// a busy node.
     pub(crate) resets_max: usize,
-    /// Maximum number of watches. Excess watches are rejected.
-    pub(crate) watches_max: usize,
     /// Maximum number of connections. Excess connections are rejected, unless an idle one can be evicted.
     pub(crate) connections_max: usize,
     /// Minimum idle time before a connection can be evicted for a new one. Its client reconnects on demand.
@@ -68,8 +65,6 @@ pub(crate) struct ApiLimits {
     pub(crate) handshake_time_max: Duration,
     /// Idle timeout for a connection without requests, even if it responds to pings.
     pub(crate) idle_time_max: Duration,
-    /// Maximum request and response bytes in flight across all clients. Excess requests are rejected as busy.
-    pub(crate) bytes_in_flight_max: usize,
     /// Whether the port also serves etcd's API, and therefore HTTP/1.1.
     pub(crate) serves_etcd: bool,
 }
@@ -80,15 +75,13 @@ impl Default for ApiLimits {
             message_bytes_max: 8 << 20,
             requests_max: 1024,
             calls_max: 4096,
-            streams_max: 512,
+            streams_max: 16_384,
             resets_max: 4096,
-            watches_max: 10_000,
             connections_max: 1024,
             idle_time_min: Duration::from_secs(5),
             request_time_max: Duration::from_secs(60),
             handshake_time_max: Duration::from_secs(5),
             idle_time_max: Duration::from_secs(600),
-            bytes_in_flight_max: 256 << 20,
             serves_etcd: false,
         }
     }
@@ -104,7 +97,6 @@ pub(crate) async fn serve(
     limits: ApiLimits,
     stop: impl Future<Output = ()>,
 ) {
-    let budget = Arc::new(ByteBudget::new(limits.bytes_in_flight_max));
     let (stop_sender, stopping) = watch::channel(false);
     let stop = async {
         stop.await;
@@ -112,12 +104,11 @@ pub(crate) async fn serve(
         etcd.iter().for_each(|etcd| etcd.server.stop());
         stop_sender.send_replace(true);
     };
-    let watches = Watches::new(limits.watches_max);
     let api = Arc::new(Api {
         maintenance: Arc::new(MaintenanceService::new(access.clone(), Arc::clone(&node), stopping.clone())),
-        kv: Arc::new(KvService { kv: access.anyone().kv(), limits, budget: Arc::clone(&budget), stopping, watches }),
+        kv: Arc::new(KvService { kv: access.anyone().kv(), limits, stopping }),
         cluster: Arc::new(ClusterService::new(Arc::clone(&node))),
-        standard: Arc::new(StandardServices::new(Arc::clone(&node), limits.streams_max)),
+        standard: Arc::new(StandardServices::new(Arc::clone(&node))),
         cluster_id: node.status().cluster_id,
         access,
         node,
@@ -137,7 +128,7 @@ pub(crate) async fn serve(
         pending().await
     };
     tokio::select! {
-        () = connections::serve(listener, security, limits, &budget, new_service, stop) => {}
+        () = connections::serve(listener, security, limits, new_service, stop) => {}
         () = maintain => {}
     }
 }
@@ -174,12 +165,12 @@ struct Connection {
 pub(super) type HttpResponse = http::Response<ResponseBody>;
 pub(super) type ResponseFuture = BoxFuture<'static, Result<HttpResponse, Infallible>>;
 
-impl hyper::service::Service<http::Request<Incoming>> for Connection {
+impl hyper::service::Service<http::Request<RequestBody>> for Connection {
     type Response = HttpResponse;
     type Error = Infallible;
     type Future = ResponseFuture;
 
-    fn call(&self, mut request: http::Request<Incoming>) -> ResponseFuture {
+    fn call(&self, mut request: http::Request<RequestBody>) -> ResponseFuture {
         #[cfg(feature = "etcd")]
         if let Some(etcd) = self.etcd.as_ref().filter(|_| super::is_etcd_path(request.uri().path())) {
             let (etcd, api, activity) = (Arc::clone(etcd), Arc::clone(&self.gate.open), self.activity.clone());
@@ -210,7 +201,7 @@ impl Api {
     }
 
     /// Responds to an authorized request.
-    fn respond(self: &Arc<Self>, request: http::Request<Incoming>, activity: &Activity) -> ResponseFuture {
+    fn respond(self: &Arc<Self>, request: http::Request<RequestBody>, activity: &Activity) -> ResponseFuture {
         if let Some(serve) = unary::fast_path(request.uri().path()) {
             return serve(&self.kv, request, activity);
         }
@@ -237,43 +228,40 @@ impl Api {
     }
 
     /// Passes a request to its generated server, and meters both bodies.
-    async fn dispatch(&self, mut request: http::Request<Incoming>, activity: Activity) -> HttpResponse {
+    async fn dispatch(&self, mut request: http::Request<RequestBody>, activity: Activity) -> HttpResponse {
         let timeout = client_timeout(request.headers());
-        let (route, kind) = match Route::find(request.uri().path()) {
-            Some((route, method)) => (Some(route), route.response_kind(method)),
-            None if health::is_stream(request.uri().path()) => (None, BodyKind::ResponseStream),
-            None => (None, BodyKind::Response),
-        };
-        let is_stream = kind != BodyKind::Response;
+        let route = Route::find(request.uri().path()).map(|(route, _)| route);
+        let is_stream = routes::is_stream(request.uri().path());
+        let kind = if is_stream { BodyKind::ResponseStream } else { BodyKind::Response };
         // A stream marks its connection as busy only while it has calls in flight, or waits for changes.
         // Idle clients poll the status to follow the members, and must remain evictable.
         let is_status = request.uri().path() == STATUS;
-        let new_reservation = || {
+        let new_meter = || {
             if is_stream {
-                Reservation::of_stream(&self.kv.budget, &activity)
+                Meter::of_stream(&activity)
             } else if is_status {
-                Reservation::passive(&self.kv.budget, &activity)
+                Meter::passive(&activity)
             } else {
-                Reservation::new(&self.kv.budget, Some(&activity))
+                Meter::new(&activity)
             }
         };
-        let reservation = new_reservation();
-        let mut response_bytes = Arc::clone(&reservation);
+        let meter = new_meter();
+        let mut response_bytes = Arc::clone(&meter);
         if is_stream {
-            response_bytes = new_reservation();
-            request.extensions_mut().insert(Arc::clone(&reservation));
+            response_bytes = new_meter();
+            request.extensions_mut().insert(Arc::clone(&meter));
             request.extensions_mut().insert(activity);
         }
         let arrival_time_max = Some(self.kv.limits.request_time_max).filter(|_| !is_stream);
-        let request = request
-            .map(|body| MeteredBody::new(body, BodyKind::Request, reservation).arriving_within(arrival_time_max));
+        let request =
+            request.map(|body| MeteredBody::new(body, BodyKind::Request, meter).arriving_within(arrival_time_max));
         within(timeout, async move {
             let Ok(response) = match route {
                 Some(route) => (route.serve)(self, request).await,
                 None => self.standard.call(request).await,
             };
             response_bytes.mark_answered();
-            // The reservation lives until both bodies and the call are complete.
+            // The meter lives until both bodies and the call are complete.
             Ok(response.map(|body| ResponseBody::Metered(MeteredBody::new(body, kind, response_bytes))))
         })
         .await

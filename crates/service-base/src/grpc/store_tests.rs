@@ -19,7 +19,7 @@ use tonic::transport::Endpoint;
 
 use super::{
     ApiLimits,
-    tests::{Served, start_with},
+    tests::{Served, start_with, start_with_budget},
 };
 
 const LONG: Duration = Duration::from_secs(20);
@@ -207,25 +207,18 @@ async fn watch_finds_the_node_that_still_has_the_changes() {
 }
 
 #[tokio::test]
-async fn number_of_watches_is_limited() {
-    let served = start_with(Arc::new(MemoryKv::new()), ApiLimits { watches_max: 1, ..ApiLimits::default() }).await;
-    let patient = connect(&[&served]).await;
-    let mut first = patient.watch(watch_after(None));
-    next(&mut first).await.unwrap();
-    let options = ClientOptions::default().with_deadline(Duration::from_millis(300));
-    let client = Client::connect([&served.address], options).await.unwrap();
-    // On a busy machine, the response may come after the deadline.
-    let rejected = async {
-        loop {
-            match next(&mut client.watch(watch_after(None))).await {
-                Err(Error::Unavailable(why)) if why.contains("too many watches: this node allows 1") => return,
-                watch => assert!(watch.is_err(), "a second watch was accepted"),
-            }
-        }
-    };
-    tokio::time::timeout(LONG, rejected).await.unwrap();
-    drop(first);
-    let accepted = async { while next(&mut client.watch(watch_after(None))).await.is_err() {} };
+async fn c34_watches_of_one_client_leave_room_for_those_of_another() {
+    let served = start_with_budget(Arc::new(MemoryKv::new()), ApiLimits::default(), 8 << 20).await;
+    let connect = async || StoreClient::connect(format!("http://{}", served.address)).await.unwrap();
+    let (mut greedy, mut watches) = (connect().await, Vec::new());
+    while let Ok(watch) = greedy.watch(pb::WatchRequest::default()).await {
+        watches.push(watch);
+        assert!(watches.len() < 1000, "{:?}", served.budget);
+    }
+    assert!(watches.len() > 10);
+    connect().await.watch(pb::WatchRequest::default()).await.unwrap();
+    drop(watches);
+    let accepted = async { while greedy.watch(pb::WatchRequest::default()).await.is_err() {} };
     tokio::time::timeout(LONG, accepted).await.unwrap();
 }
 
@@ -234,8 +227,7 @@ async fn client_that_does_not_read_its_watches_leaves_room_for_requests() {
     const WATCHES: usize = 40;
     const WRITES: usize = 3;
     const VALUE_BYTES: usize = 256 << 10;
-    let limits = ApiLimits { bytes_in_flight_max: 4 << 20, ..ApiLimits::default() };
-    let served = start_with(Arc::new(MemoryKv::new()), limits).await;
+    let served = start_with_budget(Arc::new(MemoryKv::new()), ApiLimits::default(), 16 << 20).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", served.address)).unwrap();
     let channel = endpoint.initial_stream_window_size(1 << 16).connect().await.unwrap();
     let mut watches = Vec::new();

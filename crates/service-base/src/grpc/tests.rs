@@ -24,6 +24,7 @@ use coracle::{
     },
     transport::Address,
 };
+use coracle_listener::Budget;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -32,7 +33,7 @@ use tokio::{
 };
 use tonic::{Request, Status, transport::Channel};
 
-use super::{ApiLimits, serve};
+use super::{ApiLimits, pipeline::tests::Gated, serve};
 use crate::{
     admin::{ConnectionCount, NodeControl, OperatorResult},
     auth::AccessControl,
@@ -62,6 +63,10 @@ impl NodeControl for FakeNode {
 
     fn diagnose(&self) -> pb::Diagnosis {
         pb::Diagnosis::default()
+    }
+
+    fn heaviest_clients(&self) -> pb::ListClientsResponse {
+        pb::ListClientsResponse::default()
     }
 
     fn record_backup(&self) {}
@@ -141,6 +146,7 @@ impl NodeControl for FakeNode {
 
 pub(super) struct Served {
     pub(super) address: String,
+    pub(super) budget: Budget,
     client: Client,
     node: Arc<FakeNode>,
     stop: Option<oneshot::Sender<()>>,
@@ -148,6 +154,16 @@ pub(super) struct Served {
 }
 
 impl Served {
+    /// Waits until the total of all reservations meets a condition.
+    pub(super) async fn wait_for_bytes(&self, condition: impl Fn(usize) -> bool) {
+        let reached = async {
+            while !condition(self.budget.bytes()) {
+                tokio::task::yield_now().await;
+            }
+        };
+        assert!(tokio::time::timeout(Duration::from_secs(20), reached).await.is_ok(), "{:?}", self.budget);
+    }
+
     /// Begins to stop the server, and closes the client's connection.
     pub(super) fn stop(&mut self) {
         self.stop = None;
@@ -160,6 +176,12 @@ async fn start(limits: ApiLimits) -> Served {
 }
 
 pub(super) async fn start_with(kv: Arc<dyn Kv>, limits: ApiLimits) -> Served {
+    start_with_budget(kv, limits, Budget::BYTES_DEFAULT).await
+}
+
+pub(super) async fn start_with_budget(kv: Arc<dyn Kv>, limits: ApiLimits, bytes_max: usize) -> Served {
+    let budget = Budget::new(bytes_max);
+    let security = PortSecurity { budget: budget.clone(), ..PortSecurity::plaintext(false) };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (stop, stopped) = oneshot::channel::<()>();
@@ -170,10 +192,10 @@ pub(super) async fn start_with(kv: Arc<dyn Kv>, limits: ApiLimits) -> Served {
             let _ = stopped.await;
         };
         let access = AccessControl::new(kv, None).unwrap();
-        serve(listener, &PortSecurity::plaintext(false), access, control, None, limits, stop).await;
+        serve(listener, &security, access, control, None, limits, stop).await;
     });
     let client = Client::connect([&address], ClientOptions::default()).await.unwrap();
-    Served { address, client, node, stop: Some(stop), serving }
+    Served { address, budget, client, node, stop: Some(stop), serving }
 }
 
 fn bytes(text: &str) -> Bytes {
@@ -531,39 +553,29 @@ async fn idle_connection_is_closed_and_its_client_reconnects() {
 }
 
 #[tokio::test]
-async fn bytes_in_flight_are_limited_over_all_connections() {
-    let served = start(ApiLimits { bytes_in_flight_max: 3000, ..ApiLimits::default() }).await;
+async fn c34_large_requests_leave_room_for_small_ones() {
+    const LARGE: usize = 1 << 20;
+    let gated = Gated::new();
+    let served = start_with_budget(gated.clone(), ApiLimits::default(), 8 * LARGE).await;
     // These clients have no deadline, and do not retry rejected requests.
-    let client = KvClient::connect(format!("http://{}", served.address)).await.unwrap();
-    let operator = ClusterClient::connect(format!("http://{}", served.address)).await.unwrap();
-    let is_accepted = async |len: usize| {
+    let connect = async || KvClient::connect(format!("http://{}", served.address)).await.unwrap();
+    let put = async |mut client: KvClient<Channel>, len: usize| {
         let put = Op::Put { key: bytes("k"), value: Bytes::from(vec![b'v'; len]) };
-        let request = wire::commit_to_wire(Txn { ops: vec![put] }, None);
-        let Err(rejection) = client.clone().commit(request).await else { return true };
-        assert!(matches!(status::to_error(&rejection), Some(Error::Busy { .. })), "{rejection:?}");
-        false
+        client.commit(wire::commit_to_wire(Txn { ops: vec![put] }, None)).await
     };
-    assert!(!is_accepted(3000).await);
-    for _ in 0..20 {
-        assert!(is_accepted(2000).await);
+    let mut waiting = Vec::new();
+    for count in 1..=4 {
+        waiting.push(tokio::spawn(put(connect().await, LARGE)));
+        gated.wait_for_in_flight(count).await;
     }
-    // Requests on another connection, with the longest addresses that are allowed.
-    let address = format!("/memory/{}404", "0".repeat(900));
-    let waiting: Vec<_> = (0..2)
-        .map(|_| {
-            let (mut operator, address) = (operator.clone(), address.clone());
-            tokio::spawn(async move { operator.join(pb::JoinRequest { address, learner: false }).await })
-        })
-        .collect();
-    let arrived = async {
-        while served.node.stuck.load(Ordering::Relaxed) < waiting.len() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), arrived).await.unwrap();
-    assert!(!is_accepted(2000).await);
-    assert!(is_accepted(100).await);
-    waiting.iter().for_each(JoinHandle::abort);
-    let released = async { while !is_accepted(2000).await {} };
-    tokio::time::timeout(Duration::from_secs(20), released).await.unwrap();
+    let rejection = put(connect().await, LARGE).await.unwrap_err();
+    assert!(matches!(status::to_error(&rejection), Some(Error::Busy { .. })), "{rejection:?}");
+    waiting.push(tokio::spawn(put(connect().await, 1000)));
+    gated.wait_for_in_flight(5).await;
+    gated.allow(6);
+    for put in waiting {
+        put.await.unwrap().unwrap();
+    }
+    served.wait_for_bytes(|bytes| bytes < LARGE).await;
+    put(connect().await, LARGE).await.unwrap();
 }

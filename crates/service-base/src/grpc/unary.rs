@@ -17,7 +17,6 @@ use coracle::{
 };
 use coracle_proto::framing::{self, Reader};
 use http_body::{Body, Frame};
-use hyper::body::Incoming;
 use prost::Message;
 use tonic::{
     Code, Status,
@@ -26,11 +25,12 @@ use tonic::{
 
 use super::{
     kv::{KvService, Rpc},
-    quota::{Activity, BodyKind, CHUNK_BYTES_MAX, MeteredBody, Reservation},
+    quota::{Activity, BodyKind, CHUNK_BYTES_MAX, Meter, MeteredBody},
     service::{self, ResponseFuture, client_timeout, within},
+    spool::RequestBody,
 };
 
-type Handler = fn(&Arc<KvService>, Request<Incoming>, &Activity) -> ResponseFuture;
+type Handler = fn(&Arc<KvService>, Request<RequestBody>, &Activity) -> ResponseFuture;
 
 /// Returns the handler for a request path, if that call has a fast path.
 pub(super) fn fast_path(path: &str) -> Option<Handler> {
@@ -54,18 +54,18 @@ pub(super) fn fast_path(path: &str) -> Option<Handler> {
     })
 }
 
-fn serve<R: Rpc>(kv: &Arc<KvService>, request: Request<Incoming>, activity: &Activity) -> ResponseFuture {
+fn serve<R: Rpc>(kv: &Arc<KvService>, request: Request<RequestBody>, activity: &Activity) -> ResponseFuture {
     let (Parts { headers, .. }, body) = request.into_parts();
     let timeout = client_timeout(&headers);
-    let reservation = Reservation::new(&kv.budget, Some(activity));
-    let body = MeteredBody::new(body, BodyKind::Request, Arc::clone(&reservation))
-        .arriving_within(Some(kv.limits.request_time_max));
+    let meter = Meter::new(activity);
+    let body =
+        MeteredBody::new(body, BodyKind::Request, Arc::clone(&meter)).arriving_within(Some(kv.limits.request_time_max));
     let kv = Arc::clone(kv);
     Box::pin(async move {
         Ok(within(timeout, async move {
             let message = Reader::new(body, &headers, kv.limits.message_bytes_max, too_large).only().await?;
             let request: R = wire::decode(message)?;
-            Ok(response(&kv.execute(request, &headers).await?, reservation)?.map(service::ResponseBody::Unary))
+            Ok(response(&kv.execute(request, &headers).await?, meter)?.map(service::ResponseBody::Unary))
         })
         .await)
     })
@@ -77,11 +77,11 @@ fn too_large(len: usize, max: usize) -> Status {
 }
 
 /// Builds the HTTP response. Its bytes count against the budget until it has been written.
-fn response(message: &impl Message, reservation: Arc<Reservation>) -> Result<Response<ResponseBody>, Status> {
+fn response(message: &impl Message, meter: Arc<Meter>) -> Result<Response<ResponseBody>, Status> {
     let message = framing::encode(message)?;
-    reservation.charge(message.len());
-    reservation.mark_answered();
-    Ok(framing::response(ResponseBody { message, is_over: false, reservation }))
+    meter.charge(message.len());
+    meter.mark_answered();
+    Ok(framing::response(ResponseBody { message, is_over: false, meter }))
 }
 
 /// A successful response's body: one message, then trailers.
@@ -90,7 +90,7 @@ pub(super) struct ResponseBody {
     /// against the budget.
     message: Bytes,
     is_over: bool,
-    reservation: Arc<Reservation>,
+    meter: Arc<Meter>,
 }
 
 impl Body for ResponseBody {
@@ -101,7 +101,7 @@ impl Body for ResponseBody {
         if !self.message.is_empty() {
             let len = self.message.len().min(CHUNK_BYTES_MAX);
             if len < self.message.len() {
-                self.reservation.mark_progress();
+                self.meter.mark_progress();
             }
             return Poll::Ready(Some(Ok(Frame::data(self.message.split_to(len)))));
         }
@@ -121,11 +121,12 @@ mod tests {
     use std::{collections::VecDeque, future::poll_fn};
 
     use coracle::client::pb::{GetManyRequest, KeyValue, ScanResponse, SnapshotResponse};
+    use coracle_listener::Budget;
     use coracle_proto::framing::{PREFIX_BYTES, encode};
     use futures_util::FutureExt;
     use tonic::codegen::http::{HeaderMap, header::CONTENT_TYPE};
 
-    use super::{super::quota::ByteBudget, *};
+    use super::*;
 
     const MAX: usize = 100;
 
@@ -215,11 +216,11 @@ mod tests {
 
     #[test]
     fn long_response_is_sent_in_chunks() {
-        let reservation = Reservation::new(&Arc::new(ByteBudget::new(usize::MAX)), None);
+        let meter = Meter::new(&Activity::new(Budget::default().account("test", None)));
         let entries = vec![KeyValue { value: vec![1; 3 * CHUNK_BYTES_MAX].into(), ..KeyValue::default() }];
         let long = ScanResponse { entries, ..ScanResponse::default() };
         let whole = encode(&long).unwrap();
-        let mut body = response(&long, reservation).unwrap().into_body();
+        let mut body = response(&long, meter).unwrap().into_body();
         let mut sent = Vec::new();
         loop {
             let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).now_or_never().unwrap().unwrap().unwrap();
@@ -232,9 +233,9 @@ mod tests {
 
     #[test]
     fn response_holds_its_bytes_until_it_is_dropped() {
-        let budget = Arc::new(ByteBudget::new(MAX));
-        let reservation = Reservation::new(&budget, None);
-        let response = self::response(&SnapshotResponse { revision: 7 }, Arc::clone(&reservation)).unwrap();
+        let budget = Budget::default();
+        let meter = Meter::new(&Activity::new(budget.account("test", None)));
+        let response = self::response(&SnapshotResponse { revision: 7 }, Arc::clone(&meter)).unwrap();
         assert_eq!(response.headers()[CONTENT_TYPE], "application/grpc");
         let mut body = response.into_body();
         let mut frame = || poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).now_or_never().unwrap();
@@ -244,7 +245,7 @@ mod tests {
         assert!(frame().is_none());
         assert!(body.is_end_stream());
         assert_eq!(budget.bytes(), data.len());
-        drop((body, reservation));
+        drop((body, meter));
         assert_eq!(budget.bytes(), 0);
     }
 }

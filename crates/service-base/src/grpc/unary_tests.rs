@@ -10,7 +10,7 @@ use coracle::{
 use http_body::Body as _;
 use prost::Message;
 use tonic::{
-    Code, Status,
+    Status,
     body::Body,
     codegen::{Service, http},
     transport::{Channel, Endpoint},
@@ -19,7 +19,7 @@ use tonic::{
 use super::{
     ApiLimits,
     pipeline::tests::Gated,
-    tests::{Served, start_with},
+    tests::{Served, start_with, start_with_budget},
 };
 
 const SHORT: Duration = Duration::from_millis(50);
@@ -49,40 +49,15 @@ async fn request_without_reading(channel: &mut Channel) -> http::Response<Body> 
 
 /// Starts a server with a 1 MiB value. The returned channel buffers only 64 KiB of an unread response.
 async fn serve_large(limits: ApiLimits) -> (Served, Channel) {
-    let served = start_with(Arc::new(MemoryKv::new()), limits).await;
+    let served = start_with_budget(Arc::new(MemoryKv::new()), limits, 8 << 20).await;
     put(&mut connect(&served).await, 1 << 20).await.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", served.address)).unwrap();
     let channel = endpoint.initial_stream_window_size(1 << 16).connect().await.unwrap();
     (served, channel)
 }
 
-#[tokio::test]
-async fn unread_responses_exhaust_the_budget() {
-    let limits = ApiLimits { bytes_in_flight_max: 5 << 20, ..ApiLimits::default() };
-    let (_served, mut channel) = serve_large(limits).await;
-    let accepted = [request_without_reading(&mut channel).await, request_without_reading(&mut channel).await];
-    let rejected = request_without_reading(&mut channel).await;
-    assert!(accepted.iter().all(|response| !response.headers().contains_key("grpc-status")));
-    assert_eq!(rejected.headers()["grpc-status"], (Code::ResourceExhausted as i32).to_string());
-}
-
-#[tokio::test]
-async fn unread_response_gives_way_to_the_requests_of_others() {
-    let limits = ApiLimits { bytes_in_flight_max: 3 << 20, idle_time_min: SHORT, ..ApiLimits::default() };
-    let (served, mut channel) = serve_large(limits).await;
-    let _unread = request_without_reading(&mut channel).await;
-    let has_room = async { while put(&mut connect(&served).await, 1 << 20).await.is_err() {} };
-    tokio::time::timeout(LONG, has_room).await.unwrap();
-}
-
-#[tokio::test]
-async fn connection_with_an_unread_response_is_closed() {
-    let limits = ApiLimits { bytes_in_flight_max: 3 << 20, idle_time_max: SHORT, ..ApiLimits::default() };
-    let (served, mut channel) = serve_large(limits).await;
-    let mut response = request_without_reading(&mut channel).await.into_body();
-    // The budget has room again only after the connection has been closed.
-    let has_room = async { while put(&mut connect(&served).await, 1 << 20).await.is_err() {} };
-    tokio::time::timeout(LONG, has_room).await.unwrap();
+async fn assert_cut_off(response: http::Response<Body>) {
+    let mut response = response.into_body();
     let cut_off = async {
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut response).poll_frame(cx)).await {
             if frame.is_err() {
@@ -92,6 +67,26 @@ async fn connection_with_an_unread_response_is_closed() {
         false
     };
     assert!(tokio::time::timeout(LONG, cut_off).await.unwrap(), "the rest of the response is never sent");
+}
+
+#[tokio::test]
+async fn c34_unread_response_gives_way_to_the_reads_of_others() {
+    let (served, mut channel) = serve_large(ApiLimits::default()).await;
+    let unread = request_without_reading(&mut channel).await;
+    served.wait_for_bytes(|bytes| bytes > 2 << 20).await;
+    let mut other = connect(&served).await;
+    put(&mut other, 1 << 20).await.unwrap();
+    let keys = vec![Bytes::from_static(b"k"); 2];
+    other.get_many(pb::GetManyRequest { keys, ..pb::GetManyRequest::default() }).await.unwrap();
+    assert_cut_off(unread).await;
+}
+
+#[tokio::test]
+async fn connection_with_an_unread_response_is_closed() {
+    let (served, mut channel) = serve_large(ApiLimits { idle_time_max: SHORT, ..ApiLimits::default() }).await;
+    let unread = request_without_reading(&mut channel).await;
+    served.wait_for_bytes(|bytes| bytes < 1 << 20).await;
+    assert_cut_off(unread).await;
 }
 
 #[tokio::test]

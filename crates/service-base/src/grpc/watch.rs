@@ -5,12 +5,9 @@
 //! its watch.
 
 use std::{
-    future::Future,
     ops::Bound,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
-    time::Duration,
     vec,
 };
 
@@ -22,11 +19,9 @@ use coracle::{
         store::{ChangeStream, Kv},
     },
 };
+use coracle_listener::{Purpose, Reservation};
 use futures_util::{Stream, future::BoxFuture};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
-    time::{Sleep, sleep},
-};
+use tokio::sync::watch;
 use tonic::{Request, Status, codegen::http};
 
 use super::{
@@ -39,45 +34,8 @@ use super::{
 pub(super) const MESSAGE_BYTES_TARGET: usize = 16 << 10;
 /// Upper bound on the encoding overhead per change or entry, excluding keys and values.
 pub(super) const OVERHEAD: usize = 64;
-/// Maximum total size of all watches' range bounds. Most bounds are a few dozen bytes.
-const RANGE_BYTES_MAX: usize = 16 << 20;
-/// Time for which a stream pauses while the byte budget is short.
-const ROOM_PAUSE: Duration = Duration::from_millis(200);
-
-/// Limits the watches across all clients.
-#[derive(Clone)]
-pub(crate) struct Watches {
-    watches_max: usize,
-    places: Arc<Semaphore>,
-    range_bytes: Arc<Semaphore>,
-}
-
-/// A watch's slot, which is released on drop.
-pub(super) struct Place {
-    _watch: OwnedSemaphorePermit,
-    _range: OwnedSemaphorePermit,
-}
-
-impl Watches {
-    pub(crate) fn new(watches_max: usize) -> Watches {
-        let (places, range_bytes) = (Semaphore::new(watches_max), Semaphore::new(RANGE_BYTES_MAX));
-        Watches { watches_max, places: Arc::new(places), range_bytes: Arc::new(range_bytes) }
-    }
-
-    /// Reserves a slot for a new watch.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] if there are too many, so that the client tries another node.
-    pub(super) fn take_place(&self, range: &KeyRange) -> Result<Place> {
-        let full = |_| Error::Unavailable(format!("too many watches: this node allows {}", self.watches_max));
-        let watch = Arc::clone(&self.places).try_acquire_owned().map_err(full)?;
-        let bytes = u32::try_from(bound_len(&range.from) + bound_len(&range.to)).unwrap_or(u32::MAX);
-        let full =
-            |_| Error::Unavailable("too many watches: their key ranges exceed this node's memory limit".to_owned());
-        let range = Arc::clone(&self.range_bytes).try_acquire_many_owned(bytes).map_err(full)?;
-        Ok(Place { _watch: watch, _range: range })
-    }
-}
+/// Approximate memory for a watch, excluding its range.
+const WATCH_BYTES: usize = 1 << 10;
 
 fn bound_len(bound: &Bound<Bytes>) -> usize {
     match bound {
@@ -86,19 +44,28 @@ fn bound_len(bound: &Bound<Bytes>) -> usize {
     }
 }
 
-/// Decides when a stream fetches changes from the store.
+/// Decides when a stream accepts watches, and when it sends their changes.
 pub(super) struct Intake {
     pub(super) quota: WatchQuota,
-    /// Set while the stream waits for room.
-    pause: Option<Pin<Box<Sleep>>>,
     /// Completes when the server stops.
     stopping: BoxFuture<'static, ()>,
 }
 
 impl Intake {
-    pub(super) fn new(extensions: &http::Extensions, mut stopping: watch::Receiver<bool>) -> Intake {
+    pub(super) fn new(extensions: &http::Extensions, mut stopping: watch::Receiver<bool>) -> Result<Intake> {
         let stopping = Box::pin(async move { stopped(&mut stopping).await });
-        Intake { quota: WatchQuota::open(extensions), pause: None, stopping }
+        Ok(Intake { quota: WatchQuota::open(extensions)?, stopping })
+    }
+
+    /// Reserves the memory for a new watch. The store and the stream each keep a copy of its range.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if there are too many, so that the client tries another node.
+    pub(super) fn take_place(&self, range: &KeyRange) -> Result<Reservation> {
+        let bytes = WATCH_BYTES + 2 * (bound_len(&range.from) + bound_len(&range.to));
+        self.quota.account().try_reserve(Purpose::Stream, bytes).map_err(|_| {
+            Error::Unavailable("too many watches: this user has taken its share of the node's client memory".to_owned())
+        })
     }
 
     /// Returns whether the server is shutting down. Must not be called again once it has returned `true`.
@@ -106,14 +73,11 @@ impl Intake {
         self.stopping.as_mut().poll(cx).is_ready()
     }
 
-    /// Waits until the byte budget has room.
-    pub(super) fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while !self.quota.has_room() {
-            let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(ROOM_PAUSE)));
-            ready!(pause.as_mut().poll(cx));
-            self.pause = None;
-        }
-        Poll::Ready(())
+    /// Waits until an entry's memory is reserved. Until then, it only refers to values that the store holds anyway.
+    pub(super) fn poll_room(&mut self, entry: &mut Entry, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        ready!(self.quota.poll_reserve(entry.unreserved, cx))?;
+        entry.unreserved = 0;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -121,14 +85,19 @@ impl Intake {
 pub(super) struct Entry {
     revision: u64,
     changes: vec::IntoIter<Change>,
+    /// The changes' size, until it is reserved.
+    unreserved: usize,
 }
 
 impl Entry {
-    /// Wraps changes fetched from the store, and charges their bytes to `quota`.
-    pub(super) fn new(changes: Changes, quota: &mut WatchQuota) -> Entry {
-        let Changes { revision, changes } = changes;
-        quota.charge(OVERHEAD + changes.iter().map(size).sum::<usize>());
-        Entry { revision: revision.0, changes: changes.into_iter() }
+    pub(super) fn new(Changes { revision, changes }: Changes) -> Entry {
+        let unreserved = OVERHEAD + changes.iter().map(size).sum::<usize>();
+        Entry { revision: revision.0, changes: changes.into_iter(), unreserved }
+    }
+
+    /// Returns whether the entry holds no reserved memory yet.
+    pub(super) fn is_unreserved(&self) -> bool {
+        self.unreserved > 0
     }
 
     /// Returns the next changes for a message that already holds `bytes`, and adds their size.
@@ -152,31 +121,36 @@ pub(crate) struct WatchStream {
     entry: Option<Entry>,
     /// Error that ends the stream after the last message.
     error: Option<Error>,
-    _place: Place,
+    _place: Reservation,
 }
 
 impl WatchStream {
     /// Opens a watch.
     ///
     /// # Errors
-    /// Same as [`Watches::take_place`].
+    /// Same as [`Intake::take_place`].
     pub(super) fn open(
-        watches: &Watches,
         kv: &dyn Kv,
         request: Request<pb::WatchRequest>,
         stopping: watch::Receiver<bool>,
     ) -> Result<WatchStream> {
-        let intake = Intake::new(request.extensions(), stopping);
+        let intake = Intake::new(request.extensions(), stopping)?;
         let spec = wire::watch_from_wire(request.into_inner());
-        let place = watches.take_place(&spec.range)?;
+        let place = intake.take_place(&spec.range)?;
         Ok(WatchStream { changes: kv.watch(spec), intake, entry: None, error: None, _place: place })
     }
 
-    /// Fetches the next entry from the store.
+    /// Returns the rest of the current entry, or fetches the next one from the store.
     fn poll_entry(&mut self, cx: &mut Context<'_>) -> Poll<Result<Entry>> {
-        ready!(self.intake.poll_room(cx));
-        let changes = ready!(self.changes.as_mut().poll_next(cx)).unwrap_or(Err(Error::Closed))?;
-        Poll::Ready(Ok(Entry::new(changes, &mut self.intake.quota)))
+        let mut entry = match self.entry.take() {
+            Some(entry) => entry,
+            None => Entry::new(ready!(self.changes.as_mut().poll_next(cx)).unwrap_or(Err(Error::Closed))?),
+        };
+        if self.intake.poll_room(&mut entry, cx)?.is_pending() {
+            self.entry = Some(entry);
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(entry))
     }
 
     /// Returns a message with the changes that are ready. Returns `None` if there are none.
@@ -186,12 +160,10 @@ impl WatchStream {
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while bytes < MESSAGE_BYTES_TARGET {
-            let next = match self.entry.take() {
-                Some(entry) => Poll::Ready(Ok(entry)),
-                None if self.error.is_some() => break,
-                None => self.poll_entry(cx),
-            };
-            match next {
+            if self.error.is_some() && self.entry.as_ref().is_none_or(Entry::is_unreserved) {
+                break;
+            }
+            match self.poll_entry(cx) {
                 Poll::Ready(Ok(mut entry)) => {
                     let part = entry.next_part(&mut bytes);
                     self.entry = Some(entry).filter(|_| part.is_partial);
@@ -211,7 +183,7 @@ impl Stream for WatchStream {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         // The client has room again, so it has read the last message.
-        if this.entry.is_none() {
+        if this.entry.as_ref().is_none_or(Entry::is_unreserved) {
             this.intake.quota.release();
         }
         let message = this.next_message(cx);

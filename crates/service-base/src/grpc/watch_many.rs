@@ -24,6 +24,7 @@ use coracle::{
         store::{ChangeStream, Kv},
     },
 };
+use coracle_listener::Reservation;
 use futures_util::{Stream, StreamExt};
 use tokio::sync::watch;
 use tonic::{Request, Status, Streaming};
@@ -31,9 +32,8 @@ use tonic::{Request, Status, Streaming};
 use super::{
     kv::after_login,
     protocol::connection_closes,
-    quota::StreamSlot,
     ready_queue::{PartWaker, ReadyQueue},
-    watch::{Entry, Intake, MESSAGE_BYTES_TARGET, OVERHEAD, Place, Watches},
+    watch::{Entry, Intake, MESSAGE_BYTES_TARGET, OVERHEAD},
 };
 
 /// Maximum number of fruitless source polls before yielding to other tasks.
@@ -46,7 +46,6 @@ pub(crate) struct WatchManyStream {
     /// Whether the client can send further requests.
     has_requests: bool,
     kv: Arc<dyn Kv>,
-    limit: Watches,
     intake: Intake,
     /// Maps each open watch to its source's number.
     watches: HashMap<u64, u64>,
@@ -62,7 +61,6 @@ pub(crate) struct WatchManyStream {
     entry: Option<(Vec<u64>, Entry)>,
     /// Status that ends the stream after the last message.
     end: Option<Status>,
-    _slot: Option<StreamSlot>,
 }
 
 /// Watched keys, and whether their values are sent.
@@ -86,28 +84,21 @@ struct OpenWatch {
     /// The revision up to which the watch had all changes when it joined the source, or `None` for a source's first
     /// watch.
     joined_after: Option<u64>,
-    _place: Place,
+    _place: Reservation,
 }
 
 impl WatchManyStream {
     /// Opens a stream without watches.
-    ///
-    /// # Errors
-    /// Returns `LimitExceeded` if the connection has `streams_max` streams.
     pub(super) fn open(
         request: Request<Streaming<pb::WatchManyRequest>>,
         kv: &Arc<dyn Kv>,
-        limit: &Watches,
-        streams_max: usize,
         stopping: watch::Receiver<bool>,
     ) -> Result<WatchManyStream> {
-        let slot = StreamSlot::open(request.extensions(), streams_max)?;
-        let intake = Intake::new(request.extensions(), stopping);
+        let intake = Intake::new(request.extensions(), stopping)?;
         Ok(WatchManyStream {
             requests: request.into_inner(),
             has_requests: true,
             kv: Arc::clone(kv),
-            limit: limit.clone(),
             intake,
             watches: HashMap::new(),
             sources: HashMap::new(),
@@ -117,7 +108,6 @@ impl WatchManyStream {
             failures: VecDeque::new(),
             entry: None,
             end: None,
-            _slot: slot,
         })
     }
 
@@ -158,7 +148,7 @@ impl WatchManyStream {
     /// Opens a watch with its own source, because it may start at any past revision.
     fn open_watch(&mut self, number: u64, request: pb::WatchRequest) -> Result<()> {
         let mut spec = wire::watch_from_wire(request);
-        let place = self.limit.take_place(&spec.range)?;
+        let place = self.intake.take_place(&spec.range)?;
         // This copies the keys, which would otherwise keep the whole request in memory.
         spec.range = KeyRange::new((spec.range.from, spec.range.to));
         let keys = (spec.range.clone(), spec.values);
@@ -221,7 +211,6 @@ impl WatchManyStream {
 
     /// Polls sources in turn until one has an entry or has ended.
     fn poll_sources(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        ready!(self.intake.poll_room(cx));
         for _ in 0..POLLS_MAX {
             let number = ready!(self.ready.poll_next(cx));
             // The watches may have been closed since their source woke.
@@ -237,7 +226,7 @@ impl WatchManyStream {
                     if watches.is_empty() {
                         continue;
                     }
-                    self.entry = Some((watches, Entry::new(changes, &mut self.intake.quota)));
+                    self.entry = Some((watches, Entry::new(changes)));
                 }
                 // The client reauthenticates by opening another stream.
                 Poll::Ready(Err(error @ Error::Unauthenticated(_))) => {
@@ -259,6 +248,13 @@ impl WatchManyStream {
     fn next_message(&mut self, cx: &mut Context<'_>) -> Option<pb::WatchManyResponse> {
         let (mut events, mut bytes) = (Vec::new(), 0);
         while bytes < MESSAGE_BYTES_TARGET {
+            if let Some((_, entry)) = &mut self.entry {
+                match self.intake.poll_room(entry, cx) {
+                    Poll::Ready(Ok(())) => {}
+                    Poll::Ready(Err(error)) => (self.entry, self.end) = (None, Some(status::from_error(&error))),
+                    Poll::Pending => break,
+                }
+            }
             let (watches, event) = if let Some((watches, mut entry)) = self.entry.take() {
                 let changes = entry.next_part(&mut bytes);
                 self.entry = changes.is_partial.then(|| (watches.clone(), entry));
@@ -285,7 +281,7 @@ impl Stream for WatchManyStream {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         // The client has room again, so it has read the last message.
-        if this.entry.is_none() {
+        if this.entry.as_ref().is_none_or(|(_, entry)| entry.is_unreserved()) {
             this.intake.quota.release();
         }
         if this.end.is_none() && this.intake.is_stopping(cx) {

@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
+use coracle_listener::Account;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
@@ -17,10 +18,7 @@ struct ActivityState {
     in_flight: AtomicUsize,
     /// Number of in-flight requests whose responses are only waiting for the client to read them.
     answered: AtomicUsize,
-    /// Number of open call streams.
-    streams: AtomicUsize,
-    /// Total request and response bytes.
-    bytes: AtomicUsize,
+    account: Account,
     last_use: Mutex<Instant>,
     /// Whether the connection must close.
     closing: tokio::sync::watch::Sender<bool>,
@@ -35,7 +33,16 @@ impl coracle_listener::Activity for ActivityState {
     }
 
     fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Acquire)
+        self.account.bytes()
+    }
+
+    fn stalled_since(&self) -> Option<Instant> {
+        // Other requests, such as a quiet watch, do not excuse an unread response.
+        if self.answered.load(Ordering::Acquire) > 0 { Some(*self.last_use.lock()) } else { self.idle_since() }
+    }
+
+    fn account(&self) -> Option<&Account> {
+        Some(&self.account)
     }
 
     fn evict(&self) {
@@ -48,12 +55,11 @@ impl coracle_listener::Activity for ActivityState {
 }
 
 impl Activity {
-    pub(crate) fn new() -> Activity {
+    pub(crate) fn new(account: Account) -> Activity {
         Activity(Arc::new(ActivityState {
             in_flight: AtomicUsize::new(0),
             answered: AtomicUsize::new(0),
-            streams: AtomicUsize::new(0),
-            bytes: AtomicUsize::new(0),
+            account,
             last_use: Mutex::new(Instant::now()),
             closing: tokio::sync::watch::Sender::new(false),
             draining: Notify::new(),
@@ -86,27 +92,8 @@ impl Activity {
         coracle_listener::Activity::idle_since(&*self.0)
     }
 
-    /// Returns the bytes held by in-flight requests and unread responses.
-    pub(crate) fn bytes(&self) -> usize {
-        self.0.bytes.load(Ordering::Acquire)
-    }
-
-    /// Counts bytes that the connection holds.
-    pub(crate) fn add_bytes(&self, bytes: usize) {
-        self.0.bytes.fetch_add(bytes, Ordering::AcqRel);
-    }
-
-    pub(crate) fn release_bytes(&self, bytes: usize) {
-        self.0.bytes.fetch_sub(bytes, Ordering::AcqRel);
-    }
-
-    /// Counts a new stream, and returns the number of open streams.
-    pub(crate) fn open_stream(&self) -> usize {
-        self.0.streams.fetch_add(1, Ordering::AcqRel) + 1
-    }
-
-    pub(crate) fn close_stream(&self) {
-        self.0.streams.fetch_sub(1, Ordering::AcqRel);
+    pub(crate) fn account(&self) -> &Account {
+        &self.0.account
     }
 
     /// Restarts the idle time.
@@ -156,17 +143,20 @@ impl Drop for InFlight {
         self.activity.0.in_flight.fetch_sub(1, Ordering::AcqRel);
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn connection_is_idle_while_it_only_waits_for_its_client() {
-        let activity = Activity::new();
+        let activity = Activity::new(coracle_listener::Budget::default().account("test", None));
         let (listener, request) = (activity.for_listener(), activity.begin_request());
-        activity.add_bytes(7);
-        assert_eq!((listener.idle_since(), listener.bytes()), (None, 7));
+        assert_eq!((listener.idle_since(), listener.stalled_since()), (None, None));
         request.set_answered(true);
+        let other = activity.begin_request();
+        assert!(listener.idle_since().is_none() && listener.stalled_since().is_some());
+        drop(other);
         assert!(listener.idle_since().is_some());
         drop(request);
         assert!(listener.idle_since().is_some());

@@ -1,14 +1,14 @@
-//! Extends [`coracle_listener`] for the client ports with TLS, activity tracking, and fair scheduling.
+//! Extends [`coracle_listener`] for the client ports with TLS, activity tracking, and a metered store.
 
 mod activity;
+mod metered;
 pub mod open_files;
-mod scheduling;
 mod security;
 mod task;
 
 pub(crate) use self::{
     activity::{Activity, InFlight},
-    scheduling::Scheduler,
+    metered::MeteredKv,
     security::{ClientSocket, Peer, PortSecurity},
     task::ServingTask,
 };

@@ -16,6 +16,7 @@ use coracle::{
     level::{Error, Result},
     transport::links::Io,
 };
+use coracle_listener::{Account, Budget};
 use futures_util::future::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -36,6 +37,8 @@ pub(crate) struct PortSecurity {
     pub(crate) trusts_network: bool,
     /// Whether every client needs a certificate, regardless of its address and other credentials.
     pub(crate) requires_certificate: bool,
+    /// The budget that each accepted connection gets an account in.
+    pub(crate) budget: Budget,
 }
 
 impl PortSecurity {
@@ -46,6 +49,7 @@ impl PortSecurity {
             tls: None,
             trusts_network,
             requires_certificate: false,
+            budget: Budget::default(),
         }
     }
 
@@ -53,7 +57,7 @@ impl PortSecurity {
     #[cfg(feature = "tls")]
     pub(crate) fn with_protocols(&self, protocols: &[&[u8]]) -> PortSecurity {
         let tls = self.tls.as_ref().map(|tls| tls.speaking_any(protocols));
-        PortSecurity { tls, ..*self }
+        PortSecurity { tls, ..self.clone() }
     }
 
     /// Returns an unchanged copy, since there is no TLS.
@@ -75,8 +79,8 @@ impl PortSecurity {
         self.has_tls() || self.trusts_network || address.ip().is_loopback()
     }
 
-    /// Wraps an accepted connection. The TLS handshake happens when the returned socket is first used.
-    pub(crate) fn accept(&self, stream: TcpStream) -> (ClientSocket, Peer) {
+    /// Wraps a connection to the named port. The TLS handshake happens when the returned socket is first used.
+    pub(crate) fn accept(&self, name: &'static str, stream: TcpStream) -> (ClientSocket, Peer) {
         let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
         let is_local = match (address, local) {
             (Some(from), Some(to)) => from.ip().to_canonical().is_loopback() || from.ip() == to.ip(),
@@ -84,7 +88,8 @@ impl PortSecurity {
         };
         let port = local.map(|local| local.port());
         let (is_trusted, requires_certificate) = (is_local || self.trusts_network, self.requires_certificate);
-        let peer = Peer { address, port, is_trusted, requires_certificate, handshake: Arc::default() };
+        let account = self.budget.account(name, address);
+        let peer = Peer { address, port, account, is_trusted, requires_certificate, handshake: Arc::default() };
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             let securing = secure(tls.clone(), stream, peer.clone());
@@ -136,6 +141,7 @@ pub(crate) struct Peer {
     pub(crate) address: Option<SocketAddr>,
     /// The local port that the client connected to.
     pub(crate) port: Option<u16>,
+    pub(crate) account: Account,
     /// Whether the client is on this machine, or in a network that the operator trusts.
     is_trusted: bool,
     requires_certificate: bool,

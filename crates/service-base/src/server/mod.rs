@@ -11,6 +11,7 @@ use coracle::storage::simulation::Bug;
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
 use coracle::{BootstrapControl, Node};
+use coracle_listener::Budget;
 use futures_util::future::{join_all, select_all};
 use tokio::task::JoinSet;
 
@@ -147,6 +148,14 @@ impl Builder {
         Builder { connections_max: Some(connections_max), ..self }
     }
 
+    /// Limits the memory for all clients' requests, replies and watches, like `coracle serve --client-memory`.
+    ///
+    /// The default is three eighths of the machine's or container's memory, and at most 2 GiB.
+    pub fn client_memory(mut self, bytes: u64) -> Builder {
+        self.security.budget = Budget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
+        self
+    }
+
     /// Sets what gRPC clients are told between [`bind`](Self::bind) and [`Listeners::serve`]. Defaults to "this node is
     /// starting".
     pub fn not_ready_message(self, message: impl Into<String>) -> Builder {
@@ -209,6 +218,7 @@ impl Builder {
             settings: NodeSettings {
                 name: self.name,
                 set_log_level: self.set_log_level,
+                budget: self.security.budget.clone(),
                 #[cfg(feature = "tls")]
                 tls: self.security.tls.clone(),
                 ..NodeSettings::default()
@@ -310,7 +320,7 @@ impl Listeners {
         if let Some(port) = self.redis {
             ports.push((Port::Redis, port.start(&local, &access)));
         } else if !Bug::RowsRetiredOnAnswer.is_on() && !Bug::StagedRowsHidden.is_on() {
-            feed.spawn(redis::serve_peers(node, &self.redis_settings));
+            feed.spawn(redis::serve_peers(&local, &self.redis_settings));
         }
         Ok(Server { addresses: self.addresses, ports, feed, _local: local })
     }
@@ -333,7 +343,8 @@ pub struct Server {
 impl Server {
     /// Returns a builder with all ports disabled.
     pub fn builder() -> Builder {
-        Builder {
+        let client_memory = coracle::machine_memory().map_or(u64::MAX, |bytes| bytes / 8 * 3);
+        let builder = Builder {
             name: name::of_host(),
             ports: BTreeMap::new(),
             security: PortSecurity::plaintext(false),
@@ -344,7 +355,8 @@ impl Server {
             serves_etcd: false,
             not_ready_message: "this node is starting".to_owned(),
             set_log_level: None,
-        }
+        };
+        builder.client_memory(client_memory.min(Budget::BYTES_DEFAULT as u64))
     }
 
     /// Returns the address that `port` is bound to, or `None` if it is disabled.

@@ -22,6 +22,7 @@ fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
         layout,
         user: None,
         budget: usize::MAX,
+        reserve: &|_| Ok(()),
         is_read_only: false,
         has_events: false,
         promised: &|_| 0,

@@ -1,6 +1,7 @@
 // The dashboard: connects the parts of the page with the stream of events.
 
 import { createCharts } from "./chart.js";
+import { followClients } from "./clients.js";
 import { byId, element, formatDate, formatTime, keepChildren, setText } from "./dom.js";
 import { browseKeys } from "./keys.js";
 import { connect, nameOf, onChange, withNames } from "./model.js";
@@ -27,5 +28,6 @@ onChange((cluster) => {
 });
 createCharts(byId("charts")).forEach(onChange);
 browseKeys();
+followClients();
 document.addEventListener("visibilitychange", connect);
 connect();

@@ -36,7 +36,7 @@ use crate::{
     auth::AccessControl,
     grpc::{
         ApiLimits,
-        tests::{FakeNode, Served, start_with},
+        tests::{FakeNode, Served, start_with, start_with_budget},
     },
     listener::PortSecurity,
 };
@@ -344,82 +344,71 @@ async fn store_is_not_read_for_a_client_that_does_not_read_its_answers() {
 
 #[tokio::test]
 async fn answers_hold_their_bytes_until_they_are_sent() {
-    let gated = Gated::with_value("large", LARGE).await;
-    gated.allow(1 << 20);
-    // The budget has room for one large answer that is being written, but not for further ones.
-    let limits = ApiLimits { bytes_in_flight_max: 2 * LARGE, ..ApiLimits::default() };
-    let served = start_with(gated.clone(), limits).await;
+    let served = start_with(Gated::with_value("large", LARGE).await, ApiLimits::default()).await;
     let mut stream = open(&channel(&served).await).await.unwrap();
+    let idle = served.budget.bytes();
     stream.send(large_gets(100)).await;
-    let other = channel(&served).await;
-    wait_for_busy(&other, true).await;
+    served.wait_for_bytes(|bytes| bytes > idle + 2 * LARGE).await;
     stream.answers(100).await;
-    wait_for_busy(&other, false).await;
-}
-
-/// Waits until the server has no room for this client's calls, or has room again.
-async fn wait_for_busy(kv: &KvClient<Channel>, expected: bool) {
-    let is_busy = async || {
-        let mut stream = open(kv).await.unwrap();
-        stream.send(vec![put(1000, 1000)]).await;
-        match stream.next().await {
-            Ok(_) => false,
-            Err(status) => matches!(status::to_error(&status), Some(Error::Busy { .. })),
-        }
-    };
-    let reached = async { while is_busy().await != expected {} };
-    tokio::time::timeout(Duration::from_secs(20), reached).await.unwrap();
+    served.wait_for_bytes(|bytes| bytes < idle + LARGE).await;
 }
 
 #[tokio::test]
-async fn stream_with_unread_answers_gives_way_to_the_calls_of_others() {
-    let gated = Gated::with_value("large", LARGE).await;
-    gated.allow(1 << 20);
-    let (bytes_in_flight_max, idle_time_min) = (2 * LARGE, Duration::from_millis(50));
-    let served = start_with(gated, ApiLimits { bytes_in_flight_max, idle_time_min, ..ApiLimits::default() }).await;
+async fn c34_stream_with_unread_answers_gives_way_to_the_calls_of_others() {
+    let served = start_with_budget(Gated::with_value("large", LARGE).await, ApiLimits::default(), 8 * LARGE).await;
     let unread = open(&channel(&served).await).await.unwrap();
     unread.send(large_gets(100)).await;
-    let other = channel(&served).await;
-    wait_for_busy(&other, true).await;
-    wait_for_busy(&other, false).await;
+    served.wait_for_bytes(|bytes| bytes > 2 * LARGE).await;
+    let mut other = open(&channel(&served).await).await.unwrap();
+    other.send(large_gets(3)).await;
+    assert!(other.answers(3).await.values().all(|answer| matches!(answer, pb::answer::Answer::GetMany(_))));
 }
 
 #[tokio::test]
-async fn streams_of_a_connection_are_limited() {
-    let served = start_with(Arc::new(MemoryKv::new()), ApiLimits { streams_max: 2, ..ApiLimits::default() }).await;
-    let kv = channel(&served).await;
-    let (first, _second) = (open(&kv).await.unwrap(), open(&kv).await.unwrap());
-    let rejected = open(&kv).await.err().unwrap();
-    assert!(matches!(status::to_error(&rejected), Some(Error::LimitExceeded { max: 2, got: 3, .. })), "{rejected:?}");
-    open(&channel(&served).await).await.unwrap();
-    drop(first);
-    let reopened = async { while open(&kv).await.is_err() {} };
-    tokio::time::timeout(Duration::from_secs(20), reopened).await.unwrap();
+async fn connection_carries_thousands_of_streams() {
+    let served = start_with(Arc::new(MemoryKv::new()), ApiLimits::default()).await;
+    let (kv, mut streams) = (channel(&served).await, Vec::new());
+    for _ in 0..2000 {
+        streams.push(open(&kv).await.unwrap());
+    }
+    streams[1999].send(vec![put(1, 1)]).await;
+    assert!(matches!(streams[1999].answers(1).await[&1], pb::answer::Answer::Commit(_)));
+}
+
+#[tokio::test]
+async fn thousands_of_unread_small_messages_keep_the_connection_open() {
+    const CALLS: u64 = 10_000;
+    let gated = Gated::new();
+    let served = start_with(gated.clone(), ApiLimits { requests_max: 1, ..ApiLimits::default() }).await;
+    let mut stream = open(&channel(&served).await).await.unwrap();
+    for number in 0..CALLS {
+        stream.send(vec![put(number, 1)]).await;
+        // The client then sends each message in its own frame.
+        tokio::task::yield_now().await;
+    }
+    gated.allow(CALLS as usize);
+    stream.answers(CALLS as usize).await;
 }
 
 #[tokio::test]
 async fn calls_hold_their_bytes_until_they_are_answered() {
     let gated = Gated::new();
-    let served = start_with(gated.clone(), ApiLimits { bytes_in_flight_max: 3000, ..ApiLimits::default() }).await;
+    let served = start_with_budget(gated.clone(), ApiLimits::default(), 8 * LARGE).await;
     let mut stream = open(&channel(&served).await).await.unwrap();
-    stream.send(vec![put(1, 2000)]).await;
+    let idle = served.budget.bytes();
+    stream.send(vec![put(1, LARGE)]).await;
     gated.wait_for_in_flight(1).await;
-    let mut other = open(&channel(&served).await).await.unwrap();
-    other.send(vec![get(1, "k")]).await;
-    other.answers(1).await;
-    other.send(vec![put(2, 2000)]).await;
-    assert!(matches!(other.error().await, Error::Busy { .. }));
+    assert!(served.budget.bytes() > idle + LARGE);
     gated.allow(100);
     stream.answers(1).await;
-    // Together, these calls exceed the limit many times.
+    // Together, these calls exceed the budget.
     for number in 10..30 {
-        stream.send(vec![put(number, 2000)]).await;
+        stream.send(vec![put(number, LARGE)]).await;
         stream.answers(1).await;
     }
     // A message without calls takes no room after it has arrived.
     stream.send(Vec::new()).await;
-    stream.send(vec![put(30, 2000)]).await;
-    stream.answers(1).await;
+    served.wait_for_bytes(|bytes| bytes < idle + 1000).await;
 }
 
 #[tokio::test]

@@ -1,10 +1,19 @@
 //! Byte accounting and activity tracking for watch streams.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
 
+use coracle::level::{Error, Result};
+use coracle_listener::{Account, Purpose, Reservation, cpu};
+use futures_util::{FutureExt, future::BoxFuture};
 use tonic::codegen::http;
 
-use super::{Activity, InFlight, Reservation};
+use super::{InFlight, Meter, stream_meter};
+
+/// Maximum reservation for one entry. A larger one is sent in parts, and must not fail on a small node.
+const ENTRY_BYTES_MAX: usize = 16 << 20;
 
 /// Accounts for the changes that a stream has fetched from the store but not yet sent. Also marks the connection as
 /// busy while the stream waits for changes.
@@ -12,53 +21,55 @@ use super::{Activity, InFlight, Reservation};
 /// While a message is waiting for the client, the connection counts as idle, so a client that stops reading is
 /// eventually disconnected.
 pub(crate) struct WatchQuota {
-    reservation: Option<Arc<Reservation>>,
-    activity: Option<Activity>,
+    requests: Arc<Meter>,
+    changes: Reservation,
+    /// Set while the stream waits for memory.
+    reserving: Option<BoxFuture<'static, Result<Reservation>>>,
     waiting: Option<InFlight>,
-    bytes: usize,
 }
 
 impl WatchQuota {
-    /// Creates the quota for a new stream. The request's extensions contain its reservation and its connection's
-    /// activity.
-    pub(crate) fn open(extensions: &http::Extensions) -> WatchQuota {
-        let reservation = extensions.get::<Arc<Reservation>>().cloned();
-        WatchQuota { reservation, activity: extensions.get().cloned(), waiting: None, bytes: 0 }
+    /// Creates the quota for a new stream.
+    pub(crate) fn open(extensions: &http::Extensions) -> Result<WatchQuota> {
+        let requests = stream_meter(extensions)?;
+        let changes = requests.activity.account().reservation(Purpose::Read);
+        Ok(WatchQuota { requests, changes, reserving: None, waiting: None })
     }
 
-    /// Returns whether less than half the shared byte budget is in use. The other half is reserved for requests.
-    pub(crate) fn has_room(&self) -> bool {
-        let budget = self.reservation.as_ref().map(|reservation| &reservation.budget);
-        budget.is_none_or(|budget| budget.bytes.load(Ordering::Acquire) < budget.bytes_max / 2)
+    pub(crate) fn account(&self) -> &Account {
+        self.changes.account()
     }
 
     /// Releases the bytes held by requests that have arrived.
     pub(crate) fn requests_read(&mut self) {
-        if let Some(reservation) = &self.reservation {
-            reservation.release(reservation.bytes.load(Ordering::Acquire) - self.bytes);
-        }
+        self.requests.release_all();
+        cpu::settle();
     }
 
-    /// Charges for fetched changes.
-    pub(crate) fn charge(&mut self, bytes: usize) {
-        self.bytes += bytes;
-        if let Some(reservation) = &self.reservation {
-            reservation.charge(bytes);
+    /// Reserves memory for fetched changes. Until that succeeds, each call must pass the same size.
+    pub(crate) fn poll_reserve(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        let bytes = bytes.min(ENTRY_BYTES_MAX);
+        if self.reserving.is_none() && self.changes.try_add(bytes) {
+            return Poll::Ready(Ok(()));
         }
+        let account = self.account().clone();
+        let reserve = || async move { account.reserve(Purpose::Read, bytes).await }.boxed();
+        let reserved = ready!(self.reserving.get_or_insert_with(reserve).poll_unpin(cx));
+        self.reserving = None;
+        // The client resumes its watch, perhaps on another node.
+        let unavailable = |_| Error::Unavailable("the node has no memory for the watch's changes".to_owned());
+        Poll::Ready(reserved.map(|reserved| self.changes.merge(reserved)).map_err(unavailable))
     }
 
     /// Releases the bytes held by all changes.
     pub(crate) fn release(&mut self) {
-        if let Some(reservation) = self.reservation.as_ref().filter(|_| self.bytes > 0) {
-            reservation.release(self.bytes);
-        }
-        self.bytes = 0;
+        self.changes.resize(0);
     }
 
     /// Records whether the stream is waiting for changes rather than for its client.
     pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
         if is_waiting != self.waiting.is_some() {
-            self.waiting = self.activity.as_ref().filter(|_| is_waiting).map(Activity::begin_request);
+            self.waiting = is_waiting.then(|| self.requests.activity.begin_request());
         }
     }
 }

@@ -7,6 +7,7 @@ use coracle::{
     client::pb::store_client::StoreClient,
     level::{Level, MemoryKv, Revision, store::WatchSpec},
 };
+use coracle_listener::Budget;
 use futures_util::stream;
 use tokio::sync::mpsc;
 use tonic::transport::Endpoint;
@@ -14,7 +15,7 @@ use tonic::transport::Endpoint;
 use super::*;
 use crate::grpc::{
     ApiLimits,
-    tests::{Served, start_with},
+    tests::{Served, start_with_budget},
 };
 
 const LONG: Duration = Duration::from_secs(30);
@@ -26,9 +27,9 @@ struct Client {
 }
 
 /// Starts a server, and returns it with a handle on its store and a stream.
-async fn start(limits: ApiLimits) -> (Served, Level, Client) {
+async fn start(budget_bytes: usize) -> (Served, Level, Client) {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
-    let served = start_with(Arc::clone(&kv), limits).await;
+    let served = start_with_budget(Arc::clone(&kv), ApiLimits::default(), budget_bytes).await;
     let client = connect(&served).await;
     (served, Level::new(kv), client)
 }
@@ -106,7 +107,7 @@ impl Client {
 
 #[tokio::test]
 async fn watch_gets_its_own_changes_until_it_is_closed() {
-    let (_served, level, mut client) = start(ApiLimits::default()).await;
+    let (_served, level, mut client) = start(Budget::BYTES_DEFAULT).await;
     client.send(&[], vec![watch(1, "a/", None), watch(2, "b/", None)]).await;
     client.began(&[1, 2]).await;
     for (key, number) in [("a/1", 1), ("b/1", 2), ("a/2", 1)] {
@@ -140,7 +141,7 @@ async fn put(level: &Level, client: &mut Client, key: &'static str, events: usiz
 
 #[tokio::test]
 async fn watches_of_the_same_keys_share_their_events() {
-    let (_served, level, mut client) = start(ApiLimits::default()).await;
+    let (_served, level, mut client) = start(Budget::BYTES_DEFAULT).await;
     level.put("a/0", "").await.unwrap();
     let mut without_values = watch(5, "a/", None);
     without_values.watch.as_mut().unwrap().keys_only = true;
@@ -160,24 +161,26 @@ async fn watches_of_the_same_keys_share_their_events() {
 }
 
 #[tokio::test]
-async fn watches_beyond_the_limit_fail_alone_with_one_error() {
-    let (_served, level, mut client) = start(ApiLimits { watches_max: 2, ..ApiLimits::default() }).await;
-    client.send(&[], vec![watch(1, "", None), watch(2, "x", None)]).await;
+async fn watches_beyond_the_budget_fail_alone_with_one_error() {
+    let (_served, level, mut client) = start(8 << 20).await;
+    // The stream and the store each keep both bounds of a prefix.
+    let long = "k".repeat(300 << 10);
+    client.send(&[], vec![watch(1, "", None), watch(2, &long, None)]).await;
     client.began(&[1, 2]).await;
-    client.send(&[], vec![watch(3, "", None), watch(4, "", None)]).await;
+    client.send(&[], vec![watch(3, &long, None), watch(4, &long, None)]).await;
     let (numbers, error) = client.next().await;
-    assert!(matches!(&error, Err(Error::Unavailable(why)) if why.contains("watches: this node allows 2")), "{error:?}");
+    assert!(matches!(&error, Err(Error::Unavailable(why)) if why.contains("too many watches")), "{error:?}");
     assert_eq!(numbers, [3, 4]);
     level.put("a", "").await.unwrap();
     assert_eq!(client.next().await, (vec![1], Ok(vec!["a".into()])));
-    client.send(&[2], vec![watch(3, "", None)]).await;
+    client.send(&[2], vec![watch(3, &long, None)]).await;
     client.began(&[3]).await;
 }
 
 #[tokio::test]
 async fn watch_that_catches_up_does_not_delay_others() {
     const OLD: usize = 1000;
-    let (_served, level, mut client) = start(ApiLimits::default()).await;
+    let (_served, level, mut client) = start(Budget::BYTES_DEFAULT).await;
     for _ in 0..OLD {
         level.put("old", vec![0; 4096]).await.unwrap();
     }
@@ -194,36 +197,20 @@ async fn watch_that_catches_up_does_not_delay_others() {
 
 #[tokio::test]
 async fn closed_watches_return_their_bytes() {
-    let (_served, _, mut client) = start(ApiLimits { bytes_in_flight_max: 50_000, ..ApiLimits::default() }).await;
-    let long = "k".repeat(4000);
+    let (served, _, mut client) = start(Budget::BYTES_DEFAULT).await;
+    let (long, idle) = ("k".repeat(4000), served.budget.bytes());
     for number in 1..100 {
         client.send(&[number - 1], vec![watch(number, &long, None)]).await;
         client.began(&[number]).await;
     }
-    let many = (100..150).map(|number| watch(number, &long, None)).collect();
-    client.send(&[], many).await;
-    let error = client.end().await;
-    assert!(matches!(error, Error::Busy { .. }), "{error:?}");
-}
-
-#[tokio::test]
-async fn keys_of_watched_ranges_are_limited() {
-    let (_served, _, mut client) = start(ApiLimits::default()).await;
-    // A prefix has two bounds of this length.
-    let long = "k".repeat(3 << 20);
-    for number in 1..3 {
-        client.send(&[], vec![watch(number, &long, None)]).await;
-        client.began(&[number]).await;
-    }
-    client.send(&[], vec![watch(3, &long, None)]).await;
-    let (numbers, error) = client.next().await;
-    assert!(matches!(&error, Err(Error::Unavailable(why)) if why.contains("key ranges")), "{error:?}");
-    assert_eq!(numbers, [3]);
+    assert!(served.budget.bytes() > idle + long.len());
+    client.send(&[99], Vec::new()).await;
+    served.wait_for_bytes(|bytes| bytes < idle + long.len()).await;
 }
 
 #[tokio::test]
 async fn repeated_number_and_stopped_server_end_the_stream() {
-    let (mut served, _, mut client) = start(ApiLimits::default()).await;
+    let (mut served, _, mut client) = start(Budget::BYTES_DEFAULT).await;
     client.send(&[], vec![watch(1, "", None)]).await;
     client.began(&[1]).await;
     client.send(&[], vec![watch(1, "", None)]).await;

@@ -1,4 +1,5 @@
-//! Keeps client requests from monopolizing the runtime, whose only thread may also send the node's heartbeats.
+//! Keeps client requests on any port from monopolizing the runtime, which other clients need, and which may also send
+//! the node's heartbeats.
 //!
 //! Code whose cost a client controls declares that cost with [`spend`] before it does the work. A task that exceeds its
 //! budget in one poll is offloaded: it is polled on a blocking thread until it calls [`settle`]. All other tasks share
@@ -25,10 +26,12 @@ use tokio::{
     task::{spawn_blocking, yield_now},
 };
 
+use crate::Account;
+
 /// Maximum cost per poll on the runtime's thread.
-pub(crate) const BUDGET: usize = 2_000_000;
+pub const BUDGET: usize = 2_000_000;
 /// Cost of handling one argument, key or collection element, excluding its bytes.
-pub(crate) const ITEM: usize = 200;
+pub const ITEM: usize = 200;
 /// Time slice that all tasks share before they yield to the runtime, in nanoseconds.
 const SLICE_NANOS: u64 = 10_000_000;
 
@@ -45,12 +48,12 @@ struct Turn {
 }
 
 /// Charges for work that cannot wait. The next [`spend`] takes it into account.
-pub(crate) fn charge(cost: usize) {
+pub fn charge(cost: usize) {
     TURN.set(TURN.get().map(|turn| Turn { spent: turn.spent.saturating_add(cost), ..turn }));
 }
 
 /// Declares upcoming work. If it exceeds the budget, the task yields and continues on a blocking thread.
-pub(crate) async fn spend(cost: usize) {
+pub async fn spend(cost: usize) {
     charge(cost);
     poll_fn(|cx| match TURN.get() {
         Some(turn) if turn.spent > BUDGET => {
@@ -63,13 +66,22 @@ pub(crate) async fn spend(cost: usize) {
     .await;
 }
 
+/// Offloads the task unless it is offloaded already. Returns whether it is, and otherwise wakes it.
+pub fn poll_offloaded(cx: &Context<'_>) -> Poll<()> {
+    let Some(turn) = TURN.get().filter(|turn| !turn.is_heavy) else { return Poll::Ready(()) };
+    TURN.set(Some(Turn { is_heavy: true, ..turn }));
+    cx.waker().wake_by_ref();
+    Poll::Pending
+}
+
 /// Lets an offloaded task return to the runtime's thread. All declared work must be done.
-pub(crate) fn settle() {
+pub fn settle() {
     TURN.set(TURN.get().map(|turn| Turn { is_heavy: false, ..turn }));
 }
 
 /// Runs the tasks that serve clients.
-pub(crate) struct Scheduler {
+#[derive(Debug)]
+pub struct Scheduler {
     /// Time used in the current slice, in nanoseconds.
     used: AtomicU64,
     next_slice: Notify,
@@ -77,7 +89,13 @@ pub(crate) struct Scheduler {
     threads: Arc<Semaphore>,
 }
 
-type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+struct Task {
+    work: Work,
+    /// The connection that is charged for the time.
+    account: Option<Account>,
+}
 
 /// Reason why a task is no longer polled on the runtime's thread.
 enum Interruption {
@@ -95,8 +113,17 @@ impl Default for Scheduler {
 }
 
 impl Scheduler {
-    /// Runs a task to completion.
-    pub(crate) async fn run(self: Arc<Scheduler>, mut task: Task) {
+    /// Runs a task that serves many clients.
+    pub fn run(self: Arc<Scheduler>, work: Work) -> impl Future<Output = ()> + Send {
+        self.run_task(Task { work, account: None })
+    }
+
+    /// Runs a task for a connection.
+    pub fn run_for(account: Account, work: Work) -> impl Future<Output = ()> + Send {
+        account.budget().scheduler().clone().run_task(Task { work, account: Some(account) })
+    }
+
+    async fn run_task(self: Arc<Scheduler>, mut task: Task) {
         loop {
             match poll_fn(|cx| self.poll_inline(&mut task, cx)).await {
                 Interruption::Done => return,
@@ -122,9 +149,7 @@ impl Scheduler {
         if self.is_slice_used() {
             return Poll::Ready(Interruption::SliceUsed);
         }
-        let began = Instant::now();
-        let (poll, is_heavy) = take_turn(task, cx, false);
-        let nanos = began.elapsed().as_nanos() as u64;
+        let (poll, is_heavy, nanos) = take_turn(task, cx, false);
         let before = self.used.fetch_add(nanos, Ordering::SeqCst);
         if before < SLICE_NANOS && before + nanos >= SLICE_NANOS {
             let scheduler = self.clone();
@@ -148,7 +173,7 @@ impl Scheduler {
         loop {
             let (permit, waker) = (self.threads.clone().acquire_owned().await.ok()?, Waker::from(woken.clone()));
             let polled = spawn_blocking(move || {
-                let (poll, is_heavy) = take_turn(&mut task, &mut Context::from_waker(&waker), true);
+                let (poll, is_heavy, _) = take_turn(&mut task, &mut Context::from_waker(&waker), true);
                 drop(permit);
                 poll.is_pending().then_some((task, is_heavy))
             });
@@ -164,8 +189,9 @@ impl Scheduler {
     }
 }
 
-/// Polls a task with a fresh budget. Also returns whether its next poll belongs on a blocking thread.
-fn take_turn(task: &mut Task, cx: &mut Context<'_>, is_heavy: bool) -> (Poll<()>, bool) {
+/// Polls a task with a fresh budget. Also returns whether its next poll belongs on a blocking thread, and the
+/// nanoseconds that this one took.
+fn take_turn(task: &mut Task, cx: &mut Context<'_>, is_heavy: bool) -> (Poll<()>, bool, u64) {
     /// Ends the turn, even if the task panics.
     struct End;
 
@@ -176,9 +202,11 @@ fn take_turn(task: &mut Task, cx: &mut Context<'_>, is_heavy: bool) -> (Poll<()>
     }
 
     TURN.set(Some(Turn { spent: 0, is_heavy }));
-    let _end = End;
-    let poll = task.as_mut().poll(cx);
-    (poll, TURN.get().is_some_and(|turn| turn.is_heavy))
+    let (_end, began) = (End, Instant::now());
+    let poll = task.work.as_mut().poll(cx);
+    let nanos = began.elapsed().as_nanos() as u64;
+    task.account.iter().for_each(|account| account.record_cpu(nanos));
+    (poll, TURN.get().is_some_and(|turn| turn.is_heavy), nanos)
 }
 
 /// Waker for an offloaded task. It remembers a wake-up that arrives during a poll.

@@ -1,0 +1,311 @@
+//! Reads the history on behalf of all watchers.
+//!
+//! A watcher that finds no page in the cache leaves a request. Each read covers the key ranges of all waiting requests,
+//! and moves every request that has no event in it forward. Lagging watchers therefore catch up in one pass, and
+//! watchers that are up to date share each change. The two kinds have separate lanes, so that neither waits for the
+//! other.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use coracle_kv::{
+    Error, ReadAt, Result, Revision,
+    history::{EventPage, EventQuery, Position},
+    internal::simulation::limit,
+    store::ReadRequest,
+};
+use coracle_listener::{Purpose, cpu};
+use parking_lot::Mutex;
+use tokio::{
+    sync::oneshot,
+    task::yield_now,
+    time::{Instant, sleep},
+};
+
+use super::page::{Interest, Page};
+use crate::store::Store;
+
+/// A request that starts within this many revisions of the newest is up to date.
+const LIVE_REVISIONS: u64 = 1024;
+const PAGES_MAX: usize = 256;
+/// Minimum time for which a page waits for the watchers that it was read for.
+const CLAIM_TIME: Duration = Duration::from_millis(100);
+/// Time after which the cache drops a page that it has room for.
+const PAGE_TIME: Duration = Duration::from_secs(1);
+/// Pause while the cache is full of claimed pages, or while all requests are postponed.
+const PAUSE: Duration = Duration::from_millis(5);
+/// Time until a request whose events are not readable yet is tried again.
+const POSTPONEMENT: Duration = Duration::from_millis(100);
+/// Size above which a page needs a reservation. Only a single large revision exceeds it.
+const PAGE_BYTES_MAX: usize = 32 << 20;
+/// [Cost](cpu) of encoding an event, or of searching a page for one request.
+const ITEM_COST: usize = 2 * cpu::ITEM;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    Live,
+    Lagging,
+}
+
+/// The revision at which a watcher continues. It has had no events since the one that it asked for.
+pub(super) struct Advance {
+    pub(super) from: Revision,
+    /// Keeps the page with the watcher's next event in the cache for a while.
+    _claim: Option<Arc<()>>,
+}
+
+struct Request {
+    interest: Interest,
+    from: Revision,
+    /// An applied revision. The request ends at its next event, or after this revision.
+    through: Revision,
+    /// The turn in which the request arrived, or last moved.
+    turn: u64,
+    /// Set if a shared read has failed to move the request. It is then read alone, from this time on.
+    alone_at: Option<Instant>,
+    reply: oneshot::Sender<Result<Advance>>,
+}
+
+struct Cached {
+    page: Arc<Page>,
+    claimed_until: Instant,
+}
+
+#[derive(Default)]
+struct Queue {
+    requests: Vec<Request>,
+    turn: u64,
+    is_running: bool,
+}
+
+#[derive(Default)]
+struct State {
+    lanes: [Queue; 2],
+    /// Oldest first.
+    cache: VecDeque<Cached>,
+    is_expiring: bool,
+    newest: Revision,
+}
+
+/// The read that a lane makes next.
+struct Plan {
+    interest: Interest,
+    from: Revision,
+    /// Whether the interest is exactly that of the request at `from`.
+    is_exact: bool,
+}
+
+pub(crate) struct Hub {
+    /// The store, without permission checks.
+    store: Store,
+    state: Mutex<State>,
+}
+
+impl Hub {
+    pub(crate) fn new(store: Store) -> Arc<Hub> {
+        Arc::new(Hub { store, state: Mutex::default() })
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Returns a page that has all of an interest's events from a revision on. The caller must not keep it.
+    pub(super) fn cached(&self, interest: &Interest, from: Revision) -> Option<Arc<Page>> {
+        self.state.lock().cache.iter().rev().find(|it| it.page.covers(interest, from)).map(|it| it.page.clone())
+    }
+
+    /// Skips to an interest's next event, which is then [cached](Hub::cached), or else past `through`.
+    ///
+    /// A revision that is too large for the node's memory fails with [`Error::Compacted`].
+    pub(super) fn advance(
+        self: &Arc<Hub>,
+        interest: Interest,
+        from: Revision,
+        through: Revision,
+    ) -> impl Future<Output = Result<Advance>> + use<> {
+        let ((reply, replied), state) = (oneshot::channel(), &mut *self.state.lock());
+        state.newest = state.newest.max(through);
+        let lane = if from.0.saturating_add(limit(LIVE_REVISIONS as usize, 4) as u64) > state.newest.0 {
+            Lane::Live
+        } else {
+            Lane::Lagging
+        };
+        self.enqueue(state, lane, [Request { interest, from, through, turn: 0, alone_at: None, reply }]);
+        async { replied.await.unwrap_or(Err(Error::Closed)) }
+    }
+
+    fn enqueue(self: &Arc<Hub>, state: &mut State, lane: Lane, requests: impl IntoIterator<Item = Request>) {
+        let Queue { requests: queued, turn, is_running } = &mut state.lanes[lane as usize];
+        queued.extend(requests.into_iter().map(|request| Request { turn: *turn, ..request }));
+        if !queued.is_empty() && !std::mem::replace(is_running, true) {
+            tokio::spawn(self.store.account.budget().scheduler().clone().run(Box::pin(self.clone().run(lane))));
+        }
+    }
+
+    /// Serves a lane until it has no requests.
+    async fn run(self: Arc<Hub>, lane: Lane) {
+        loop {
+            cpu::settle();
+            // Other streams have usually been woken by the same change.
+            yield_now().await;
+            let (plan, waiting) = {
+                let state = &mut *self.state.lock();
+                let has_room = self.trim(state) || lane == Lane::Live;
+                let queue = &mut state.lanes[lane as usize];
+                queue.requests.retain(|request| !request.reply.is_closed());
+                if queue.requests.is_empty() {
+                    *queue = Queue::default();
+                    return;
+                }
+                (has_room.then(|| queue.plan()).flatten(), queue.requests.len())
+            };
+            let Some(plan) = plan else {
+                sleep(PAUSE).await;
+                continue;
+            };
+            let began = Instant::now();
+            let read = self.read(&plan, lane).await;
+            cpu::spend(ITEM_COST * waiting).await;
+            self.deliver(lane, &plan, read, began);
+        }
+    }
+
+    /// Reads whole revisions. Returns `None` if the first one is too large for this lane, or for the node's memory.
+    async fn read(&self, plan: &Plan, lane: Lane) -> Result<Option<Page>> {
+        let mut memory = self.store.account.reservation(Purpose::Read);
+        'restart: loop {
+            let mut page = Page::new(plan.interest.clone(), plan.from, memory);
+            let (Interest { range, has_previous }, from) = (plan.interest.clone(), Position::before(plan.from));
+            let mut query = EventQuery { range, from, values: true, previous: has_previous };
+            loop {
+                let EventPage { events, next, more, latest } =
+                    self.store.read(ReadAt::Stale, ReadRequest::Events(query.clone())).await?;
+                cpu::spend(ITEM_COST * events.len()).await;
+                let is_whole = next.revision > plan.from || !more;
+                events.into_iter().filter(|it| !is_whole || it.revision < next.revision).for_each(|it| page.push(it));
+                if is_whole {
+                    (page.revisions.end, page.latest) = (next.revision.max(plan.from), latest);
+                    page.memory.resize(page.bytes());
+                    return Ok(Some(page));
+                }
+                query.from = next;
+                if lane == Lane::Live {
+                    return Ok(None);
+                }
+                // The buffers double when they grow.
+                if page.bytes() > PAGE_BYTES_MAX && page.memory.try_cover(2 * page.bytes()).is_err() {
+                    memory = std::mem::replace(&mut page.memory, self.store.account.reservation(Purpose::Read));
+                    drop(page);
+                    if plan.is_exact && memory.is_short() && memory.wait().await.is_ok() {
+                        continue 'restart;
+                    }
+                    return Ok(None);
+                }
+            }
+        }
+    }
+
+    /// Moves the requests that a read covers, and answers those that have ended.
+    fn deliver(self: &Arc<Hub>, lane: Lane, plan: &Plan, read: Result<Option<Page>>, began: Instant) {
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        let requests = std::mem::take(&mut state.lanes[lane as usize].requests);
+        let read = read.map(|page| page.map(Arc::new));
+        let page = read.as_ref().ok().and_then(Option::as_ref).filter(|page| !page.revisions.is_empty());
+        if let Some(page) = page {
+            // A large revision takes as long to send as to read.
+            state.cache.push_back(Cached { page: page.clone(), claimed_until: now + CLAIM_TIME + 4 * (now - began) });
+            if !std::mem::replace(&mut state.is_expiring, true) {
+                tokio::spawn(self.clone().expire());
+            }
+        }
+        // Searching takes long if there are many requests, and streams need the lock meanwhile.
+        drop(state);
+        let (mut waiting, mut lagging) = (Vec::with_capacity(requests.len()), Vec::new());
+        for mut request in requests {
+            let from = request.from;
+            let is_planned = from == plan.from && plan.interest.covers(&request.interest);
+            let is_own = is_planned && request.interest == plan.interest;
+            let end = match (&read, page) {
+                (Err(error @ Error::Compacted { oldest, .. }), _) => {
+                    (is_planned || from <= *oldest).then(|| Err(error.clone()))
+                }
+                (Err(error), _) => Some(Err(error.clone())),
+                (_, Some(page)) if page.covers(&request.interest, from) => request.pass(page).map(Ok),
+                (Ok(None), _) if lane == Lane::Live => None,
+                (Ok(None), _) if is_own => Some(Err(Error::Compacted { after: from, oldest: from })),
+                // A large delete's events appear gradually, and hold back every read whose range overlaps it.
+                _ if is_planned => {
+                    request.alone_at = Some(if is_own { now + POSTPONEMENT } else { now });
+                    None
+                }
+                _ => None,
+            };
+            match end {
+                // The watcher may have been canceled.
+                Some(end) => drop(request.reply.send(end)),
+                None if is_planned || request.from > from => lagging.push(request),
+                None => waiting.push(request),
+            }
+        }
+        let state = &mut *self.state.lock();
+        state.lanes[lane as usize].requests.append(&mut waiting);
+        self.enqueue(state, Lane::Lagging, lagging);
+    }
+
+    /// Drops the pages that exceed the cache's limits, unless they are claimed. Returns whether it has room for more.
+    fn trim(&self, state: &mut State) -> bool {
+        let (now, bytes_max) = (Instant::now(), (self.store.account.budget().bytes_max() / 16).min(16 << 20));
+        let mut bytes: usize = state.cache.iter().map(|cached| cached.page.memory.bytes()).sum();
+        let mut pages = state.cache.len();
+        state.cache.retain(|Cached { page, claimed_until }| {
+            let is_claimed = Arc::strong_count(&page.claims) > 1 && now < *claimed_until;
+            let is_kept = is_claimed || bytes <= bytes_max && pages <= PAGES_MAX && now < *claimed_until + PAGE_TIME;
+            if !is_kept {
+                (bytes, pages) = (bytes - page.memory.bytes(), pages - 1);
+            }
+            is_kept
+        });
+        bytes <= bytes_max
+    }
+
+    /// Empties the cache once the lanes have stopped.
+    async fn expire(self: Arc<Hub>) {
+        loop {
+            sleep(PAGE_TIME).await;
+            let state = &mut *self.state.lock();
+            self.trim(state);
+            if state.cache.is_empty() {
+                state.is_expiring = false;
+                return;
+            }
+        }
+    }
+}
+
+impl Queue {
+    /// Starts at the request that is furthest behind, so that it joins those ahead of it. Every other turn goes to the
+    /// one that has waited longest instead, so that new arrivals cannot hold it back for ever.
+    fn plan(&mut self) -> Option<Plan> {
+        self.turn += 1;
+        let now = Instant::now();
+        let ready = self.requests.iter().filter(|request| request.alone_at.is_none_or(|at| at <= now));
+        let is_by_age = self.turn.is_multiple_of(2);
+        let first = ready.min_by_key(|request| (if is_by_age { request.turn } else { 0 }, request.from))?;
+        let mut interest = first.interest.clone();
+        if first.alone_at.is_none() {
+            self.requests.iter().filter(|other| other.alone_at.is_none()).for_each(|it| interest.extend(&it.interest));
+        }
+        Some(Plan { is_exact: interest == first.interest, interest, from: first.from })
+    }
+}
+
+impl Request {
+    /// Moves through a page that covers the request. Returns the reply if the request has ended.
+    fn pass(&mut self, page: &Page) -> Option<Advance> {
+        if page.has_events(&self.interest.range, self.from) {
+            return Some(Advance { from: self.from, _claim: Some(page.claims.clone()) });
+        }
+        (self.from, self.alone_at) = (page.revisions.end, None);
+        (self.from > self.through).then_some(Advance { from: self.from, _claim: None })
+    }
+}

@@ -1,0 +1,279 @@
+//! One connection's share of the budget.
+
+use std::{
+    fmt,
+    net::SocketAddr,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use coracle_kv::{Error, Result};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, SetOnce},
+    time::{Instant, timeout},
+};
+
+use super::{Budget, GUARANTEED_BYTES, POOLS, Pool, Purpose, SMALL_BYTES, relief::Victims, usage::Counters};
+use crate::Activity;
+
+/// Time after which a waiting reservation fails.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Waiting time after which heavier owners are disconnected, even if they read their replies.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Interval at which a waiting reservation looks for connections to close.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which a reservation that is not first in its owner's queue tries anyway.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a client should retry a rejected request.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// Number of threads that one owner's long requests may occupy.
+const THREADS_MAX: usize = 4;
+
+/// A user, or a connection without one.
+pub(super) struct Owner {
+    pub(super) name: Option<String>,
+    pub(super) held: [AtomicUsize; POOLS],
+    connections: AtomicUsize,
+    /// Queues the owner's waiting reservations by purpose, so that only the first competes with other owners.
+    turns: [tokio::sync::Mutex<()>; 4],
+    threads: Arc<Semaphore>,
+}
+
+impl Owner {
+    fn new(name: Option<String>) -> Arc<Owner> {
+        let (held, connections, turns) = Default::default();
+        Arc::new(Owner { name, held, connections, turns, threads: Arc::new(Semaphore::new(THREADS_MAX)) })
+    }
+}
+
+pub(super) struct Connection {
+    pub(super) budget: Budget,
+    pub(super) id: u64,
+    pub(super) port: &'static str,
+    pub(super) address: Option<SocketAddr>,
+    pub(super) holding: Mutex<Holding>,
+    pub(super) counters: Counters,
+    /// Unset for the node's own work, which cannot be disconnected.
+    pub(super) slot: OnceLock<Slot>,
+    pub(super) cut_off: SetOnce<()>,
+}
+
+pub(super) struct Slot {
+    pub(super) activity: Weak<dyn Activity>,
+    user_connections_max: usize,
+}
+
+pub(super) struct Holding {
+    pub(super) owner: Arc<Owner>,
+    pub(super) held: [usize; POOLS],
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let owner = &self.holding.get_mut().owner;
+        owner.connections.fetch_sub(1, SeqCst);
+        let mut registry = self.budget.0.registry.lock();
+        registry.connections.remove(&self.id);
+        registry.sample.close(owner.name.as_deref(), &self.counters);
+    }
+}
+
+/// A connection's memory and work. Clones refer to the same account.
+#[derive(Clone)]
+pub struct Account(pub(super) Arc<Connection>);
+
+impl Budget {
+    /// Opens an account for a new connection, or for work that serves many clients.
+    pub fn account(&self, port: &'static str, address: Option<SocketAddr>) -> Account {
+        let (owner, mut registry) = (Owner::new(None), self.0.registry.lock());
+        owner.connections.store(1, SeqCst);
+        registry.last_id += 1;
+        let connection = Arc::new(Connection {
+            budget: self.clone(),
+            id: registry.last_id,
+            port,
+            address,
+            holding: Mutex::new(Holding { owner, held: [0; POOLS] }),
+            counters: Counters::default(),
+            slot: OnceLock::new(),
+            cut_off: SetOnce::new(),
+        });
+        registry.connections.insert(connection.id, Arc::downgrade(&connection));
+        Account(connection)
+    }
+
+    fn user(&self, id: u64, name: &str) -> Arc<Owner> {
+        let users = &mut self.0.registry.lock().users;
+        if let Some(owner) = users.get(&id).and_then(Weak::upgrade) {
+            return owner;
+        }
+        users.retain(|_, owner| owner.strong_count() > 0);
+        let owner = Owner::new(Some(name.to_owned()));
+        users.insert(id, Arc::downgrade(&owner));
+        owner
+    }
+}
+
+impl Account {
+    /// Returns the budget that this account is part of.
+    pub fn budget(&self) -> &Budget {
+        &self.0.budget
+    }
+
+    /// Moves the connection, and everything that it holds, to a user.
+    pub fn set_user(&self, id: u64, name: &str) {
+        let user = self.budget().user(id, name);
+        let mut holding = self.0.holding.lock();
+        let Holding { owner, held } = &mut *holding;
+        for (pool, bytes) in held.iter().enumerate() {
+            owner.held[pool].fetch_sub(*bytes, SeqCst);
+            user.held[pool].fetch_add(*bytes, SeqCst);
+        }
+        owner.connections.fetch_sub(1, SeqCst);
+        let connections = user.connections.fetch_add(1, SeqCst) + 1;
+        *owner = user;
+        drop(holding);
+        if self.0.slot.get().is_some_and(|slot| connections > slot.user_connections_max) {
+            self.cut_off("the port is almost full, and its user has most of the connections");
+        }
+    }
+
+    /// Returns the memory that the connection holds for requests and replies.
+    pub fn bytes(&self) -> usize {
+        self.0.holding.lock().held[Pool::Messages as usize]
+    }
+
+    /// Returns whether `bytes` could be reserved now.
+    pub fn has_room(&self, purpose: Purpose, bytes: usize) -> bool {
+        self.fits(&self.0.holding.lock().owner, purpose, bytes, bytes <= SMALL_BYTES)
+    }
+
+    /// Waits for one of the owner's threads. The caller also needs a permit for the thread pool that all owners share.
+    pub async fn thread(&self) -> Option<OwnedSemaphorePermit> {
+        self.owner().threads.clone().acquire_owned().await.ok()
+    }
+
+    /// Returns a number that identifies the connection for as long as the process runs.
+    pub fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    /// Lets the budget close the connection when memory is short, or if its user turns out to have more than
+    /// `user_connections_max` on all ports.
+    pub(crate) fn attach(&self, activity: &Arc<dyn Activity>, user_connections_max: usize) {
+        self.0.slot.get_or_init(|| Slot { activity: Arc::downgrade(activity), user_connections_max });
+    }
+
+    /// Waits until the connection must close at once.
+    pub(crate) async fn wait_for_cut_off(&self) {
+        self.0.cut_off.wait().await;
+    }
+
+    pub(super) fn owner(&self) -> Arc<Owner> {
+        self.0.holding.lock().owner.clone()
+    }
+
+    fn fits(&self, owner: &Owner, purpose: Purpose, bytes: usize, is_small: bool) -> bool {
+        let (pool, budget) = (purpose.pool(), self.budget());
+        let own = owner.held[pool as usize].load(SeqCst);
+        if is_small && pool != Pool::Streams && own.saturating_add(bytes) <= GUARANTEED_BYTES {
+            return true;
+        }
+        bytes <= budget.reservation_bytes_max(purpose)
+            && Some(budget.level(pool).bytes.load(SeqCst)) <= budget.rule(purpose, is_small).threshold(own, bytes)
+    }
+
+    /// Takes bytes from the budget if the rule permits it. Concurrent calls can exceed it by one reservation each.
+    pub(super) fn try_take(&self, purpose: Purpose, bytes: usize, is_small: bool) -> bool {
+        let mut holding = self.0.holding.lock();
+        let fits = self.fits(&holding.owner, purpose, bytes, is_small);
+        if fits {
+            self.add(&mut holding, purpose.pool(), bytes);
+        }
+        fits
+    }
+
+    /// Takes bytes that are already allocated. If the budget is overdrawn, the heaviest owner is disconnected.
+    pub(super) fn take(&self, purpose: Purpose, bytes: usize) {
+        let total = self.add(&mut self.0.holding.lock(), purpose.pool(), bytes);
+        if let Some(excess @ 1..) = total.checked_sub(self.budget().rule(purpose, true).ceiling) {
+            self.relieve(purpose.pool(), excess, Victims::Any);
+        }
+    }
+
+    /// Returns the pool's new size.
+    fn add(&self, holding: &mut Holding, pool: Pool, bytes: usize) -> usize {
+        holding.held[pool as usize] += bytes;
+        holding.owner.held[pool as usize].fetch_add(bytes, SeqCst);
+        self.budget().level(pool).bytes.fetch_add(bytes, SeqCst) + bytes
+    }
+
+    pub(super) fn give_back(&self, pool: Pool, bytes: usize) {
+        {
+            let mut holding = self.0.holding.lock();
+            holding.held[pool as usize] -= bytes;
+            holding.owner.held[pool as usize].fetch_sub(bytes, SeqCst);
+        }
+        let level = self.budget().level(pool);
+        if level.bytes.fetch_sub(bytes, SeqCst) - bytes < level.awaited.load(SeqCst) {
+            level.awaited.store(0, SeqCst);
+            level.released.notify_waiters();
+        }
+    }
+
+    /// Returns the error for bytes that cannot be reserved now, and makes room for a retry.
+    pub(super) fn refuse(&self, purpose: Purpose, bytes: usize) -> Error {
+        let half = self.budget().rule(purpose, false).ceiling / 2;
+        let victims = if purpose == Purpose::Write { Victims::Holding(half) } else { Victims::Stalled };
+        self.relieve(purpose.pool(), bytes, victims);
+        self.check_size(purpose, bytes).err().unwrap_or(Error::Busy { retry_after: RETRY_AFTER })
+    }
+
+    fn check_size(&self, purpose: Purpose, bytes: usize) -> Result<()> {
+        coracle_kv::internal::within("client_memory", self.budget().reservation_bytes_max(purpose), bytes)
+    }
+
+    /// Waits until the rule permits `bytes`, and takes them.
+    pub(super) async fn wait_and_take(&self, purpose: Purpose, bytes: usize) -> Result<()> {
+        self.check_size(purpose, bytes)?;
+        let (pool, is_small, began) = (purpose.pool(), bytes <= SMALL_BYTES, Instant::now());
+        let (owner, level) = (self.owner(), self.budget().level(pool));
+        let waiting = async {
+            let mut turn = None;
+            loop {
+                // A small request must not wait behind its owner's large ones. The turn's holder may be a response
+                // that is no longer polled, so the others do not depend on it.
+                if !is_small && turn.is_none() {
+                    turn = timeout(TURN_TIMEOUT, owner.turns[purpose as usize].lock()).await.ok();
+                }
+                let released = level.released.notified();
+                let own = owner.held[pool as usize].load(SeqCst);
+                let threshold = self.budget().rule(purpose, is_small).threshold(own, bytes);
+                level.awaited.fetch_max(threshold.unwrap_or(0) + 1, SeqCst);
+                if self.try_take(purpose, bytes, is_small) {
+                    return;
+                }
+                self.relieve(
+                    pool,
+                    bytes,
+                    if began.elapsed() < PATIENCE { Victims::Stalled } else { Victims::Holding(0) },
+                );
+                // The threshold rises without notice when the owner releases memory.
+                if is_small || turn.is_some() {
+                    let _ = timeout(CHECK_INTERVAL, released).await;
+                }
+            }
+        };
+        timeout(WAIT_TIMEOUT, waiting).await.map_err(|_| Error::Busy { retry_after: RETRY_AFTER })
+    }
+}
+
+impl fmt::Debug for Account {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Account").field("port", &self.0.port).field("address", &self.0.address).finish_non_exhaustive()
+    }
+}

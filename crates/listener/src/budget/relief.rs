@@ -1,0 +1,93 @@
+//! Picks the connections to close when memory is short.
+
+use std::{
+    cmp::Reverse,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{Account, Pool, SMALL_BYTES};
+
+/// Time without reading after which a client counts as stalled.
+const STALL_TIME: Duration = Duration::from_secs(2);
+/// Minimum time between searches, each of which visits every connection.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The connections that may be closed for a reservation. Their owner is never lighter than the reservation's.
+#[derive(Clone, Copy)]
+pub(super) enum Victims {
+    /// Those whose client has stopped reading.
+    Stalled,
+    /// Also those whose owner holds more than this, and more than the reservation's owner would.
+    Holding(usize),
+    /// Any connection, because the budget is overdrawn.
+    Any,
+}
+
+impl Account {
+    /// Closes the heaviest owners' heaviest connections, until they hold `bytes` together.
+    pub(super) fn relieve(&self, pool: Pool, bytes: usize, victims: Victims) {
+        let (budget, index, now) = (self.budget(), pool as usize, Instant::now());
+        {
+            let next_search = &mut budget.0.registry.lock().next_search[index];
+            // Streams are refused rather than closed, because idle ones are normal.
+            if pool == Pool::Streams || next_search.is_some_and(|at| now < at) {
+                return;
+            }
+            *next_search = Some(now + SEARCH_INTERVAL);
+        }
+        let owner = self.owner();
+        let (own, mut freed, mut candidates) = (owner.held[index].load(SeqCst), 0, Vec::new());
+        for other in budget.connections() {
+            let (held, its_owner) = {
+                let holding = other.0.holding.lock();
+                (holding.held[index], holding.owner.clone())
+            };
+            if other.0.cut_off.initialized() {
+                freed += held;
+                continue;
+            }
+            let Some(activity) = other.0.slot.get().and_then(|slot| slot.activity.upgrade()) else { continue };
+            let total = its_owner.held[index].load(SeqCst);
+            let is_stalled = activity.stalled_since().is_some_and(|since| now.duration_since(since) >= STALL_TIME);
+            let is_eligible = match victims {
+                Victims::Any => true,
+                _ if is_stalled => total >= own,
+                Victims::Stalled => false,
+                Victims::Holding(least) => !Arc::ptr_eq(&owner, &its_owner) && total > least.max(own + bytes),
+            };
+            if is_eligible && held > 2 * SMALL_BYTES {
+                candidates.push((total, is_stalled, held, other));
+            }
+        }
+        candidates.sort_by_key(|(total, is_stalled, held, _)| Reverse((*total, *is_stalled, *held)));
+        for (_, is_stalled, held, victim) in candidates {
+            if freed >= bytes {
+                break;
+            }
+            freed += held;
+            victim.cut_off(if is_stalled { "it does not read its replies" } else { "its user holds the most memory" });
+        }
+    }
+
+    /// Closes the connection without waiting for its requests.
+    pub(super) fn cut_off(&self, reason: &str) {
+        if self.0.cut_off.set(()).is_ok()
+            && let Some(suppressed) = self.budget().0.cut_off_log.permit()
+        {
+            let (port, from, user) = (self.0.port, self.0.address.map(tracing::field::display), self.owner());
+            let (user, bytes) = (user.name.as_ref().map(tracing::field::debug), self.bytes());
+            tracing::warn!(
+                port,
+                from,
+                user,
+                bytes,
+                reason,
+                suppressed,
+                "disconnected a client to make room for others"
+            );
+        }
+    }
+}

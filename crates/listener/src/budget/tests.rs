@@ -1,0 +1,159 @@
+use std::time::Duration;
+
+use coracle_kv::Error;
+use futures_util::FutureExt;
+use tokio::time::{Instant, advance};
+
+use super::*;
+use crate::Activity;
+
+const MIB: usize = 1 << 20;
+
+/// A connection whose client has either stopped reading or keeps it busy.
+struct Client {
+    account: Account,
+    stalled_since: Option<Instant>,
+}
+
+impl Activity for Client {
+    fn idle_since(&self) -> Option<Instant> {
+        self.stalled_since
+    }
+
+    fn bytes(&self) -> usize {
+        self.account.bytes()
+    }
+
+    fn evict(&self) {}
+
+    fn drain(&self) {}
+}
+
+impl Client {
+    fn is_cut_off(&self) -> bool {
+        self.account.wait_for_cut_off().now_or_never().is_some()
+    }
+}
+
+fn connect(budget: &Budget, user: Option<u64>, is_stalled: bool) -> Arc<Client> {
+    let account = budget.account("test", Some(([127, 0, 0, 1], 1).into()));
+    user.inspect(|id| account.set_user(*id, &format!("user{id}")));
+    let client = Arc::new(Client { account, stalled_since: is_stalled.then(Instant::now) });
+    client.account.attach(&(client.clone() as Arc<dyn Activity>), usize::MAX);
+    client
+}
+
+/// Reserves pieces until the account is refused.
+fn fill(account: &Account, purpose: Purpose, bytes: usize) -> Vec<Reservation> {
+    std::iter::from_fn(|| account.try_reserve(purpose, bytes).ok()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_user_leaves_room_for_others_however_many_connections_it_has() {
+    for purpose in [Purpose::Read, Purpose::Write, Purpose::Stream, Purpose::Queue] {
+        let budget = Budget::new(256 * MIB);
+        let greedy = Vec::from_iter((0..10).map(|_| connect(&budget, Some(1), false)));
+        let held = Vec::from_iter(greedy.iter().map(|client| fill(&client.account, purpose, MIB)));
+        assert!(held[0].len() >= 16 && held[1].is_empty(), "{purpose:?}");
+        assert!(connect(&budget, Some(2), false).account.try_reserve(purpose, 8 * MIB).is_ok(), "{purpose:?}");
+        drop(held);
+        assert_eq!(budget.bytes(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_reads_leave_room_for_writes_and_both_for_small_requests() {
+    let budget = Budget::new(256 * MIB);
+    let clients = Vec::from_iter((0..40).map(|_| connect(&budget, None, false)));
+    let fill_all = |purpose, bytes| Vec::from_iter(clients.iter().flat_map(|it| fill(&it.account, purpose, bytes)));
+    let reads = fill_all(Purpose::Read, MIB);
+    assert_eq!(reads.len(), 96);
+    let writes = fill_all(Purpose::Write, MIB);
+    assert_eq!(writes.len(), 64);
+    let small = fill_all(Purpose::Write, SMALL_BYTES);
+    assert!(small.len() >= 512 && budget.bytes() <= 192 * MIB + clients.len() * GUARANTEED_BYTES);
+    let late = connect(&budget, None, false);
+    assert_eq!(fill(&late.account, Purpose::Read, SMALL_BYTES).len(), GUARANTEED_BYTES / SMALL_BYTES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_reservation_continues_as_soon_as_memory_is_released() {
+    let budget = Budget::new(256 * MIB);
+    let client = connect(&budget, None, false);
+    let held = fill(&client.account, Purpose::Read, 16 * MIB);
+    let mut waiting = Box::pin(client.account.reserve(Purpose::Read, 16 * MIB));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    drop(held);
+    assert_eq!(waiting.now_or_never().unwrap().unwrap().bytes(), 16 * MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_stalled_client_is_disconnected_for_a_waiting_one() {
+    let budget = Budget::new(256 * MIB);
+    let [heavy, light, waiter] = [true, true, false].map(|is_stalled| connect(&budget, None, is_stalled));
+    let _held = [(&heavy, 90), (&light, 1)].map(|(it, mib)| it.account.try_reserve(Purpose::Write, mib * MIB).unwrap());
+    let mut waiting = Box::pin(waiter.account.reserve(Purpose::Read, 8 * MIB));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    assert!(!heavy.is_cut_off(), "a short pause is no stall");
+    advance(Duration::from_secs(2)).await;
+    assert!(waiting.as_mut().now_or_never().is_none());
+    assert_eq!([&heavy, &light].map(|it| it.is_cut_off()), [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_busy_client_is_disconnected_only_for_a_lighter_owner_that_has_waited_long() {
+    let budget = Budget::new(256 * MIB);
+    let [heavy, same, other] = [1, 1, 2].map(|user| connect(&budget, Some(user), false));
+    let _held = heavy.account.try_reserve(Purpose::Write, 95 * MIB).unwrap();
+    assert!(matches!(same.account.reserve(Purpose::Read, 8 * MIB).await, Err(Error::Busy { .. })));
+    assert!(!heavy.is_cut_off());
+    let began = Instant::now();
+    tokio::select! {
+        _ = other.account.reserve(Purpose::Read, 8 * MIB) => panic!("the memory is still held"),
+        () = heavy.account.wait_for_cut_off() => assert_eq!(began.elapsed().as_secs(), 5),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_overdraft_disconnects_the_heaviest_owner_rather_than_the_last() {
+    let budget = Budget::new(256 * MIB);
+    let [large, small, last] = [1, 1, 2].map(|user| connect(&budget, Some(user), false));
+    let mut held = [&large, &small, &last].map(|client| client.account.reservation(Purpose::Write));
+    held.iter_mut().zip([70, 50, 80]).for_each(|(reservation, mib)| reservation.resize(mib * MIB));
+    assert_eq!([&large, &small, &last].map(|it| it.is_cut_off()), [true, false, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_of_unknown_size_starts_again_with_enough_memory_or_fails() {
+    let budget = Budget::new(256 * MIB);
+    let account = budget.account("test", None);
+    let (held, mut room) = (account.try_reserve(Purpose::Read, 60 * MIB).unwrap(), account.reservation(Purpose::Read));
+    assert!(matches!(room.try_cover(10 * MIB), Err(Error::Busy { .. })) && room.is_short());
+    drop(held);
+    room.wait().await.unwrap();
+    assert_eq!(room.bytes(), 20 * MIB);
+    assert!(matches!(room.try_cover(97 * MIB), Err(Error::LimitExceeded { .. })) && !room.is_short());
+    let slice = room.attach(vec![0; MIB].into()).slice(..1);
+    assert_eq!(budget.bytes(), MIB);
+    drop(slice);
+    assert_eq!(budget.bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn report_names_the_heaviest_users_and_connections() {
+    let budget = Budget::new(256 * MIB);
+    let clients = Vec::from_iter((0..20).map(|user| connect(&budget, Some(user / 2), false)));
+    clients.iter().for_each(|client| client.account.record_request("get", Duration::ZERO));
+    let _held = clients[7].account.try_reserve(Purpose::Read, MIB).unwrap();
+    clients[18].account.record_bytes(5000);
+    connect(&budget, Some(9), false).account.record_bytes(1000);
+    advance(Duration::from_secs(2)).await;
+    let heaviest = budget.heaviest();
+    let find = |user: &str, is_connection: bool| {
+        let is_meant = |it: &&Usage| it.user.as_deref() == Some(user) && it.connection.is_some() == is_connection;
+        heaviest.iter().find(is_meant).map(|it| (it.connections, it.memory_bytes, it.bytes))
+    };
+    assert_eq!([find("user3", false), find("user3", true)], [Some((2, MIB, 0.0)), Some((1, MIB, 0.0))]);
+    assert_eq!([find("user9", false), find("user9", true)], [Some((2, 0, 3000.0)), Some((1, 0, 2500.0))]);
+    assert_eq!(heaviest.len(), 6, "{heaviest:?}");
+}

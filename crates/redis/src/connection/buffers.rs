@@ -1,0 +1,80 @@
+//! Charges a connection's buffers to the node's budget, and pauses its input while memory is short (C34).
+
+use std::{io, sync::atomic::Ordering};
+
+use bytes::BytesMut;
+use coracle_listener::{Account, Purpose, Reservation};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{AHEAD_BYTES, Connection, KEPT_BYTES};
+use crate::pubsub::Mailbox;
+
+/// No further command starts while the requests in flight total at least this size.
+const REQUEST_BYTES_MAX: usize = 8 << 20;
+/// The room that the connection's owner needs before large input is accepted.
+const ROOM_BYTES: usize = 1 << 20;
+
+/// The memory for a connection's input, output and commands in flight.
+pub(super) struct Buffers {
+    memory: Reservation,
+    /// Whether the owner had no room when the connection last began to start commands.
+    is_short: bool,
+    /// Whether the incomplete request in the input may continue to grow.
+    is_admitted: bool,
+}
+
+impl Buffers {
+    pub(super) fn new(account: &Account) -> Buffers {
+        Buffers { memory: account.reservation(Purpose::Write), is_short: false, is_admitted: false }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.memory.bytes()
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+    /// Frees an oversized input buffer, and charges for the current size of all buffers.
+    pub(super) fn count_buffers(&mut self) {
+        if self.input.is_empty() && self.input.capacity() > KEPT_BYTES {
+            self.input = BytesMut::new();
+        }
+        let topics = self.mailbox.as_ref().map_or(0, Mailbox::topic_bytes);
+        // A request in flight is also kept in encoded form, for retries.
+        let held = self.transaction.bytes() + self.flow.held_bytes() + 2 * self.calls.request_bytes + topics;
+        let (before, bytes) =
+            (self.buffers.bytes(), self.input.capacity() + self.decoder.bytes() + self.output.capacity() + held);
+        if bytes != before {
+            self.buffers.memory.resize(bytes);
+            self.client.usage.record_bytes(bytes);
+            self.node.buffer_bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
+    /// Checks the owner's share. The result holds until the next call, because a change would wake nothing.
+    pub(super) fn check_memory(&mut self) {
+        let is_large = self.calls.request_bytes + self.input.len() >= AHEAD_BYTES;
+        self.buffers.is_short = is_large && !self.buffers.memory.account().has_room(Purpose::Write, ROOM_BYTES);
+    }
+
+    pub(super) fn has_room_for_requests(&self) -> bool {
+        self.calls.request_bytes < if self.buffers.is_short { AHEAD_BYTES } else { REQUEST_BYTES_MAX }
+    }
+
+    /// Waits for room before reading the rest of a large request. It waits only once, because connections that each
+    /// hold a part of a request could otherwise wait for each other.
+    ///
+    /// # Errors
+    /// If memory stays short. The connection cannot skip the request, and must close.
+    pub(super) async fn admit_large_input(&mut self) -> io::Result<()> {
+        if self.input.len() < AHEAD_BYTES {
+            self.buffers.is_admitted = false;
+        } else if self.flow.is_empty() && !self.buffers.is_admitted {
+            self.client.usage.record_progress(false);
+            self.client.usage.account.reserve(Purpose::Write, ROOM_BYTES).await.map_err(io::Error::other)?;
+            self.client.usage.record_progress(!self.is_subscribed());
+            self.buffers.is_admitted = true;
+        }
+        Ok(())
+    }
+}

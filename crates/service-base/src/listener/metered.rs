@@ -1,0 +1,317 @@
+//! A store wrapper that reserves a call's memory, and its place in the node's queue, before it makes the call (C34).
+//!
+//! An answer's size is not known in advance, and reserving the largest would throttle small reads. A read therefore
+//! first runs with a small cap. If the store reports a larger answer, the read waits for that much, and runs again.
+//!
+//! The reservation ends when the answer is returned. The caller then charges for its encoded response.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bincode::{config, enc::write::SizeWriter};
+use coracle::level::{
+    Error, ReadAt, Result, Step,
+    procedure::LocalReplica,
+    store::{self, Answer, Call, ChangeStream, Kv, Limits, Pipeline, ReadRequest, WatchSpec, WriteRequest},
+};
+use coracle_listener::{Account, Purpose, Reservation};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+
+/// The first cap for a read that probably has a small answer.
+const FIRST_CAP: usize = 16 << 10;
+/// Number of keys that the first cap is meant for.
+const FIRST_KEYS: usize = 64;
+/// The first cap for other reads, if the memory is free. It is the default limit for an answer.
+const FULL_CAP: usize = 4 << 20;
+/// The size to expect for a value that a write returns.
+const VALUE_BYTES: usize = 2 << 20;
+/// A call's share of the node's queue besides its bytes, which limits the number of calls too.
+const CALL_BYTES: usize = 1 << 10;
+
+/// One connection's view of a local store.
+#[derive(Clone)]
+pub(crate) struct MeteredKv {
+    kv: Arc<dyn Kv>,
+    account: Account,
+}
+
+/// The memory that a call needs.
+#[derive(Clone, Copy)]
+struct Need {
+    request_bytes: usize,
+    answer: AnswerSize,
+}
+
+#[derive(Clone, Copy)]
+enum AnswerSize {
+    /// No more than the request, or limited by the session that stores it.
+    Negligible,
+    /// At most this size. The call has an effect, so it cannot run twice.
+    AtMost(usize),
+    /// Any size, and probably within this cap.
+    Capped(usize),
+}
+
+/// The memory for a call in flight.
+struct Permit {
+    _queue: Reservation,
+    answer: Option<Reservation>,
+}
+
+impl MeteredKv {
+    pub(crate) fn new(kv: Arc<dyn Kv>, account: Account) -> MeteredKv {
+        MeteredKv { kv, account }
+    }
+
+    fn try_reserve(&self, purpose: Purpose, bytes: usize) -> Option<Reservation> {
+        let mut reservation = self.account.reservation(purpose);
+        reservation.try_add(bytes).then_some(reservation)
+    }
+
+    fn try_permit(&self, need: Need) -> Option<Permit> {
+        let answer = match need.answer {
+            AnswerSize::Negligible => None,
+            AnswerSize::AtMost(bytes) => Some(self.try_reserve(Purpose::Write, bytes)?),
+            AnswerSize::Capped(cap) => {
+                Some(self.try_reserve(Purpose::Read, cap).or_else(|| self.try_reserve(Purpose::Read, FIRST_CAP))?)
+            }
+        };
+        Some(Permit { _queue: self.try_reserve(Purpose::Queue, need.request_bytes)?, answer })
+    }
+
+    async fn wait_for_permit(self, need: Need) -> Result<Permit> {
+        let answer = match need.answer {
+            AnswerSize::Negligible => None,
+            AnswerSize::AtMost(bytes) => Some(self.account.reserve(Purpose::Write, bytes).await?),
+            AnswerSize::Capped(_) => Some(self.account.reserve(Purpose::Read, FIRST_CAP).await?),
+        };
+        Ok(Permit { _queue: self.account.reserve(Purpose::Queue, need.request_bytes).await?, answer })
+    }
+
+    /// Runs a read again, after its answer turned out to need `bytes`.
+    async fn read_large(self, mut read: Call, mut bytes: usize) -> Result<Answer> {
+        // The first attempt has waited for the state that the read must see.
+        if let Call::GetMany { at, .. }
+        | Call::ContainsMany { at, .. }
+        | Call::Page { at, .. }
+        | Call::Lookup { at, .. } = &mut read
+            && matches!(at, ReadAt::Linearizable | ReadAt::Lease)
+        {
+            *at = ReadAt::Stale;
+        }
+        loop {
+            // The answer may have grown in the meantime.
+            let bytes_max = bytes + bytes / 4;
+            let _answer = self.account.reserve(Purpose::Read, bytes_max).await?;
+            let answer = self.kv.call(Call::Capped { bytes_max, read: Box::new(read.clone()) }).await;
+            let Some(needed) = needed_bytes(&answer) else { return answer };
+            bytes = needed;
+        }
+    }
+}
+
+impl Need {
+    fn of(call: &Call) -> Need {
+        let few = |keys: usize| AnswerSize::Capped(if keys <= FIRST_KEYS { FIRST_CAP } else { FULL_CAP });
+        let (bytes, answer) = match call {
+            Call::After { write, .. } => return Need::of(write),
+            Call::GetMany { keys, .. } | Call::ContainsMany { keys, .. } => (size(keys), few(keys.len())),
+            Call::Page { scan, .. } => (size(scan), few(scan.limit as usize)),
+            Call::Lookup { lookup, .. } => {
+                let answer = match lookup {
+                    ReadRequest::Open { .. } => AnswerSize::AtMost(FULL_CAP),
+                    ReadRequest::Range(query) if query.range.is_empty() || query.range.single_key().is_some() => few(1),
+                    ReadRequest::Range(query) => few(usize::try_from(query.limit).unwrap_or(usize::MAX)),
+                    _ => few(1),
+                };
+                (size(lookup), answer)
+            }
+            Call::Commit { txn, .. } => (size(txn), AnswerSize::Negligible),
+            Call::Update { update: update @ WriteRequest::Transaction(transaction), once: None } => {
+                let returned = |steps: &[Step]| steps.iter().map(returned_bytes).fold(0, usize::saturating_add);
+                let bytes = returned(&transaction.then).max(returned(&transaction.otherwise));
+                (size(update), AnswerSize::AtMost(bytes.min(Limits::CEILING.answer_bytes_max)))
+            }
+            Call::Update { update, .. } => (size(update), AnswerSize::Negligible),
+            _ => (0, AnswerSize::Negligible),
+        };
+        Need { request_bytes: CALL_BYTES + bytes, answer }
+    }
+
+    /// Returns the call to make, and a copy if it may have to run again.
+    fn cap(self, call: Call, permit: &Permit) -> (Call, Option<Call>) {
+        match (self.answer, &permit.answer) {
+            (AnswerSize::Capped(_), Some(answer)) => {
+                (Call::Capped { bytes_max: answer.bytes(), read: Box::new(call.clone()) }, Some(call))
+            }
+            _ => (call, None),
+        }
+    }
+}
+
+fn size(request: &impl serde::Serialize) -> usize {
+    let mut writer = SizeWriter::default();
+    // Cannot fail: these are plain data, and the writer only counts.
+    let _ = bincode::serde::encode_into_writer(request, &mut writer, config::legacy());
+    writer.bytes_written
+}
+
+/// Returns the size to expect for a step's result.
+fn returned_bytes(step: &Step) -> usize {
+    match step {
+        Step::Get(_) | Step::TryIncrement(..) | Step::Create { .. } | Step::Rank { .. } => VALUE_BYTES,
+        Step::Range(query) if query.range.is_empty() => 0,
+        Step::Range(query) if query.range.single_key().is_some() => VALUE_BYTES,
+        Step::Range(_) | Step::Trim { values: true, .. } | Step::Unrank { values: true, .. } => usize::MAX,
+        _ => 0,
+    }
+}
+
+/// Returns the answer's size if it has exceeded its cap.
+fn needed_bytes(answer: &Result<Answer>) -> Option<usize> {
+    match answer {
+        Err(Error::LimitExceeded { limit, got, .. }) if limit == Call::CAP => usize::try_from(*got).ok(),
+        _ => None,
+    }
+}
+
+impl store::Backend for MeteredKv {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        let need = Need::of(&call);
+        let permit = match self.try_permit(need) {
+            Some(permit) => permit,
+            None => Box::pin(self.clone().wait_for_permit(need)).await?,
+        };
+        let (call, copy) = need.cap(call, &permit);
+        let answer = self.kv.call(call).await;
+        drop(permit);
+        match copy.zip(needed_bytes(&answer)) {
+            Some((read, bytes)) => Box::pin(self.clone().read_large(read, bytes)).await,
+            None => answer,
+        }
+    }
+
+    fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
+        Some(Box::new(MeteredPipeline {
+            pipeline: self.kv.pipeline()?,
+            kv: self.clone(),
+            waiting: VecDeque::new(),
+            permit: None,
+            flights: Vec::new(),
+            free: Vec::new(),
+            answered: Vec::new(),
+            large: FuturesUnordered::new(),
+        }))
+    }
+
+    fn watch(&self, spec: WatchSpec) -> ChangeStream {
+        self.kv.watch(spec)
+    }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        self.kv.replica()
+    }
+}
+
+struct MeteredPipeline {
+    kv: MeteredKv,
+    pipeline: Box<dyn Pipeline>,
+    /// Calls without a permit. They keep their order, on which ordered writes depend.
+    waiting: VecDeque<(u64, Call, Need)>,
+    /// The first waiting call's permit.
+    permit: Option<BoxFuture<'static, Result<Permit>>>,
+    /// The calls in `pipeline`, whose numbers there are their positions here.
+    flights: Vec<Option<Flight>>,
+    free: Vec<usize>,
+    /// Scratch buffer, empty between polls.
+    answered: Vec<(u64, Result<Answer>)>,
+    /// Reads that have exceeded their first cap.
+    large: FuturesUnordered<BoxFuture<'static, (u64, Result<Answer>)>>,
+}
+
+struct Flight {
+    number: u64,
+    copy: Option<Call>,
+    _permit: Permit,
+}
+
+impl MeteredPipeline {
+    fn start(&mut self, number: u64, call: Call, need: Need, permit: Permit) {
+        let (call, copy) = need.cap(call, &permit);
+        let position = self.free.pop().unwrap_or_else(|| {
+            self.flights.push(None);
+            self.flights.len() - 1
+        });
+        self.flights[position] = Some(Flight { number, copy, _permit: permit });
+        self.pipeline.push(position as u64, call);
+    }
+
+    fn start_waiting(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) {
+        while let Some((.., need)) = self.waiting.front() {
+            let permit = self.permit.get_or_insert_with(|| self.kv.clone().wait_for_permit(*need).boxed());
+            let Poll::Ready(permit) = permit.poll_unpin(cx) else { break };
+            self.permit = None;
+            match (self.waiting.pop_front(), permit) {
+                (Some((number, call, need)), Ok(permit)) => self.start(number, call, need, permit),
+                (Some((number, ..)), Err(error)) => answers.push((number, Err(error))),
+                (None, _) => {}
+            }
+        }
+        self.pipeline.submit();
+    }
+}
+
+impl Pipeline for MeteredPipeline {
+    fn push(&mut self, number: u64, call: Call) {
+        let need = Need::of(&call);
+        match self.waiting.is_empty().then(|| self.kv.try_permit(need)).flatten() {
+            Some(permit) => self.start(number, call, need, permit),
+            None => self.waiting.push_back((number, call, need)),
+        }
+    }
+
+    fn supports_order(&self) -> bool {
+        self.pipeline.supports_order()
+    }
+
+    fn submit(&mut self) {
+        self.pipeline.submit();
+    }
+
+    fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
+        let (before, mut answered) = (answers.len(), mem::take(&mut self.answered));
+        loop {
+            if !self.waiting.is_empty() {
+                self.start_waiting(cx, answers);
+            }
+            if answers.len() > before || self.pipeline.poll_answers(cx, &mut answered).is_pending() {
+                break;
+            }
+            for (position, answer) in answered.drain(..) {
+                let Some(Flight { number, copy, .. }) = self.flights[position as usize].take() else { continue };
+                self.free.push(position as usize);
+                match copy.zip(needed_bytes(&answer)) {
+                    Some((read, bytes)) => {
+                        self.large.push(self.kv.clone().read_large(read, bytes).map(move |it| (number, it)).boxed());
+                    }
+                    None => answers.push((number, answer)),
+                }
+            }
+        }
+        self.answered = answered;
+        // One at a time, because the caller charges for the answers only after this returns.
+        if !self.large.is_empty()
+            && let Poll::Ready(Some(answer)) = self.large.poll_next_unpin(cx)
+        {
+            answers.push(answer);
+        }
+        if answers.len() > before { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
