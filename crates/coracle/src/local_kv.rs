@@ -340,7 +340,7 @@ impl Backend for LocalKv {
             let node = node.clone();
             changes.watch_with_leader(spec, move || node.raft_status().leader.is_some())
         };
-        let begin = move || resuming_watch(kv, spec, open);
+        let begin = move || resuming_watch(kv, spec, None, open);
         if self.has_updates.load(Ordering::Relaxed) {
             return begin();
         }
@@ -387,6 +387,10 @@ impl LocalReplica for Replica {
     fn live_watch(&self, spec: WatchSpec) -> Option<ChangeStream> {
         let node = self.kv.node.clone();
         Some(self.kv.changes.as_ref()?.watch_with_leader(spec, move || node.raft_status().leader.is_some()))
+    }
+
+    fn watch_without_large_deletes(&self, spec: WatchSpec) -> Option<ChangeStream> {
+        Some(self.kv.changes.as_ref()?.watch_without_large_deletes(spec))
     }
 
     async fn wait_for_support(&self) {

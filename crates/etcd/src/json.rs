@@ -132,8 +132,7 @@ pub(crate) fn respond_in_pages(pages: Pages) -> Result<Response<Body>> {
         // Each part is an object of its own, whose brackets are replaced.
         let (skipped, before, after): ((usize, usize), &[u8], &[u8]) = match number {
             0 => ((0, 1), b"", br#","kvs":["#),
-            _ if part.count > 0 => ((1, 0), b"],", b""),
-            _ if part.kvs.is_empty() => ((1, 1), b"", b""),
+            _ if part.kvs.is_empty() => ((1, 0), if part.count > 0 { b"]," } else { b"]" }, b""),
             _ => ((br#"{"kvs":["#.len(), 2), if number > 1 { b"," } else { b"" }, b""),
         };
         Ok(Frame::data(Bytes::from([before, &text[skipped.0..text.len() - skipped.1], after].concat())))

@@ -81,18 +81,18 @@ pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<Li
             Ok(Listing::Paged(Box::new(Pages::open(store, at, query).await.map_err(status)?)))
         }
         Err(Error::LimitExceeded { .. }) if query.sort_by != SortBy::Key => {
-            let (mut gathering, mut restarts) = (Gathering::new(store), 0);
+            let (mut collector, mut restarts) = (Collector::new(store), 0);
             loop {
                 let revision = query.revision.or(Some(store.probe(&query.range).await.map_err(status)?));
-                match gathering.read(&RangeQuery { revision, ..query.clone() }).await {
+                match collector.read(&RangeQuery { revision, ..query.clone() }).await {
                     Ok(page) => {
                         let latest = revision.filter(|_| query.revision.is_none()).unwrap_or(page.latest);
-                        return whole(RangePage { latest, ..page }, Some(gathering.memory));
+                        return whole(RangePage { latest, ..page }, Some(collector.memory));
                     }
                     Err(Error::Compacted { .. }) if query.revision.is_none() && restarts < RESTARTS_MAX => {
                         restarts += 1
                     }
-                    Err(error) => gathering.make_room(error).await.map_err(status)?,
+                    Err(error) => collector.make_room(error).await.map_err(status)?,
                 }
             }
         }
@@ -146,12 +146,17 @@ impl Pages {
         Ok(Pages { store, header, count, first, cursor, snapshot, memory })
     }
 
-    /// Returns the response in parts: the header, each page's keys, and the remaining fields. Their encodings add up to
+    /// Returns the response in parts: the header, each page's keys, and the remaining fields, in the only later part without keys. Their encodings add up to
     /// that of the whole.
     pub(crate) fn parts(self) -> BoxStream<'static, Result<pb::RangeResponse>> {
         let Pages { store, header, count, first, cursor, snapshot, memory } = self;
         let start = [(pb::RangeResponse { header, ..Default::default() }, None), (part(first), Some(memory))];
-        stream::iter(start).map(|(part, _)| Ok(part)).chain(rest(store, cursor, count, snapshot)).boxed()
+        // The range may have been emptied before the first page was read again.
+        stream::iter(start)
+            .take(if count > 0 { 2 } else { 1 })
+            .map(|(part, _)| Ok(part))
+            .chain(rest(store, cursor, count, snapshot))
+            .boxed()
     }
 
     /// Returns the response as one gRPC message in pieces. Its length comes first, which takes a pass of its own.
@@ -207,7 +212,7 @@ fn rest(
         let Some((store, mut cursor, snapshot)) = open else { return Ok(None) };
         let _memory = store.account.reserve(Purpose::Read, if cursor.query.is_some() { PAGE_BYTES } else { 0 }).await?;
         cpu::spend(PAGE_BYTES).await;
-        Ok(Some(match cursor.next(&store).await? {
+        Ok(Some(match cursor.next(&store).await?.filter(|page| !page.records.is_empty()) {
             Some(page) => (part(page.records), Some((store, cursor, snapshot))),
             None => (last_part(&cursor, count), None),
         }))
@@ -220,16 +225,16 @@ fn rest(
 /// It first tries to stay small. A large response then reserves its memory itself, and reads without the store's own
 /// reservations, because waiting for those while it holds memory could deadlock. The caller must therefore have checked
 /// the client's permissions, at the revision that it reads or later.
-pub(crate) struct Gathering {
+pub(crate) struct Collector {
     store: Store,
     pub(crate) memory: Reservation,
     bytes: usize,
     is_large: bool,
 }
 
-impl Gathering {
-    pub(crate) fn new(store: &Store) -> Gathering {
-        Gathering { store: store.clone(), memory: store.account.reservation(Purpose::Read), bytes: 0, is_large: false }
+impl Collector {
+    pub(crate) fn new(store: &Store) -> Collector {
+        Collector { store: store.clone(), memory: store.account.reservation(Purpose::Read), bytes: 0, is_large: false }
     }
 
     /// Waits for the memory that another attempt needs, or returns the error if memory was not its cause.

@@ -13,7 +13,7 @@ use crate::{
     convert,
     error::{Result, status, unexpected},
     pb::{self, request_op::Request, response_op::Response},
-    range::{Gathering, RESTARTS_MAX},
+    range::{Collector, RESTARTS_MAX},
     store::{Store, latest_query},
 };
 
@@ -46,16 +46,16 @@ pub(crate) async fn evaluate(
     let at =
         if operations().next().is_some() && operations().all(is_stale) { ReadAt::Stale } else { ReadAt::Linearizable };
     for _ in 0..=RESTARTS_MAX {
-        let (revision, mut gathering) =
-            (store.range(at, latest_query()).await.map_err(status)?.latest, Gathering::new(store));
+        let (revision, mut collector) =
+            (store.range(at, latest_query()).await.map_err(status)?.latest, Collector::new(store));
         // As in etcd, the client needs permission for both branches.
         let probes = stream::iter(ranges.clone()).map(|range| async move { store.probe(&range).await.map(drop) });
         probes.buffer_unordered(PROBES_MAX).try_collect::<()>().await.map_err(status)?;
         loop {
-            match plan.run(store, &mut gathering, revision).await {
-                Ok(response) => return Ok(Some((response, gathering.memory))),
+            match plan.run(store, &mut collector, revision).await {
+                Ok(response) => return Ok(Some((response, collector.memory))),
                 Err(Error::Compacted { after, .. }) if after == revision => break,
-                Err(error) => gathering.make_room(error).await.map_err(status)?,
+                Err(error) => collector.make_room(error).await.map_err(status)?,
             }
         }
     }
@@ -90,21 +90,21 @@ impl<'a> Plan<'a> {
     fn run<'b>(
         &'b self,
         store: &'b Store,
-        gathering: &'b mut Gathering,
+        collector: &'b mut Collector,
         revision: Revision,
     ) -> BoxFuture<'b, coracle_kv::Result<pb::TxnResponse>> {
         async move {
-            let (succeeded, header) = (self.holds(gathering, revision).await?, store.header(revision));
+            let (succeeded, header) = (self.holds(collector, revision).await?, store.header(revision));
             let mut responses = Vec::new();
             for operation in &self.branches[usize::from(succeeded)] {
                 let response = match operation {
-                    Operation::Nested(nested) => Response::ResponseTxn(nested.run(store, gathering, revision).await?),
+                    Operation::Nested(nested) => Response::ResponseTxn(nested.run(store, collector, revision).await?),
                     Operation::Range(_, RangeQuery { revision: Some(own), .. }) if *own > revision => {
                         return Err(Error::SnapshotGone(*own));
                     }
                     Operation::Range(request, query) => {
                         let query = RangeQuery { revision: query.revision.or(Some(revision)), ..query.clone() };
-                        Response::ResponseRange(convert::range_response(request, gathering.read(&query).await?, header))
+                        Response::ResponseRange(convert::range_response(request, collector.read(&query).await?, header))
                     }
                 };
                 responses.push(pb::ResponseOp { response: Some(response) });
@@ -115,13 +115,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns whether every key in each range satisfies its comparisons. An empty range counts as one absent key.
-    async fn holds(&self, gathering: &mut Gathering, revision: Revision) -> coracle_kv::Result<bool> {
+    async fn holds(&self, collector: &mut Collector, revision: Revision) -> coracle_kv::Result<bool> {
         for (range, comparisons) in &self.comparisons {
             let values = comparisons.iter().any(|(_, operand)| matches!(operand, Operand::Value(_)));
             let query = RangeQuery { revision: Some(revision), values, ..RangeQuery::new(range.clone()) };
             let all_hold =
                 |record: Option<&Record>| comparisons.iter().all(|(it, operand)| holds(record, *it, operand));
-            if !gathering.all(query, comparisons.len(), all_hold).await? {
+            if !collector.all(query, comparisons.len(), all_hold).await? {
                 return Ok(false);
             }
         }

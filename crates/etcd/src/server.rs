@@ -11,9 +11,10 @@ use coracle_kv::{
     history::{HistoryCommand, HistoryStatus, Retention},
     store::{Kv, ReadRequest, WriteRequest},
 };
-use coracle_listener::{Account, Budget, Reservation, cpu};
+use coracle_listener::{Account, Budget, Purpose, Reservation, cpu};
 use coracle_proto::framing;
 use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, future::BoxFuture, stream};
+use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use prost::Message;
 use serde_json::json;
@@ -105,6 +106,21 @@ pub fn refuse(path: &str, status: Status) -> Response<Body> {
     if method::is_grpc(path) { status.into_http() } else { json::failure(&status) }
 }
 
+/// Returns a body's requests. For a stream, whose body the port does not count, it charges for the incomplete one.
+fn charged(method: Method, body: Body, account: Account, parse: impl FnOnce(Body) -> Messages) -> Messages {
+    if !method.is_stream() {
+        return parse(body);
+    }
+    let memory = Arc::new(Mutex::new(account.reservation(Purpose::Write)));
+    let received = memory.clone();
+    let body = body.map_frame(move |frame| {
+        let memory = &mut *received.lock();
+        memory.resize(memory.bytes() + frame.data_ref().map_or(0, Bytes::len));
+        frame
+    });
+    parse(Body::new(body)).inspect(move |_| memory.lock().resize(0)).boxed()
+}
+
 impl Server {
     /// Creates a server for a store that runs in this process.
     pub fn new(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>) -> Server {
@@ -173,9 +189,11 @@ impl Server {
                 _ if method.is_open() => OPEN_REQUEST_BYTES_MAX,
                 _ => REQUEST_BYTES_MAX,
             };
+            let account = || login.and_then(Login::account).unwrap_or_else(|| self.root.account.clone());
             if method::is_grpc(uri.path()) {
                 let method = Method::find(uri.path())?;
-                let requests = grpc::requests(body, &headers, bytes_max(method));
+                let requests =
+                    charged(method, body, account(), |body| grpc::requests(body, &headers, bytes_max(method)));
                 return Ok(grpc::respond(match self.call(method, &headers, requests, login).await? {
                     Reply::Messages(messages) => Ok(messages),
                     Reply::Pages(pages) => pages.into_message().await,
@@ -191,12 +209,10 @@ impl Server {
                 path => Method::find(path)?,
             };
             // The body is parsed only once the client is authenticated.
-            let requests = stream::once(json::requests(method, body, bytes_max(method))).try_flatten().boxed();
+            let parse = |body| stream::once(json::requests(method, body, bytes_max(method))).try_flatten().boxed();
+            let requests = charged(method, body, account(), parse);
             match self.call(method, &headers, requests, login).await? {
-                Reply::Messages(messages) => {
-                    let account = login.and_then(Login::account).unwrap_or_else(|| self.root.account.clone());
-                    json::respond(method, messages, account).await
-                }
+                Reply::Messages(messages) => json::respond(method, messages, account()).await,
                 Reply::Pages(pages) => json::respond_in_pages(*pages),
             }
         };
@@ -250,7 +266,9 @@ impl Server {
         match method {
             Method::Watch => {
                 let requests = requests.map(|request| request.and_then(grpc::decode)).boxed();
-                let responses = crate::watch::watch(store, self.hub.clone(), requests, requires_leader);
+                // An application's own store may filter or change what its users see.
+                let hub = if store.root.is_some() { self.hub.clone() } else { Hub::new(store.clone()) };
+                let responses = crate::watch::watch(store, hub, requests, requires_leader);
                 return Ok(self.stream(responses, requires_leader));
             }
             Method::KeepAlive => {

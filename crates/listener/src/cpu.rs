@@ -171,7 +171,11 @@ impl Scheduler {
     async fn offload(&self, mut task: Task) -> Option<Task> {
         let woken = Arc::new(Woken::default());
         loop {
-            let (permit, waker) = (self.threads.clone().acquire_owned().await.ok()?, Waker::from(woken.clone()));
+            let (thread, waker) = (self.threads.clone().acquire_owned(), Waker::from(woken.clone()));
+            let permit = match task.account.clone() {
+                Some(account) => account.in_turn(thread).await.ok()?,
+                None => thread.await.ok()?,
+            };
             let polled = spawn_blocking(move || {
                 let (poll, is_heavy, _) = take_turn(&mut task, &mut Context::from_waker(&waker), true);
                 drop(permit);

@@ -89,7 +89,14 @@ impl Slots {
 
     /// Returns whether another connection fits, evicting the longest-idle one if necessary.
     pub(crate) fn make_room(&self) -> bool {
-        self.connections() < self.connections_max || self.evict(|idle_since, _| Some(Reverse(idle_since)))
+        !self.is_crowded()
+            || self.evict(|idle_since, _| Some(Reverse(idle_since)))
+            || self.connections() < self.connections_max
+    }
+
+    /// Returns whether only the last sixteenth of the slots is free, which is for users who have at most half of them.
+    fn is_crowded(&self) -> bool {
+        self.connections() >= self.connections_max - self.connections_max / 16
     }
 
     /// Evicts the highest-ranked connection that has been idle long enough. Ties go to the oldest.
@@ -122,9 +129,7 @@ impl Slots {
         activity: Arc<dyn Activity>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
-        // The last sixteenth of the slots is for users who have at most half of them.
-        let is_crowded = self.connections() >= self.connections_max - self.connections_max / 16;
-        let user_connections_max = if is_crowded { self.connections_max / 2 } else { usize::MAX };
+        let user_connections_max = if self.is_crowded() { self.connections_max / 2 } else { usize::MAX };
         let account = activity.account().inspect(|account| account.attach(&activity, user_connections_max)).cloned();
         let id = {
             let State { next_id, open, .. } = &mut *self.state.lock();

@@ -73,7 +73,7 @@ async fn run(arguments: &Arguments, control: &Control) -> Result<()> {
 async fn serve(arguments: &Arguments, control: &Control) -> Result<()> {
     let Arguments { host, shape, .. } = arguments;
     let mut server = Server::builder().name(format!("n{host}")).insecure(true).connections_max(256);
-    server = server.grpc(grpc_address(*host)).etcd(shape.has_etcd);
+    server = server.grpc(grpc_address(*host)).etcd(shape.has_etcd).client_memory(16 * shape.memory_bytes);
     if shape.without_redis != Some(*host) {
         server = server.redis(redis_address(*host));
     }

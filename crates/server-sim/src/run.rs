@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use coracle::storage::simulation::{self, Bug};
 use fastrand::Rng;
 use tokio::{runtime, sync::mpsc};
@@ -19,6 +19,7 @@ use crate::{
     efficiency,
     faults::Faults,
     network::Network,
+    node::grpc_address,
     os,
     shape::{Profile, Shape},
     trace::{self, note, violation},
@@ -28,6 +29,8 @@ use crate::{
 /// Virtual time after which a seed counts as stuck.
 const TIME_MAX: Duration = Duration::from_secs(1000);
 const SUPERVISION_INTERVAL: Duration = Duration::from_millis(300);
+/// The client memory that the request for it takes. Any stream, and any Redis connection, takes more.
+const REQUEST_BYTES_MAX: u64 = 5 << 10;
 
 pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Bug>, folder: PathBuf) -> Result<ExitCode> {
     let mut rng = Rng::with_seed(seed);
@@ -95,6 +98,8 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
             or_violation(efficiency::check(&clients, &network, first_term, &mut rng));
         }
         check_replicas(&clients);
+        drop((client, workloads));
+        check_memory(&clients);
         trace::finish(0)
     })
 }
@@ -128,5 +133,17 @@ fn check_replicas(clients: &Clients) {
     let damaged = eventually("the collections are checked", check).damaged;
     if !damaged.is_empty() {
         violation(format_args!("collections are damaged: {damaged:?}"));
+    }
+}
+
+/// Checks that clients who have left hold no memory (C34).
+fn check_memory(clients: &Clients) {
+    for host in 1..=clients.shape.nodes {
+        let (admin, endpoint) = (clients.native(ADMIN, Some(host)), grpc_address(host).to_string());
+        eventually("all client memory is released", || {
+            let usage = clients.block_on(admin.heaviest_clients(&endpoint))?;
+            ensure!(usage.memory_bytes <= REQUEST_BYTES_MAX, "n{host} reports {usage:?}");
+            Ok(())
+        });
     }
 }

@@ -62,6 +62,7 @@ pub(crate) struct Shape {
     pub(crate) has_small_limits: bool,
     pub(crate) quota_bytes: Option<u64>,
     pub(crate) log_entries_max: u64,
+    /// The store's memory budget, from which that for clients is derived.
     pub(crate) memory_bytes: u64,
     /// The slowest and the fastest clock, in percent of the normal speed. Unless both are 100, wall clocks jump too.
     pub(crate) clock_percents: (u32, u32),

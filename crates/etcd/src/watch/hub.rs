@@ -33,9 +33,9 @@ const CLAIM_TIME: Duration = Duration::from_millis(100);
 const PAGE_TIME: Duration = Duration::from_secs(1);
 /// Pause while the cache is full of claimed pages, or while all requests are postponed.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Time until a request whose events are not readable yet is tried again.
+/// Minimum time until a request whose events are not readable yet is tried again. Each other request adds a pause.
 const POSTPONEMENT: Duration = Duration::from_millis(100);
-/// Size above which a page needs a reservation. Only a single large revision exceeds it.
+/// Maximum size of a page, unless a quarter of the budget is more. Only a single large revision comes near it.
 const PAGE_BYTES_MAX: usize = 32 << 20;
 /// [Cost](cpu) of encoding an event, or of searching a page for one request.
 const ITEM_COST: usize = 2 * cpu::ITEM;
@@ -62,6 +62,8 @@ struct Request {
     turn: u64,
     /// Set if a shared read has failed to move the request. It is then read alone, from this time on.
     alone_at: Option<Instant>,
+    /// Whether its own read has failed too.
+    is_postponed: bool,
     reply: oneshot::Sender<Result<Advance>>,
 }
 
@@ -90,8 +92,8 @@ struct State {
 struct Plan {
     interest: Interest,
     from: Revision,
-    /// Whether the interest is exactly that of the request at `from`.
-    is_exact: bool,
+    /// Whether the read is for a postponed request. If it succeeds, the others at its revision can share a read again.
+    is_retry: bool,
 }
 
 pub(crate) struct Hub {
@@ -130,7 +132,11 @@ impl Hub {
         } else {
             Lane::Lagging
         };
-        self.enqueue(state, lane, [Request { interest, from, through, turn: 0, alone_at: None, reply }]);
+        self.enqueue(
+            state,
+            lane,
+            [Request { interest, from, through, turn: 0, alone_at: None, is_postponed: false, reply }],
+        );
         async { replied.await.unwrap_or(Err(Error::Closed)) }
     }
 
@@ -165,43 +171,34 @@ impl Hub {
             };
             let began = Instant::now();
             let read = self.read(&plan, lane).await;
-            cpu::spend(ITEM_COST * waiting).await;
+            let page_bytes = read.iter().flatten().map(Page::bytes).sum::<usize>();
+            cpu::spend(ITEM_COST * waiting + page_bytes).await;
             self.deliver(lane, &plan, read, began);
         }
     }
 
     /// Reads whole revisions. Returns `None` if the first one is too large for this lane, or for the node's memory.
     async fn read(&self, plan: &Plan, lane: Lane) -> Result<Option<Page>> {
-        let mut memory = self.store.account.reservation(Purpose::Read);
-        'restart: loop {
-            let mut page = Page::new(plan.interest.clone(), plan.from, memory);
-            let (Interest { range, has_previous }, from) = (plan.interest.clone(), Position::before(plan.from));
-            let mut query = EventQuery { range, from, values: true, previous: has_previous };
-            loop {
-                let EventPage { events, next, more, latest } =
-                    self.store.read(ReadAt::Stale, ReadRequest::Events(query.clone())).await?;
-                cpu::spend(ITEM_COST * events.len()).await;
-                let is_whole = next.revision > plan.from || !more;
-                events.into_iter().filter(|it| !is_whole || it.revision < next.revision).for_each(|it| page.push(it));
-                if is_whole {
-                    (page.revisions.end, page.latest) = (next.revision.max(plan.from), latest);
-                    page.memory.resize(page.bytes());
-                    return Ok(Some(page));
-                }
-                query.from = next;
-                if lane == Lane::Live {
-                    return Ok(None);
-                }
-                // The buffers double when they grow.
-                if page.bytes() > PAGE_BYTES_MAX && page.memory.try_cover(2 * page.bytes()).is_err() {
-                    memory = std::mem::replace(&mut page.memory, self.store.account.reservation(Purpose::Read));
-                    drop(page);
-                    if plan.is_exact && memory.is_short() && memory.wait().await.is_ok() {
-                        continue 'restart;
-                    }
-                    return Ok(None);
-                }
+        let account = &self.store.account;
+        let mut page = Page::new(plan.interest.clone(), plan.from, account.reservation(Purpose::Read));
+        let (Interest { range, has_previous }, from) = (plan.interest.clone(), Position::before(plan.from));
+        let mut query = EventQuery { range, from, values: true, previous: has_previous };
+        loop {
+            let EventPage { events, next, more, latest } =
+                self.store.read(ReadAt::Stale, ReadRequest::Events(query.clone())).await?;
+            cpu::spend(ITEM_COST * events.len()).await;
+            let is_whole = next.revision > plan.from || !more;
+            events.into_iter().filter(|it| !is_whole || it.revision < next.revision).for_each(|it| page.push(it));
+            // Waiting could deadlock with the streams that wait for this page. Each lane builds only one at a time.
+            page.memory.resize(page.bytes());
+            if is_whole {
+                (page.revisions.end, page.latest) = (next.revision.max(plan.from), latest);
+                return Ok(Some(page));
             }
+            if lane == Lane::Live || page.bytes() > PAGE_BYTES_MAX.max(account.budget().bytes_max() / 4) {
+                return Ok(None);
+            }
+            query.from = next;
         }
     }
 
@@ -220,6 +217,7 @@ impl Hub {
         }
         // Searching takes long if there are many requests, and streams need the lock meanwhile.
         drop(state);
+        let postponed_until = now + POSTPONEMENT + PAUSE * requests.len() as u32;
         let (mut waiting, mut lagging) = (Vec::with_capacity(requests.len()), Vec::new());
         for mut request in requests {
             let from = request.from;
@@ -235,7 +233,12 @@ impl Hub {
                 (Ok(None), _) if is_own => Some(Err(Error::Compacted { after: from, oldest: from })),
                 // A large delete's events appear gradually, and hold back every read whose range overlaps it.
                 _ if is_planned => {
-                    request.alone_at = Some(if is_own { now + POSTPONEMENT } else { now });
+                    (request.alone_at, request.is_postponed) =
+                        (Some(if is_own { postponed_until } else { now }), is_own);
+                    None
+                }
+                (_, Some(_)) if plan.is_retry && from == plan.from => {
+                    (request.alone_at, request.is_postponed) = (None, false);
                     None
                 }
                 _ => None,
@@ -295,7 +298,7 @@ impl Queue {
         if first.alone_at.is_none() {
             self.requests.iter().filter(|other| other.alone_at.is_none()).for_each(|it| interest.extend(&it.interest));
         }
-        Some(Plan { is_exact: interest == first.interest, interest, from: first.from })
+        Some(Plan { is_retry: first.is_postponed, interest, from: first.from })
     }
 }
 
@@ -305,7 +308,7 @@ impl Request {
         if page.has_events(&self.interest.range, self.from) {
             return Some(Advance { from: self.from, _claim: Some(page.claims.clone()) });
         }
-        (self.from, self.alone_at) = (page.revisions.end, None);
+        (self.from, self.alone_at, self.is_postponed) = (page.revisions.end, None, false);
         (self.from > self.through).then_some(Advance { from: self.from, _claim: None })
     }
 }

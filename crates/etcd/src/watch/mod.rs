@@ -26,7 +26,10 @@ use futures_util::{
     future::{self, AbortHandle, Aborted, BoxFuture},
     stream::{self, BoxStream, FuturesUnordered, SelectAll},
 };
-use tokio::{task::coop::consume_budget, time::Instant};
+use tokio::{
+    task::coop::consume_budget,
+    time::{Instant, sleep_until},
+};
 use tonic::Code;
 
 pub(crate) use self::hub::Hub;
@@ -50,6 +53,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const WATCHER_BYTES: usize = 1 << 10;
 /// Maximum number of signals or reads that a stream handles in one step.
 const BATCH_MAX: usize = 4096;
+/// Size above which a page is searched and copied on another thread.
+const LARGE_PAGE_BYTES: usize = 8 << 20;
+/// Time for which a progress request may hold back the other watchers, and the time until it is then tried again.
+const PROGRESS_ATTEMPT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 /// Maximum size of a response's events. Most gRPC libraries accept no more.
 const RESPONSE_BYTES_MAX: usize = (2 << 30) - SMALL_BYTES;
 
@@ -97,6 +104,8 @@ struct Watchers {
     queue: VecDeque<(i64, Option<Advance>)>,
     /// A pending progress request: the revision to report, and the watchers that have not reached it.
     progress: Option<(Revision, BTreeSet<i64>)>,
+    /// The time at which that request is suspended, or at which a suspended one is tried again.
+    progress_timer: Option<Instant>,
     output: Output,
     /// The memory for large responses, until the output is sent.
     memory: Reservation,
@@ -122,6 +131,7 @@ pub(crate) fn watch(
         reads: FuturesUnordered::new(),
         queue: VecDeque::new(),
         progress: None,
+        progress_timer: None,
         output: Output::default(),
     };
     stream::try_unfold(watchers, async |mut watchers| Ok(watchers.next().await?.map(|output| (output, watchers))))
@@ -139,7 +149,7 @@ impl Watchers {
                 return Ok(Some(output));
             }
             consume_budget().await;
-            let (is_free, users) = (self.progress.is_none(), self.users.clone());
+            let (is_free, timer, users) = (self.progress.is_none(), self.progress_timer, self.users.clone());
             let users_changed = async {
                 let Some((users, version)) = users else { return pending().await };
                 users.changed(version).await;
@@ -160,6 +170,10 @@ impl Watchers {
                 }
                 Some(read) = self.reads.next() => self.finish_reads(read).await?,
                 () = async {}, if !self.queue.is_empty() => self.serve_queue().await?,
+                () = async { sleep_until(timer.unwrap_or_else(Instant::now)).await }, if timer.is_some() => match is_free {
+                    true => self.begin_progress().await?,
+                    false => self.suspend_progress(),
+                },
                 () = users_changed, if !self.watchers.is_empty() => self.check_permissions().await?,
                 else => return Ok(None),
             }
@@ -359,6 +373,9 @@ impl Watchers {
             return Ok(None);
         };
         self.queue.push_back((id, None));
+        if page.bytes() > LARGE_PAGE_BYTES {
+            cpu::spend(page.bytes()).await;
+        }
         // The store publishes user changes before later key changes, so this check must follow the read.
         if self.users.as_ref().is_some_and(|(users, version)| users.version() != *version) {
             return self.check_permissions().await.map(|()| None);
@@ -425,6 +442,7 @@ impl Watchers {
 
     /// Starts to bring all watchers to the latest revision, and no further, until that is reported.
     async fn begin_progress(&mut self) -> Result<()> {
+        self.progress_timer = None;
         let revision = self.store.latest().await?;
         // The client would resume such a watcher before its start.
         if self.watchers.values().any(|watcher| watcher.starts_after(revision)) {
@@ -432,6 +450,7 @@ impl Watchers {
         }
         let behind = self.watchers.iter().filter(|(_, watcher)| watcher.from <= revision);
         self.progress = Some((revision, behind.map(|(id, _)| *id).collect()));
+        self.progress_timer = Some(Instant::now() + PROGRESS_ATTEMPT.0);
         self.enqueue(|watcher| watcher.from <= revision);
         Ok(())
     }
@@ -443,8 +462,13 @@ impl Watchers {
         }
     }
 
+    fn suspend_progress(&mut self) {
+        self.end_progress();
+        self.progress_timer = Some(Instant::now() + PROGRESS_ATTEMPT.1);
+    }
+
     fn end_progress(&mut self) {
-        self.progress = None;
+        (self.progress, self.progress_timer) = (None, None);
         self.enqueue(|watcher| !watcher.is_following());
     }
 

@@ -238,6 +238,12 @@ pub trait LocalReplica: Send + Sync {
         None
     }
 
+    /// Like [`live_watch`](LocalReplica::live_watch), but omits the keys of a large range delete instead of waiting for
+    /// them, and continues without a leader.
+    fn watch_without_large_deletes(&self, _spec: crate::api::WatchSpec) -> Option<crate::api::ChangeStream> {
+        None
+    }
+
     /// Waits until procedures are supported, if the cluster is new and about to switch its format.
     async fn wait_for_support(&self);
 }

@@ -8,36 +8,55 @@ use std::{
 };
 
 use futures_core::Stream;
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, OptionFuture},
+};
 
 use crate::api::{
-    ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
+    Change, ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
     history::{Event, EventPage, EventQuery, Position},
 };
+
+/// Keeps memory reserved until it is dropped. It is called with the size of the changes that were read.
+pub type PageMemory = Box<dyn FnMut(usize) + Send>;
+/// Waits until a watch may read a page of the history.
+pub type Admission = Box<dyn Fn() -> BoxFuture<'static, Result<PageMemory>> + Send>;
 
 /// Returns a watch that falls back to `kv`'s history for changes that the streams from `open` can no longer deliver.
 pub fn resuming_watch(
     kv: Arc<dyn Kv>,
     spec: WatchSpec,
+    admit: Option<Admission>,
     open: impl Fn(WatchSpec) -> ChangeStream + Send + Unpin + 'static,
 ) -> ChangeStream {
     let state = State::Live(open(spec.clone()));
-    Box::pin(Resuming { kv, spec, open, state, queue: VecDeque::new(), has_started: false })
+    Box::pin(Resuming { kv, spec, admit, open, state, queue: VecDeque::new(), memory: None, has_started: false })
 }
 
 struct Resuming<F> {
     kv: Arc<dyn Kv>,
     spec: WatchSpec,
+    admit: Option<Admission>,
     open: F,
     state: State,
     queue: VecDeque<Changes>,
+    /// The memory for `queue`.
+    memory: Option<PageMemory>,
     has_started: bool,
+}
+
+struct Page {
+    changes: VecDeque<Changes>,
+    /// The last revision read.
+    last: Revision,
+    memory: Option<PageMemory>,
 }
 
 enum State {
     Live(ChangeStream),
     /// Reads the changes after a revision.
-    Reading(Revision, BoxFuture<'static, Result<(VecDeque<Changes>, Revision)>>),
+    Reading(Revision, BoxFuture<'static, Result<Page>>),
     Ended,
 }
 
@@ -58,17 +77,27 @@ pub async fn read_revisions(kv: &dyn Kv, mut query: EventQuery) -> Result<EventP
     }
 }
 
-/// Returns the next changes, and the last revision read.
-async fn read(kv: Arc<dyn Kv>, spec: WatchSpec, after: Revision) -> Result<(VecDeque<Changes>, Revision)> {
+async fn read(
+    kv: Arc<dyn Kv>,
+    spec: WatchSpec,
+    after: Revision,
+    admission: OptionFuture<BoxFuture<'static, Result<PageMemory>>>,
+) -> Result<Page> {
+    let mut memory = admission.await.transpose()?;
     let query = EventQuery { range: spec.range, from: Position::after(after), values: spec.values, previous: false };
     let (page, mut all) = (read_revisions(&*kv, query).await?, VecDeque::<Changes>::new());
+    let size = |Event { change, .. }: &Event| {
+        let value_len = if let Change::Put { value, .. } = change { value.value.len() } else { 0 };
+        size_of::<Changes>() + size_of::<Change>() + change.key().len() + value_len
+    };
+    memory.iter_mut().for_each(|resize| resize(page.events.iter().map(size).sum()));
     for event in page.events {
         match all.back_mut().filter(|last| last.revision == event.revision) {
             Some(last) => last.changes.push(event.change),
             None => all.push_back(Changes { revision: event.revision, changes: vec![event.change] }),
         }
     }
-    Ok((all, Revision(page.next.revision.0 - 1)))
+    Ok(Page { changes: all, last: Revision(page.next.revision.0 - 1), memory })
 }
 
 impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
@@ -78,16 +107,19 @@ impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
         let this = self.get_mut();
         loop {
             if let Some(changes) = this.queue.pop_front() {
+                this.memory.take_if(|_| this.queue.is_empty());
                 return Poll::Ready(Some(Ok(changes)));
             }
             this.state = match &mut this.state {
                 State::Ended => return Poll::Ready(None),
                 State::Live(changes) => match ready!(changes.as_mut().poll_next(cx)) {
                     Some(Err(compacted @ Error::Compacted { after, .. })) => {
-                        let reading = read(this.kv.clone(), this.spec.clone(), after).map(|read| match read {
-                            Err(Error::Unsupported(_)) => Err(compacted),
-                            read => read,
-                        });
+                        let admission = this.admit.as_ref().map(|admit| admit()).into();
+                        let reading =
+                            read(this.kv.clone(), this.spec.clone(), after, admission).map(|read| match read {
+                                Err(Error::Unsupported(_)) => Err(compacted),
+                                read => read,
+                            });
                         State::Reading(after, reading.boxed())
                     }
                     next => {
@@ -96,8 +128,8 @@ impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
                     }
                 },
                 State::Reading(after, reading) => match ready!(reading.poll_unpin(cx)) {
-                    Ok((changes, last)) => {
-                        this.queue = changes;
+                    Ok(Page { changes, last, memory }) => {
+                        (this.memory, this.queue) = (memory.filter(|_| !changes.is_empty()), changes);
                         if !std::mem::replace(&mut this.has_started, true) {
                             this.queue.push_front(Changes { revision: *after, changes: Vec::new() });
                         }

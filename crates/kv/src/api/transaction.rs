@@ -57,7 +57,7 @@ pub enum Condition {
     /// No key in the range was written or deleted after this revision.
     ///
     /// Replicas track only the last 10,000 deletions, so the condition fails if more have happened since the revision.
-    /// It also fails for any revision from before a restore.
+    /// It also fails for any revision from before a restore, or before a large range delete.
     Unchanged(KeyRange, Revision),
     /// Compares a field with the operand, for every key in the range. Requires cluster format 9.
     ///

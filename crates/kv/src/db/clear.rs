@@ -128,14 +128,22 @@ async fn clear_with_hooks(level: &Level, mut range: KeyRange, limit: Option<u32>
 async fn remove_all(level: &Level, scan: Scan) -> Result<u64> {
     let mut keys = scan.keys();
     loop {
-        let mut batch = WriteBatch::new();
-        for key in keys.next_many(BATCH_KEYS).await? {
-            batch.del(key);
-        }
-        if batch.is_empty() {
+        let found = keys.next_many(BATCH_KEYS).await?;
+        if found.is_empty() {
             return Ok(keys.returned());
         }
-        level.write(batch).await?;
+        let mut parts = vec![&found[..]];
+        while let Some(part) = parts.pop() {
+            let mut batch = WriteBatch::new();
+            part.iter().for_each(|key| _ = batch.del(key));
+            match level.write(batch).await {
+                Err(Error::LimitExceeded { limit, .. }) if limit == "read_bytes_max" && part.len() > 1 => {
+                    let (first, second) = part.split_at(part.len() / 2);
+                    parts.extend([second, first]);
+                }
+                written => drop(written?),
+            }
+        }
     }
 }
 

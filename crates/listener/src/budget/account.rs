@@ -17,13 +17,13 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Budget, GUARANTEED_BYTES, POOLS, Pool, Purpose, SMALL_BYTES, relief::Victims, usage::Counters};
+use super::{Budget, GUARANTEED_BYTES, POOLS, Pool, Purpose, SMALL_BYTES, eviction::Victims, usage::Counters};
 use crate::Activity;
 
 /// Time after which a waiting reservation fails.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Waiting time after which heavier owners are disconnected, even if they read their replies.
-const PATIENCE: Duration = Duration::from_secs(5);
+const EVICTION_DELAY: Duration = Duration::from_secs(5);
 /// Interval at which a waiting reservation looks for connections to close.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which a reservation that is not first in its owner's queue tries anyway.
@@ -41,12 +41,14 @@ pub(super) struct Owner {
     /// Queues the owner's waiting reservations by purpose, so that only the first competes with other owners.
     turns: [tokio::sync::Mutex<()>; 4],
     threads: Arc<Semaphore>,
+    /// Held while one of the owner's tasks waits for a thread of the scheduler.
+    offloading: tokio::sync::Mutex<()>,
 }
 
 impl Owner {
     fn new(name: Option<String>) -> Arc<Owner> {
-        let (held, connections, turns) = Default::default();
-        Arc::new(Owner { name, held, connections, turns, threads: Arc::new(Semaphore::new(THREADS_MAX)) })
+        let (held, connections, turns, offloading) = Default::default();
+        Arc::new(Owner { name, held, connections, turns, offloading, threads: Arc::new(Semaphore::new(THREADS_MAX)) })
     }
 }
 
@@ -149,12 +151,19 @@ impl Account {
 
     /// Returns whether `bytes` could be reserved now.
     pub fn has_room(&self, purpose: Purpose, bytes: usize) -> bool {
-        self.fits(&self.0.holding.lock().owner, purpose, bytes, bytes <= SMALL_BYTES)
+        self.fits(&self.0.holding.lock().owner, purpose, (0, bytes), bytes <= SMALL_BYTES)
     }
 
     /// Waits for one of the owner's threads. The caller also needs a permit for the thread pool that all owners share.
     pub async fn thread(&self) -> Option<OwnedSemaphorePermit> {
         self.owner().threads.clone().acquire_owned().await.ok()
+    }
+
+    /// Runs `waiting` once the owner's earlier calls have completed, so that owners take turns in a shared queue.
+    pub(crate) async fn in_turn<T>(&self, waiting: impl Future<Output = T>) -> T {
+        let owner = self.owner();
+        let _turn = owner.offloading.lock().await;
+        waiting.await
     }
 
     /// Returns a number that identifies the connection for as long as the process runs.
@@ -177,20 +186,28 @@ impl Account {
         self.0.holding.lock().owner.clone()
     }
 
-    fn fits(&self, owner: &Owner, purpose: Purpose, bytes: usize, is_small: bool) -> bool {
-        let (pool, budget) = (purpose.pool(), self.budget());
-        let own = owner.held[pool as usize].load(SeqCst);
-        if is_small && pool != Pool::Streams && own.saturating_add(bytes) <= GUARANTEED_BYTES {
+    /// Applies the rule to a reservation of `held + bytes`, as if its first part had been released.
+    fn fits(&self, owner: &Owner, purpose: Purpose, (held, bytes): (usize, usize), is_small: bool) -> bool {
+        let (pool, budget, bytes) = (purpose.pool(), self.budget(), bytes.saturating_add(held));
+        let own = owner.held[pool as usize].load(SeqCst).saturating_sub(held);
+        let guaranteed = if pool == Pool::Streams { SMALL_BYTES } else { GUARANTEED_BYTES };
+        if is_small && own.saturating_add(bytes) <= guaranteed {
             return true;
         }
+        let level = budget.gauge(pool).bytes.load(SeqCst).saturating_sub(held);
         bytes <= budget.reservation_bytes_max(purpose)
-            && Some(budget.level(pool).bytes.load(SeqCst)) <= budget.rule(purpose, is_small).threshold(own, bytes)
+            && Some(level) <= budget.rule(purpose, is_small).threshold(own, bytes)
     }
 
     /// Takes bytes from the budget if the rule permits it. Concurrent calls can exceed it by one reservation each.
     pub(super) fn try_take(&self, purpose: Purpose, bytes: usize, is_small: bool) -> bool {
+        self.try_extend(purpose, (0, bytes), is_small)
+    }
+
+    /// Like `try_take`, for a single request that already holds some bytes.
+    pub(super) fn try_extend(&self, purpose: Purpose, (held, bytes): (usize, usize), is_small: bool) -> bool {
         let mut holding = self.0.holding.lock();
-        let fits = self.fits(&holding.owner, purpose, bytes, is_small);
+        let fits = self.fits(&holding.owner, purpose, (held, bytes), is_small);
         if fits {
             self.add(&mut holding, purpose.pool(), bytes);
         }
@@ -201,7 +218,7 @@ impl Account {
     pub(super) fn take(&self, purpose: Purpose, bytes: usize) {
         let total = self.add(&mut self.0.holding.lock(), purpose.pool(), bytes);
         if let Some(excess @ 1..) = total.checked_sub(self.budget().rule(purpose, true).ceiling) {
-            self.relieve(purpose.pool(), excess, Victims::Any);
+            self.evict(purpose.pool(), excess, Victims::Any);
         }
     }
 
@@ -209,7 +226,7 @@ impl Account {
     fn add(&self, holding: &mut Holding, pool: Pool, bytes: usize) -> usize {
         holding.held[pool as usize] += bytes;
         holding.owner.held[pool as usize].fetch_add(bytes, SeqCst);
-        self.budget().level(pool).bytes.fetch_add(bytes, SeqCst) + bytes
+        self.budget().gauge(pool).bytes.fetch_add(bytes, SeqCst) + bytes
     }
 
     pub(super) fn give_back(&self, pool: Pool, bytes: usize) {
@@ -218,18 +235,24 @@ impl Account {
             holding.held[pool as usize] -= bytes;
             holding.owner.held[pool as usize].fetch_sub(bytes, SeqCst);
         }
-        let level = self.budget().level(pool);
-        if level.bytes.fetch_sub(bytes, SeqCst) - bytes < level.awaited.load(SeqCst) {
-            level.awaited.store(0, SeqCst);
-            level.released.notify_waiters();
+        let gauge = self.budget().gauge(pool);
+        if gauge.bytes.fetch_sub(bytes, SeqCst) - bytes < gauge.awaited.load(SeqCst) {
+            gauge.awaited.store(0, SeqCst);
+            gauge.released.notify_waiters();
         }
     }
 
     /// Returns the error for bytes that cannot be reserved now, and makes room for a retry.
     pub(super) fn refuse(&self, purpose: Purpose, bytes: usize) -> Error {
-        let half = self.budget().rule(purpose, false).ceiling / 2;
-        let victims = if purpose == Purpose::Write { Victims::Holding(half) } else { Victims::Stalled };
-        self.relieve(purpose.pool(), bytes, victims);
+        let ceiling = self.budget().rule(purpose, false).ceiling;
+        let victims = match purpose {
+            Purpose::Write => Victims::Heavier(ceiling / 2),
+            Purpose::Stream => {
+                Victims::Heavier((ceiling / 16).max(4 * self.owner().held[Pool::Streams as usize].load(SeqCst)))
+            }
+            Purpose::Read | Purpose::Queue => Victims::Stalled,
+        };
+        self.evict(purpose.pool(), bytes, victims);
         self.check_size(purpose, bytes).err().unwrap_or(Error::Busy { retry_after: RETRY_AFTER })
     }
 
@@ -241,7 +264,7 @@ impl Account {
     pub(super) async fn wait_and_take(&self, purpose: Purpose, bytes: usize) -> Result<()> {
         self.check_size(purpose, bytes)?;
         let (pool, is_small, began) = (purpose.pool(), bytes <= SMALL_BYTES, Instant::now());
-        let (owner, level) = (self.owner(), self.budget().level(pool));
+        let (owner, gauge) = (self.owner(), self.budget().gauge(pool));
         let waiting = async {
             let mut turn = None;
             loop {
@@ -250,17 +273,17 @@ impl Account {
                 if !is_small && turn.is_none() {
                     turn = timeout(TURN_TIMEOUT, owner.turns[purpose as usize].lock()).await.ok();
                 }
-                let released = level.released.notified();
+                let released = gauge.released.notified();
                 let own = owner.held[pool as usize].load(SeqCst);
                 let threshold = self.budget().rule(purpose, is_small).threshold(own, bytes);
-                level.awaited.fetch_max(threshold.unwrap_or(0) + 1, SeqCst);
+                gauge.awaited.fetch_max(threshold.unwrap_or(0) + 1, SeqCst);
                 if self.try_take(purpose, bytes, is_small) {
                     return;
                 }
-                self.relieve(
+                self.evict(
                     pool,
                     bytes,
-                    if began.elapsed() < PATIENCE { Victims::Stalled } else { Victims::Holding(0) },
+                    if began.elapsed() < EVICTION_DELAY { Victims::Stalled } else { Victims::Heavier(0) },
                 );
                 // The threshold rises without notice when the owner releases memory.
                 if is_small || turn.is_some() {

@@ -7,7 +7,7 @@
 //! leave room for small requests. Below the ceiling, an owner must leave a part of the remaining room to the others.
 
 mod account;
-mod relief;
+mod eviction;
 mod reservation;
 #[cfg(test)]
 mod tests;
@@ -90,7 +90,7 @@ impl Rule {
 }
 
 #[derive(Default)]
-struct Level {
+struct Gauge {
     bytes: AtomicUsize,
     /// One more than the highest pool size at which a waiting reservation may succeed, or 0 if none waits.
     awaited: AtomicUsize,
@@ -103,7 +103,7 @@ pub struct Budget(Arc<Shared>);
 
 struct Shared {
     bytes_max: usize,
-    levels: [Level; POOLS],
+    gauges: [Gauge; POOLS],
     registry: Mutex<Registry>,
     scheduler: Arc<Scheduler>,
     cut_off_log: LogLimit,
@@ -115,8 +115,8 @@ struct Registry {
     last_id: u64,
     connections: BTreeMap<u64, Weak<Connection>>,
     users: BTreeMap<u64, Weak<Owner>>,
-    /// The earliest time for the next search for connections to close, by pool.
-    next_search: [Option<Instant>; POOLS],
+    /// The earliest time for the next search for connections to close, by pool and by kind of victim.
+    next_search: [[Option<Instant>; 3]; POOLS],
     sample: usage::Sample,
 }
 
@@ -128,7 +128,7 @@ impl Budget {
     pub fn new(bytes_max: usize) -> Budget {
         Budget(Arc::new(Shared {
             bytes_max,
-            levels: Default::default(),
+            gauges: Default::default(),
             registry: Mutex::default(),
             scheduler: Arc::default(),
             cut_off_log: LogLimit::new(10, LOG_INTERVAL),
@@ -143,7 +143,7 @@ impl Budget {
 
     /// Returns the total size of all reservations.
     pub fn bytes(&self) -> usize {
-        self.0.levels.iter().map(|level| level.bytes.load(SeqCst)).sum()
+        self.0.gauges.iter().map(|gauge| gauge.bytes.load(SeqCst)).sum()
     }
 
     /// Returns the scheduler for all tasks that serve clients.
@@ -151,8 +151,8 @@ impl Budget {
         &self.0.scheduler
     }
 
-    fn level(&self, pool: Pool) -> &Level {
-        &self.0.levels[pool as usize]
+    fn gauge(&self, pool: Pool) -> &Gauge {
+        &self.0.gauges[pool as usize]
     }
 
     fn rule(&self, purpose: Purpose, is_small: bool) -> Rule {

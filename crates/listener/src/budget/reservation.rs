@@ -95,7 +95,16 @@ impl Reservation {
         let target = total.checked_next_multiple_of(step).unwrap_or(usize::MAX);
         let size_max = self.account.budget().reservation_bytes_max(self.purpose);
         coracle_kv::internal::within("client_memory", size_max, total)?;
-        self.try_grow(target - self.bytes).inspect_err(|_| self.wanted = Some(total))
+        if !self.account.try_extend(
+            self.purpose,
+            (self.bytes, target.min(size_max) - self.bytes),
+            target <= SMALL_BYTES,
+        ) {
+            self.wanted = Some(total);
+            return Err(self.account.refuse(self.purpose, target - self.bytes));
+        }
+        self.bytes = target.min(size_max);
+        Ok(())
     }
 
     /// Returns whether [`Reservation::try_cover`] has failed for lack of room.

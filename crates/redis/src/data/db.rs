@@ -141,8 +141,8 @@ pub(crate) struct Db<'a> {
     pub(crate) is_nested: bool,
     /// The time at which the first script began. All of a transaction's scripts share one timeout.
     pub(crate) scripts_started: Option<Instant>,
-    /// Whether scripts may use their whole heap, for which memory is then reserved.
-    pub(crate) has_script_heap: bool,
+    /// The heap size that is reserved for scripts, once they have outgrown their first.
+    pub(crate) script_heap: Option<usize>,
     pub(super) seen: BTreeMap<Bytes, Seen>,
     pub(super) writes: Overlay,
     /// The undo log: the previous effect for each write, oldest first.
@@ -164,7 +164,7 @@ impl<'a> Db<'a> {
             database,
             is_nested: false,
             scripts_started: None,
-            has_script_heap: false,
+            script_heap: None,
             seen: BTreeMap::new(),
             writes: Overlay::default(),
             undo: Vec::new(),

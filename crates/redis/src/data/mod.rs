@@ -13,6 +13,7 @@ mod rows;
 pub(crate) mod sorted_set;
 mod source;
 pub(crate) mod stream;
+mod watch;
 
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ pub(crate) use self::{
     overlay::{Layered, Overlay},
     rows::{Rows, Scan},
     source::{LocalSource, RemoteSource, Source},
+    watch::watch,
 };
 use crate::resp::{Reply, Request};
 

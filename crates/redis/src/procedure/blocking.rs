@@ -106,7 +106,7 @@ async fn run(
     let mut departure = Departure { router, waiter: waiter.id, is_ordered: false };
     let mut may_look = !invocation.is_read && router.is_some_and(|router| is_consumer || router.can_enqueue());
     let reply = loop {
-        let nothing = if may_look { caller.find_nothing(&invocation).await } else { None };
+        let nothing = if may_look { caller.try_block_locally(&invocation).await } else { None };
         // The leader wakes a client for a list or sorted set before the element commits, so another look would miss it.
         may_look &= is_consumer;
         let needs_place = nothing.is_some() && !is_consumer;

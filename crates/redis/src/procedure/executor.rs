@@ -159,9 +159,12 @@ impl Executor {
         loop {
             loop {
                 match events.try_recv() {
-                    Ok(Event::Job(job)) => self.accept(job),
-                    Ok(Event::Blocked(waiter, ..)) if self.departed.contains(&waiter) => {}
-                    Ok(Event::Blocked(waiter, is_local, block)) => {
+                    Ok(Event::Job(job)) => {
+                        self.penalties.add_job(job.author);
+                        self.accept(job);
+                    }
+                    Ok(Event::Blocked { waiter, .. }) if self.departed.contains(&waiter) => {}
+                    Ok(Event::Blocked { waiter, is_local, block }) => {
                         self.turns.wait(waiter, is_local, &block, &self.waiting)
                     }
                     Ok(Event::Left(waiter)) => {

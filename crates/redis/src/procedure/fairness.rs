@@ -14,33 +14,45 @@ const PENALTY_FACTOR: u32 = 16;
 
 /// The users who have run slow procedures, each with the time until which others go first.
 #[derive(Default)]
-pub(super) struct Penalties(HashMap<UserId, Instant>);
+pub(super) struct Penalties {
+    until: HashMap<UserId, Instant>,
+    /// The user to whom all queued jobs belong, if a search has found no other since one last arrived.
+    sole_user: Option<UserId>,
+}
 
 impl Penalties {
     pub(super) fn record(&mut self, user: UserId, began: Instant) {
         let now = Instant::now();
         if now - began >= SLOW_TIME {
-            self.0.insert(user, now + (now - began) * PENALTY_FACTOR);
+            self.until.insert(user, now + (now - began) * PENALTY_FACTOR);
         }
-        self.0.retain(|_, until| now < *until);
+        self.until.retain(|_, until| now < *until);
     }
 
     pub(super) fn contains(&self, user: UserId) -> bool {
-        self.0.contains_key(&user)
+        self.until.contains_key(&user)
+    }
+
+    /// Records that a user's job has joined the queue.
+    pub(super) fn add_job(&mut self, user: UserId) {
+        self.sole_user.take_if(|sole| *sole != user);
     }
 
     /// Picks the first job whose user has no penalty, or else the first job of the user whose penalty ends first.
-    pub(super) fn pick(&self, jobs: impl Iterator<Item = (usize, UserId)>) -> Option<usize> {
-        let mut best: Option<(Instant, usize)> = None;
+    pub(super) fn pick(&mut self, jobs: impl Iterator<Item = (usize, UserId)>) -> Option<usize> {
+        let (mut best, mut has_others): (Option<(Instant, usize, UserId)>, _) = (None, false);
         for (position, user) in jobs {
-            let Some(until) = self.0.get(&user) else { return Some(position) };
-            // Without users, all jobs are anyone's, and searching the whole queue for each would be wasted.
-            if user == UserId::ANYONE {
-                return Some(position);
+            if best.is_some_and(|(.., first)| first == user) {
+                continue;
             }
-            best = best.into_iter().chain([(*until, position)]).min();
+            let Some(until) = self.until.get(&user).filter(|_| self.sole_user != Some(user)) else {
+                return Some(position);
+            };
+            has_others |= best.is_some();
+            best = best.filter(|(earliest, ..)| earliest <= until).or(Some((*until, position, user)));
         }
-        best.map(|(_, position)| position)
+        self.sole_user = best.filter(|_| !has_others).map(|(.., user)| user);
+        best.map(|(_, position, _)| position)
     }
 }
 
@@ -51,12 +63,15 @@ mod tests {
     #[test]
     fn c34_slow_user_lets_others_go_first_and_keeps_its_own_order() {
         let (mut penalties, [slow, slower, quick]) = (Penalties::default(), [1, 2, 3].map(UserId));
-        let pick = |penalties: &Penalties, users: &[UserId]| penalties.pick(users.iter().copied().enumerate());
-        assert_eq!(pick(&penalties, &[slow, quick]), Some(0));
+        let pick = |penalties: &mut Penalties, users: &[UserId]| penalties.pick(users.iter().copied().enumerate());
+        assert_eq!(pick(&mut penalties, &[slow, quick]), Some(0));
         for (user, seconds) in [(slow, 10), (slower, 20)] {
             penalties.record(user, Instant::now().checked_sub(Duration::from_secs(seconds)).unwrap());
         }
-        assert_eq!(pick(&penalties, &[slower, slow, slow, quick]), Some(3));
-        assert_eq!(pick(&penalties, &[slower, slow, slow]), Some(1));
+        assert_eq!(pick(&mut penalties, &[slower, slow, slow, quick]), Some(3));
+        assert_eq!(pick(&mut penalties, &[slower, slow, slow]), Some(1));
+        assert_eq!(pick(&mut penalties, &[slow, slow]), Some(0));
+        penalties.add_job(quick);
+        assert_eq!(pick(&mut penalties, &[slow, quick]), Some(1));
     }
 }

@@ -131,11 +131,14 @@ impl Invocation {
         let settings = Settings { user: user.as_ref(), has_events, ..settings };
         let mut db = Db::new(settings, self.database);
         let mut outcome = self.run(&mut db, services);
-        if matches!(&outcome, Err(Error::LimitExceeded { limit, .. }) if limit == script::TRIAL) {
-            let started = db.scripts_started;
+        while let Err(Error::LimitExceeded { limit, max, .. }) = &outcome
+            && limit == script::TRIAL
+        {
+            let (started, heap) =
+                (db.scripts_started, (3 * *max as usize).min(services.scripts.limits.memory_bytes_max));
             db = Db::new(settings, self.database);
-            (db.scripts_started, db.has_script_heap) = (started, true);
-            outcome = db.hold(services.scripts.limits.memory_bytes_max).and_then(|()| self.run(&mut db, services));
+            (db.scripts_started, db.script_heap) = (started, Some(heap));
+            outcome = db.hold(heap).and_then(|()| self.run(&mut db, services));
         }
         let (cost, mut changes) = (db.spent(), db.finish());
         if let Ok(Outcome::Replies { has_messages, .. }) = &mut outcome {

@@ -29,8 +29,12 @@ use crate::data::Block;
 /// An input to the executor.
 pub(super) enum Event {
     Job(Job),
-    /// The client with this ID has found nothing on its own replica. The flag tells whether it is on this node.
-    Blocked(u64, bool, Block),
+    /// A client has found nothing on its own replica.
+    Blocked {
+        waiter: u64,
+        is_local: bool,
+        block: Block,
+    },
     /// The blocked client with this ID has stopped waiting.
     Left(u64),
     /// The answer to the entry with this number. It arrives before any job that its client sends in response.

@@ -209,7 +209,7 @@ impl Caller {
     }
 
     /// Runs a blocking command on this node's replica. Returns its outcome if that is to wait, which writes nothing.
-    async fn find_nothing(self: &Arc<Caller>, invocation: &Invocation) -> Option<Outcome> {
+    async fn try_block_locally(self: &Arc<Caller>, invocation: &Invocation) -> Option<Outcome> {
         let state = self.state()?;
         let is_blocked = |outcome: &Outcome| matches!(outcome, Outcome::Blocked(..));
         let look = async || query::run(self, state, ReadAt::Stale, invocation.clone()).await.ok().filter(is_blocked);

@@ -115,7 +115,9 @@ impl Router {
         let (mut notices, mut next_check) = (self.state.subscribe(), None);
         async move {
             let receive = |note| match note {
-                Note::Blocked(waiter, block) => drop(self.send_event(Event::Blocked(waiter, false, block))),
+                Note::Blocked(waiter, block) => {
+                    _ = self.send_event(Event::Blocked { waiter, is_local: false, block });
+                }
                 Note::Left(waiter) => self.forget(waiter),
             };
             let mut notes = pin!(OptionFuture::from(self.notes.as_ref().map(|notes| notes.exchange(receive))));
@@ -187,7 +189,7 @@ impl Router {
                 // The sender is dropped either way.
                 let _ = notes.send(&Note::Blocked(waiter, block.clone())).await;
             }
-            _ => drop(self.send_event(Event::Blocked(waiter, true, block.clone()))),
+            _ => drop(self.send_event(Event::Blocked { waiter, is_local: true, block: block.clone() })),
         }
     }
 

@@ -13,7 +13,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, Key, Level, ReadAt};
+use coracle_kv::{Error, Key, Level, ReadAt, store::WatchSpec};
+use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
@@ -21,7 +22,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::data::{Block, Head, Kind};
+use crate::data::{self, Block, Head, Kind};
 
 /// Delay before a client retries for an element that was promised to another client.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -138,7 +139,8 @@ async fn watch(waiting: Weak<Waiting>, db: Level, key: Bytes, check: Arc<Notify>
     // The replica in this process is at least as new as its clients' attempts.
     let at = if db.kv().replica().is_some() { ReadAt::Stale } else { ReadAt::Linearizable };
     let offer_changes = async || -> Result<(), Error> {
-        let mut changes = db.watch(Key(&key)).await?;
+        let spec = WatchSpec { range: Key(&key).into(), after: None, values: false };
+        let (_, mut changes) = data::watch(&db, spec).await?;
         loop {
             let value = db.kv().get_many(at, vec![key.clone()]).await?.value.pop().flatten().map(|found| found.value);
             let must_pause = waiting.upgrade().ok_or(Error::Closed)?.offer(&key, value.as_ref());

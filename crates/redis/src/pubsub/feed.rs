@@ -6,7 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Change, Changes, Error, KeyRange, Level, ReadAt, Watch, store::WatchSpec};
+use coracle_kv::{
+    Change, Changes, Error, KeyRange, Level, ReadAt, Revision,
+    store::{ChangeStream, WatchSpec},
+};
+use futures_util::StreamExt;
 use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},
@@ -23,7 +27,7 @@ use super::{
 use crate::{
     cpu,
     data::{
-        Message,
+        self, Message,
         keys::{self, MESSAGES},
     },
 };
@@ -111,7 +115,11 @@ impl Hub {
                     return Ok(());
                 }
             }
-            let watch = self.db.watch_with(WatchSpec { range: source.range(), after: None, values: true }).await?;
+            let spec = WatchSpec { range: source.range(), after: None, values: true };
+            let watch = match source {
+                Source::Events => data::watch(&self.db, spec).await?,
+                Source::Messages => self.db.watch_with(spec).await.map(|watch| (watch.revision(), watch.boxed()))?,
+            };
             // The mirror may not be loaded yet.
             let setting = if source == Source::Events { self.db.get(rows::SETTING).await? } else { None };
             opened = Some((watch, classes(setting.as_ref())));
@@ -154,10 +162,15 @@ impl Hub {
         }
     }
 
-    fn spawn(self: &Arc<Hub>, source: Source, watch: Watch, classes: Classes) -> AbortHandle {
+    fn spawn(
+        self: &Arc<Hub>,
+        source: Source,
+        (start, watch): (Revision, ChangeStream),
+        classes: Classes,
+    ) -> AbortHandle {
         if source == Source::Messages {
             // Earlier messages will no longer arrive.
-            self.delivered.send_replace(watch.revision().0);
+            self.delivered.send_replace(start.0);
         }
         let hub = Arc::downgrade(self);
         let delivery = self.scheduler.clone().run(Box::pin(deliver(hub.clone(), source, watch, classes)));
@@ -203,7 +216,7 @@ async fn until_cut_off(db: &Level) {
 }
 
 /// Delivers messages or events until the watch ends, for example because the node has installed a snapshot.
-async fn deliver(hub: Weak<Hub>, source: Source, mut watch: Watch, mut classes: Classes) {
+async fn deliver(hub: Weak<Hub>, source: Source, mut watch: ChangeStream, mut classes: Classes) {
     loop {
         cpu::settle();
         let changes = match watch.next().await {

@@ -56,11 +56,10 @@ impl Scripts {
     /// Returns the limits for a procedure's next scripting command, or fails if it must not start.
     pub(crate) fn admit(&self, db: &mut Db<'_>) -> Result<Limits> {
         self.check_enabled()?;
-        let mut limits =
-            Limits { elapsed: db.scripts_started.get_or_insert_with(Instant::now).elapsed(), ..self.limits };
-        if !db.has_script_heap {
-            (limits.memory_bytes_max, limits.is_trial) = (TRIAL_BYTES, true);
-        }
+        let elapsed = db.scripts_started.get_or_insert_with(Instant::now).elapsed();
+        let memory_bytes_max = db.script_heap.unwrap_or(TRIAL_BYTES);
+        let is_trial = memory_bytes_max < self.limits.memory_bytes_max;
+        let limits = Limits { elapsed, memory_bytes_max, is_trial, ..self.limits };
         if limits.elapsed > limits.timeout { Err(limits.timed_out()) } else { Ok(limits) }
     }
 
@@ -83,7 +82,7 @@ pub(crate) struct Limits {
     pub(crate) elapsed: Duration,
     /// Maximum size for the Lua heap, and for each reply, request or encoding that is built from it.
     pub(crate) memory_bytes_max: usize,
-    /// Whether exceeding that size fails the procedure with [`TRIAL`], after which it runs again with the whole heap.
+    /// Whether exceeding that size fails the procedure with [`TRIAL`], after which it runs again with a larger heap.
     pub(crate) is_trial: bool,
 }
 

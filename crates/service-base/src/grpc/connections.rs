@@ -71,14 +71,14 @@ pub(crate) async fn serve<S, B>(
         let (account, spools) = (peer.account.clone(), Spools::new(peer.account.clone()));
         let stream = ClientStream::new(stream, account.clone(), limits.handshake_time_max, limits.idle_time_max);
         let (activity, stream) = (stream.activity(), stream.within(spools.allowance()));
-        let (service, intake) = (new_service(activity.clone(), peer), spools.intake());
+        let (service, spooler) = (new_service(activity.clone(), peer), spools.spooler());
         let service = service_fn(move |request: http::Request<Incoming>| {
             let is_stream = routes::is_stream(request.uri().path());
-            let (memory, stream) = reserve(intake.account(), request.headers(), is_stream);
+            let (memory, stream) = reserve(spooler.account(), request.headers(), is_stream);
             let timed =
                 (!is_stream && !may_block(request.uri().path())).then(|| (request.uri().clone(), Instant::now()));
             let is_spooled = is_stream && request.version() == http::Version::HTTP_2;
-            let request = request.map(|body| if is_spooled { intake.spool(body) } else { RequestBody::Direct(body) });
+            let request = request.map(|body| if is_spooled { spooler.spool(body) } else { RequestBody::Direct(body) });
             let response = protocol::respond(&service, limits.serves_etcd, request, stream);
             async move {
                 let response = response.await;
@@ -92,7 +92,7 @@ pub(crate) async fn serve<S, B>(
         let tracked = activity.for_listener();
         let task = Box::pin(async move {
             let serving = goaway::serve(connection, &activity, activity.draining(), confirmation_time_max);
-            if let Err(error) = spools.beside(serving).await {
+            if let Err(error) = spools.drive(serving).await {
                 tracing::debug!(%error, "gRPC connection failed");
             }
         });
@@ -113,7 +113,7 @@ fn reserve(
     request.resize(OVERHEAD_BYTES.0 + header_bytes);
     let stream = is_stream.then(|| account.try_reserve(Purpose::Stream, OVERHEAD_BYTES.1 + header_bytes)).transpose();
     // The client then tries another node.
-    let reason = || "too many streams: this user has taken its share of the node's client memory".to_owned();
+    let reason = || "too many streams: client memory is exhausted; close some, or raise --client-memory".to_owned();
     (request, stream.map_err(|_| status::from_error(&LevelError::Unavailable(reason()))))
 }
 

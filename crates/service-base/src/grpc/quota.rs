@@ -25,6 +25,8 @@ pub(super) use crate::listener::{Activity, InFlight};
 
 /// Maximum response chunk size. HTTP/2 accepts a whole chunk as soon as the client has room for one byte.
 pub(crate) const CHUNK_BYTES_MAX: usize = 16 << 10;
+/// Up to this size, a response in h2's buffers is not worth an allocation to track it.
+const BUFFERED_BYTES_MAX: usize = 2 << 10;
 /// A larger request is decoded on another thread.
 const INLINE_BYTES_MAX: usize = 256 << 10;
 
@@ -94,6 +96,15 @@ impl Meter {
     pub(crate) fn charge(&self, bytes: usize) {
         let memory = &mut *self.memory.lock();
         memory.resize(memory.bytes() + bytes);
+    }
+
+    /// Like [`Meter::charge`], but a larger response stays charged while h2 buffers it, even after its body has ended.
+    pub(crate) fn charge_data(&self, data: bytes::Bytes) -> bytes::Bytes {
+        if data.len() > BUFFERED_BYTES_MAX {
+            return self.activity.account().reservation(Purpose::Write).attach(data);
+        }
+        self.charge(data.len());
+        data
     }
 
     /// Returns some bytes to the budget early.
@@ -279,10 +290,9 @@ where
         if self.kind == BodyKind::Request {
             return Poll::Ready(Some(self.meter.reserve(bytes).map(|()| frame)));
         }
-        self.meter.charge(bytes);
         Poll::Ready(Some(Ok(match frame.into_data() {
             Ok(data) => {
-                self.rest = data;
+                self.rest = self.meter.charge_data(data);
                 Frame::data(self.next_chunk())
             }
             Err(frame) => frame,

@@ -58,13 +58,13 @@ pub(super) struct Reader(Arc<Mutex<Spool>>);
 struct Pump {
     body: Incoming,
     spool: Arc<Mutex<Spool>>,
-    intake: Weak<Intake>,
+    spooler: Weak<Spooler>,
     /// Set while the spool is full.
     window: Option<Arc<Reservation>>,
 }
 
 /// Creates a connection's spools.
-pub(super) struct Intake {
+pub(super) struct Spooler {
     account: Account,
     new: Mutex<Vec<Pump>>,
     /// The charge for the frames that h2 may buffer while any spool is full.
@@ -77,18 +77,18 @@ pub(super) struct Allowance(Arc<AtomicUsize>);
 
 /// One connection's spools.
 pub(super) struct Spools {
-    intake: Arc<Intake>,
+    spooler: Arc<Spooler>,
     allowance: Allowance,
 }
 
 impl Spools {
     pub(super) fn new(account: Account) -> Spools {
-        let intake = Arc::new(Intake { account, new: Mutex::default(), window: Mutex::default() });
-        Spools { intake, allowance: Allowance::default() }
+        let spooler = Arc::new(Spooler { account, new: Mutex::default(), window: Mutex::default() });
+        Spools { spooler, allowance: Allowance::default() }
     }
 
-    pub(super) fn intake(&self) -> Arc<Intake> {
-        self.intake.clone()
+    pub(super) fn spooler(&self) -> Arc<Spooler> {
+        self.spooler.clone()
     }
 
     pub(super) fn allowance(&self) -> Allowance {
@@ -96,12 +96,12 @@ impl Spools {
     }
 
     /// Runs the connection, and fills the spools after each of its polls.
-    pub(super) async fn beside<T>(self, connection: impl Future<Output = T>) -> T {
+    pub(super) async fn drive<T>(self, connection: impl Future<Output = T>) -> T {
         let (mut connection, mut pumps) = (pin!(connection), FuturesUnordered::new());
         poll_fn(|cx| {
             self.allowance.0.store(TURN_BYTES, Relaxed);
             let ended = connection.as_mut().poll(cx);
-            pumps.extend(self.intake.new.lock().drain(..));
+            pumps.extend(self.spooler.new.lock().drain(..));
             while !pumps.is_empty() && pumps.poll_next_unpin(cx).is_ready() {}
             ended
         })
@@ -125,13 +125,13 @@ impl Allowance {
     }
 }
 
-impl Intake {
+impl Spooler {
     pub(super) fn account(&self) -> &Account {
         &self.account
     }
 
     /// Puts a spool in front of a body. Only the connection's own task may call this.
-    pub(super) fn spool(self: &Arc<Intake>, body: Incoming) -> RequestBody {
+    pub(super) fn spool(self: &Arc<Spooler>, body: Incoming) -> RequestBody {
         let spool = Arc::new(Mutex::new(Spool {
             chunks: VecDeque::new(),
             joined: BytesMut::new(),
@@ -141,7 +141,7 @@ impl Intake {
             pump: None,
             is_abandoned: false,
         }));
-        self.new.lock().push(Pump { body, spool: spool.clone(), intake: Arc::downgrade(self), window: None });
+        self.new.lock().push(Pump { body, spool: spool.clone(), spooler: Arc::downgrade(self), window: None });
         RequestBody::Spooled(Reader(spool))
     }
 
@@ -188,12 +188,12 @@ impl Future for Pump {
     type Output = ();
 
     fn poll(self: Pin<&mut Pump>, cx: &mut Context<'_>) -> Poll<()> {
-        let Pump { body, spool, intake, window } = self.get_mut();
+        let Pump { body, spool, spooler, window } = self.get_mut();
         let spool = &mut *spool.lock();
         spool.pump = Some(cx.waker().clone());
         while !spool.is_abandoned && spool.end.is_none() {
             if spool.is_full() {
-                *window = window.take().or_else(|| intake.upgrade().map(|intake| intake.charge_window()));
+                *window = window.take().or_else(|| spooler.upgrade().map(|spooler| spooler.charge_window()));
                 return Poll::Pending;
             }
             *window = None;

@@ -78,8 +78,7 @@ fn too_large(len: usize, max: usize) -> Status {
 
 /// Builds the HTTP response. Its bytes count against the budget until it has been written.
 fn response(message: &impl Message, meter: Arc<Meter>) -> Result<Response<ResponseBody>, Status> {
-    let message = framing::encode(message)?;
-    meter.charge(message.len());
+    let message = meter.charge_data(framing::encode(message)?);
     meter.mark_answered();
     Ok(framing::response(ResponseBody { message, is_over: false, meter }))
 }

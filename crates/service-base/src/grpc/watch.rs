@@ -61,10 +61,12 @@ impl Intake {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if there are too many, so that the client tries another node.
-    pub(super) fn take_place(&self, range: &KeyRange) -> Result<Reservation> {
+    pub(super) fn reserve_watch(&self, range: &KeyRange) -> Result<Reservation> {
         let bytes = WATCH_BYTES + 2 * (bound_len(&range.from) + bound_len(&range.to));
         self.quota.account().try_reserve(Purpose::Stream, bytes).map_err(|_| {
-            Error::Unavailable("too many watches: this user has taken its share of the node's client memory".to_owned())
+            Error::Unavailable(
+                "too many watches: client memory is exhausted; close some, or raise --client-memory".to_owned(),
+            )
         })
     }
 
@@ -73,7 +75,7 @@ impl Intake {
         self.stopping.as_mut().poll(cx).is_ready()
     }
 
-    /// Waits until an entry's memory is reserved. Until then, it only refers to values that the store holds anyway.
+    /// Waits until an entry's memory is reserved.
     pub(super) fn poll_room(&mut self, entry: &mut Entry, cx: &mut Context<'_>) -> Poll<Result<()>> {
         ready!(self.quota.poll_reserve(entry.unreserved, cx))?;
         entry.unreserved = 0;
@@ -128,7 +130,7 @@ impl WatchStream {
     /// Opens a watch.
     ///
     /// # Errors
-    /// Same as [`Intake::take_place`].
+    /// Same as [`Intake::reserve_watch`].
     pub(super) fn open(
         kv: &dyn Kv,
         request: Request<pb::WatchRequest>,
@@ -136,7 +138,7 @@ impl WatchStream {
     ) -> Result<WatchStream> {
         let intake = Intake::new(request.extensions(), stopping)?;
         let spec = wire::watch_from_wire(request.into_inner());
-        let place = intake.take_place(&spec.range)?;
+        let place = intake.reserve_watch(&spec.range)?;
         Ok(WatchStream { changes: kv.watch(spec), intake, entry: None, error: None, _place: place })
     }
 

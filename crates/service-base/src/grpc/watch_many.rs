@@ -148,7 +148,7 @@ impl WatchManyStream {
     /// Opens a watch with its own source, because it may start at any past revision.
     fn open_watch(&mut self, number: u64, request: pb::WatchRequest) -> Result<()> {
         let mut spec = wire::watch_from_wire(request);
-        let place = self.intake.take_place(&spec.range)?;
+        let place = self.intake.reserve_watch(&spec.range)?;
         // This copies the keys, which would otherwise keep the whole request in memory.
         spec.range = KeyRange::new((spec.range.from, spec.range.to));
         let keys = (spec.range.clone(), spec.values);

@@ -18,11 +18,19 @@ use std::{
 use bincode::{config, enc::write::SizeWriter};
 use coracle::level::{
     Error, ReadAt, Result, Step,
+    internal::{Admission, PageMemory, resuming_watch},
     procedure::LocalReplica,
-    store::{self, Answer, Call, ChangeStream, Kv, Limits, Pipeline, ReadRequest, WatchSpec, WriteRequest},
+    store::{
+        self, Answer, Call, ChangeStream, Kv, Limits, Pipeline, ReadRequest, WatchSpec, WriteRequest, ended_watch,
+    },
 };
 use coracle_listener::{Account, Purpose, Reservation};
-use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{
+    FutureExt, StreamExt,
+    future::BoxFuture,
+    stream::{self, FuturesUnordered},
+};
+use tokio::sync::Semaphore;
 
 /// The first cap for a read that probably has a small answer.
 const FIRST_CAP: usize = 16 << 10;
@@ -34,12 +42,16 @@ const FULL_CAP: usize = 4 << 20;
 const VALUE_BYTES: usize = 2 << 20;
 /// A call's share of the node's queue besides its bytes, which limits the number of calls too.
 const CALL_BYTES: usize = 1 << 10;
+/// Number of watches that may hold a page of the history. They must leave room for the changes that are being sent.
+const PAGES_MAX: usize = 16;
 
 /// One connection's view of a local store.
 #[derive(Clone)]
 pub(crate) struct MeteredKv {
     kv: Arc<dyn Kv>,
     account: Account,
+    /// Permits for the watches that hold a page of the history.
+    pages: Arc<Semaphore>,
 }
 
 /// The memory that a call needs.
@@ -67,7 +79,16 @@ struct Permit {
 
 impl MeteredKv {
     pub(crate) fn new(kv: Arc<dyn Kv>, account: Account) -> MeteredKv {
-        MeteredKv { kv, account }
+        MeteredKv { kv, account, pages: Arc::new(Semaphore::new(PAGES_MAX)) }
+    }
+
+    async fn admit_page(self) -> Result<PageMemory> {
+        let permit = self.pages.acquire_owned().await;
+        let mut held = (permit, self.account.reserve(Purpose::Read, VALUE_BYTES).await?);
+        Ok(Box::new(move |bytes| {
+            let (_permit, memory) = &mut held;
+            memory.resize(bytes);
+        }))
     }
 
     fn try_reserve(&self, purpose: Purpose, bytes: usize) -> Option<Reservation> {
@@ -212,7 +233,21 @@ impl store::Backend for MeteredKv {
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
-        self.kv.watch(spec)
+        let Some(replica) = self.kv.replica() else { return self.kv.watch(spec) };
+        let (kv, own) = (self.kv.clone(), self.clone());
+        let admit: Admission = Box::new(move || own.clone().admit_page().boxed());
+        let unsupported = || ended_watch(Error::Unsupported(String::new()));
+        let open = move |spec| replica.live_watch(spec).unwrap_or_else(unsupported);
+        let watch = resuming_watch(kv.clone(), spec.clone(), Some(admit), open).into_future();
+        Box::pin(
+            watch
+                .map(move |(first, rest)| match first {
+                    // The store waits for a new cluster to switch its format, or has the right error.
+                    Some(Err(Error::Unsupported(_))) => kv.watch(spec),
+                    first => stream::iter(first).chain(rest).boxed(),
+                })
+                .flatten_stream(),
+        )
     }
 
     fn replica(&self) -> Option<Arc<dyn LocalReplica>> {

@@ -226,6 +226,7 @@ impl Peer {
     pub(crate) fn with(is_trusted: bool, certificate: Option<&str>) -> Peer {
         let handshake = certificate.map_or(Handshake::Plaintext, |name| Handshake::Certified(Some(name.to_owned())));
         Peer {
+            account: coracle_listener::Budget::default().account("test", None),
             address: None,
             port: None,
             is_trusted,

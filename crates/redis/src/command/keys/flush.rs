@@ -23,14 +23,16 @@ use crate::{
 pub(super) const RESUME: &str = "coracle.flush";
 
 /// The size of the first step, which is the only one in a transaction or script.
-const FIRST_STEP: Step = Step { keys: 100_000, key_bytes: 16 << 20 };
+const FIRST_STEP: Step = Step { keys: 100_000, key_bytes: 16 << 20, value_bytes: 64 << 20 };
 /// The size of each later step, which also fits into an ordinary transaction.
-const SMALL_STEP: Step = Step { keys: 5_000, key_bytes: 1 << 20 };
+const SMALL_STEP: Step = Step { keys: 5_000, key_bytes: 1 << 20, value_bytes: 16 << 20 };
 
 /// A step's remaining deletion budget.
 struct Step {
     keys: usize,
     key_bytes: usize,
+    /// An entry reads each value up to three times, within `read_bytes_max`.
+    value_bytes: usize,
 }
 
 /// Returns the databases that a request flushes, or `None` if it is not a valid flush.
@@ -74,10 +76,10 @@ fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: St
             continue;
         };
         if db.is_nested {
-            let Step { keys, key_bytes } = FIRST_STEP;
+            let Step { keys, key_bytes, value_bytes } = FIRST_STEP;
             return Err(Failure::Command(Reply::refusal(format!(
-                "ERR too many keys to flush in a transaction or script: maximum {keys} keys or {key_bytes} bytes; send \
-                 the command on its own"
+                "ERR too many keys to flush in a transaction or script: maximum {keys} keys or {key_bytes} bytes, with \
+                 {value_bytes} bytes of values; send the command on its own"
             ))));
         }
         let [first, end] = [database, databases.end - 1].map(|database| Bytes::from(database.to_string()));
@@ -91,10 +93,10 @@ fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: St
 /// Deletes a range in the selected database. If the step's budget runs out, returns the first and last key that remain.
 fn erase(db: &mut Db<'_>, range: KeyRange, step: &mut Step) -> Result<Option<[Bytes; 2]>> {
     let mut scan = db.keys(range.clone(), false)?;
-    while let Some((key, _)) = scan.next(db)? {
+    while let Some((key, value)) = scan.next(db)? {
         // A slice would keep the whole page in memory.
         let key = Bytes::copy_from_slice(&key);
-        if step.keys == 0 || step.key_bytes == 0 {
+        if step.keys == 0 || step.key_bytes == 0 || step.value_bytes == 0 {
             let last = match range.to {
                 Bound::Included(last) => last,
                 _ => outermost(db, range, true)?.unwrap_or_else(|| key.clone()),
@@ -103,6 +105,7 @@ fn erase(db: &mut Db<'_>, range: KeyRange, step: &mut Step) -> Result<Option<[By
         }
         db.erase(&key)?;
         (step.keys, step.key_bytes) = (step.keys - 1, step.key_bytes.saturating_sub(key.len()));
+        step.value_bytes = step.value_bytes.saturating_sub(value.len());
     }
     Ok(None)
 }

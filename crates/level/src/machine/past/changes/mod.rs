@@ -82,7 +82,7 @@ impl ChangeFeed {
     /// While only other keys change, the stream sends a progress notification every few seconds. This requires a tokio
     /// runtime with timers enabled.
     pub fn watch(&self, spec: WatchSpec) -> ChangeStream {
-        self.open(spec, None)
+        self.open(spec, None, false)
     }
 
     /// Like [`ChangeFeed::watch`], for a node that may lose its leader.
@@ -90,7 +90,13 @@ impl ChangeFeed {
     /// A node without a leader receives no changes, so the stream fails with [`Error::Unavailable`] once `has_leader`
     /// has returned `false` for a few seconds. The client can then resume on another node.
     pub fn watch_with_leader(&self, spec: WatchSpec, has_leader: impl Fn() -> bool + Send + 'static) -> ChangeStream {
-        self.open(spec, Some(Box::new(has_leader)))
+        self.open(spec, Some(Box::new(has_leader)), false)
+    }
+
+    /// Like [`ChangeFeed::watch`], but omits the keys of a large range delete instead of waiting for them. An item
+    /// follows once they are reclaimed.
+    pub fn watch_without_large_deletes(&self, spec: WatchSpec) -> ChangeStream {
+        self.open(spec, None, true)
     }
 
     /// Returns the number of open watches.
@@ -98,7 +104,12 @@ impl ChangeFeed {
         self.state.lock().watchers.len()
     }
 
-    fn open(&self, spec: WatchSpec, has_leader: Option<Box<dyn Fn() -> bool + Send>>) -> ChangeStream {
+    fn open(
+        &self,
+        spec: WatchSpec,
+        has_leader: Option<Box<dyn Fn() -> bool + Send>>,
+        skips_gaps: bool,
+    ) -> ChangeStream {
         let WatchSpec { range, after, values } = spec;
         let mut state = self.state.lock();
         let position = after.map_or(state.newest, |after| after.0);
@@ -117,7 +128,7 @@ impl ChangeFeed {
         state.watchers_added += 1;
         let registration = Registration { place, number: state.watchers_added, wakeups };
         drop(state);
-        Box::pin(Watch::new(self.clone(), registration, range, values, position, has_leader))
+        Box::pin(Watch::new(self.clone(), registration, range, values, position, has_leader, skips_gaps))
     }
 }
 

@@ -42,6 +42,7 @@ pub(super) struct Watch {
     has_leader: Option<Box<dyn Fn() -> bool + Send>>,
     /// Whether the node had a leader at the last tick.
     had_leader: bool,
+    skips_gaps: bool,
     is_ended: bool,
 }
 
@@ -101,6 +102,7 @@ impl Watch {
         values: bool,
         position: u64,
         has_leader: Option<Box<dyn Fn() -> bool + Send>>,
+        skips_gaps: bool,
     ) -> Watch {
         Watch {
             ticks: feed.ticker.ticks(),
@@ -115,6 +117,7 @@ impl Watch {
             waiting_since: None,
             has_leader,
             had_leader: true,
+            skips_gaps,
             is_ended: false,
         }
     }
@@ -149,7 +152,7 @@ impl Watch {
         let Some(group) = watchers.group_mut(place).filter(|_| *condition != Condition::Closed) else {
             return Next::End(Error::Closed);
         };
-        let gap = next_gap(gaps, &self.range, self.position);
+        let gap = next_gap(gaps, &self.range, self.position).filter(|_| !self.skips_gaps);
         if let Some(gap) = gap.filter(|gap| gap.clear.revision - 1 == self.position) {
             if gap.settled_at.is_some() {
                 return Next::End(Error::Compacted {

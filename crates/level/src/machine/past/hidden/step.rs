@@ -63,7 +63,8 @@ impl LevelMachine {
         let is_early = own > 0 || self.past.history.is_enabled() && self.size.allows(READ_BYTES_MAX as i64);
         let (keys, bytes) =
             if is_early { (hidden.pace.early_keys, EARLY_BYTES) } else { (hidden.pace.late_keys, usize::MAX) };
-        // Copying the values into the history costs as much again.
-        Some((keys, bytes.min(READ_BYTES_MAX.saturating_sub(self.meter.used()) / 2)))
+        // Copying the values into the history costs as much again, and later clears need room to inspect a row.
+        let used = self.meter.used() * if self.past.history.is_enabled() { 2 } else { 1 };
+        Some((keys, bytes.min((READ_BYTES_MAX / 8 * 7).saturating_sub(used) / 2)))
     }
 }

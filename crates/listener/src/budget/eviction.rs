@@ -21,25 +21,30 @@ pub(super) enum Victims {
     /// Those whose client has stopped reading.
     Stalled,
     /// Also those whose owner holds more than this, and more than the reservation's owner would.
-    Holding(usize),
+    Heavier(usize),
     /// Any connection, because the budget is overdrawn.
     Any,
 }
 
 impl Account {
     /// Closes the heaviest owners' heaviest connections, until they hold `bytes` together.
-    pub(super) fn relieve(&self, pool: Pool, bytes: usize, victims: Victims) {
+    pub(super) fn evict(&self, pool: Pool, bytes: usize, victims: Victims) {
         let (budget, index, now) = (self.budget(), pool as usize, Instant::now());
+        let owner = self.owner();
+        let (own, mut freed, mut candidates) = (owner.held[index].load(SeqCst), 0, Vec::new());
+        // The heaviest owner's frequent searches must not displace those that would find it.
+        let kind = match victims {
+            Victims::Any => 0,
+            Victims::Heavier(_) if own < budget.gauge(pool).bytes.load(SeqCst) / 2 => 1,
+            Victims::Heavier(_) | Victims::Stalled => 2,
+        };
         {
-            let next_search = &mut budget.0.registry.lock().next_search[index];
-            // Streams are refused rather than closed, because idle ones are normal.
-            if pool == Pool::Streams || next_search.is_some_and(|at| now < at) {
+            let next_search = &mut budget.0.registry.lock().next_search[index][kind];
+            if next_search.is_some_and(|at| now < at) {
                 return;
             }
             *next_search = Some(now + SEARCH_INTERVAL);
         }
-        let owner = self.owner();
-        let (own, mut freed, mut candidates) = (owner.held[index].load(SeqCst), 0, Vec::new());
         for other in budget.connections() {
             let (held, its_owner) = {
                 let holding = other.0.holding.lock();
@@ -51,12 +56,14 @@ impl Account {
             }
             let Some(activity) = other.0.slot.get().and_then(|slot| slot.activity.upgrade()) else { continue };
             let total = its_owner.held[index].load(SeqCst);
-            let is_stalled = activity.stalled_since().is_some_and(|since| now.duration_since(since) >= STALL_TIME);
+            // Idle streams are normal.
+            let stalled_since = activity.stalled_since().filter(|_| pool != Pool::Streams);
+            let is_stalled = stalled_since.is_some_and(|since| now.duration_since(since) >= STALL_TIME);
             let is_eligible = match victims {
                 Victims::Any => true,
                 _ if is_stalled => total >= own,
                 Victims::Stalled => false,
-                Victims::Holding(least) => !Arc::ptr_eq(&owner, &its_owner) && total > least.max(own + bytes),
+                Victims::Heavier(least) => !Arc::ptr_eq(&owner, &its_owner) && total > least.max(own + bytes),
             };
             if is_eligible && held > 2 * SMALL_BYTES {
                 candidates.push((total, is_stalled, held, other));
