@@ -146,8 +146,8 @@ impl Pages {
         Ok(Pages { store, header, count, first, cursor, snapshot, memory })
     }
 
-    /// Returns the response in parts: the header, each page's keys, and the remaining fields, in the only later part without keys. Their encodings add up to
-    /// that of the whole.
+    /// Returns the response in parts: the header, then pages with keys, then the other fields. Their encodings add
+    /// up to that of the whole.
     pub(crate) fn parts(self) -> BoxStream<'static, Result<pb::RangeResponse>> {
         let Pages { store, header, count, first, cursor, snapshot, memory } = self;
         let start = [(pb::RangeResponse { header, ..Default::default() }, None), (part(first), Some(memory))];

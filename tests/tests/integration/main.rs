@@ -18,6 +18,7 @@ mod failover;
 mod file_damage;
 mod full_disk;
 mod greedy;
+mod heavy_clients;
 mod history;
 mod hostile;
 mod http;

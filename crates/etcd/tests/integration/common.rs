@@ -19,7 +19,12 @@ pub(crate) struct Etcd {
 
 impl Etcd {
     pub(crate) async fn serve(node: &Node) -> Etcd {
-        let server = Server::builder().grpc("127.0.0.1:0").etcd(true).serve(node).await.unwrap();
+        Etcd::serve_with(node, 1 << 30).await
+    }
+
+    pub(crate) async fn serve_with(node: &Node, client_memory: u64) -> Etcd {
+        let server =
+            Server::builder().grpc("127.0.0.1:0").etcd(true).client_memory(client_memory).serve(node).await.unwrap();
         let address = server.address(Port::Grpc).unwrap();
         Etcd { address, client: connect(address), _server: server }
     }

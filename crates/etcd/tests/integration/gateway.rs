@@ -17,7 +17,7 @@ use tokio::{
 use crate::common::{DEADLINE, Etcd, Watch, put, watch_all};
 
 /// Returns the status and the body of the response.
-async fn post(etcd: &Etcd, path: &str, headers: &str, body: &str) -> (u16, Value) {
+pub(crate) async fn post(etcd: &Etcd, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let mut stream = TcpStream::connect(etcd.address).await.unwrap();
     let head = format!("POST {path} HTTP/1.0\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
     stream.write_all([head.as_bytes(), body.as_bytes()].concat().as_slice()).await.unwrap();

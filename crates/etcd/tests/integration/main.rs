@@ -6,6 +6,7 @@ mod differential;
 mod expiry;
 mod faults;
 mod gateway;
+mod isolation;
 mod locks;
 mod users;
 mod watch;

@@ -157,3 +157,23 @@ async fn report_names_the_heaviest_users_and_connections() {
     assert_eq!([find("user9", false), find("user9", true)], [Some((2, 0, 3000.0)), Some((1, 0, 2500.0))]);
     assert_eq!(heaviest.len(), 6, "{heaviest:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn reservation_that_grows_in_steps_gets_as_far_as_in_one() {
+    let budget = Budget::new(256 * MIB);
+    let mut memory = connect(&budget, None, false).account.reservation(Purpose::Write);
+    (1..=160).for_each(|mib| memory.try_cover(mib * MIB).unwrap());
+    assert!(matches!(memory.try_cover(161 * MIB), Err(coracle_kv::Error::LimitExceeded { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_streams_of_many_connections_give_way_to_a_lighter_user() {
+    let budget = Budget::new(64 * MIB);
+    let greedy = Vec::from_iter((0..20).map(|_| connect(&budget, None, false)));
+    let _held = Vec::from_iter(greedy.iter().map(|client| fill(&client.account, Purpose::Stream, 8 << 10)));
+    let light = connect(&budget, Some(1), false);
+    let _guaranteed = light.account.try_reserve(Purpose::Stream, SMALL_BYTES).unwrap();
+    tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    assert!(light.account.try_reserve(Purpose::Stream, SMALL_BYTES).is_err());
+    assert!(greedy[0].account.0.cut_off.initialized() && !greedy[19].account.0.cut_off.initialized());
+}

@@ -20,6 +20,7 @@ mod library;
 mod limits;
 mod lists;
 mod logins;
+mod memory;
 mod messages;
 mod migration;
 mod order;

@@ -105,7 +105,7 @@ async fn requests_in_flight_complete_before_the_server_stops() {
 #[tokio::test]
 async fn concurrent_requests_of_a_connection_are_limited() {
     let gated = Gated::new();
-    let served = start_with(gated.clone(), ApiLimits { requests_max: 2, ..ApiLimits::default() }).await;
+    let served = start_with(gated.clone(), ApiLimits { streams_max: 2, ..ApiLimits::default() }).await;
     let mut kv = connect(&served).await;
     gated.allow(1);
     assert!(put(&mut kv, 10).await.is_ok(), "the client receives the limit with the first response");

@@ -1,0 +1,71 @@
+//! Commands on a node with little client memory, and beside a large flush.
+
+use std::{future::pending, sync::Arc};
+
+use coracle::testing::TestCluster;
+use coracle_level::{MemoryKv, WriteBatch};
+use coracle_listener::Budget;
+use coracle_redis::Server;
+use tokio::net::TcpListener;
+
+use crate::common::{Client, start, wait_for_clients};
+
+async fn connect(budget: &Budget) -> Client {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(Server::new(Arc::new(MemoryKv::new())).budget(budget.clone()).serve(listener, pending()));
+    Client::connect(address).await
+}
+
+#[tokio::test]
+async fn c34_reply_that_cannot_fit_fails_before_it_is_built() {
+    let budget = Budget::new(64 << 20);
+    let mut client = connect(&budget).await;
+    client.ask(&format!("SADD s {}", "x".repeat(1000))).await;
+    let reply = client.ask("SRANDMEMBER s -200000").await;
+    assert!(reply.starts_with("-ERR ") && reply.contains("client_memory"), "{reply:.80}");
+    assert!(client.ask("SRANDMEMBER s -5000").await.len() > 5_000_000);
+    assert_eq!(client.ask("SCARD s").await, ":1");
+    assert!(budget.bytes() < 1 << 20, "{budget:?}");
+}
+
+#[tokio::test]
+async fn c34_script_runs_again_with_a_larger_heap_and_writes_once() {
+    let mut client = connect(&Budget::new(160 << 20)).await;
+    let script = |mib: usize| format!("EVAL \"redis.call('INCR', 'n') return #('x'):rep({mib} * 2^20)\" 0");
+    assert_eq!(client.ask(&script(20)).await, format!(":{}", 20 << 20));
+    let reply = client.ask(&script(60)).await;
+    assert!(reply.contains("client_memory"), "{reply:.80}");
+    assert_eq!(client.ask("GET n").await, "\"1\"");
+}
+
+#[tokio::test]
+async fn flush_in_steps_stays_within_the_read_limit() {
+    let mut client = connect(&Budget::default()).await;
+    for key in 0..70 {
+        client.ask(&format!("SETRANGE {key} 1000000 x")).await;
+    }
+    let reply = client.ask("EVAL \"return redis.call('FLUSHDB')\" 0").await;
+    assert!(reply.contains("send the command on its own"), "{reply}");
+    assert_eq!([client.ask("FLUSHDB").await, client.ask("DBSIZE").await], ["+OK", ":0"]);
+}
+
+#[tokio::test]
+async fn c34_subscriber_and_blocked_reader_outlast_a_flush_that_hides_its_keys() {
+    let cluster = TestCluster::start(1).await;
+    let (db, address) = (cluster.node(0).db(), start(cluster.node(0).kv()).await);
+    for part in 0..11 {
+        let mut batch = WriteBatch::new();
+        (0..10_000).for_each(|number| _ = batch.put(format!("{part}-{number}"), ""));
+        db.write(batch).await.unwrap();
+    }
+    let (mut client, mut reader) = (Client::connect(address).await, Client::connect(address).await);
+    let mut subscriber = Client::connect(address).await;
+    client.ask("CONFIG SET notify-keyspace-events KEA").await;
+    subscriber.ask("SUBSCRIBE __keyspace@0__:z").await;
+    reader.send("XREAD BLOCK 0 STREAMS z 0\r\n").await;
+    wait_for_clients(&mut client, "blocked_clients", 1).await;
+    assert_eq!([client.ask("FLUSHDB").await, client.ask("XADD z 1-1 f v").await], ["+OK", "\"1-1\""]);
+    assert!(reader.reply().await.contains("1-1"));
+    assert!(subscriber.reply().await.contains("xadd"));
+}
