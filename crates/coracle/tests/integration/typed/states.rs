@@ -16,6 +16,7 @@ use coracle::{
     testing::{TestCluster, replay_fixture},
     typed::{CustomSnapshot, Index, SnapshotError},
 };
+use coracle_typed::internal::CHECKED_FORMAT;
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -64,7 +65,7 @@ enum Rule {
 #[tokio::test(start_paused = true)]
 async fn tagged_values_survive_commands_replies_and_snapshots() {
     let rule = Rule::Block { address: [127, 0, 0, 9].into(), note: Some(Value::Null) };
-    let (cluster, rules) = list::<Rule>(10).await;
+    let (cluster, rules) = list::<Rule>(CHECKED_FORMAT).await;
     assert_eq!(rules.propose(rule.clone()).await.unwrap(), rule);
     cluster.converge().await;
     cluster.node(2).snapshot().await.unwrap();
@@ -75,7 +76,7 @@ async fn tagged_values_survive_commands_replies_and_snapshots() {
 async fn c20_command_that_does_not_decode_again_is_not_proposed() {
     #[derive(Clone, Debug, Serialize, Deserialize)]
     struct OneWay(#[serde(skip_serializing)] (), u8);
-    let (cluster, values) = list::<OneWay>(10).await;
+    let (cluster, values) = list::<OneWay>(CHECKED_FORMAT).await;
     let (node, before) = (cluster.node(0), cluster.node(0).status().last_index);
     let error = values.propose(OneWay((), 2)).await.unwrap_err();
     assert!(matches!(&error, TypedError::Codec(why) if why.contains("integer `2`, expected unit")), "{error}");
@@ -92,7 +93,7 @@ async fn c20_command_that_does_not_decode_again_is_not_proposed() {
 
 #[tokio::test(start_paused = true)]
 async fn panic_in_a_query_fails_only_that_query() {
-    let (cluster, values) = list::<u8>(10).await;
+    let (cluster, values) = list::<u8>(CHECKED_FORMAT).await;
     for node in cluster.nodes() {
         let error = node.typed::<List<u8>>().unwrap().query(0).await.unwrap_err();
         let is_described = |why: &str| why.contains("panicked in a query at index ") && why.contains("out of bounds");
@@ -291,7 +292,7 @@ async fn fixture_reveals_an_incompatible_release() {
     }
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("fixtures/1");
-    let (cluster, values) = list::<u8>(10).await;
+    let (cluster, values) = list::<u8>(CHECKED_FORMAT).await;
     values.propose(7).await.unwrap();
     cluster.save_fixture(&path).await;
     values.propose(8).await.unwrap();
@@ -314,7 +315,7 @@ async fn c07_snapshot_with_a_renamed_field_is_not_replaced_until_the_loss_is_acc
     struct After {
         note: Option<u8>,
     }
-    let (cluster, values) = list::<Before>(10).await;
+    let (cluster, values) = list::<Before>(CHECKED_FORMAT).await;
     values.propose(Before { memo: Some(1) }).await.unwrap();
     cluster.converge().await;
     let index = cluster.node(0).snapshot().await.unwrap();
