@@ -230,7 +230,7 @@ impl Hub {
                 (Err(error), _) => Some(Err(error.clone())),
                 (_, Some(page)) if page.covers(&request.interest, from) => request.pass(page).map(Ok),
                 (Ok(None), _) if lane == Lane::Live => None,
-                (Ok(None), _) if is_own => Some(Err(Error::Compacted { after: from, oldest: from })),
+                (Ok(None), _) if is_own => Some(Err(too_large(from))),
                 // A large delete's events appear gradually, and hold back every read whose range overlaps it.
                 _ if is_planned => {
                     (request.alone_at, request.is_postponed) =
@@ -283,6 +283,16 @@ impl Hub {
             }
         }
     }
+}
+
+/// Returns the error for a revision whose events can never be sent. As after a compaction, the client lists its keys
+/// again.
+pub(super) fn too_large(revision: Revision) -> Error {
+    tracing::warn!(
+        revision = revision.0,
+        "canceled an etcd watcher: its events need more memory; raise --client-memory"
+    );
+    Error::Compacted { after: revision, oldest: revision }
 }
 
 impl Queue {

@@ -393,10 +393,9 @@ impl Watchers {
         match self.store.account.reserve(Purpose::Read, bytes).await {
             Ok(memory) if bytes <= RESPONSE_BYTES_MAX => self.memory = memory,
             Err(Error::Busy { .. }) => {}
-            // The events can never be sent. As after a compaction, the client lists its keys again.
             _ => {
                 let from = self.watchers.get(&id).map_or(Revision(0), |watcher| watcher.from);
-                return self.cancel(id, Some(Error::Compacted { after: from, oldest: from })).await;
+                return self.cancel(id, Some(hub::too_large(from))).await;
             }
         }
         Ok(())

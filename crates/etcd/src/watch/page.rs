@@ -96,7 +96,7 @@ impl Page {
 
     /// Returns the page's approximate size in memory.
     pub(super) fn bytes(&self) -> usize {
-        self.buffer.capacity() + self.key_bytes + self.events.capacity() * (size_of::<Encoded>() + size_of::<usize>())
+        self.buffer.len() + self.key_bytes + self.events.len() * (size_of::<Encoded>() + size_of::<usize>())
     }
 
     pub(super) fn covers(&self, interest: &Interest, from: Revision) -> bool {

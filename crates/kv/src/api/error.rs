@@ -177,6 +177,11 @@ fn describe_limit(limit: &str, max: u64, got: u64) -> String {
         "value_bytes_max" => return format!("value too large: {got} bytes, maximum {max}"),
         "ttl_ms_max" | "pin_ms_max" => return format!("TTL too long: {got} ms, maximum {max}"),
         "ttl_ms_min" | "pin_ms_min" => return format!("TTL too short: minimum {max} ms"),
+        "client_memory" => {
+            return format!(
+                "request needs too much memory: over {max} bytes (client_memory); read less, or raise --client-memory"
+            );
+        }
         "batch_bytes_max" | "command_bytes_max" => ("request too large", " bytes"),
         "answer_bytes_max" => ("response too large", " bytes"),
         "read_bytes_max" => ("request reads too much data", " bytes"),

@@ -11,8 +11,8 @@ use crate::pubsub::Mailbox;
 
 /// No further command starts while the requests in flight total at least this size.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
-/// The room that the connection's owner needs before large input is accepted.
-const ROOM_BYTES: usize = 1 << 20;
+/// The memory that is reserved before large input is accepted. It covers the largest value, and its encoded copy.
+const ROOM_BYTES: usize = 3 << 20;
 
 /// The memory for a connection's input, output and commands in flight.
 pub(super) struct Buffers {
@@ -44,6 +44,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let held = self.transaction.bytes() + self.flow.held_bytes() + 2 * self.calls.request_bytes + topics;
         let (before, bytes) =
             (self.buffers.bytes(), self.input.capacity() + self.decoder.bytes() + self.output.capacity() + held);
+        let bytes = if self.buffers.is_admitted { bytes.max(ROOM_BYTES) } else { bytes };
         if bytes != before {
             self.buffers.memory.resize(bytes);
             self.client.usage.record_bytes(bytes);
@@ -68,12 +69,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// If memory stays short. The connection cannot skip the request, and must close.
     pub(super) async fn admit_large_input(&mut self) -> io::Result<()> {
         if self.input.len() < AHEAD_BYTES {
-            self.buffers.is_admitted = false;
+            if std::mem::take(&mut self.buffers.is_admitted) {
+                self.count_buffers();
+            }
         } else if self.flow.is_empty() && !self.buffers.is_admitted {
             self.client.usage.record_progress(false);
-            self.client.usage.account.reserve(Purpose::Write, ROOM_BYTES).await.map_err(io::Error::other)?;
+            let room = self.client.usage.account.reserve(Purpose::Write, ROOM_BYTES).await.map_err(io::Error::other)?;
             self.client.usage.record_progress(!self.is_subscribed());
             self.buffers.is_admitted = true;
+            drop(room);
+            self.count_buffers();
         }
         Ok(())
     }

@@ -1,20 +1,25 @@
 //! Commands on a node with little client memory, and beside a large flush.
 
-use std::{future::pending, sync::Arc};
+use std::{future::pending, net::SocketAddr, sync::Arc};
 
 use coracle::testing::TestCluster;
 use coracle_level::{MemoryKv, WriteBatch};
 use coracle_listener::Budget;
 use coracle_redis::Server;
+use futures_util::future::join_all;
 use tokio::net::TcpListener;
 
 use crate::common::{Client, start, wait_for_clients};
 
-async fn connect(budget: &Budget) -> Client {
+async fn serve(budget: &Budget) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(Server::new(Arc::new(MemoryKv::new())).budget(budget.clone()).serve(listener, pending()));
-    Client::connect(address).await
+    address
+}
+
+async fn connect(budget: &Budget) -> Client {
+    Client::connect(serve(budget).await).await
 }
 
 #[tokio::test]
@@ -68,4 +73,16 @@ async fn c34_subscriber_and_blocked_reader_outlast_a_flush_that_hides_its_keys()
     assert_eq!([client.ask("FLUSHDB").await, client.ask("XADD z 1-1 f v").await], ["+OK", "\"1-1\""]);
     assert!(reader.reply().await.contains("1-1"));
     assert!(subscriber.reply().await.contains("xadd"));
+}
+
+#[tokio::test]
+async fn c34_burst_of_large_writes_waits_instead_of_losing_connections() {
+    let address = serve(&Budget::new(64 << 20)).await;
+    let value = "x".repeat(1_000_000);
+    let set = async |key: usize| {
+        let mut client = Client::connect(address).await;
+        client.send(format!("*3\r\n$3\r\nSET\r\n$2\r\n{key:02}\r\n${}\r\n{value}\r\n", value.len())).await;
+        client.reply().await
+    };
+    assert_eq!(join_all((0..60).map(set)).await, ["+OK"; 60]);
 }
