@@ -228,9 +228,9 @@ impl WatchSet {
 
     /// Closes all watches that are still open.
     fn finish(&self, end: &End) {
-        self.close();
-        let mut woken = Vec::new();
         let mut watches = self.watches.lock();
+        let mut woken = Vec::from_iter(watches.sender.take());
+        watches.is_closed = true;
         watches.to_open.clear();
         watches.to_close.clear();
         for watch in watches.open.values_mut().filter(|watch| watch.end.is_none()) {
@@ -345,10 +345,10 @@ impl Drop for SharedWatch {
             watches.to_open.remove(position);
         } else if watch.is_some_and(|watch| watch.end.is_none()) {
             watches.to_close.push(self.number);
-            let sender = watches.sender.take();
-            drop(watches);
-            sender.into_iter().for_each(Waker::wake);
         }
+        let sender = watches.sender.take();
+        drop(watches);
+        sender.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -363,7 +363,8 @@ impl Stream for Requests {
         if let Some(message) = watches.take_message() {
             return Poll::Ready(Some(message));
         }
-        if watches.is_closed {
+        // A watch that outlives its client still has to be closed on the node.
+        if watches.is_closed && watches.open.values().all(|watch| watch.end.is_some()) {
             return Poll::Ready(None);
         }
         watches.sender = Some(cx.waker().clone());

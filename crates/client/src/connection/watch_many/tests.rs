@@ -85,3 +85,16 @@ fn requests_are_split_into_messages() {
     assert!(messages.iter().all(|message| message.encoded_len() <= MESSAGE_BYTES_MAX));
     assert_eq!(messages.iter().map(|message| message.open.len()).collect::<Vec<_>>(), [8, 8, 4]);
 }
+
+#[test]
+fn watch_that_outlives_its_client_is_still_closed_on_the_node() {
+    let set = Arc::new(WatchSet::default());
+    let (watch, mut requests) = (set.add(pb::WatchRequest::default()).unwrap(), Requests(Arc::clone(&set)));
+    let mut next = || Pin::new(&mut requests).poll_next(&mut Context::from_waker(Waker::noop()));
+    assert!(matches!(next(), Poll::Ready(Some(message)) if message.open.len() == 1));
+    set.close();
+    assert!(next().is_pending());
+    drop(watch);
+    assert!(matches!(next(), Poll::Ready(Some(message)) if message.close == [1]));
+    assert_eq!(next(), Poll::Ready(None));
+}
