@@ -358,7 +358,8 @@ async fn c34_stream_with_unread_answers_gives_way_to_the_calls_of_others() {
     let served = start_with_budget(Gated::with_value("large", LARGE).await, ApiLimits::default(), 8 * LARGE).await;
     let unread = open(&channel(&served).await).await.unwrap();
     unread.send(large_gets(100)).await;
-    served.wait_for_bytes(|bytes| bytes > 2 * LARGE).await;
+    // The budget may also close that connection right away.
+    served.wait_for_bytes(|bytes| bytes > 2 * LARGE || bytes == 0).await;
     let mut other = open(&channel(&served).await).await.unwrap();
     other.send(large_gets(3)).await;
     assert!(other.answers(3).await.values().all(|answer| matches!(answer, pb::answer::Answer::GetMany(_))));
