@@ -39,7 +39,9 @@ function show(clients) {
   /** @param {Client} client */
   const create = (client) => element("tr", {}, ...cells(client).map(() => element("td")));
   /** @type {(row: Element, client: Client) => void} */
-  const fill = (row, client) => cells(client).forEach((text, at) => setText(row.children[at], text));
+  const fill = (row, client) => {
+    for (const [at, text] of cells(client).entries()) setText(row.children[at], text);
+  };
   keepChildren(byId("client-rows"), clients.heaviest, key, create, fill);
 }
 
