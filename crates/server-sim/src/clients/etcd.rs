@@ -1,6 +1,10 @@
 //! A client of one node's etcd API.
 
-use std::{future::poll_fn, time::Duration};
+use std::{
+    future::{poll_fn, ready},
+    sync::Arc,
+    time::Duration,
+};
 
 use coracle_etcd::{
     Client,
@@ -31,6 +35,8 @@ pub(crate) struct Etcd {
     client: Client,
     channel: Channel,
     user: User,
+    /// Ends the watches' progress requests when dropped, which would otherwise keep their streams open.
+    alive: Arc<()>,
 }
 
 impl From<Status> for Failure {
@@ -69,7 +75,7 @@ impl Etcd {
             Ok::<_, Status>((client, channel))
         });
         let (client, channel) = client.map_err(|status| Failure::from(status).before_request())?;
-        Ok(Etcd { clients: clients.clone(), client, channel, user })
+        Ok(Etcd { clients: clients.clone(), client, channel, user, alive: Arc::default() })
     }
 
     /// Calls a method over gRPC. `path` is its name in etcd's JSON gateway, such as `kv/put`.
@@ -138,7 +144,9 @@ impl Etcd {
 
     /// Starts a watch, and asks for its progress at intervals.
     pub(crate) fn watch(&self, request: pb::WatchCreateRequest) -> Outcome<Streaming<pb::WatchResponse>> {
+        let alive = Arc::downgrade(&self.alive);
         let progress = stream::repeat(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+            .take_while(move |_| ready(alive.strong_count() > 0))
             .then(|request| sleep(PROGRESS_INTERVAL).map(|()| request));
         let requests = stream::iter([RequestUnion::CreateRequest(request)]).chain(progress);
         let requests = requests.map(|request| pb::WatchRequest { request_union: Some(request) });
