@@ -62,7 +62,9 @@ impl Site {
         let leader = cluster.leader();
         let nodes = [leader, cluster.others(leader)[0]].map(|node| &cluster.nodes[node]);
         let tokens = add_users(cluster);
-        let options = ClientOptions::default().with_credentials(Credentials::Token(tokens["admin"][0].clone()));
+        let mut options = ClientOptions::default().with_credentials(Credentials::Token(tokens["admin"][0].clone()));
+        // On a busy machine, a slow status must not pass for a lost node.
+        options.status = TIMEOUT;
         let admin = Client::connect_lazy(cluster.nodes.iter().map(Node::endpoint), options.with_deadline(TIMEOUT));
         let admin = admin.unwrap();
         let revision = admin.statuses().await.swap_remove(leader).status.unwrap().applied_index;
