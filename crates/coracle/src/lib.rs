@@ -81,7 +81,7 @@ mod incomplete_restore;
 mod local_kv;
 mod local_users;
 mod machine;
-#[cfg(feature = "file-redb")]
+#[cfg(feature = "machine-memory")]
 mod memory;
 mod metrics;
 mod multi_transport;
@@ -115,7 +115,7 @@ pub use error::BuildError;
 pub use groups::{GroupBuilder, Groups, GroupsBuilder};
 pub use incomplete_restore::incomplete_restore;
 pub use local_kv::LocalKv;
-#[cfg(feature = "file-redb")]
+#[cfg(feature = "machine-memory")]
 pub use memory::machine_memory;
 pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;

@@ -34,6 +34,7 @@ fn cgroup_limit(root: &Path, cgroups: &str) -> Option<u64> {
 }
 
 /// Returns an embedded node's default memory budget, which leaves most memory to the application.
+#[cfg(feature = "file-redb")]
 pub(crate) fn embedded_budget() -> u64 {
     (machine_memory().unwrap_or_default() / 32).clamp(32 << 20, 256 << 20)
 }
