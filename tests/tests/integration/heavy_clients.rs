@@ -1,4 +1,4 @@
-//! What operators see of the clients, and what idle ones cost.
+//! Tests for the reports on heavy clients, and for the log traffic of idle ones.
 
 use coracle_tests::{cluster::Cluster, http, wait::wait_until};
 
