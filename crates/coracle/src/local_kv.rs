@@ -340,7 +340,7 @@ impl Backend for LocalKv {
             let node = node.clone();
             changes.watch_with_leader(spec, move || node.raft_status().leader.is_some())
         };
-        let begin = move || resuming_watch(kv, spec, None, open);
+        let begin = move || resuming_watch(kv, spec, open);
         if self.has_updates.load(Ordering::Relaxed) {
             return begin();
         }

@@ -27,6 +27,15 @@ pub type Admission = Box<dyn Fn() -> BoxFuture<'static, Result<PageMemory>> + Se
 pub fn resuming_watch(
     kv: Arc<dyn Kv>,
     spec: WatchSpec,
+    open: impl Fn(WatchSpec) -> ChangeStream + Send + Unpin + 'static,
+) -> ChangeStream {
+    metered_resuming_watch(kv, spec, None, open)
+}
+
+/// Like [`resuming_watch`], but waits for `admit` before it reads each page of the history.
+pub fn metered_resuming_watch(
+    kv: Arc<dyn Kv>,
+    spec: WatchSpec,
     admit: Option<Admission>,
     open: impl Fn(WatchSpec) -> ChangeStream + Send + Unpin + 'static,
 ) -> ChangeStream {

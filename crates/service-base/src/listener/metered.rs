@@ -18,7 +18,7 @@ use std::{
 use bincode::{config, enc::write::SizeWriter};
 use coracle::level::{
     Error, ReadAt, Result, Step,
-    internal::{Admission, PageMemory, resuming_watch},
+    internal::{Admission, PageMemory, metered_resuming_watch},
     procedure::LocalReplica,
     store::{
         self, Answer, Call, ChangeStream, Kv, Limits, Pipeline, ReadRequest, WatchSpec, WriteRequest, ended_watch,
@@ -238,7 +238,7 @@ impl store::Backend for MeteredKv {
         let admit: Admission = Box::new(move || own.clone().admit_page().boxed());
         let unsupported = || ended_watch(Error::Unsupported(String::new()));
         let open = move |spec| replica.live_watch(spec).unwrap_or_else(unsupported);
-        let watch = resuming_watch(kv.clone(), spec.clone(), Some(admit), open).into_future();
+        let watch = metered_resuming_watch(kv.clone(), spec.clone(), Some(admit), open).into_future();
         Box::pin(
             watch
                 .map(move |(first, rest)| match first {

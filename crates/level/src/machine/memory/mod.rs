@@ -179,7 +179,7 @@ impl backend::Backend for MemoryKv {
             return open(self, spec);
         }
         let kv = Arc::new(self.of_user(self.user));
-        resuming_watch(kv.clone(), spec, None, move |spec| open(&kv, spec))
+        resuming_watch(kv.clone(), spec, move |spec| open(&kv, spec))
     }
 
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
