@@ -15,7 +15,9 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
+use coracle_storage::{
+    FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow, VisitStart,
+};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::{
@@ -219,12 +221,26 @@ impl KvStore for Handle {
         self.read().kv.inspect(key, visit)
     }
 
+    fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
+        self.read().kv.inspect_start(key, visit)
+    }
+
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         self.read().kv.scan(range, count_max, bytes_max)
     }
 
     fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
         self.read().kv.visit(range, count_max, bytes_max, visit)
+    }
+
+    fn visit_starts(
+        &self,
+        range: &ScanRange,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitStart<'_>,
+    ) -> Result<()> {
+        self.read().kv.visit_starts(range, count_max, bytes_max, visit)
     }
 
     fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {

@@ -46,6 +46,7 @@ mod row;
 #[cfg(test)]
 mod tests;
 mod value_log;
+mod value_starts;
 
 use std::{
     fmt,

@@ -24,7 +24,7 @@ impl Stored<'_> {
 pub(crate) type Changed<'a> = (&'a [u8], Option<Stored<'a>>);
 
 /// A value's location in the value log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Pointer {
     pub(crate) segment: u32,
     pub(crate) offset: u64,

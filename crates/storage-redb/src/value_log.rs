@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-use coracle_storage::{Result, StorageError, crc32, files, simulation::Bug};
+use coracle_storage::{Result, StorageError, ValueStart, crc32, files, simulation::Bug};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
@@ -25,6 +25,7 @@ use crate::{
         disk::{Disk, with_suffix},
     },
     row::Pointer,
+    value_starts::Starts,
 };
 
 /// Values of at least this size go to the value log.
@@ -72,6 +73,7 @@ pub(crate) struct ValueLog {
     /// The last value that was looked up. A write often reads its key several times: for a condition, for the key's
     /// header, and for the MVCC history.
     recent: Mutex<(Option<Pointer>, Vec<u8>)>,
+    starts: Mutex<Starts>,
     /// Whether the directory may belong to another database now. Locked while files are created or deleted.
     is_detached: Mutex<bool>,
 }
@@ -112,8 +114,8 @@ impl ValueLog {
         let target = if disk.list(&directory(database))?.is_empty() { disk.find(database)? } else { None };
         let directory = directory(target.as_deref().unwrap_or(database));
         let tail = Mutex::new(Tail { segment: None, is_unsynced: false, last_number: 0 });
-        let (live, open, deleted, bytes, recent, is_detached) = Default::default();
-        Ok(ValueLog { disk, directory, live, open, deleted, bytes, tail, recent, is_detached })
+        let (live, open, deleted, bytes, recent, starts, is_detached) = Default::default();
+        Ok(ValueLog { disk, directory, live, open, deleted, bytes, tail, recent, starts, is_detached })
     }
 
     /// Opens the referenced segments. With `deletes_others`, deletes those that a crash has left behind.
@@ -199,6 +201,19 @@ impl ValueLog {
         Ok(seen)
     }
 
+    /// Returns the start of a key's value, which it copies to `buffer`. The caller must hold the segment.
+    pub(crate) fn start<'a>(&self, key: &[u8], pointer: Pointer, buffer: &'a mut Vec<u8>) -> Result<ValueStart<'a>> {
+        let known = self.starts.lock().get(pointer);
+        match known {
+            Some(start) => start[..].clone_into(buffer),
+            None => self.look_up(key, pointer, |value| {
+                self.starts.lock().add(pointer, value);
+                ValueStart::of(value).bytes.clone_into(buffer);
+            })?,
+        }
+        Ok(ValueStart { bytes: buffer, len: pointer.len as usize })
+    }
+
     /// Appends the rows' values, and returns their pointers and segment. Returns `None` if the disk is full, or the
     /// process is out of file descriptors.
     pub(crate) fn append(
@@ -227,6 +242,7 @@ impl ValueLog {
         };
         self.bytes.fetch_add(end - segment.len.swap(end, Ordering::Relaxed), Ordering::Relaxed);
         tail.is_unsynced = true;
+        pointers.iter().zip(rows).for_each(|(pointer, (_, value))| self.starts.lock().add(*pointer, value));
         Ok(Some((pointers, [segment].into())))
     }
 

@@ -56,6 +56,33 @@ pub type MakeValue<'a> = dyn FnMut(Option<&[u8]>, &mut Vec<u8>) -> bool + 'a;
 /// Receives a row's key and value.
 pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) + 'a;
 
+/// A value's first bytes, and its whole length.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ValueStart<'a> {
+    /// The whole value, or at least its first [`ValueStart::BYTES`].
+    pub bytes: &'a [u8],
+    /// The length of the whole value.
+    pub len: usize,
+}
+
+impl ValueStart<'_> {
+    /// Minimum number of bytes from a longer value.
+    pub const BYTES: usize = 96;
+
+    /// Returns a value's start.
+    pub fn of(value: &[u8]) -> ValueStart<'_> {
+        ValueStart { bytes: &value[..value.len().min(ValueStart::BYTES)], len: value.len() }
+    }
+
+    /// Returns a start that contains the whole value.
+    pub fn whole(value: &[u8]) -> ValueStart<'_> {
+        ValueStart { bytes: value, len: value.len() }
+    }
+}
+
+/// Receives a row's key, and the start of its value.
+pub type VisitStart<'a> = dyn FnMut(&[u8], ValueStart<'_>) + 'a;
+
 /// The remainder of a flush in progress. Blocks until the data is durable, then returns the applied index of the last
 /// flushed batch.
 pub type FlushJob = Box<dyn FnOnce() -> Result<Index> + Send>;
@@ -163,6 +190,15 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
+    /// Like [`KvStore::inspect`], for a caller that needs only the value's start. A store that keeps large values apart
+    /// from their keys can avoid reading them.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
+        self.inspect(key, &mut |value| visit(value.map(ValueStart::of)))
+    }
+
     /// Returns the first keys in the range along with their values. Stops after `count_max` keys or once `bytes_max` is
     /// reached, but always returns at least one key if the range has any. The keys and values may share one buffer,
     /// which stays allocated as long as any of them is alive.
@@ -179,6 +215,21 @@ pub trait KvStore: Send + Sync {
     fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
         self.scan(range, count_max, bytes_max)?.iter().for_each(|(key, value)| visit(key, value));
         Ok(())
+    }
+
+    /// Like [`KvStore::visit`], for a caller that needs only each value's start. Whole values count towards
+    /// `bytes_max`.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn visit_starts(
+        &self,
+        range: &ScanRange,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitStart<'_>,
+    ) -> Result<()> {
+        self.visit(range, count_max, bytes_max, &mut |key, value| visit(key, ValueStart::of(value)))
     }
 
     /// Calls `visit` with the first keys in the range: at most `count_max`, and at least one if the range has any.

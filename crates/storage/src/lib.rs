@@ -81,7 +81,9 @@ pub use external::ExternalMachine;
 pub use external::{LoadedState, StatePosition};
 pub use in_memory::{EntryContext, InMemory, Machine};
 pub use interceptor::{Intercepted, Interceptor};
-pub use kv::{FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange, VisitRow};
+pub use kv::{
+    FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange, ValueStart, VisitRow, VisitStart,
+};
 pub use log::{LogBatch, LogStore, RecoveredLog};
 pub use machine::{Applied, Queried, QueryJob, Rebuild, SnapshotReader, SnapshotSource, StateMachine};
 pub use machine_id::{MachineId, MachineKind};

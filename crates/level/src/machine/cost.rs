@@ -188,7 +188,7 @@ impl Estimate<'_> {
 
     fn exists(&self, key: &[u8]) -> bool {
         let mut exists = false;
-        self.machine.kv.inspect(&layout::data_key(key), &mut |value| exists = value.is_some()).is_ok() && exists
+        self.machine.kv.inspect_start(&layout::data_key(key), &mut |value| exists = value.is_some()).is_ok() && exists
     }
 
     fn lease(&mut self, lease: LeaseId) -> Option<()> {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use coracle_storage::{KvStore, Result};
+use coracle_storage::{KvStore, Result, ValueStart};
 
 use super::{
     LevelMachine,
@@ -95,12 +95,21 @@ impl LevelMachine {
 }
 
 impl Current<'_> {
-    /// Calls `inspect` with the header and value in a data row.
-    pub(super) fn inspect<T>(self, row: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
-        transaction::current(self.kv, self.batch, row, |bytes| {
-            let found = bytes.map(|bytes| ValueHead::decode(row, bytes)).transpose()?;
+    /// Calls `inspect` with the header and value in a data row. Without `values`, the value may be cut off.
+    pub(super) fn inspect<T>(
+        self,
+        row: &[u8],
+        values: bool,
+        inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T,
+    ) -> Result<T> {
+        transaction::current(self.kv, self.batch, row, values, |start| {
+            let found = start.map(|start| ValueHead::decode_start(row, start)).transpose()?;
             Ok(inspect(found.filter(|(head, _)| self.admit(row, *head))))
         })?
+    }
+
+    pub(super) fn head(self, row: &[u8]) -> Result<Option<ValueHead>> {
+        self.inspect(row, false, |found| found.map(|(head, _)| head))
     }
 
     pub(super) fn get(self, row: &[u8]) -> Result<Option<StoredValue>> {
@@ -118,33 +127,34 @@ impl Current<'_> {
         self.hidden.deleted_at(layout::user_key(row), head).is_none()
     }
 
-    /// Calls `each` with the data rows in a range until it returns `false`, like [`layout::visit`]. Returns whether it
-    /// has reached the end.
+    /// Calls `each` with the data rows in a range until it returns `false`, like [`layout::visit_rows`]. Returns
+    /// whether it has reached the end.
     pub(super) fn visit(
         self,
         (range, reverse): (&KeyRange, bool),
         expected: usize,
+        values: bool,
         mut each: impl FnMut(&[u8], ValueHead, &[u8]) -> bool,
     ) -> Result<bool> {
         let (mut continues, mut rows) = (true, 0);
-        let mut see = |row: &[u8], bytes: &[u8]| {
-            let (head, value) = ValueHead::decode(row, bytes)?;
+        let mut see = |row: &[u8], start: ValueStart<'_>| {
+            let (head, value) = ValueHead::decode_start(row, start)?;
             rows += 1;
-            Ok(self.meter.add_row(row, value.len()) && each(row, head, value))
+            Ok(self.meter.add_row(row, head.value_len) && each(row, head, value))
         };
         for (piece, is_hidden) in self.hidden.pieces(range, reverse) {
             if is_hidden {
                 for key in self.hidden.survivors(&piece, reverse) {
                     let row = layout::lookup_key(key);
-                    let see = |bytes: Option<&[u8]>| bytes.map_or(Ok(true), |bytes| see(&row, bytes));
-                    continues = transaction::current(self.kv, self.batch, &row, see)??;
+                    let see = |start: Option<ValueStart<'_>>| start.map_or(Ok(true), |start| see(&row, start));
+                    continues = transaction::current(self.kv, self.batch, &row, values, see)??;
                     if !continues {
                         break;
                     }
                 }
             } else {
-                layout::visit(self.kv, piece.data(reverse), expected, |row, bytes| {
-                    continues = see(row, bytes)?;
+                layout::visit_rows(self.kv, piece.data(reverse), expected, values, |row, start| {
+                    continues = see(row, start)?;
                     Ok(continues)
                 })?;
             }
@@ -193,7 +203,9 @@ impl Current<'_> {
     pub(super) fn meter_skipped<'r>(self, range: &KeyRange, own: impl Iterator<Item = &'r KeyRange>) -> Result<()> {
         let covers: Vec<KeyRange> = self.hidden.ranges().cloned().chain(own.cloned()).collect();
         ranges::pieces(range, &covers, false).iter().filter(|(_, is_hidden)| *is_hidden).try_for_each(|(piece, _)| {
-            layout::visit(self.kv, piece.data(false), SCAN_ROWS, |row, bytes| Ok(self.meter.add_row(row, bytes.len())))
+            layout::visit_rows(self.kv, piece.data(false), SCAN_ROWS, false, |row, it| {
+                Ok(self.meter.add_row(row, it.len))
+            })
         })
     }
 }

@@ -16,7 +16,8 @@ use crate::api::{
 impl LevelMachine {
     pub(super) fn apply_effects(&mut self, index: u64, effects: &Effects) -> Fallible<WriteResponse> {
         for expected in &effects.expected {
-            let is_expected = self.current(&expected.key, |found| self.is_expected(found, expected))?;
+            let is_expected =
+                self.current(&expected.key, expected.value.is_some(), |found| self.is_expected(found, expected))?;
             self.meter.check()?;
             if !is_expected {
                 self.procedures.notify(|| Notice::Conflict(expected.key.clone()));
@@ -66,6 +67,6 @@ impl LevelMachine {
             Expiry::After(ttl) => head.expiry == KeyExpiry::At(self.expiry.deadline(ttl)),
             expiry => expiry == Expiry::from(head.expiry),
         };
-        expected.value == Some(fingerprint(value)) && expected.expiry.is_none_or(has_expiry)
+        expected.value.is_some_and(|it| it == fingerprint(value)) && expected.expiry.is_none_or(has_expiry)
     }
 }

@@ -11,7 +11,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::LogTime;
-use coracle_storage::Result;
+use coracle_storage::{Result, ValueStart};
 
 use super::{
     collections,
@@ -29,7 +29,7 @@ const WITH_LEASE: u8 = 1;
 /// Maximum length of a 64-bit varint.
 const NUMBER_BYTES_MAX: usize = 10;
 /// Maximum header length: version, three varints, and the expiry.
-pub(super) const HEAD_BYTES_MAX: usize = 1 + 3 * NUMBER_BYTES_MAX + 1 + NUMBER_BYTES_MAX;
+const HEAD_BYTES_MAX: usize = 1 + 3 * NUMBER_BYTES_MAX + 1 + NUMBER_BYTES_MAX;
 
 /// A key's expiry, as stored in its value header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -132,6 +132,12 @@ impl ValueHead {
         }
         out.put_slice(&head[..len]);
         out.put_slice(value);
+    }
+
+    /// Like [`ValueHead::decode`], for a row that may be cut off after its start. The returned value is cut off too.
+    pub(super) fn decode_start<'a>(row: &[u8], start: ValueStart<'a>) -> Result<(ValueHead, &'a [u8])> {
+        let (head, value) = ValueHead::decode(row, start.bytes)?;
+        Ok((ValueHead { value_len: head.value_len + (start.len - start.bytes.len()), ..head }, value))
     }
 
     /// Decodes the row at key `row` into its header and value.

@@ -19,12 +19,12 @@ use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::Index;
-use coracle_storage::{KvOp, KvStore, Page, Result, ScanRange};
+use coracle_storage::{KvOp, KvStore, Page, Result, ScanRange, ValueStart};
 use smallvec::SmallVec;
 
 pub(super) use coracle_tables::rows::*;
 
-use super::head::{HEAD_BYTES_MAX, ValueHead};
+use super::head::ValueHead;
 use crate::api::KeyRange;
 
 /// Row kind for overwritten and deleted values that are visible at a pinned revision or in the history.
@@ -98,7 +98,7 @@ pub(super) fn scan(kv: &dyn KvStore, range: &ScanRange, count_max: usize, bytes_
 }
 
 /// Like [`scan`], but without `values`, each value is truncated shortly after its header to avoid copying large values.
-/// The header's `value_len` and `collection` are then meaningless. Also returns the rows' full size.
+/// The header's `value_len` is then meaningless. Also returns the rows' full size.
 pub(super) fn scan_rows(
     kv: &dyn KvStore,
     range: &ScanRange,
@@ -112,12 +112,12 @@ pub(super) fn scan_rows(
         return Ok((page, bytes));
     }
     let (mut buffer, mut lengths, mut bytes) = (Vec::new(), Vec::new(), 0);
-    kv.visit(range, count_max, bytes_max, &mut |row, value| {
-        let head = &value[..value.len().min(HEAD_BYTES_MAX)];
+    kv.visit_starts(range, count_max, bytes_max, &mut |row, start| {
+        let head = ValueStart::of(start.bytes).bytes;
         buffer.extend_from_slice(row);
         buffer.extend_from_slice(head);
         lengths.push((row.len(), head.len()));
-        bytes += row.len() + value.len();
+        bytes += row.len() + start.len;
     })?;
     let mut buffer = Bytes::from(buffer);
     Ok((lengths.into_iter().map(|(row, head)| (buffer.split_to(row), buffer.split_to(head))).collect(), bytes))
@@ -130,19 +130,34 @@ pub(super) fn scan_rows(
 /// one.
 pub(super) fn visit(
     kv: &dyn KvStore,
-    mut range: ScanRange,
+    range: ScanRange,
     expected: usize,
     mut each: impl FnMut(&[u8], &[u8]) -> Result<bool>,
+) -> Result<()> {
+    visit_rows(kv, range, expected, true, |row, value| each(row, value.bytes))
+}
+
+/// Like [`visit`], but without `values`, it reads only the start of each value.
+pub(super) fn visit_rows(
+    kv: &dyn KvStore,
+    mut range: ScanRange,
+    expected: usize,
+    values: bool,
+    mut each: impl FnMut(&[u8], ValueStart<'_>) -> Result<bool>,
 ) -> Result<()> {
     let mut rows = expected.clamp(1, SCAN_ROWS);
     while !range.is_empty() {
         let (mut last, mut continues) = (Vec::new(), Ok(true));
-        kv.visit(&range, rows, SCAN_BYTES, &mut |row, value| {
+        let mut see = |row: &[u8], value: ValueStart<'_>| {
             if matches!(continues, Ok(true)) {
                 continues = each(row, value);
                 row.clone_into(&mut last);
             }
-        })?;
+        };
+        match values {
+            true => kv.visit(&range, rows, SCAN_BYTES, &mut |row, value| see(row, ValueStart::whole(value)))?,
+            false => kv.visit_starts(&range, rows, SCAN_BYTES, &mut see)?,
+        }
         // Stores may return short pages, so only an empty page ends the scan.
         if !continues? || last.is_empty() {
             break;

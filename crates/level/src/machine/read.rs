@@ -4,7 +4,7 @@ use std::{cell::OnceCell, cmp::Ordering, iter::Peekable, ops::Bound};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
-use coracle_storage::{KvStore, Result, ScanRange};
+use coracle_storage::{KvStore, Result, ScanRange, ValueStart};
 
 use super::{
     head::{StoredValue, ValueHead},
@@ -61,14 +61,14 @@ impl View<'_> {
         self.find(key, true)
     }
 
-    /// Like [`View::get`], but without `values` it copies only the header.
+    /// Like [`View::get`], but without `values` it reads only the header.
     pub(super) fn find(&self, key: &[u8], values: bool) -> Result<Option<StoredValue>> {
         // Read the current value before the history, for the same reason as `Pager`.
         let (row, mut current) = (layout::lookup_key(key), Ok(None));
         if values {
             current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose();
         } else {
-            self.kv.inspect(&row, &mut |bytes| current = bytes.map(|bytes| header(&row, bytes)).transpose())?;
+            self.kv.inspect_start(&row, &mut |start| current = start.map(|start| header(&row, start)).transpose())?;
         }
         match (current?, self.pinned) {
             (current, Some(PinnedRevision { revision, pins }))
@@ -89,8 +89,8 @@ impl View<'_> {
 }
 
 /// Decodes a row's header, with an empty value.
-fn header(row: &[u8], bytes: &[u8]) -> Result<StoredValue> {
-    Ok(StoredValue { head: ValueHead::decode(row, bytes)?.0, value: Bytes::new() })
+fn header(row: &[u8], start: ValueStart<'_>) -> Result<StoredValue> {
+    Ok(StoredValue { head: ValueHead::decode_start(row, start)?.0, value: Bytes::new() })
 }
 
 /// Work that a read may still do before it pauses.
@@ -341,7 +341,7 @@ fn past_value(kv: &dyn KvStore, key: &[u8], revision: u64, values: bool) -> Resu
     if values {
         found = layout::scan(kv, &rows, 1, SCAN_BYTES)?.pop().map(|(row, bytes)| StoredValue::decode(&row, bytes));
     } else {
-        kv.visit(&rows, 1, SCAN_BYTES, &mut |row, bytes| found = Some(header(row, bytes)))?;
+        kv.visit_starts(&rows, 1, SCAN_BYTES, &mut |row, start| found = Some(header(row, start)))?;
     }
     Ok(found.transpose()?.filter(|value| value.head.modified.0 <= revision))
 }

@@ -2,6 +2,7 @@
 
 mod backup;
 mod comparison;
+mod headers;
 mod hidden;
 mod history;
 mod limits;

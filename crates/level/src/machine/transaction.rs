@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_core::LogTime;
-use coracle_storage::{KvStore, Result, StorageError};
+use coracle_storage::{KvStore, Result, StorageError, ValueStart};
 use indexmap::{IndexMap, map::Entry};
 use smallvec::SmallVec;
 
@@ -257,7 +257,7 @@ impl<'a> Transaction<'a> {
     ) -> Result<Rows> {
         let mut rows = Rows::new();
         for piece in self.visible_pieces(range, reverse).filter(|_| limit > 0) {
-            let is_complete = self.values.visit((&piece, reverse), limit, |row, head, _| {
+            let is_complete = self.values.visit((&piece, reverse), limit, false, |row, head, _| {
                 if !self.is_changed(row) {
                     rows.push((Bytes::copy_from_slice(row), Some(head)));
                 }
@@ -291,7 +291,7 @@ impl<'a> Transaction<'a> {
     fn counter(&mut self, row: Bytes) -> Result<(&mut Change, Option<i64>)> {
         let (values, is_hidden, mut before) = (self.values, self.changes.hides(&row), None);
         let change = self.changes.entry(row, |row| {
-            values.inspect(row, |found| {
+            values.inspect(row, true, |found| {
                 before = found.map_or(Some(0), |(_, value)| parse_integer(value));
                 found.map(|(head, _)| head)
             })
@@ -306,28 +306,34 @@ impl<'a> Transaction<'a> {
 
     fn change(&mut self, row: Bytes) -> Result<&mut Change> {
         let (values, is_hidden) = (self.values, self.changes.hides(&row));
-        let change = self.changes.entry(row, |row| values.inspect(row, |found| found.map(|(head, _)| head)))?;
+        let change = self.changes.entry(row, |row| values.head(row))?;
         change.delete_if_gone(is_hidden, self.expired_at);
         Ok(change)
     }
 }
 
-/// Calls `inspect` with a row's current value, taken from `batch` if it is there and from the store otherwise.
+/// Calls `inspect` with a row's current value, taken from `batch` if it is there and from the store otherwise. Without
+/// `values`, the store reads only its start.
 pub(super) fn current<T>(
     kv: &dyn KvStore,
     batch: &Batch,
     row: &[u8],
-    inspect: impl FnOnce(Option<&[u8]>) -> T,
+    values: bool,
+    inspect: impl FnOnce(Option<ValueStart<'_>>) -> T,
 ) -> Result<T> {
     if let Some(bytes) = batch.row(row) {
-        return Ok(inspect(bytes.as_deref()));
+        return Ok(inspect(bytes.as_deref().map(ValueStart::whole)));
     }
     let (mut inspect, mut result) = (Some(inspect), None);
-    kv.inspect(row, &mut |bytes| {
+    let mut see = |start: Option<ValueStart<'_>>| {
         if let Some(inspect) = inspect.take() {
-            result = Some(inspect(bytes));
+            result = Some(inspect(start));
         }
-    })?;
+    };
+    match values {
+        true => kv.inspect(row, &mut |value| see(value.map(ValueStart::whole)))?,
+        false => kv.inspect_start(row, &mut see)?,
+    }
     result.ok_or_else(|| StorageError::Invalid("the store did not pass a value to `inspect`".to_owned()))
 }
 

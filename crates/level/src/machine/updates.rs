@@ -245,13 +245,13 @@ impl LevelMachine {
     /// Returns whether a condition holds. Adds the keys that it reads to `checked`.
     #[deny(clippy::wildcard_enum_match_arm)]
     fn holds(&self, condition: &Condition, checked: &mut Checked) -> Fallible<bool> {
-        let modified = |key: &Bytes| self.current(key, |found| found.map(|(head, _)| head.modified));
+        let modified = |key: &Bytes| self.current(key, false, |found| found.map(|(head, _)| head.modified));
         let holds = match condition {
             Condition::Exists(key) => modified(key)?.is_some(),
             Condition::Absent(key) => modified(key)?.is_none(),
             Condition::RevisionIs(key, revision) => modified(key)? == Some(*revision),
             Condition::ValueIs(key, value) => {
-                self.current(key, |found| found.is_some_and(|(_, it)| it == &value[..]))?
+                self.current(key, true, |found| found.is_some_and(|(_, it)| it == &value[..]))?
             }
             Condition::Compare(range, relation, operand) => {
                 self.compare_keys((range, *relation, operand), &mut checked.keys)?
@@ -260,9 +260,9 @@ impl LevelMachine {
                 self.meter.add_comparisons(self.past.deletions.count_after(revision.0));
                 self.past.deletions.is_none_after(revision.0, range)
                     && match range.single_key() {
-                        Some(key) => self.stored(key, |found| {
-                            found.is_none_or(|(head, _)| checked.is_unchanged(key, head, *revision, &self.expiry))
-                        })?,
+                        Some(key) => self
+                            .stored(key)?
+                            .is_none_or(|head| checked.is_unchanged(key, head, *revision, &self.expiry)),
                         None => self.is_none_written_after(*revision, range, checked)?,
                     }
             }
@@ -272,19 +272,26 @@ impl LevelMachine {
         Ok(holds)
     }
 
-    /// Calls `inspect` with a key's current header and value.
-    pub(super) fn current<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
-        self.stored(key, |found| inspect(found.filter(|(head, _)| !head.is_expired(self.expiry.expired_at()))))
+    /// Calls `inspect` with a key's current header and value. Without `values`, the value may be cut off.
+    pub(super) fn current<T>(
+        &self,
+        key: &[u8],
+        values: bool,
+        inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T,
+    ) -> Result<T> {
+        let expired_at = self.expiry.expired_at();
+        self.values()
+            .inspect(&layout::lookup_key(key), values, |it| inspect(it.filter(|it| !it.0.is_expired(expired_at))))
     }
 
-    /// Like [`LevelMachine::current`], but also finds an expired key that is not deleted yet.
-    pub(super) fn stored<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
-        self.values().inspect(&layout::lookup_key(key), inspect)
+    /// Returns a key's header, even if the key has expired and is not deleted yet.
+    pub(super) fn stored(&self, key: &[u8]) -> Result<Option<ValueHead>> {
+        self.values().head(&layout::lookup_key(key))
     }
 
     fn is_none_written_after(&self, revision: Revision, range: &KeyRange, checked: &mut Checked) -> Fallible<bool> {
         let mut is_unchanged = true;
-        self.values().visit((range, false), 1, |row, head, _| {
+        self.values().visit((range, false), 1, false, |row, head, _| {
             checked.keys += 1;
             is_unchanged = checked.is_unchanged(layout::user_key(row), head, revision, &self.expiry);
             is_unchanged && checked.keys <= CHECKED_KEYS_MAX

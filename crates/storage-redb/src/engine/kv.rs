@@ -8,7 +8,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{
-    FlushJob, KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError, VisitRow,
+    FlushJob, KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError, ValueStart, VisitRow,
+    VisitStart,
 };
 use parking_lot::MutexGuard;
 use redb::ReadableTable;
@@ -16,7 +17,7 @@ use redb::ReadableTable;
 use super::{
     Engine,
     group::{Frozen, Group, Layers},
-    scan::{self, Chunk, Request},
+    scan::{self, Chunk, Request, Values},
 };
 use crate::{
     buffer::{changes::Changes, filter::KeyHash, gaps},
@@ -124,18 +125,17 @@ impl RedbKv {
         Ok(layers.flushed)
     }
 
-    /// Calls `see` with a key's value.
-    fn with_value<T>(&self, key: &[u8], see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
+    /// Calls `see` with a key's value as it is stored. A pointer stays valid during the call.
+    fn with_stored<T>(&self, key: &[u8], see: impl FnOnce(Option<Stored<'_>>) -> Result<T>) -> Result<T> {
         let layers = self.layers()?;
         match layers.find(key) {
-            Some(None) => return Ok(see(None)),
-            Some(Some(Stored::Inline(value))) => return Ok(see(Some(value))),
             Some(Some(Stored::Pointer(pointer))) => {
                 // The buffers keep the segment open while the lock is released.
                 let _frozen = layers.frozen.clone();
                 drop(layers);
-                return self.stop_on_error(self.resolve(key, Some(Stored::Pointer(pointer)), see));
+                return self.stop_on_error(see(Some(Stored::Pointer(pointer))));
             }
+            Some(stored) => return see(stored),
             None => {}
         }
         // This releases the lock, because the read may wait for the device.
@@ -143,14 +143,22 @@ impl RedbKv {
         self.stop_on_error(self.committed(table.as_deref(), key, see))
     }
 
-    /// Calls `see` with a key's committed value.
-    fn committed<T>(&self, table: Option<&Table>, key: &[u8], see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
-        let Some(table) = table else { return Ok(see(None)) };
+    /// Calls `see` with a key's value.
+    fn with_value<T>(&self, key: &[u8], see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
+        self.with_stored(key, |stored| self.resolve(key, stored, see))
+    }
+
+    /// Calls `see` with a key's committed value as it is stored.
+    fn committed<T>(
+        &self,
+        table: Option<&Table>,
+        key: &[u8],
+        see: impl FnOnce(Option<Stored<'_>>) -> Result<T>,
+    ) -> Result<T> {
+        let Some(table) = table else { return see(None) };
         let database = &self.engine.shared.database;
-        let Some(row) = database.read("read the data", || Ok(table.get(key)?.inspect(check_bounds)))? else {
-            return Ok(see(None));
-        };
-        self.resolve(key, Some(database.decode(key, row.value())?), see)
+        let row = database.read("read the data", || Ok(table.get(key)?.inspect(check_bounds)))?;
+        see(row.as_ref().map(|row| database.decode(key, row.value())).transpose()?)
     }
 
     /// Calls `see` with a stored value, which may have to be read from the value log.
@@ -175,9 +183,10 @@ impl RedbKv {
         gaps.put(key);
         let mut outcome = Ok(());
         let is_made = changed.update(key, |found, new| {
+            let mut make = |old: Option<Stored<'_>>| self.resolve(key, old, |old| make(old, new));
             let made = match found.or_else(|| find(frozen, key)) {
-                Some(old) => self.resolve(key, old, |old| make(old, new)),
-                None => self.committed(table.as_deref(), key, |old| make(old, new)),
+                Some(old) => make(old),
+                None => self.committed(table.as_deref(), key, make),
             };
             let made = made.and_then(|is_made| check_size(key, new).map(|()| is_made));
             made.unwrap_or_else(|error| {
@@ -201,7 +210,7 @@ impl RedbKv {
         }
     }
 
-    fn visit_rows(&self, range: &ScanRange, request: Request, visit: &mut VisitRow<'_>) -> Result<()> {
+    fn visit_rows(&self, range: &ScanRange, request: Request, visit: &mut VisitStart<'_>) -> Result<()> {
         let (mut rest, mut tombstones_max) = (range.clone(), request.count_max.max(2 * GAP_ROWS));
         let (mut start, mut skipped) = (None, 0);
         let first = loop {
@@ -308,6 +317,18 @@ impl KvStore for RedbKv {
         self.with_value(key, see)
     }
 
+    fn inspect_start(&self, key: &[u8], see: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
+        self.with_stored(key, |stored| {
+            let (values, mut buffer) = (&self.engine.shared.database.values, Vec::new());
+            see(match stored {
+                None => None,
+                Some(Stored::Inline(value)) => Some(ValueStart::whole(value)),
+                Some(Stored::Pointer(pointer)) => Some(values.start(key, pointer, &mut buffer)?),
+            });
+            Ok(())
+        })
+    }
+
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         let (mut buffer, mut lengths) = (Vec::new(), Vec::new());
         self.visit(range, count_max, bytes_max, &mut |key, value| {
@@ -320,11 +341,22 @@ impl KvStore for RedbKv {
     }
 
     fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        self.visit_rows(range, Request { count_max, bytes_max, values: true }, visit)
+        let request = Request { count_max, bytes_max, values: Values::Whole };
+        self.visit_rows(range, request, &mut |key, value| visit(key, value.bytes))
+    }
+
+    fn visit_starts(
+        &self,
+        range: &ScanRange,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitStart<'_>,
+    ) -> Result<()> {
+        self.visit_rows(range, Request { count_max, bytes_max, values: Values::Start }, visit)
     }
 
     fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
-        let request = Request { count_max, bytes_max: usize::MAX, values: false };
+        let request = Request { count_max, bytes_max: usize::MAX, values: Values::None };
         self.visit_rows(range, request, &mut |key, _| visit(key))
     }
 

@@ -3,7 +3,7 @@
 use std::ops::{self, Bound};
 
 use bytes::Bytes;
-use coracle_storage::{Result, ScanRange, VisitRow};
+use coracle_storage::{Result, ScanRange, ValueStart, VisitStart};
 use redb::{Range, ReadableTable};
 
 use super::group::Frozen;
@@ -18,8 +18,16 @@ use crate::{
 pub(crate) struct Request {
     pub(crate) count_max: usize,
     pub(crate) bytes_max: usize,
-    /// Whether to read the values. Otherwise they appear empty.
-    pub(crate) values: bool,
+    pub(crate) values: Values,
+}
+
+/// The part of each value that a read needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Values {
+    /// Values appear empty.
+    None,
+    Start,
+    Whole,
 }
 
 /// A copy of the newest changes in a range, so that the group need not stay locked while committed rows are read.
@@ -39,7 +47,7 @@ impl Chunk {
     pub(crate) fn copy(
         changes: &Changes,
         range: &ScanRange,
-        Request { count_max, bytes_max, values: copies_values }: Request,
+        Request { count_max, bytes_max, values: needed }: Request,
         tombstones_max: usize,
     ) -> Chunk {
         let (from, to) = (slice(&range.from), slice(&range.to));
@@ -58,7 +66,7 @@ impl Chunk {
             let value = value.and_then(|value| if let Stored::Inline(value) = value { Some(value) } else { None });
             values += usize::from(value.is_some());
             chunk.buffer.extend_from_slice(key);
-            chunk.buffer.extend_from_slice(value.filter(|_| copies_values).unwrap_or_default());
+            chunk.buffer.extend_from_slice(value.filter(|_| needed != Values::None).unwrap_or_default());
             chunk.rows.push((start..start + key.len(), value.map(|_| chunk.buffer.len())));
         }
         chunk
@@ -181,7 +189,7 @@ pub(crate) fn visit(
     range: &ScanRange,
     Request { count_max, bytes_max, values }: Request,
     skipped: &mut usize,
-    visit: &mut VisitRow<'_>,
+    visit: &mut VisitStart<'_>,
 ) -> Result<Option<Bytes>> {
     let (from, to) = (slice(&range.from), slice(&range.to));
     let mut sources = Vec::with_capacity(frozen.len() + 2);
@@ -205,10 +213,14 @@ pub(crate) fn visit(
             Item::Changed(_, Some(value)) => *value,
             Item::Committed(key, row) => database.decode(key.value(), row.value())?,
         };
-        let value = if values { database.value(item.key(), stored, &mut buffer)? } else { &[] };
+        let value = match (values, stored) {
+            (Values::None, _) => ValueStart::whole(&[]),
+            (Values::Start, Stored::Pointer(pointer)) => database.values.start(item.key(), pointer, &mut buffer)?,
+            _ => ValueStart::whole(database.value(item.key(), stored, &mut buffer)?),
+        };
         first.get_or_insert_with(|| Bytes::copy_from_slice(item.key()));
         visit(item.key(), value);
-        (count, bytes) = (count + 1, bytes + item.key().len() + value.len());
+        (count, bytes) = (count + 1, bytes + item.key().len() + value.len);
         if count >= count_max || bytes >= bytes_max {
             break;
         }

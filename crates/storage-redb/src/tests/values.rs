@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    ops::Bound,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -304,6 +305,30 @@ fn key_scan_reads_no_values() {
     kv.visit_keys(&ScanRange::all(), 9, &mut |key| keys.push(key.to_vec())).unwrap();
     assert_eq!(keys, ["0000", "0002", "0002a", "0003"].map(str::as_bytes));
     assert!(kv.get(b"0000").is_err(), "reading a value would have failed");
+}
+
+#[test]
+fn start_of_a_large_value_is_verified_once_and_then_remembered() {
+    let (_directory, path, engine) = filled_engine();
+    let values = |keys: [&'static str; 2]| keys.into_iter().map(|key| put(key, key.repeat(300_000)));
+    write(&*engine.kv(GROUP).unwrap(), values(["r", "u"]));
+    drop(engine);
+    let engine = RedbEngine::open(&path, RedbOptions::default()).unwrap();
+    let kv = engine.kv(GROUP).unwrap();
+    let start = |key: &str| {
+        let mut found = None;
+        kv.inspect_start(key.as_bytes(), &mut |start| found = start.map(|it| (it.bytes[0], it.len))).map(|()| found)
+    };
+    assert_eq!(start("r").unwrap(), Some((b'r', 300_000)));
+    write(&*kv, values(["s", "t"]));
+    for segment in fs::read_dir(value_log::directory(&path)).unwrap().map(|entry| entry.unwrap().path()) {
+        fs::write(&segment, vec![0; fs::metadata(&segment).unwrap().len() as usize]).unwrap();
+    }
+    assert_eq!(["r", "s"].map(|key| start(key).unwrap()), [Some((b'r', 300_000)), Some((b's', 300_000))]);
+    let (range, mut starts) = (ScanRange { from: Bound::Included("r".into()), ..ScanRange::all() }, Vec::new());
+    kv.visit_starts(&range, 3, usize::MAX, &mut |_, start| starts.push(start.bytes[0])).unwrap();
+    assert_eq!(starts, b"rst");
+    assert!(start("u").unwrap_err().is_damage());
 }
 
 /// Returns a database on the real disk with five large values.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::Index;
 
 use super::{GROUP, OTHER, Subject, check_eq, check_invalid, check_list, check_value, describe, pattern, reopened};
-use crate::{KvBatch, KvOp, KvStore, Page, ScanRange, StorageError};
+use crate::{KvBatch, KvOp, KvStore, Page, ScanRange, StorageError, ValueStart};
 
 pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     new_store_has_no_keys(factory());
@@ -18,6 +18,7 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     reads_see_changes_after_a_flush(factory());
     scans_respect_count_and_byte_limits(factory());
     values_of_all_sizes_survive_reopen(factory());
+    value_starts_match_whole_values(factory());
     oversized_batch_changes_nothing(factory());
     reopen_recovers_prefix_of_batches(factory);
     groups_have_separate_data(factory());
@@ -340,6 +341,33 @@ fn values_of_all_sizes_survive_reopen<S: Subject>(subject: S) {
         data.check_value(format!("{size}").as_bytes(), expected.as_deref());
         data.check_value(&long_key(size), Some(&pattern(size)));
     }
+}
+
+fn value_starts_match_whole_values<S: Subject>(subject: S) {
+    let data = Data::open(&subject);
+    let sizes = [0, ValueStart::BYTES - 1, ValueStart::BYTES, ValueStart::BYTES + 1, 5_000, 100_000];
+    let key = |size: usize| format!("{size:07}");
+    let expected = sizes.map(|size| (size, ValueStart::of(&pattern(size)).bytes.to_vec()));
+    let seen = |start: ValueStart<'_>| (start.len, ValueStart::of(start.bytes).bytes.to_vec());
+    let check = |data: &Data| {
+        let (mut inspected, mut visited) = (Vec::new(), Vec::new());
+        for key in sizes.map(key).into_iter().chain(["missing".to_owned()]) {
+            let mut inspect = |start: Option<ValueStart<'_>>| inspected.extend(start.map(seen));
+            data.0.inspect_start(key.as_bytes(), &mut inspect).expect("inspect_start fails");
+        }
+        for size in sizes {
+            let range = ScanRange { from: Bound::Included(key(size).into()), ..ScanRange::all() };
+            data.0.visit_starts(&range, 1, 1, &mut |_, start| visited.push(seen(start))).expect("visit_starts fails");
+        }
+        assert_eq!(inspected, expected, "inspect_start returns other lengths or bytes than were written");
+        assert_eq!(visited, expected, "visit_starts returns other lengths or bytes than were written");
+    };
+    data.write(sizes.map(|size| put(key(size), pattern(size))).into(), 1);
+    check(&data);
+    data.flush();
+    check(&data);
+    drop(data);
+    check(&Data::open(&reopened(subject)));
 }
 
 /// A store may limit the size of keys and values. It then rejects the whole batch.

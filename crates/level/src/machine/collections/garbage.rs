@@ -233,12 +233,12 @@ impl LevelMachine {
     fn take_elements(&self, key: &[u8], version: u64, room: &mut u64, changes: &mut Changes) -> Result<bool> {
         // The head may have been restored, or moved between the key and its guard. Its next removal requeues it.
         for holder in [key, &[GUARDS, key].concat()] {
-            if self.stored(holder, |found| found.is_some_and(|(head, _)| head.collection == Some(version)))? {
+            if self.stored(holder)?.is_some_and(|head| head.collection == Some(version)) {
                 return Ok(true);
             }
         }
         let (elements, mut found) = (KeyRange::prefix(elements_prefix(key, version)), Vec::new());
-        let is_finished = self.values().visit((&elements, false), FIRST_SCAN_ROWS, |row, head, _| {
+        let is_finished = self.values().visit((&elements, false), FIRST_SCAN_ROWS, false, |row, head, _| {
             let has_room = *room > 0;
             if has_room && self.batch.row(row).is_none() {
                 *room = room.saturating_sub(element_work(row, head));

@@ -150,14 +150,14 @@ impl LevelMachine {
             let range = range.data(false);
             let is_ahead = matches!(&range.from, Bound::Included(from) if *from > first);
             let range = if is_ahead { range } else { ScanRange { from: Bound::Included(first.clone()), ..range } };
-            layout::visit(&**kv, range, FIRST_SCAN_ROWS, |row, value| {
+            layout::visit_rows(&**kv, range, FIRST_SCAN_ROWS, false, |row, start| {
                 if rows == rows_max || bytes >= bytes_max {
                     counts.uncounted = Some(Bytes::copy_from_slice(row));
                     return Ok(false);
                 }
-                (rows, bytes) = (rows + 1, bytes + row.len() + value.len());
+                (rows, bytes) = (rows + 1, bytes + row.len() + start.len);
                 if batch.row(row).is_none() {
-                    counts.record(row, None, Some(ValueHead::decode(row, value)?.0));
+                    counts.record(row, None, Some(ValueHead::decode_start(row, start)?.0));
                 }
                 Ok(true)
             })?;

@@ -7,7 +7,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvOp, KvStore, Result, ScanRange};
+use coracle_storage::{KvOp, KvStore, Result, ScanRange, ValueStart};
 
 use super::{
     Past,
@@ -223,9 +223,9 @@ impl Past {
             let (position, kind, key) = parse_change(&row, &value)?;
             if kind != Kind::Created {
                 let replaced = layout::history_key(key, position.revision.0);
-                let head = |value: &[u8]| ValueHead::decode(&replaced, value).map(|(head, _)| head);
+                let head = |start: ValueStart<'_>| ValueHead::decode_start(&replaced, start).map(|(head, _)| head);
                 let is_needed = has_older_pin
-                    && transaction::current(kv, batch, &replaced, |value| value.map(head).transpose())??
+                    && transaction::current(kv, batch, &replaced, false, |start| start.map(head).transpose())??
                         .is_some_and(|head| self.pins.is_needed(head.modified.0, position.revision.0));
                 if is_needed {
                     self.sweep.row_added();

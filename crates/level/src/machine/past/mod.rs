@@ -103,7 +103,8 @@ impl Past {
                 continue;
             }
             let history = layout::history_key(layout::user_key(row), index);
-            let before = transaction::current(kv, batch, row, |it| it.map(Bytes::copy_from_slice))?;
+            let before =
+                transaction::current(kv, batch, row, true, |it| it.map(|it| Bytes::copy_from_slice(it.bytes)))?;
             if !self.history.is_enabled() {
                 self.sweep.row_added();
             }

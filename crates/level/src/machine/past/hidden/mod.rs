@@ -165,8 +165,8 @@ impl Table for Hidden {
         let (clears, owed) = kv.get(&[HIDDEN])?.map(|value| decode(&value)).transpose()?.unwrap_or_default();
         let mut survivors = BTreeSet::new();
         for range in clears.iter().flat_map(|clear| &clear.ranges) {
-            layout::visit(kv, range.data(false), SCAN_ROWS, |row, bytes| {
-                let (key, (head, _)) = (layout::user_key(row), ValueHead::decode(row, bytes)?);
+            layout::visit_rows(kv, range.data(false), SCAN_ROWS, false, |row, start| {
+                let (key, (head, _)) = (layout::user_key(row), ValueHead::decode_start(row, start)?);
                 survivors.extend(deleted_at(&clears, key, head).is_none().then(|| Bytes::copy_from_slice(key)));
                 Ok(true)
             })?;

@@ -42,8 +42,9 @@ impl LevelMachine {
             if change.before.is_none()
                 && change.after.is_some()
                 && self.past.hidden.covers(layout::user_key(row))
-                && let Some(bytes) =
-                    transaction::current(&*self.kv, &self.batch, row, |it| it.map(Bytes::copy_from_slice))?
+                && let Some(bytes) = transaction::current(&*self.kv, &self.batch, row, true, |it| {
+                    it.map(|it| Bytes::copy_from_slice(it.bytes))
+                })?
             {
                 self.reclaim_row(row.clone(), bytes)?;
             }

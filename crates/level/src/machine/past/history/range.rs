@@ -324,11 +324,12 @@ impl LevelMachine {
                 (Operand::Value(_), None) => return false,
             })
         };
+        let values = matches!(operand, Operand::Value(_));
         if let Some(key) = range.single_key() {
-            return Ok(self.current(key, holds)?);
+            return Ok(self.current(key, values, holds)?);
         }
         let mut all_hold = None;
-        self.values().visit((range, false), 1, |_, head, value| {
+        self.values().visit((range, false), 1, values, |_, head, value| {
             *checked += 1;
             if !head.is_expired(self.expiry.expired_at()) {
                 all_hold = Some(holds(Some((head, value))));
