@@ -1,6 +1,6 @@
 //! Range reads. A large one is sent in pieces from one revision, so it takes little memory (C34).
 
-use std::{collections::VecDeque, future::ready, ops::Bound};
+use std::{collections::VecDeque, future::ready, ops::Bound, time::Duration};
 
 use bytes::{BufMut, Bytes};
 use coracle_kv::{
@@ -14,6 +14,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use prost::Message;
+use tokio::time::timeout;
 
 use crate::{
     convert::{self, signed},
@@ -29,6 +30,8 @@ const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 const PAGE_BYTES: usize = 10 << 20;
 /// Size up to which the pages that were read to measure a response are kept, rather than read again.
 const KEPT_BYTES_MAX: usize = 32 << 20;
+/// Time after which a large `serializable` list continues without a snapshot.
+const STALE_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of restarts when a compaction overtakes a read of the latest state.
 pub(crate) const RESTARTS_MAX: usize = 3;
 
@@ -133,9 +136,13 @@ impl Pages {
     /// Fixes the revision, and reads the first page again at it.
     async fn open(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_kv::Result<Pages> {
         let memory = store.account.reserve(Purpose::Read, PAGE_BYTES + PAGE_BYTES / 2).await?;
-        // A stale read must work without a leader, which a snapshot needs. Without one, the history usually suffices.
-        let wants_snapshot = query.revision.is_none() && at == ReadAt::Linearizable;
-        let snapshot = if wants_snapshot { Level::new(store.kv.clone()).snapshot().await.ok() } else { None };
+        let take_snapshot = async { Level::new(store.kv.clone()).snapshot().await.ok() };
+        let snapshot = match at {
+            _ if query.revision.is_some() => None,
+            // A snapshot needs a leader. A stale read must work without one, but then nothing is compacted either.
+            ReadAt::Stale => timeout(STALE_SNAPSHOT_TIMEOUT, take_snapshot).await.ok().flatten(),
+            _ => take_snapshot.await,
+        };
         // The permissions are checked once, when the revision is known.
         let (latest, pinned) = (store.probe(&query.range).await?, snapshot.as_ref().map(Snapshot::revision));
         query.revision = query.revision.or(pinned.is_none().then_some(latest));

@@ -13,7 +13,11 @@ use coracle_kv::{
 };
 use coracle_listener::{Account, Budget, Purpose, Reservation, cpu};
 use coracle_proto::framing;
-use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, future::BoxFuture, stream};
+use futures_util::{
+    FutureExt, Stream, StreamExt, TryStreamExt,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use prost::Message;
@@ -41,7 +45,7 @@ use crate::{
     range::{self, Listing, Pages},
     store::Store,
     txn,
-    watch::Hub,
+    watch::{Hub, Output},
 };
 
 /// Maximum size of a request. The store's limits apply too.
@@ -93,6 +97,8 @@ enum Reply {
     Messages(Messages),
     /// A range that is sent in pieces, which gRPC and JSON frame differently.
     Pages(Box<Pages>),
+    /// A watch stream, whose messages are in chunks.
+    Watch(BoxStream<'static, Result<Output>>),
 }
 
 impl fmt::Debug for Server {
@@ -135,7 +141,7 @@ impl Server {
         let root = Store { root: Some(kv.clone()), kv, account, sessions, cluster };
         Server {
             leader,
-            hub: Hub::new(root.clone()),
+            hub: Hub::new(root.kv.clone(), root.account.clone(), true),
             root,
             sessions: Mutex::default(),
             has_history: OnceCell::new(),
@@ -197,6 +203,9 @@ impl Server {
                 return Ok(grpc::respond(match self.call(method, &headers, requests, login).await? {
                     Reply::Messages(messages) => Ok(messages),
                     Reply::Pages(pages) => pages.into_message().await,
+                    Reply::Watch(outputs) => {
+                        Ok(outputs.map_ok(|output| stream::iter(output.map(Ok))).try_flatten().boxed())
+                    }
                 }));
             }
             let method = match uri.path() {
@@ -214,6 +223,7 @@ impl Server {
             match self.call(method, &headers, requests, login).await? {
                 Reply::Messages(messages) => json::respond(method, messages, account()).await,
                 Reply::Pages(pages) => json::respond_in_pages(*pages),
+                Reply::Watch(outputs) => json::respond(method, outputs.map_ok(Output::concat).boxed(), account()).await,
             }
         };
         respond.await.unwrap_or_else(|status| refuse(uri.path(), status))
@@ -267,16 +277,20 @@ impl Server {
             Method::Watch => {
                 let requests = requests.map(|request| request.and_then(grpc::decode)).boxed();
                 // An application's own store may filter or change what its users see.
-                let hub = if store.root.is_some() { self.hub.clone() } else { Hub::new(store.clone()) };
+                let hub = if store.root.is_some() {
+                    self.hub.clone()
+                } else {
+                    Hub::new(store.kv.clone(), store.account.clone(), false)
+                };
                 let responses = crate::watch::watch(store, hub, requests, requires_leader);
-                return Ok(self.stream(responses, requires_leader));
+                return Ok(Reply::Watch(self.stream(responses, requires_leader)));
             }
             Method::KeepAlive => {
                 let renew = move |request: Result<_>| {
                     let store = store.clone();
                     async move { framing::encode(&lease::keep_alive(&store, grpc::decode(request?)?).await?) }
                 };
-                return Ok(self.stream(requests.map(renew).buffered(RENEWALS_MAX), requires_leader));
+                return Ok(Reply::Messages(self.stream(requests.map(renew).buffered(RENEWALS_MAX), requires_leader)));
             }
             _ => {}
         }
@@ -317,7 +331,7 @@ impl Server {
             Method::Resign => unary!(lock::resign),
             Method::Observe => {
                 let leaders = lock::observe(store, grpc::decode(request)?).map(|leader| framing::encode(&leader?));
-                return Ok(self.stream(leaders, requires_leader));
+                return Ok(Reply::Messages(self.stream(leaders, requires_leader)));
             }
             Method::Watch | Method::KeepAlive => Err(error::unexpected()),
         };
@@ -345,7 +359,11 @@ impl Server {
     }
 
     /// Closes a stream when the server stops, or when the node loses its leader and the client requires one.
-    fn stream(&self, responses: impl Stream<Item = Result<Bytes>> + Send + 'static, requires_leader: bool) -> Reply {
+    fn stream<T: Send + 'static>(
+        &self,
+        responses: impl Stream<Item = Result<T>> + Send + 'static,
+        requires_leader: bool,
+    ) -> BoxStream<'static, Result<T>> {
         let (mut is_stopped, mut leader) = (self.is_stopped.subscribe(), self.leader.clone());
         let interrupted = async move {
             let is_lost = async { leader.wait_for(|status| *status == LeaderStatus::Lost).await.is_ok() };
@@ -354,7 +372,7 @@ impl Server {
                 true = is_lost, if requires_leader => error::no_leader(),
             }
         };
-        let next = async |open: Option<(Messages, BoxFuture<'static, Status>)>| {
+        let next = async |open: Option<(BoxStream<'static, Result<T>>, BoxFuture<'static, Status>)>| {
             let (mut responses, mut interrupted) = open?;
             let response = tokio::select! {
                 biased;
@@ -363,7 +381,7 @@ impl Server {
             };
             Some((response, Some((responses, interrupted))))
         };
-        Reply::Messages(stream::unfold(Some((responses.boxed(), interrupted.boxed())), next).boxed())
+        stream::unfold(Some((responses.boxed(), interrupted.boxed())), next).boxed()
     }
 }
 

@@ -83,6 +83,6 @@ pub mod internal {
     pub use crate::api::{
         Backoff, RankedScan, index_range,
         limits::within,
-        resume::{Admission, PageMemory, metered_resuming_watch, read_revisions, resuming_watch},
+        resume::{PageMemory, read_revisions, resuming_watch, resuming_watch_with},
     };
 }

@@ -3,13 +3,15 @@
 //! [`serve`] accepts connections and runs a task for each. At the connection limit, it evicts the connection that has
 //! been idle longest, or rejects the new client if none is idle. Each protocol defines "idle" through [`Activity`].
 //!
-//! All ports share one [`Budget`] for memory, and one [scheduler](cpu) for CPU time.
+//! All ports share one [`Budget`] for memory, and one [scheduler](cpu) for CPU time. A port's watchers read the
+//! [history] together.
 //!
 //! To serve clients from an application, use `coracle-service` instead.
 
 mod budget;
 mod cluster;
 pub mod cpu;
+pub mod history;
 mod slots;
 #[cfg(test)]
 mod tests;

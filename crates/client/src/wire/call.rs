@@ -50,7 +50,9 @@ pub fn request_to_wire(call: Call) -> Result<Request> {
             ReadRequest::Range(query) => {
                 Request::Query(pb::QueryRequest { at, query: Some(history::query_to_wire(*query)) })
             }
-            ReadRequest::Events(query) => Request::ListEvents(history::event_query_to_wire(at, query)),
+            ReadRequest::Events(query) | ReadRequest::ManyEvents { query, .. } => {
+                Request::ListEvents(history::event_query_to_wire(at, query))
+            }
             ReadRequest::History => Request::GetHistory(pb::GetHistoryRequest { at }),
             _ => return Err(unsupported_call()),
         },

@@ -1,11 +1,10 @@
 //! The `Watch` service.
 //!
-//! A watcher is a position in the store's history, whose events it takes from the [hub](hub). Its store watch only
+//! A watcher is a position in the store's history, whose events it takes from the [`Hub`]. Its store watch only
 //! signals when to read and how far to skip ahead, so a slow client needs no queue.
 
-mod hub;
+mod encoding;
 mod output;
-mod page;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,7 +19,10 @@ use coracle_kv::{
     Changes, Error, ReadAt, Revision, auth::Users, history::HistoryStatus, internal::simulation::Bug,
     store::ReadRequest,
 };
-use coracle_listener::{Purpose, Reservation, SMALL_BYTES, cpu};
+use coracle_listener::{
+    Purpose, Reservation, SMALL_BYTES, cpu,
+    history::{self, Advance, Interest},
+};
 use futures_util::{
     FutureExt, Stream, StreamExt,
     future::{self, AbortHandle, Aborted, BoxFuture},
@@ -32,11 +34,10 @@ use tokio::{
 };
 use tonic::Code;
 
-pub(crate) use self::hub::Hub;
+pub(crate) use self::output::Output;
 use self::{
-    hub::Advance,
-    output::{Output, events_len},
-    page::{Interest, Page},
+    encoding::Messages,
+    output::{Message, events_len},
 };
 use crate::{
     convert::{self, signed},
@@ -44,6 +45,9 @@ use crate::{
     pb::{self, watch_create_request::FilterType, watch_request::RequestUnion},
     store::Store,
 };
+
+pub(crate) type Hub = history::Hub<Messages>;
+type Page = history::Page<Messages>;
 
 /// The watch ID for responses that are not specific to a watcher.
 const NO_WATCHER: i64 = -1;
@@ -53,8 +57,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const WATCHER_BYTES: usize = 1 << 10;
 /// Maximum number of signals or reads that a stream handles in one step.
 const BATCH_MAX: usize = 4096;
-/// Size above which a page is searched and copied on another thread.
-const LARGE_PAGE_BYTES: usize = 8 << 20;
+/// Size above which a response ends at the next revision.
+const RESPONSE_BYTES: usize = 1 << 20;
+/// Size above which a revision is searched and copied on another thread.
+const LARGE_REVISION_BYTES: usize = 8 << 20;
 /// Time for which a progress request may hold back the other watchers, and the time until it is then tried again.
 const PROGRESS_ATTEMPT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 /// Maximum size of a response's events. Most gRPC libraries accept no more.
@@ -96,6 +102,8 @@ struct Watchers {
     requires_leader: bool,
     /// The store's users, and their version when all watchers' ranges were last checked.
     users: Option<(Arc<dyn Users>, u64)>,
+    /// Resolves when the users differ from that version.
+    users_changed: BoxFuture<'static, ()>,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
     signals: SelectAll<BoxStream<'static, (i64, coracle_kv::Result<Changes>)>>,
@@ -117,9 +125,12 @@ pub(crate) fn watch(
     hub: Arc<Hub>,
     requests: BoxStream<'static, Result<pb::WatchRequest>>,
     requires_leader: bool,
-) -> impl Stream<Item = Result<Bytes>> {
-    let watchers = Watchers {
-        users: hub.store().kv.users().map(|users| (users.clone(), users.version())),
+) -> impl Stream<Item = Result<Output>> {
+    let users = hub.kv().users().map(|users| (users.clone(), users.version()));
+    // The stream moves its state for each response.
+    let watchers = Box::new(Watchers {
+        users_changed: users_changed(users.clone()).boxed(),
+        users,
         memory: store.account.reservation(Purpose::Read),
         store,
         hub,
@@ -133,27 +144,22 @@ pub(crate) fn watch(
         progress: None,
         progress_timer: None,
         output: Output::default(),
-    };
+    });
     stream::try_unfold(watchers, async |mut watchers| Ok(watchers.next().await?.map(|output| (output, watchers))))
 }
 
 impl Watchers {
     /// Returns the next responses, or `None` once there are neither requests nor watchers.
-    async fn next(&mut self) -> Result<Option<Bytes>> {
+    async fn next(&mut self) -> Result<Option<Output>> {
         loop {
             cpu::settle();
             self.finish_progress();
-            if let Some(output) = self.output.take() {
-                // The caller charges for it from here on.
-                self.memory.resize(0);
-                return Ok(Some(output));
+            if self.output.len() > 0 {
+                self.output.memory = (self.memory.bytes() > 0).then(|| self.memory.split(self.memory.bytes()));
+                return Ok(Some(take(&mut self.output)));
             }
             consume_budget().await;
-            let (is_free, timer, users) = (self.progress.is_none(), self.progress_timer, self.users.clone());
-            let users_changed = async {
-                let Some((users, version)) = users else { return pending().await };
-                users.changed(version).await;
-            };
+            let (is_free, timer) = (self.progress.is_none(), self.progress_timer);
             tokio::select! {
                 Some(request) = self.requests.next(), if is_free => match request?.request_union {
                     Some(RequestUnion::CreateRequest(request)) => self.create(request).await?,
@@ -169,14 +175,15 @@ impl Watchers {
                     }
                 }
                 Some(read) = self.reads.next() => self.finish_reads(read).await?,
-                () = async {}, if !self.queue.is_empty() => self.serve_queue().await?,
+                () = async {}, if !self.queue.is_empty() => {}
                 () = async { sleep_until(timer.unwrap_or_else(Instant::now)).await }, if timer.is_some() => match is_free {
                     true => self.begin_progress().await?,
                     false => self.suspend_progress(),
                 },
-                () = users_changed, if !self.watchers.is_empty() => self.check_permissions().await?,
+                () = &mut self.users_changed, if !self.watchers.is_empty() => self.check_permissions().await?,
                 else => return Ok(None),
             }
+            self.serve_queue().await?;
         }
     }
 
@@ -207,7 +214,9 @@ impl Watchers {
             }
             (_, Err(_)) => "too many watchers on this node".to_owned(),
             (Ok(latest), Ok(memory)) => {
-                return self.add(Interest { range, has_previous: request.prev_kv }, request, latest, memory).await;
+                return self
+                    .add(Interest { range, has_values: true, has_previous: request.prev_kv }, request, latest, memory)
+                    .await;
             }
         };
         let latest = self.store.latest().await.unwrap_or_default();
@@ -279,9 +288,20 @@ impl Watchers {
         Ok(())
     }
 
+    /// Cancels a watcher whose next events can never be sent. As after a compaction, the client lists its keys again.
+    async fn cancel_too_large(&mut self, id: i64) -> Result<()> {
+        let Some(revision) = self.watchers.get(&id).map(|watcher| watcher.from) else { return Ok(()) };
+        tracing::warn!(
+            revision = revision.0,
+            "canceled an etcd watcher: its events need more memory; raise --client-memory"
+        );
+        self.cancel(id, Some(Error::Compacted { after: revision, oldest: revision })).await
+    }
+
     /// Cancels the watchers whose keys the user may no longer read.
     async fn check_permissions(&mut self) -> Result<()> {
         self.users.iter_mut().for_each(|(users, version)| *version = users.version());
+        self.users_changed = users_changed(self.users.clone()).boxed();
         let ranges = Vec::from_iter(self.watchers.iter().map(|(id, watcher)| (*id, watcher.interest.range.clone())));
         for (id, range) in ranges {
             if let Err(error) = self.store.probe(&range).await {
@@ -327,10 +347,11 @@ impl Watchers {
                     self.queue.push_back((id, Some(advance)));
                 }
                 // The store watch will report how far the watcher can skip. Meanwhile, the client retries.
-                Err(Error::Compacted { .. }) if watcher.is_following() => {
+                Err(Error::Compacted { .. } | Error::LimitExceeded { .. }) if watcher.is_following() => {
                     watcher.is_queued = false;
                     self.end_progress();
                 }
+                Err(Error::LimitExceeded { .. }) => self.cancel_too_large(id).await?,
                 Err(error) => self.cancel(id, Some(error)).await?,
             }
         }
@@ -373,8 +394,8 @@ impl Watchers {
             return Ok(None);
         };
         self.queue.push_back((id, None));
-        if page.bytes() > LARGE_PAGE_BYTES {
-            cpu::spend(page.bytes()).await;
+        if page.revision_bytes_max > LARGE_REVISION_BYTES {
+            cpu::spend(page.revision_bytes_max).await;
         }
         // The store publishes user changes before later key changes, so this check must follow the read.
         if self.users.as_ref().is_some_and(|(users, version)| users.version() != *version) {
@@ -393,10 +414,7 @@ impl Watchers {
         match self.store.account.reserve(Purpose::Read, bytes).await {
             Ok(memory) if bytes <= RESPONSE_BYTES_MAX => self.memory = memory,
             Err(Error::Busy { .. }) => {}
-            _ => {
-                let from = self.watchers.get(&id).map_or(Revision(0), |watcher| watcher.from);
-                return self.cancel(id, Some(hub::too_large(from))).await;
-            }
+            _ => self.cancel_too_large(id).await?,
         }
         Ok(())
     }
@@ -404,10 +422,7 @@ impl Watchers {
     /// Sends a watcher's events in a page, up to the revision `last`. Fails with their size if memory is short.
     fn send(&mut self, id: i64, page: &Page, last: Option<Revision>) -> std::result::Result<(), usize> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
-        let end = last.map_or(page.revisions.end, |last| page.revisions.end.min(after(last)));
-        let events = page.events(&watcher.interest.range, watcher.from..end).into_iter();
-        let events = events.filter(|event| watcher.wants(event.is_put));
-        let events = Vec::from_iter(events.map(|event| page.message(event, watcher.interest.has_previous)));
+        let (events, end) = watcher.next_events(page, last);
         let bytes = events_len(&events);
         let missing = if bytes > SMALL_BYTES { bytes.saturating_sub(self.memory.bytes()) } else { 0 };
         if bytes > RESPONSE_BYTES_MAX || !self.memory.try_add(missing) {
@@ -502,9 +517,29 @@ impl Watcher {
         convert::revision(self.request.start_revision).is_some_and(|start| start > after(revision))
     }
 
+    /// Returns the events for one response, and the revision after them.
+    fn next_events<'a>(&self, page: &'a Page, last: Option<Revision>) -> (Vec<Message<'a>>, Revision) {
+        let end = last.map_or(page.revisions.end, |last| page.revisions.end.min(after(last)));
+        let (mut messages, mut bytes, mut revision) = (Vec::new(), 0, self.from);
+        for entry in page.events(&self.interest.range, self.from..end).filter(|entry| self.wants(entry.event.is_put)) {
+            if bytes >= RESPONSE_BYTES && entry.revision > revision {
+                return (messages, entry.revision);
+            }
+            let message = page.encoding.message(&entry.event, self.interest.has_previous);
+            (bytes, revision) = (bytes + message.len(), entry.revision);
+            messages.push(message);
+        }
+        (messages, end)
+    }
+
     fn wants(&self, is_put: bool) -> bool {
         !self.request.filters.contains(&if is_put { FilterType::Noput } else { FilterType::Nodelete }.into())
     }
+}
+
+async fn users_changed(users: Option<(Arc<dyn Users>, u64)>) {
+    let Some((users, version)) = users else { return pending().await };
+    users.changed(version).await;
 }
 
 fn after(revision: Revision) -> Revision {

@@ -8,20 +8,17 @@ use std::{
 };
 
 use futures_core::Stream;
-use futures_util::{
-    FutureExt,
-    future::{BoxFuture, OptionFuture},
-};
+use futures_util::{FutureExt, future::BoxFuture};
 
 use crate::api::{
-    Change, ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
+    ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
     history::{Event, EventPage, EventQuery, Position},
 };
 
-/// Keeps memory reserved until it is dropped. It is called with the size of the changes that were read.
-pub type PageMemory = Box<dyn FnMut(usize) + Send>;
-/// Waits until a watch may read a page of the history.
-pub type Admission = Box<dyn Fn() -> BoxFuture<'static, Result<PageMemory>> + Send>;
+/// Keeps a page's memory reserved until it is dropped.
+pub type PageMemory = Box<dyn Send>;
+/// Reads events like [`read_revisions`], and also returns their memory.
+pub type PageReader = Box<dyn Fn(EventQuery) -> BoxFuture<'static, Result<(EventPage, PageMemory)>> + Send>;
 
 /// Returns a watch that falls back to `kv`'s history for changes that the streams from `open` can no longer deliver.
 pub fn resuming_watch(
@@ -29,24 +26,26 @@ pub fn resuming_watch(
     spec: WatchSpec,
     open: impl Fn(WatchSpec) -> ChangeStream + Send + Unpin + 'static,
 ) -> ChangeStream {
-    metered_resuming_watch(kv, spec, None, open)
+    let read = move |query| {
+        let kv = kv.clone();
+        async move { Ok((read_revisions(&*kv, query).await?, Box::new(()) as PageMemory)) }.boxed()
+    };
+    resuming_watch_with(Box::new(read), spec, open)
 }
 
-/// Like [`resuming_watch`], but waits for `admit` before it reads each page of the history.
-pub fn metered_resuming_watch(
-    kv: Arc<dyn Kv>,
+/// Like [`resuming_watch`], but reads the history through `read`.
+pub fn resuming_watch_with(
+    read: PageReader,
     spec: WatchSpec,
-    admit: Option<Admission>,
     open: impl Fn(WatchSpec) -> ChangeStream + Send + Unpin + 'static,
 ) -> ChangeStream {
     let state = State::Live(open(spec.clone()));
-    Box::pin(Resuming { kv, spec, admit, open, state, queue: VecDeque::new(), memory: None, has_started: false })
+    Box::pin(Resuming { read, spec, open, state, queue: VecDeque::new(), memory: None, has_started: false })
 }
 
 struct Resuming<F> {
-    kv: Arc<dyn Kv>,
+    read: PageReader,
     spec: WatchSpec,
-    admit: Option<Admission>,
     open: F,
     state: State,
     queue: VecDeque<Changes>,
@@ -59,7 +58,7 @@ struct Page {
     changes: VecDeque<Changes>,
     /// The last revision read.
     last: Revision,
-    memory: Option<PageMemory>,
+    memory: PageMemory,
 }
 
 enum State {
@@ -86,27 +85,15 @@ pub async fn read_revisions(kv: &dyn Kv, mut query: EventQuery) -> Result<EventP
     }
 }
 
-async fn read(
-    kv: Arc<dyn Kv>,
-    spec: WatchSpec,
-    after: Revision,
-    admission: OptionFuture<BoxFuture<'static, Result<PageMemory>>>,
-) -> Result<Page> {
-    let mut memory = admission.await.transpose()?;
-    let query = EventQuery { range: spec.range, from: Position::after(after), values: spec.values, previous: false };
-    let (page, mut all) = (read_revisions(&*kv, query).await?, VecDeque::<Changes>::new());
-    let size = |Event { change, .. }: &Event| {
-        let value_len = if let Change::Put { value, .. } = change { value.value.len() } else { 0 };
-        size_of::<Changes>() + size_of::<Change>() + change.key().len() + value_len
-    };
-    memory.iter_mut().for_each(|resize| resize(page.events.iter().map(size).sum()));
+fn group_by_revision((page, memory): (EventPage, PageMemory)) -> Page {
+    let mut all = VecDeque::<Changes>::new();
     for event in page.events {
         match all.back_mut().filter(|last| last.revision == event.revision) {
             Some(last) => last.changes.push(event.change),
             None => all.push_back(Changes { revision: event.revision, changes: vec![event.change] }),
         }
     }
-    Ok(Page { changes: all, last: Revision(page.next.revision.0 - 1), memory })
+    Page { changes: all, last: Revision(page.next.revision.0 - 1), memory }
 }
 
 impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
@@ -123,12 +110,12 @@ impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
                 State::Ended => return Poll::Ready(None),
                 State::Live(changes) => match ready!(changes.as_mut().poll_next(cx)) {
                     Some(Err(compacted @ Error::Compacted { after, .. })) => {
-                        let admission = this.admit.as_ref().map(|admit| admit()).into();
-                        let reading =
-                            read(this.kv.clone(), this.spec.clone(), after, admission).map(|read| match read {
-                                Err(Error::Unsupported(_)) => Err(compacted),
-                                read => read,
-                            });
+                        let (WatchSpec { range, values, .. }, from) = (this.spec.clone(), Position::after(after));
+                        let query = EventQuery { range, from, values, previous: false };
+                        let reading = (this.read)(query).map(|read| match read {
+                            Err(Error::Unsupported(_)) => Err(compacted),
+                            read => read.map(group_by_revision),
+                        });
                         State::Reading(after, reading.boxed())
                     }
                     next => {
@@ -138,7 +125,7 @@ impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
                 },
                 State::Reading(after, reading) => match ready!(reading.poll_unpin(cx)) {
                     Ok(Page { changes, last, memory }) => {
-                        (this.memory, this.queue) = (memory.filter(|_| !changes.is_empty()), changes);
+                        (this.memory, this.queue) = ((!changes.is_empty()).then_some(memory), changes);
                         if !std::mem::replace(&mut this.has_started, true) {
                             this.queue.push_front(Changes { revision: *after, changes: Vec::new() });
                         }

@@ -379,6 +379,14 @@ pub enum ReadRequest {
         /// Maximum number of leases. The node's page limit also applies.
         limit: u32,
     },
+    /// Like [`ReadRequest::Events`], but allows a larger page, which costs less per event.
+    #[doc(hidden)]
+    ManyEvents {
+        /// The changes to read.
+        query: EventQuery,
+        /// Maximum size of the page in memory. The store may return less.
+        bytes_max: u32,
+    },
 }
 
 /// The response to a [`ReadRequest`].

@@ -306,7 +306,7 @@ impl User {
             ReadRequest::TimesToLive(keys) | ReadRequest::Deadlines(keys) => self.check_keys(keys),
             ReadRequest::Lease(_) | ReadRequest::Leases { .. } | ReadRequest::History => self.check_reader(),
             ReadRequest::Range(query) => self.check_range(&query.range),
-            ReadRequest::Events(query) => self.check_range(&query.range),
+            ReadRequest::Events(query) | ReadRequest::ManyEvents { query, .. } => self.check_range(&query.range),
             ReadRequest::Open { scan, .. } => self.check_scan(scan),
         }
     }

@@ -72,7 +72,7 @@ impl Estimate<'_> {
                 Ok((_, ReadRequest::Range(query))) => {
                     (query.range.is_empty() || query.range.single_key().is_some()).then_some(())
                 }
-                Ok((_, ReadRequest::Events(query))) => {
+                Ok((_, ReadRequest::Events(query) | ReadRequest::ManyEvents { query, .. })) => {
                     let behind = self.machine.applied.0.saturating_sub(query.from.revision.0);
                     self.machine.past.history.span().and_then(|_| self.reads(behind))
                 }

@@ -225,6 +225,11 @@ impl<'a> RowScan<'a> {
         RowScan { values, ..self }
     }
 
+    /// Sets the number of rows in the first request.
+    pub(super) fn expecting(self, rows: usize) -> RowScan<'a> {
+        RowScan { page_rows: rows.clamp(1, SCAN_ROWS), ..self }
+    }
+
     /// Returns the number of rows available without another request.
     pub(super) fn buffered(&self) -> usize {
         self.page.len()
@@ -329,6 +334,11 @@ pub(super) fn parse_history(row: &[u8]) -> Result<(Bytes, u64)> {
         key.put_u8(byte);
         rest = after;
     }
+}
+
+/// Like [`parse_history`], but returns only the revision.
+pub(super) fn replaced_at(row: &[u8]) -> Result<u64> {
+    row.last_chunk().copied().map(u64::from_be_bytes).ok_or_else(|| damaged(row, "its key has no revision"))
 }
 
 pub(super) fn delete_all(kv: &dyn KvStore, kind: u8, applied: Index) -> Result<()> {

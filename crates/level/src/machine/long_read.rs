@@ -14,7 +14,7 @@ use super::{
     owners::Actor,
     past::{
         hidden::Clears,
-        history::RangeRead,
+        history::{EventRead, RangeRead},
         pins::{Pins, SnapshotPin},
     },
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
@@ -60,6 +60,7 @@ pub(super) enum Task {
     },
     /// A range query, and the response that carries its page.
     Range(Box<RangeRead>, fn(RangePage) -> ReadResponse),
+    Events(Box<EventRead>),
 }
 
 impl Task {
@@ -70,7 +71,7 @@ impl Task {
 
     fn encode_error(&self, error: Error) -> Bytes {
         match self {
-            Task::Open { .. } | Task::Count { .. } | Task::Range(..) => encode_found(&Err(error)),
+            Task::Open { .. } | Task::Count { .. } | Task::Range(..) | Task::Events(_) => encode_found(&Err(error)),
             Task::Values { .. } | Task::Contains { .. } | Task::Page(_) => encode_answer(&Err(error)),
         }
     }
@@ -99,7 +100,11 @@ impl LevelMachine {
         if let Some(answer) = read.run(FIRST_STEP)? {
             return Ok(Queried::Answer(answer));
         }
-        let changes = if let Task::Range(range, _) = &read.task { range.needed_changes() } else { None };
+        let changes = match &read.task {
+            Task::Range(range, _) => range.needed_changes(),
+            Task::Events(events) => Some(events.needed_changes()),
+            _ => None,
+        };
         read.pin = Some(self.past.pins.pin_for_read(revision.0).retaining(changes));
         Ok(Queried::Job(Box::new(read)))
     }
@@ -159,6 +164,9 @@ impl LongRead {
                 found(ReadResponse::Opened(page))
             }
             Task::Range(read, respond) => read.advance(view, budget)?.and_then(|page| found(respond(page))),
+            Task::Events(read) => {
+                read.advance(view.kv, &self.pins, budget)?.and_then(|page| found(ReadResponse::Events(page)))
+            }
             Task::Count { pager, count } => {
                 let more = pager.advance(view, budget)?;
                 *count += pager.take_entries().len();
@@ -178,7 +186,7 @@ impl QueryJob for LongRead {
         // The step may have read a store that was being replaced, so even a storage error is meaningless.
         let replaced = || Error::Unavailable("the node installed a snapshot during the read".to_owned());
         // The new state has its own history.
-        let lost = self.at.filter(|_| !matches!(self.task, Task::Range(..)));
+        let lost = self.at.filter(|_| !matches!(self.task, Task::Range(..) | Task::Events(_)));
         Ok(Some(self.task.encode_error(lost.map_or_else(replaced, Error::SnapshotGone))))
     }
 }

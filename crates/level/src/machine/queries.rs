@@ -11,6 +11,7 @@ use super::{
     head::{KeyExpiry, ValueHead},
     layout, leases,
     long_read::Task,
+    past::history::EVENT_PAGE_BYTES,
     read::{PageLimits, Pager, PinnedRevision, View},
     transaction::{Failure, Fallible, separate},
     unknown_variant,
@@ -18,7 +19,7 @@ use super::{
 use crate::{
     api::{
         Error, KeyRange, LeaseId, LeaseStatus, ReadRequest, ReadResponse, Revision, ScanSpec, UserId, Versioned,
-        history::{RangePage, RangeQuery},
+        history::{EventQuery, RangePage, RangeQuery},
         limits::within,
     },
     machine::command::{self, Query, QueryReply, ValueRef, decode_query, encode_answer},
@@ -150,7 +151,8 @@ impl LevelMachine {
                 let (at, read) = (query.revision, Box::new(self.range_read(*query)?));
                 return Ok(self.begin_read(at, Task::Range(read, ReadResponse::Range))?);
             }
-            ReadRequest::Events(query) => ReadResponse::Events(self.events(&query)?),
+            ReadRequest::Events(query) => return self.read_events(at, query, EVENT_PAGE_BYTES),
+            ReadRequest::ManyEvents { query, bytes_max } => return self.read_events(at, query, bytes_max as usize),
             ReadRequest::History => ReadResponse::History(self.past.history.status()),
             ReadRequest::Leases { from, limit } => {
                 let leases = self.expiry.leases.live_from(from.0, self.expiry.time());
@@ -178,6 +180,10 @@ impl LevelMachine {
             _ => unknown_variant(),
         };
         Ok(Queried::Answer(command::encode_found(&Ok(Versioned { value, revision }))))
+    }
+
+    fn read_events(&self, at: Option<Revision>, query: EventQuery, bytes_max: usize) -> Fallible<Queried> {
+        Ok(self.begin_read(at, Task::Events(Box::new(self.event_read(query, bytes_max)?)))?)
     }
 
     /// Returns the time from `since` until each key expires.

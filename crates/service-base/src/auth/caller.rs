@@ -120,7 +120,7 @@ impl Caller {
             return access.kv.clone();
         };
         if let Some(account) = account {
-            kv = Arc::new(MeteredKv::new(kv, account.clone()));
+            kv = Arc::new(MeteredKv::new(kv, access.history.clone(), account.clone()));
         }
         Arc::new(CheckedKv::new(self.clone(), kv, audit))
     }

@@ -42,7 +42,10 @@ use self::{
     passwords::PasswordChecks,
     secret::hash_token,
 };
-use crate::{admin::Completeness, listener::Peer};
+use crate::{
+    admin::Completeness,
+    listener::{Peer, SharedHistory},
+};
 
 /// The user name that clients send if they only have a password, as in Redis.
 const NAMELESS: &str = "default";
@@ -56,6 +59,7 @@ const NEW_STATE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct AccessControl {
     kv: Arc<dyn Kv>,
+    history: SharedHistory,
     /// `None` if the store does not support users.
     users: Option<Arc<dyn Users>>,
     /// `None` until [`AccessControl::follow`] is called.
@@ -72,6 +76,7 @@ impl AccessControl {
     pub(crate) fn new(kv: Arc<dyn Kv>, directory: Option<&Path>) -> io::Result<AccessControl> {
         let users = kv.users();
         Ok(AccessControl {
+            history: SharedHistory::new(kv.clone()),
             kv,
             users,
             node: None,

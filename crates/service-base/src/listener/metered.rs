@@ -18,7 +18,7 @@ use std::{
 use bincode::{config, enc::write::SizeWriter};
 use coracle::level::{
     Error, ReadAt, Result, Step,
-    internal::{Admission, PageMemory, metered_resuming_watch},
+    internal::resuming_watch_with,
     procedure::LocalReplica,
     store::{
         self, Answer, Call, ChangeStream, Kv, Limits, Pipeline, ReadRequest, WatchSpec, WriteRequest, ended_watch,
@@ -30,7 +30,8 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
-use tokio::sync::Semaphore;
+
+use super::catch_up::{CatchUp, SharedHistory};
 
 /// The first cap for a read that probably has a small answer.
 const FIRST_CAP: usize = 16 << 10;
@@ -42,16 +43,13 @@ const FULL_CAP: usize = 4 << 20;
 const VALUE_BYTES: usize = 2 << 20;
 /// A call's share of the node's queue besides its bytes, which limits the number of calls too.
 const CALL_BYTES: usize = 1 << 10;
-/// Number of watches that may hold a page of the history. They must leave room for the changes that are being sent.
-const PAGES_MAX: usize = 16;
 
 /// One connection's view of a local store.
 #[derive(Clone)]
 pub(crate) struct MeteredKv {
     kv: Arc<dyn Kv>,
     account: Account,
-    /// Permits for the watches that hold a page of the history.
-    pages: Arc<Semaphore>,
+    catch_up: CatchUp,
 }
 
 /// The memory that a call needs.
@@ -78,17 +76,8 @@ struct Permit {
 }
 
 impl MeteredKv {
-    pub(crate) fn new(kv: Arc<dyn Kv>, account: Account) -> MeteredKv {
-        MeteredKv { kv, account, pages: Arc::new(Semaphore::new(PAGES_MAX)) }
-    }
-
-    async fn admit_page(self) -> Result<PageMemory> {
-        let permit = self.pages.acquire_owned().await;
-        let mut held = (permit, self.account.reserve(Purpose::Read, VALUE_BYTES).await?);
-        Ok(Box::new(move |bytes| {
-            let (_permit, memory) = &mut held;
-            memory.resize(bytes);
-        }))
+    pub(crate) fn new(kv: Arc<dyn Kv>, history: SharedHistory, account: Account) -> MeteredKv {
+        MeteredKv { kv, catch_up: CatchUp::new(history, account.clone()), account }
     }
 
     fn try_reserve(&self, purpose: Purpose, bytes: usize) -> Option<Reservation> {
@@ -234,11 +223,11 @@ impl store::Backend for MeteredKv {
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let Some(replica) = self.kv.replica() else { return self.kv.watch(spec) };
-        let (kv, own) = (self.kv.clone(), self.clone());
-        let admit: Admission = Box::new(move || own.clone().admit_page().boxed());
+        let (kv, catch_up) = (self.kv.clone(), self.catch_up.clone());
+        let read = Box::new(move |query| catch_up.clone().read(query).boxed());
         let unsupported = || ended_watch(Error::Unsupported(String::new()));
         let open = move |spec| replica.live_watch(spec).unwrap_or_else(unsupported);
-        let watch = metered_resuming_watch(kv.clone(), spec.clone(), Some(admit), open).into_future();
+        let watch = resuming_watch_with(read, spec.clone(), open).into_future();
         Box::pin(
             watch
                 .map(move |(first, rest)| match first {

@@ -24,7 +24,7 @@ impl store::Backend for Pipelined {
 /// Returns a store with a small and a large value, and a reservation that leaves no room for large reads.
 async fn short_of_memory() -> (Arc<dyn Kv>, Reservation) {
     let (kv, account) = (Arc::new(Pipelined(Arc::new(MemoryKv::new()))), Budget::new(64 * MIB).account("test", None));
-    let kv: Arc<dyn Kv> = Arc::new(MeteredKv::new(kv, account.clone()));
+    let kv: Arc<dyn Kv> = Arc::new(MeteredKv::new(kv.clone(), SharedHistory::new(kv), account.clone()));
     kv.call(Call::write(vec![Step::put("small", "1"), Step::put("large", vec![0; MIB])], None)).await.unwrap();
     (kv, account.try_reserve(Purpose::Read, 16 * MIB).unwrap())
 }

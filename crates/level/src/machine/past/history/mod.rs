@@ -24,7 +24,12 @@ use coracle_core::{
 use coracle_storage::{KvStore, Page, Result, ScanRange};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-pub(crate) use self::{blocks::Blocks, range::RangeRead, tail::Tail};
+pub(crate) use self::{
+    blocks::Blocks,
+    events::{EventRead, PAGE_BYTES as EVENT_PAGE_BYTES},
+    range::RangeRead,
+    tail::Tail,
+};
 use crate::api::{
     Error, Revision,
     history::{HISTORY_DISABLED, HistoryCommand, HistoryStatus, Position, Retention},

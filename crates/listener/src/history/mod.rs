@@ -5,15 +5,17 @@
 //! watchers that are up to date share each change. The two kinds have separate lanes, so that neither waits for the
 //! other.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+mod page;
+
+use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use coracle_kv::{
-    Error, ReadAt, Result, Revision,
+    Error, HandleOptions, ReadAt, Result, Revision,
+    handle::Sessions,
     history::{EventPage, EventQuery, Position},
     internal::simulation::limit,
-    store::ReadRequest,
+    store::{Kv, ReadRequest},
 };
-use coracle_listener::{Purpose, cpu};
 use parking_lot::Mutex;
 use tokio::{
     sync::oneshot,
@@ -21,8 +23,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::page::{Interest, Page};
-use crate::store::Store;
+pub use self::page::{Encoding, Entry, Interest, Page};
+use crate::{Account, Purpose, cpu};
 
 /// A request that starts within this many revisions of the newest is up to date.
 const LIVE_REVISIONS: u64 = 1024;
@@ -37,6 +39,12 @@ const PAUSE: Duration = Duration::from_millis(5);
 const POSTPONEMENT: Duration = Duration::from_millis(100);
 /// Maximum size of a page, unless a quarter of the budget is more. Only a single large revision comes near it.
 const PAGE_BYTES_MAX: usize = 32 << 20;
+/// Size that each lagging request adds to a read. Each page wakes its watchers, so it must be worth that to all of them.
+const READ_BYTES_PER_REQUEST: usize = 4 << 10;
+/// Size of a read that asks for none.
+const READ_BYTES: usize = 1 << 20;
+/// A read's events exist this many times at once: as the store's answer, decoded, and in the page.
+const READ_COPIES: usize = 3;
 /// [Cost](cpu) of encoding an event, or of searching a page for one request.
 const ITEM_COST: usize = 2 * cpu::ITEM;
 
@@ -47,8 +55,10 @@ enum Lane {
 }
 
 /// The revision at which a watcher continues. It has had no events since the one that it asked for.
-pub(super) struct Advance {
-    pub(super) from: Revision,
+#[derive(Debug)]
+pub struct Advance {
+    /// The first revision that the watcher has not passed.
+    pub from: Revision,
     /// Keeps the page with the watcher's next event in the cache for a while.
     _claim: Option<Arc<()>>,
 }
@@ -67,8 +77,8 @@ struct Request {
     reply: oneshot::Sender<Result<Advance>>,
 }
 
-struct Cached {
-    page: Arc<Page>,
+struct Cached<E: Encoding> {
+    page: Arc<Page<E>>,
     claimed_until: Instant,
 }
 
@@ -80,10 +90,10 @@ struct Queue {
 }
 
 #[derive(Default)]
-struct State {
+struct State<E: Encoding> {
     lanes: [Queue; 2],
     /// Oldest first.
-    cache: VecDeque<Cached>,
+    cache: VecDeque<Cached<E>>,
     is_expiring: bool,
     newest: Revision,
 }
@@ -96,35 +106,48 @@ struct Plan {
     is_retry: bool,
 }
 
-pub(crate) struct Hub {
+/// Reads the history for the watchers whose events have one encoding.
+pub struct Hub<E: Encoding> {
     /// The store, without permission checks.
-    store: Store,
-    state: Mutex<State>,
+    kv: Arc<dyn Kv>,
+    account: Account,
+    is_local: bool,
+    state: Mutex<State<E>>,
 }
 
-impl Hub {
-    pub(crate) fn new(store: Store) -> Arc<Hub> {
-        Arc::new(Hub { store, state: Mutex::default() })
+impl<E: Encoding> fmt::Debug for Hub<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hub").finish_non_exhaustive()
+    }
+}
+
+impl<E: Encoding> Hub<E> {
+    /// Creates a hub that reserves its pages in `account`. Only a node's own store `is_local`: an application's
+    /// wrapper may not know the request for a large page.
+    pub fn new(kv: Arc<dyn Kv>, account: Account, is_local: bool) -> Arc<Hub<E>> {
+        Arc::new(Hub { kv, account, is_local, state: Mutex::default() })
     }
 
-    pub(super) fn store(&self) -> &Store {
-        &self.store
+    /// Returns the store.
+    pub fn kv(&self) -> &Arc<dyn Kv> {
+        &self.kv
     }
 
     /// Returns a page that has all of an interest's events from a revision on. The caller must not keep it.
-    pub(super) fn cached(&self, interest: &Interest, from: Revision) -> Option<Arc<Page>> {
+    pub fn cached(&self, interest: &Interest, from: Revision) -> Option<Arc<Page<E>>> {
         self.state.lock().cache.iter().rev().find(|it| it.page.covers(interest, from)).map(|it| it.page.clone())
     }
 
     /// Skips to an interest's next event, which is then [cached](Hub::cached), or else past `through`.
     ///
-    /// A revision that is too large for the node's memory fails with [`Error::Compacted`].
-    pub(super) fn advance(
-        self: &Arc<Hub>,
+    /// # Errors
+    /// [`Error::LimitExceeded`] if a revision is too large for the node's memory, and otherwise as for [`EventQuery`].
+    pub fn advance(
+        self: &Arc<Self>,
         interest: Interest,
         from: Revision,
         through: Revision,
-    ) -> impl Future<Output = Result<Advance>> + use<> {
+    ) -> impl Future<Output = Result<Advance>> + use<E> {
         let ((reply, replied), state) = (oneshot::channel(), &mut *self.state.lock());
         state.newest = state.newest.max(through);
         let lane = if from.0.saturating_add(limit(LIVE_REVISIONS as usize, 4) as u64) > state.newest.0 {
@@ -140,16 +163,16 @@ impl Hub {
         async { replied.await.unwrap_or(Err(Error::Closed)) }
     }
 
-    fn enqueue(self: &Arc<Hub>, state: &mut State, lane: Lane, requests: impl IntoIterator<Item = Request>) {
+    fn enqueue(self: &Arc<Self>, state: &mut State<E>, lane: Lane, requests: impl IntoIterator<Item = Request>) {
         let Queue { requests: queued, turn, is_running } = &mut state.lanes[lane as usize];
         queued.extend(requests.into_iter().map(|request| Request { turn: *turn, ..request }));
         if !queued.is_empty() && !std::mem::replace(is_running, true) {
-            tokio::spawn(self.store.account.budget().scheduler().clone().run(Box::pin(self.clone().run(lane))));
+            tokio::spawn(self.account.budget().scheduler().clone().run(Box::pin(self.clone().run(lane))));
         }
     }
 
     /// Serves a lane until it has no requests.
-    async fn run(self: Arc<Hub>, lane: Lane) {
+    async fn run(self: Arc<Self>, lane: Lane) {
         loop {
             cpu::settle();
             // Other streams have usually been woken by the same change.
@@ -170,7 +193,7 @@ impl Hub {
                 continue;
             };
             let began = Instant::now();
-            let read = self.read(&plan, lane).await;
+            let read = self.read(&plan, lane, waiting).await;
             let page_bytes = read.iter().flatten().map(Page::bytes).sum::<usize>();
             cpu::spend(ITEM_COST * waiting + page_bytes).await;
             self.deliver(lane, &plan, read, began);
@@ -178,14 +201,23 @@ impl Hub {
     }
 
     /// Reads whole revisions. Returns `None` if the first one is too large for this lane, or for the node's memory.
-    async fn read(&self, plan: &Plan, lane: Lane) -> Result<Option<Page>> {
-        let account = &self.store.account;
-        let mut page = Page::new(plan.interest.clone(), plan.from, account.reservation(Purpose::Read));
-        let (Interest { range, has_previous }, from) = (plan.interest.clone(), Position::before(plan.from));
-        let mut query = EventQuery { range, from, values: true, previous: has_previous };
+    async fn read(&self, plan: &Plan, lane: Lane, waiting: usize) -> Result<Option<Page<E>>> {
+        let mut page = Page::new(plan.interest.clone(), plan.from, self.account.reservation(Purpose::Read));
+        let (Interest { range, has_values, has_previous }, from) = (plan.interest.clone(), Position::before(plan.from));
+        let mut query = EventQuery { range, from, values: has_values, previous: has_previous };
+        let is_shared = lane == Lane::Lagging && self.is_local;
+        let bytes = (waiting * READ_BYTES_PER_REQUEST).min(self.cache_bytes_max() / 2);
+        let is_large = is_shared && bytes > READ_BYTES && page.memory.try_add(READ_COPIES * bytes);
         loop {
+            let request = match is_large {
+                true => ReadRequest::ManyEvents { query: query.clone(), bytes_max: bytes as u32 },
+                false => ReadRequest::Events(query.clone()),
+            };
+            // The answer is decoded as soon as it arrives.
+            cpu::spend(if is_large { READ_COPIES * bytes } else { 0 }).await;
+            let look_up = || self.kv.lookup(ReadAt::Stale, request.clone());
             let EventPage { events, next, more, latest } =
-                self.store.read(ReadAt::Stale, ReadRequest::Events(query.clone())).await?;
+                Sessions::retry(&HandleOptions::default(), look_up).await?.value.try_into()?;
             cpu::spend(ITEM_COST * events.len()).await;
             let is_whole = next.revision > plan.from || !more;
             events.into_iter().filter(|it| !is_whole || it.revision < next.revision).for_each(|it| page.push(it));
@@ -195,7 +227,7 @@ impl Hub {
                 (page.revisions.end, page.latest) = (next.revision.max(plan.from), latest);
                 return Ok(Some(page));
             }
-            if lane == Lane::Live || page.bytes() > PAGE_BYTES_MAX.max(account.budget().bytes_max() / 4) {
+            if lane == Lane::Live || page.bytes() > self.page_bytes_max() {
                 return Ok(None);
             }
             query.from = next;
@@ -203,7 +235,7 @@ impl Hub {
     }
 
     /// Moves the requests that a read covers, and answers those that have ended.
-    fn deliver(self: &Arc<Hub>, lane: Lane, plan: &Plan, read: Result<Option<Page>>, began: Instant) {
+    fn deliver(self: &Arc<Self>, lane: Lane, plan: &Plan, read: Result<Option<Page<E>>>, began: Instant) {
         let (now, mut state) = (Instant::now(), self.state.lock());
         let requests = std::mem::take(&mut state.lanes[lane as usize].requests);
         let read = read.map(|page| page.map(Arc::new));
@@ -230,7 +262,7 @@ impl Hub {
                 (Err(error), _) => Some(Err(error.clone())),
                 (_, Some(page)) if page.covers(&request.interest, from) => request.pass(page).map(Ok),
                 (Ok(None), _) if lane == Lane::Live => None,
-                (Ok(None), _) if is_own => Some(Err(too_large(from))),
+                (Ok(None), _) if is_own => Some(Err(self.too_large())),
                 // A large delete's events appear gradually, and hold back every read whose range overlaps it.
                 _ if is_planned => {
                     (request.alone_at, request.is_postponed) =
@@ -255,9 +287,23 @@ impl Hub {
         self.enqueue(state, Lane::Lagging, lagging);
     }
 
+    fn page_bytes_max(&self) -> usize {
+        PAGE_BYTES_MAX.max(self.account.budget().bytes_max() / 4)
+    }
+
+    /// Returns the error for a revision that exceeds the largest page, by an unknown amount.
+    fn too_large(&self) -> Error {
+        let max = self.page_bytes_max() as u64;
+        Error::LimitExceeded { limit: "client_memory".to_owned(), max, got: max + 1 }
+    }
+
+    fn cache_bytes_max(&self) -> usize {
+        (self.account.budget().bytes_max() / 16).min(32 << 20)
+    }
+
     /// Drops the pages that exceed the cache's limits, unless they are claimed. Returns whether it has room for more.
-    fn trim(&self, state: &mut State) -> bool {
-        let (now, bytes_max) = (Instant::now(), (self.store.account.budget().bytes_max() / 16).min(16 << 20));
+    fn trim(&self, state: &mut State<E>) -> bool {
+        let (now, bytes_max) = (Instant::now(), self.cache_bytes_max());
         let mut bytes: usize = state.cache.iter().map(|cached| cached.page.memory.bytes()).sum();
         let mut pages = state.cache.len();
         state.cache.retain(|Cached { page, claimed_until }| {
@@ -272,7 +318,7 @@ impl Hub {
     }
 
     /// Empties the cache once the lanes have stopped.
-    async fn expire(self: Arc<Hub>) {
+    async fn expire(self: Arc<Self>) {
         loop {
             sleep(PAGE_TIME).await;
             let state = &mut *self.state.lock();
@@ -283,16 +329,6 @@ impl Hub {
             }
         }
     }
-}
-
-/// Returns the error for a revision whose events can never be sent. As after a compaction, the client lists its keys
-/// again.
-pub(super) fn too_large(revision: Revision) -> Error {
-    tracing::warn!(
-        revision = revision.0,
-        "canceled an etcd watcher: its events need more memory; raise --client-memory"
-    );
-    Error::Compacted { after: revision, oldest: revision }
 }
 
 impl Queue {
@@ -314,7 +350,7 @@ impl Queue {
 
 impl Request {
     /// Moves through a page that covers the request. Returns the reply if the request has ended.
-    fn pass(&mut self, page: &Page) -> Option<Advance> {
+    fn pass(&mut self, page: &Page<impl Encoding>) -> Option<Advance> {
         if page.has_events(&self.interest.range, self.from) {
             return Some(Advance { from: self.from, _claim: Some(page.claims.clone()) });
         }
