@@ -37,6 +37,7 @@ use self::{
     site::{Modest, Site},
     table::{Api, Entry, Kind},
 };
+use crate::presence::CROWD;
 
 /// The budgets that a node derives from a cgroup with [`memory::CAP_BYTES`].
 const BUDGETS: [&str; 4] = ["--memory-budget", "128MiB", "--client-memory", "384MiB"];
@@ -45,6 +46,11 @@ const PORTS: [&str; 5] = ["--etcd", "--redis", "127.0.0.1:0", "--http", "127.0.0
 const RESERVED_BYTES_MAX: f64 = 1_048_576.0;
 /// Pause between two rounds of small requests, and before a retry.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Separates a failed entry and its problems, which stay on one line for the summary of the test run.
+const SEPARATOR: &str = " -- ";
+const ELECTION: &str = "the terms changed";
+/// Parts of the problems that a timeout causes, in lower case.
+const TIMEOUTS: [&str; 4] = ["timed out", "deadline has elapsed", "it takes over", "no leader"];
 
 struct Scale {
     timeouts: &'static [&'static str],
@@ -140,6 +146,7 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
     // The other entries write so much that the seeded history is compacted.
     entries.sort_by_key(|entry| !entry.text.contains("$revision"));
 
+    let _crowd = CROWD.blocking_lock();
     let options = [&PORTS[..], &BUDGETS].concat();
     let cluster =
         Cluster::configured(3, &options, |nodes| nodes.iter_mut().for_each(|it| it.timeouts = scale.timeouts));
@@ -156,7 +163,9 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
             (site, failures)
         })
     });
-    assert!(failures.is_empty(), "failed entries:\n{}", failures.join("\n"));
+    // A starved machine causes timeouts and elections too. The test is then rerun alone, and must pass.
+    let marker = if failures.iter().all(|failure| is_late(failure)) { "deadline missed" } else { "wrong result" };
+    assert!(failures.is_empty(), "{marker}: {}", failures.join("\n"));
     drop(runtime);
     for node in &cluster.nodes {
         eventually_correct("the reserved memory is released", || match site.reserved_bytes(node) {
@@ -164,6 +173,11 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
             bytes => Err(format!("{} still reserves {bytes} bytes", node.name)),
         });
     }
+}
+
+fn is_late(failure: &str) -> bool {
+    let is_timeout = |problem: &str| TIMEOUTS.iter().any(|text| problem.to_lowercase().contains(text));
+    failure.contains(ELECTION) || failure.split(SEPARATOR).skip(1).all(is_timeout)
 }
 
 /// Runs the entries until a node is lost, and prints each one's peak memory. Returns the failures.
@@ -176,16 +190,17 @@ async fn run_all(site: &Arc<Site>, entries: &[Entry], cap: &Cap) -> Vec<String> 
         let mut problems = run(site, entry, &mut modest).await;
         let before = std::mem::replace(&mut terms, site.terms().await);
         if terms != before {
-            problems.push(format!("the terms changed from {before:?} to {terms:?}"));
+            problems.push(format!("{ELECTION} from {before:?} to {terms:?}"));
         }
         eprintln!("{:5} MiB {:6.2} s  {entry}", cap.take_peak() >> 20, started.elapsed().as_secs_f64());
         if let Some(violation) = cap.violation() {
-            failures.push(format!("{entry}\n    {violation}"));
+            failures.push(format!("{entry}{SEPARATOR}{violation}"));
             break;
         }
         if !problems.is_empty() {
             problems.dedup();
-            failures.push(format!("{entry}\n    {}", problems.join("\n    ")));
+            problems.iter().for_each(|problem| eprintln!("    {problem}"));
+            failures.push(format!("{entry}{SEPARATOR}{}", problems.join(SEPARATOR)));
         }
     }
     failures

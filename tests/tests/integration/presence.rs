@@ -21,7 +21,7 @@ const PROCESSES: usize = 50;
 /// two requests.
 const SILENCE_MAX_MS: u64 = 1400;
 
-/// Held by each test with 50 processes or clients, because two of them would starve each other.
+/// Held by each test with 50 or more processes or clients, because two of them would starve each other.
 pub(crate) static CROWD: Mutex<()> = Mutex::const_new(());
 
 fn options(id: &str) -> Options {
@@ -42,8 +42,17 @@ impl Processes {
         for id in (0..PROCESSES).map(id) {
             let mut command = Command::new(binary());
             command.args(["presence", "beat", &id, "--exit-with-stdin"]).args(arguments);
-            processes.0.push(Some(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap()));
-            until("a process is up", || observer.nodes().iter().any(|node| node.id == id)).await;
+            command.stdin(Stdio::piped()).stdout(Stdio::null());
+            processes.0.push(None);
+            let process = processes.0.last_mut().unwrap().insert(command.spawn().unwrap());
+            until("a process is up", || {
+                // A process exits if its registration times out.
+                if process.try_wait().unwrap().is_some() {
+                    *process = command.spawn().unwrap();
+                }
+                observer.nodes().iter().any(|node| node.id == id)
+            })
+            .await;
         }
         processes
     }

@@ -5,6 +5,7 @@
 
 mod encoding;
 mod output;
+mod watcher;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -35,10 +36,7 @@ use tokio::{
 use tonic::Code;
 
 pub(crate) use self::output::Output;
-use self::{
-    encoding::Messages,
-    output::{Message, events_len},
-};
+use self::{encoding::Messages, output::events_len, watcher::Watcher};
 use crate::{
     convert::{self, signed},
     error::{Result, etcd, status},
@@ -51,45 +49,16 @@ type Page = history::Page<Messages>;
 
 /// The watch ID for responses that are not specific to a watcher.
 const NO_WATCHER: i64 = -1;
-/// Minimum time between a watcher's progress notifications.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Approximate memory for a watcher, excluding its keys.
 const WATCHER_BYTES: usize = 1 << 10;
 /// Maximum number of signals or reads that a stream handles in one step.
 const BATCH_MAX: usize = 4096;
-/// Size above which a response ends at the next revision.
-const RESPONSE_BYTES: usize = 1 << 20;
 /// Size above which a revision is searched and copied on another thread.
 const LARGE_REVISION_BYTES: usize = 8 << 20;
 /// Time for which a progress request may hold back the other watchers, and the time until it is then tried again.
 const PROGRESS_ATTEMPT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 /// Maximum size of a response's events. Most gRPC libraries accept no more.
 const RESPONSE_BYTES_MAX: usize = (2 << 30) - SMALL_BYTES;
-
-struct Watcher {
-    interest: Interest,
-    /// The first revision that has not been sent.
-    from: Revision,
-    request: pb::WatchCreateRequest,
-    /// The last revision reported by the store watch, once that has started.
-    reported: Option<Revision>,
-    /// Whether the watcher is in the queue, or waits for the hub.
-    is_queued: bool,
-    /// The last response's time and revision.
-    responded: (Instant, Revision),
-    /// Cancels the store watch.
-    signals: AbortHandle,
-    /// Cancels the request to the hub.
-    read: Option<AbortHandle>,
-    _memory: Reservation,
-}
-
-impl Drop for Watcher {
-    fn drop(&mut self) {
-        self.signals.abort();
-        self.read.iter().for_each(AbortHandle::abort);
-    }
-}
 
 type Read = BoxFuture<'static, std::result::Result<(i64, coracle_kv::Result<Advance>), Aborted>>;
 
@@ -491,49 +460,6 @@ impl Watchers {
             watcher.is_queued = true;
             self.queue.push_back((*id, None));
         }
-    }
-}
-
-impl Watcher {
-    /// Returns whether the store's watch will report every change that the watcher has not sent.
-    fn is_following(&self) -> bool {
-        self.reported.is_some_and(|reported| self.from > reported)
-    }
-
-    fn is_progress_due(&self) -> bool {
-        self.request.progress_notify && self.responded.0.elapsed() >= PROGRESS_INTERVAL
-    }
-
-    /// Returns whether a failed store watch can be reopened. A leaderless node accepts each watch and closes it seconds
-    /// later, whereas a node that is rebuilding its data rejects it.
-    fn can_resume_after(&self, error: &Error, requires_leader: bool) -> bool {
-        match error {
-            Error::Unavailable(_) => !requires_leader && self.reported.is_some(),
-            error => matches!(error, Error::Compacted { .. }),
-        }
-    }
-
-    fn starts_after(&self, revision: Revision) -> bool {
-        convert::revision(self.request.start_revision).is_some_and(|start| start > after(revision))
-    }
-
-    /// Returns the events for one response, and the revision after them.
-    fn next_events<'a>(&self, page: &'a Page, last: Option<Revision>) -> (Vec<Message<'a>>, Revision) {
-        let end = last.map_or(page.revisions.end, |last| page.revisions.end.min(after(last)));
-        let (mut messages, mut bytes, mut revision) = (Vec::new(), 0, self.from);
-        for entry in page.events(&self.interest.range, self.from..end).filter(|entry| self.wants(entry.event.is_put)) {
-            if bytes >= RESPONSE_BYTES && entry.revision > revision {
-                return (messages, entry.revision);
-            }
-            let message = page.encoding.message(&entry.event, self.interest.has_previous);
-            (bytes, revision) = (bytes + message.len(), entry.revision);
-            messages.push(message);
-        }
-        (messages, end)
-    }
-
-    fn wants(&self, is_put: bool) -> bool {
-        !self.request.filters.contains(&if is_put { FilterType::Noput } else { FilterType::Nodelete }.into())
     }
 }
 

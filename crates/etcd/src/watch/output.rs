@@ -108,3 +108,26 @@ impl Output {
 pub(super) fn events_len(events: &[Message<'_>]) -> usize {
     events.iter().map(|event| key_len(EVENTS_TAG) + encoded_len_varint(event.len() as u64) + event.len()).sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_event_is_sent_without_a_copy() {
+        let event = |value: &'static str| {
+            let kv = Some(pb::KeyValue { value: value.into(), ..Default::default() });
+            pb::Event { kv, ..Default::default() }
+        };
+        let (small, large) = (event("small").encode_to_vec(), Bytes::from(event("large").encode_to_vec()));
+        let (mut output, response) = (Output::default(), pb::WatchResponse { watch_id: 7, ..Default::default() });
+        output.push(&response, &[Message::Shared(large.clone()), Message::Copied(&small)]);
+        let (len, chunks) = (output.len(), Vec::from_iter(output));
+        assert!(chunks.iter().any(|chunk| chunk.as_ptr() == large.as_ptr()));
+        let whole = pb::WatchResponse { events: vec![event("large"), event("small")], ..response };
+        assert_eq!(
+            (len, &chunks.concat()[PREFIX_BYTES..]),
+            (PREFIX_BYTES + whole.encoded_len(), &whole.encode_to_vec()[..])
+        );
+    }
+}

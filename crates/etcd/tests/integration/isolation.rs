@@ -6,7 +6,7 @@ use futures_util::stream;
 use tokio::time::timeout;
 
 use crate::{
-    common::{DEADLINE, Etcd, Watch, all, bytes, grant, put, range, revision, watch_all},
+    common::{DEADLINE, Etcd, Watch, all, bytes, compact, connect, grant, put, range, revision, watch_all},
     gateway::post,
 };
 
@@ -76,6 +76,21 @@ async fn resumed_watchers_each_get_exactly_their_events() {
         let own = revisions.iter().skip(number).step_by(WATCHERS);
         assert!(seen.iter().eq(own.filter(|revision| **revision >= revisions[7 * number])), "{number}: {seen:?}");
     }
+}
+
+#[tokio::test]
+async fn serializable_list_survives_a_compaction() {
+    let (_cluster, etcd) = start().await;
+    for number in 0..40 {
+        put(&etcd.client, &format!("key{number:02}"), vec![1; 1_000_000]).await.unwrap();
+    }
+    let request = stream::iter([pb::RangeRequest { serializable: true, ..all() }]);
+    // The node cannot finish this response while it is not read.
+    let mut list = etcd.client.stream::<_, pb::RangeResponse>("kv/range", request).await.unwrap();
+    let other = connect(etcd.address);
+    compact(&other, put(&other, "key39", "2").await.unwrap()).await.unwrap();
+    let listed = timeout(DEADLINE, list.message()).await.unwrap().unwrap().unwrap();
+    assert_eq!(Vec::from_iter(listed.kvs.iter().map(|kv| kv.value.len())), [1_000_000; 40]);
 }
 
 #[tokio::test]

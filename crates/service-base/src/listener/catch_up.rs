@@ -149,3 +149,6 @@ fn select(page: &Page<Copies>, interest: &Interest, from: Revision) -> EventPage
     }
     EventPage { events, next: Position::before(end), more: end <= page.latest, latest: page.latest }
 }
+
+#[cfg(test)]
+mod tests;

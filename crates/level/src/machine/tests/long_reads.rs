@@ -5,11 +5,15 @@ use std::time::Duration;
 use coracle_storage::QueryJob;
 
 use super::{
+    history::{entry, run},
     limits::{clear, membership, puts, transact},
     *,
 };
 use crate::{
-    api::{Expiry, KeyRange, ReadRequest, ReadResponse, Step},
+    api::{
+        Change, Expiry, KeyRange, ReadRequest, ReadResponse, Step, WriteRequest,
+        history::{EventPage, EventQuery, HistoryCommand, Position, Retention},
+    },
     machine::command::{decode_found, encode_lookup},
 };
 
@@ -132,4 +136,28 @@ fn installed_snapshot_fails_running_reads() {
     assert!(matches!((counted, opened), (Err(Error::Unavailable(_)), Err(Error::Unavailable(_)))));
     assert_eq!(at, Err(Error::SnapshotGone(pinned)));
     assert!(!machine.past.pins.is_any_pinned());
+}
+
+#[test]
+fn page_of_events_is_whole_whatever_is_written_or_compacted_meanwhile() {
+    let mut machine = machine();
+    let history = |command| entry(WriteRequest::History(command));
+    run(&mut machine, vec![membership(9), history(HistoryCommand::Enable(Retention::default()))]);
+    let from = Position::after(Revision(machine.applied.0));
+    let write = |machine: &mut LevelMachine, version: u8| {
+        transact(machine, (0..10).rev().map(|key| Step::put(vec![key], vec![version; 10_000])).collect()).unwrap()
+    };
+    (1..=8).for_each(|version| drop(write(&mut machine, version)));
+    let query = EventQuery { range: KeyRange::all(), from, values: true, previous: true };
+    let job = begin(&mut machine, &encode_lookup(None, &ReadRequest::ManyEvents { query, bytes_max: u32::MAX }));
+    let latest = write(&mut machine, 9).revision;
+    run(&mut machine, vec![history(HistoryCommand::Compact(latest))]);
+    (0..20).for_each(|_| drop(apply(&mut machine, vec![Entry::noop()])));
+    let page = EventPage::try_from(decode_found(&Queried::Job(job).finish().unwrap()).unwrap().value).unwrap();
+    let seen = page.events.iter().map(|event| {
+        let Change::Put { key, value } = &event.change else { panic!("{event:?}") };
+        (value.value[9_999], event.previous.as_ref().map_or(0, |it| it.value.value[0]), key[0])
+    });
+    assert!(seen.eq((1..=8).flat_map(|version| (0..10).map(move |key| (version, version - 1, key)))));
+    assert_eq!((page.more, page.next.revision), (false, latest));
 }
