@@ -139,7 +139,7 @@ impl Pages {
         let take_snapshot = async { Level::new(store.kv.clone()).snapshot().await.ok() };
         let snapshot = match at {
             _ if query.revision.is_some() => None,
-            // A snapshot needs a leader. A stale read must work without one, but then nothing is compacted either.
+            // A snapshot needs a leader, and a stale read must work without one. The history then usually suffices.
             ReadAt::Stale => timeout(STALE_SNAPSHOT_TIMEOUT, take_snapshot).await.ok().flatten(),
             _ => take_snapshot.await,
         };

@@ -130,18 +130,22 @@ fn charged(method: Method, body: Body, account: Account, parse: impl FnOnce(Body
 impl Server {
     /// Creates a server for a store that runs in this process.
     pub fn new(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>) -> Server {
-        Server::with_budget(kv, cluster, &Budget::default())
+        Server::create(kv, cluster, &Budget::default(), false)
     }
 
-    /// Like [`Server::new`], but shares a memory budget with other ports.
+    /// Like [`Server::new`], but for a node's own store, and with a memory budget that other ports share.
     #[doc(hidden)]
     pub fn with_budget(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>, budget: &Budget) -> Server {
+        Server::create(kv, cluster, budget, true)
+    }
+
+    fn create(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>, budget: &Budget, is_local: bool) -> Server {
         let (leader, sessions, account) =
             (cluster.leader_status(), Sessions::new(kv.clone()), budget.account("etcd", None));
         let root = Store { root: Some(kv.clone()), kv, account, sessions, cluster };
         Server {
             leader,
-            hub: Hub::new(root.kv.clone(), root.account.clone(), true),
+            hub: Hub::new(root.kv.clone(), root.account.clone(), is_local),
             root,
             sessions: Mutex::default(),
             has_history: OnceCell::new(),

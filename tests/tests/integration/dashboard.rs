@@ -98,6 +98,7 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
     screenshot("keys");
     check_verdicts(&browser);
     wait_for_text(&browser, "#charts .u-legend", "/s");
+    wait_for_text(&browser, "#client-rows", "gRPC 127.0.0.1:");
     let frames = browser.evaluate_async(FRAMES_PER_SECOND);
     // This depends on the machine, so that it is no condition of the test.
     let _ = writeln!(io::stderr(), "the dashboard shows {frames} frames per second");

@@ -177,7 +177,8 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
 
 fn is_late(failure: &str) -> bool {
     let is_timeout = |problem: &str| TIMEOUTS.iter().any(|text| problem.to_lowercase().contains(text));
-    failure.contains(ELECTION) || failure.split(SEPARATOR).skip(1).all(is_timeout)
+    let follows_election = |problem: &str| failure.contains(ELECTION) && !problem.starts_with("expected");
+    failure.split(SEPARATOR).skip(1).all(|problem| is_timeout(problem) || follows_election(problem))
 }
 
 /// Runs the entries until a node is lost, and prints each one's peak memory. Returns the failures.

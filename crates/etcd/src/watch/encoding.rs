@@ -44,11 +44,32 @@ impl Encoding for Messages {
 }
 
 impl Messages {
-    pub(super) fn message(&self, event: &Encoded, has_previous: bool) -> Message<'_> {
+    pub(super) fn message<'a>(&'a self, event: &'a Encoded, has_previous: bool) -> Message<'a> {
         let span = event.span.start..if has_previous { event.span.end } else { event.current_end };
         match &event.large {
+            // A stream is charged only for its slice, which keeps the whole buffer in memory.
+            Some(buffer) if span.len() < buffer.len() / 2 => Message::Copied(&buffer[span]),
             Some(buffer) => Message::Shared(buffer.slice(span)),
             None => Message::Copied(&self.0[span]),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_kv::{Revision, Value, history::Record};
+
+    use super::*;
+
+    #[test]
+    fn small_event_does_not_keep_its_large_previous_value_in_memory() {
+        let (key, revision) = (Bytes::from("key"), Revision(2));
+        let value =
+            Value { value: vec![0; SMALL_BYTES].into(), created: Revision(1), modified: Revision(1), version: 1 };
+        let previous = Some(Record { key: key.clone(), value, lease: None });
+        let mut messages = Messages::default();
+        let (deletion, _) = messages.encode(Event { revision, change: Change::Deleted { key }, lease: None, previous });
+        assert!(matches!(messages.message(&deletion, true), Message::Shared(_)));
+        assert!(matches!(messages.message(&deletion, false), Message::Copied(_)));
     }
 }

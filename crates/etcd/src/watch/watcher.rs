@@ -108,9 +108,9 @@ mod tests {
         let from =
             after(db.change_history(HistoryCommand::Enable(Retention::default())).await.unwrap().unwrap().latest);
         for _ in 0..10 {
-            db.write((0..3).fold(WriteBatch::new(), |batch, key| batch.put(vec![key], vec![0; 100_000])))
-                .await
-                .unwrap();
+            let mut batch = WriteBatch::new();
+            (0..3).for_each(|key| _ = batch.put(vec![key], vec![0; 100_000]));
+            db.write(batch).await.unwrap();
         }
         let interest = Interest { range: KeyRange::all(), has_values: true, has_previous: false };
         let hub = Hub::new(kv, account.clone(), true);

@@ -31,6 +31,9 @@ const NUMBER_BYTES_MAX: usize = 10;
 /// Maximum header length: version, three varints, and the expiry.
 const HEAD_BYTES_MAX: usize = 1 + 3 * NUMBER_BYTES_MAX + 1 + NUMBER_BYTES_MAX;
 
+// A value's start must hold the header, and the marker and version of a collection.
+const _: () = assert!(HEAD_BYTES_MAX + 32 <= ValueStart::BYTES);
+
 /// A key's expiry, as stored in its value header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) enum KeyExpiry {

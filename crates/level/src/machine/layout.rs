@@ -213,11 +213,19 @@ pub(super) struct RowScan<'a> {
     /// Maximum number of rows in the next page; 0 at the end.
     page_rows: usize,
     values: bool,
+    read_bytes: usize,
 }
 
 impl<'a> RowScan<'a> {
     pub(super) fn new(kv: &'a dyn KvStore, range: ScanRange) -> RowScan<'a> {
-        RowScan { kv, rest: range, page: Page::new().into_iter(), page_rows: FIRST_SCAN_ROWS, values: true }
+        RowScan {
+            kv,
+            rest: range,
+            page: Page::new().into_iter(),
+            page_rows: FIRST_SCAN_ROWS,
+            values: true,
+            read_bytes: 0,
+        }
     }
 
     /// Sets whether to read full values, as for [`scan_rows`].
@@ -235,8 +243,15 @@ impl<'a> RowScan<'a> {
         self.page.len()
     }
 
+    /// Returns the full size of the rows that were read from the store since the last call.
+    pub(super) fn take_read_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.read_bytes)
+    }
+
     fn read_page(&mut self) -> Result<()> {
-        let (page, _) = scan_rows(self.kv, &self.rest, std::mem::take(&mut self.page_rows), SCAN_BYTES, self.values)?;
+        let (page, bytes) =
+            scan_rows(self.kv, &self.rest, std::mem::take(&mut self.page_rows), SCAN_BYTES, self.values)?;
+        self.read_bytes += bytes;
         // Stores may return short pages, so only an empty page ends the scan.
         if let Some((last, _)) = page.last() {
             let after = Bound::Excluded(last.clone());

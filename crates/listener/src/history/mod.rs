@@ -41,7 +41,7 @@ const POSTPONEMENT: Duration = Duration::from_millis(100);
 const PAGE_BYTES_MAX: usize = 32 << 20;
 /// Size that each lagging request adds to a read. Each page wakes its watchers, so it must be worth that to all of them.
 const READ_BYTES_PER_REQUEST: usize = 4 << 10;
-/// Size of a read that asks for none.
+/// The store's default page size.
 const READ_BYTES: usize = 1 << 20;
 /// A read's events exist this many times at once: as the store's answer, decoded, and in the page.
 const READ_COPIES: usize = 3;

@@ -6,7 +6,6 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bytes::Bytes;
 use coracle_kv::{KeyRange, Revision, history::Event};
 
 use crate::Reservation;
@@ -74,7 +73,8 @@ fn end(range: &KeyRange) -> (bool, &[u8], bool) {
 pub struct Entry<T> {
     /// The revision of the change.
     pub revision: Revision,
-    key: Bytes,
+    /// The key's place in the page's buffer.
+    key: Range<usize>,
     /// The encoded event.
     pub event: T,
 }
@@ -92,6 +92,7 @@ pub struct Page<E: Encoding> {
     revision_bytes: usize,
     bytes: usize,
     events: Vec<Entry<E::Event>>,
+    keys: Vec<u8>,
     /// The memory that the events share.
     pub encoding: E,
     /// The events' positions, in key order.
@@ -109,7 +110,8 @@ impl<E: Encoding> fmt::Debug for Page<E> {
 
 impl<E: Encoding> Page<E> {
     pub(super) fn new(interest: Interest, from: Revision, memory: Reservation) -> Page<E> {
-        let (latest, revision_bytes_max, revision_bytes, bytes, events, encoding, by_key, claims) = Default::default();
+        let (latest, revision_bytes_max, revision_bytes, bytes, events, keys, encoding, by_key, claims) =
+            Default::default();
         let revisions = from..from;
         Page {
             interest,
@@ -119,6 +121,7 @@ impl<E: Encoding> Page<E> {
             revision_bytes,
             bytes,
             events,
+            keys,
             encoding,
             by_key,
             claims,
@@ -127,7 +130,8 @@ impl<E: Encoding> Page<E> {
     }
 
     pub(super) fn push(&mut self, event: Event) {
-        let (revision, key) = (event.revision, Bytes::copy_from_slice(event.change.key()));
+        let (revision, key) = (event.revision, self.keys.len()..self.keys.len() + event.change.key().len());
+        self.keys.extend_from_slice(event.change.key());
         let (event, bytes) = self.encoding.encode(event);
         let bytes = bytes + key.len() + size_of::<Entry<E::Event>>() + size_of::<usize>();
         let continues = self.events.last().is_some_and(|last| last.revision == revision);
@@ -147,16 +151,16 @@ impl<E: Encoding> Page<E> {
     }
 
     /// Returns the events in a key range and in `revisions`, in their original order.
-    pub fn events<'a>(
+    pub fn events<'a: 'r, 'r>(
         &'a self,
-        range: &'a KeyRange,
+        range: &'r KeyRange,
         revisions: Range<Revision>,
-    ) -> Box<dyn Iterator<Item = &'a Entry<E::Event>> + 'a> {
+    ) -> Box<dyn Iterator<Item = &'a Entry<E::Event>> + 'r> {
         let before = |revision: Revision| self.events.partition_point(|event| event.revision < revision);
         let positions = before(revisions.start)..before(revisions.end.max(revisions.start));
         let keyed = (positions.len() > UNSORTED_MAX).then(|| self.in_range(range));
         let Some(keyed) = keyed.filter(|keyed| keyed.len() < positions.len() / 4) else {
-            return Box::new(self.events[positions].iter().filter(|event| range.contains(&event.key)));
+            return Box::new(self.events[positions].iter().filter(|event| range.contains(self.key(event))));
         };
         let mut found = Vec::from_iter(keyed.iter().copied().filter(|position| positions.contains(position)));
         found.sort_unstable();
@@ -166,13 +170,17 @@ impl<E: Encoding> Page<E> {
     /// Returns whether a key range has any event from a revision on.
     pub(super) fn has_events(&self, range: &KeyRange, from: Revision) -> bool {
         if self.events.len() <= UNSORTED_MAX {
-            return self.events.iter().any(|event| event.revision >= from && range.contains(&event.key));
+            return self.events.iter().any(|event| event.revision >= from && range.contains(self.key(event)));
         }
         self.in_range(range).iter().any(|position| self.events[*position].revision >= from)
     }
 
+    fn key(&self, entry: &Entry<E::Event>) -> &[u8] {
+        &self.keys[entry.key.clone()]
+    }
+
     fn in_range(&self, range: &KeyRange) -> &[usize] {
-        let key = |position: &usize| &self.events[*position].key[..];
+        let key = |position: &usize| self.key(&self.events[*position]);
         let by_key = self.by_key.get_or_init(|| {
             let mut positions = Vec::from_iter(0..self.events.len());
             positions.sort_unstable_by_key(key);

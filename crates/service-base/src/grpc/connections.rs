@@ -70,7 +70,7 @@ pub(crate) async fn serve<S, B>(
         let (stream, peer) = security.accept("gRPC", stream);
         let (account, spools) = (peer.account.clone(), Spools::new(peer.account.clone()));
         let stream = ClientStream::new(stream, account.clone(), limits.handshake_time_max, limits.idle_time_max);
-        let (activity, stream) = (stream.activity(), stream.within(spools.allowance()));
+        let (activity, outbox, stream) = (stream.activity(), stream.outbox(), stream.within(spools.allowance()));
         let (service, spooler) = (new_service(activity.clone(), peer), spools.spooler());
         let service = service_fn(move |request: http::Request<Incoming>| {
             let is_stream = routes::is_stream(request.uri().path());
@@ -92,7 +92,7 @@ pub(crate) async fn serve<S, B>(
         let tracked = activity.for_listener();
         let task = Box::pin(async move {
             let serving = goaway::serve(connection, &activity, activity.draining(), confirmation_time_max);
-            if let Err(error) = spools.drive(serving).await {
+            if let Err(error) = outbox.drive(spools.drive(serving)).await.unwrap_or_else(|error| Err(error.into())) {
                 tracing::debug!(%error, "gRPC connection failed");
             }
         });
@@ -157,11 +157,11 @@ async fn reject((socket, peer): (ClientSocket, Peer), limits: ApiLimits) {
         ))
     });
     let stream = ClientStream::new(socket, peer.account, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
-    let activity = stream.activity();
+    let (activity, outbox) = (stream.activity(), stream.outbox());
     let service = service_fn(move |request: http::Request<Incoming>| {
         protocol::respond(&service, false, request.map(RequestBody::Direct), Ok(None))
     });
     let connection = http(&limits, TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).into_owned();
     // The connection closes either way.
-    let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT).await;
+    let _ = outbox.drive(goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT)).await;
 }

@@ -25,6 +25,7 @@ mod health;
 mod kv;
 mod maintenance;
 mod not_ready;
+mod outbox;
 mod pipeline;
 mod ready_queue;
 mod space;

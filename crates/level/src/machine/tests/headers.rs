@@ -1,17 +1,17 @@
-//! Requests that need only headers do not load values.
+//! Requests load only the values that they need.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use coracle_storage::{KvBatch, Page, ScanRange, ValueStart, VisitStart};
 
 use super::{
-    history::look_up,
+    history::{entry, look_up, run},
     limits::{clear, membership, transact, update},
     *,
 };
 use crate::api::{
     Condition, Expiry, KeyRange, ReadRequest, Step, Transaction, WriteRequest, WriteResponse,
-    history::{Operand, RangePage, RangeQuery, Relation},
+    history::{EventPage, EventQuery, HistoryCommand, Operand, Position, RangePage, RangeQuery, Relation, Retention},
 };
 
 const VALUE_BYTES: usize = 1000;
@@ -94,10 +94,45 @@ fn requests_that_need_only_headers_load_no_value() {
     ];
     let deletion = Transaction { conditions, then: vec![Step::Delete(key("a"))], ..Transaction::default() };
     let deleted = update(machine, WriteRequest::Transaction(deletion)).unwrap();
-    assert!(matches!(deleted, WriteResponse::Transaction(outcome) if outcome.succeeded));
+    assert!(matches!(deleted, WriteResponse::Transaction(outcome) if outcome.succeeded()));
     assert_eq!(loads(), 0, "conditions, and a delete");
 
     assert_eq!((get(machine, None, "b").unwrap().unwrap().value.len(), loads()), (VALUE_BYTES, 1));
     transact(machine, clear(None)).unwrap();
     assert_eq!((loads(), scan_all(machine, None)), (0, Vec::new()), "a clear");
+}
+
+/// Returns a machine with history, and a query for all its events.
+fn with_history(store: Arc<Loads>) -> (LevelMachine, EventQuery) {
+    let mut machine = LevelMachine::open(store, LevelOptions::default()).unwrap();
+    run(&mut machine, vec![membership(9), entry(WriteRequest::History(HistoryCommand::Enable(Retention::default())))]);
+    let from = Position::after(Revision(machine.applied.0));
+    (machine, EventQuery { range: KeyRange::all(), from, values: true, previous: true })
+}
+
+#[test]
+fn page_of_large_events_is_filled_with_few_loads_whatever_their_key_order() {
+    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0)));
+    let (mut machine, query) = with_history(store.clone());
+    for number in (0..40_u8).rev() {
+        let len = if number == 39 { 1 } else { 1_000_000 };
+        transact(&mut machine, vec![Step::put(vec![number], vec![0; len])]).unwrap();
+    }
+    store.1.store(0, Relaxed);
+    let page: EventPage = look_up(&mut machine, ReadRequest::ManyEvents { query, bytes_max: 3 << 20 }).unwrap();
+    assert_eq!((page.events.len(), page.more), (3, true));
+    assert!(store.1.load(Relaxed) <= 5, "{:?} loads", store.1);
+}
+
+#[test]
+fn deletion_loads_no_later_value() {
+    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0)));
+    let (mut machine, query) = with_history(store.clone());
+    let large = Step::put("a", vec![0; VALUE_BYTES]);
+    let steps = [Step::put("a", vec![0; VALUE_BYTES]), Step::del("a"), large.clone(), large];
+    let revisions = steps.map(|step| transact(&mut machine, vec![step]).unwrap().revision);
+    store.1.store(0, Relaxed);
+    let query = EventQuery { from: Position::before(revisions[1]), ..query };
+    assert_eq!(look_up::<EventPage>(&mut machine, ReadRequest::Events(query)).unwrap().events.len(), 3);
+    assert_eq!(store.1.load(Relaxed), 3, "each value is loaded once");
 }

@@ -8,7 +8,7 @@ use super::{limits::membership, *};
 use crate::{
     api::{
         Change, Condition, Expiry, KeyRange, LeaseId, ReadRequest, ReadResponse, Step, StepResult, Transaction,
-        WriteRequest, WriteResponse,
+        WatchSpec, WriteRequest, WriteResponse,
         history::{
             Event, EventPage, EventQuery, HistoryCommand, LEASE_EXISTS, Operand, Position, RangePage, RangeQuery,
             Record, Relation, Retention, SortBy,
@@ -417,4 +417,16 @@ fn without_history_a_quiet_range_is_known_to_be_unchanged_up_to_a_restart() {
     });
     assert_eq!(quiet, Ok(Position::after(Revision(3))));
     assert_eq!(busy, Err(Error::Compacted { after: Revision(2), oldest: Revision(3) }));
+}
+
+#[tokio::test]
+async fn page_from_before_a_restart_without_history_does_not_hide_later_changes() {
+    let kv: Arc<dyn KvStore> = Arc::new(Recording::new(MapStore::new()));
+    let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default()).unwrap();
+    let _watch = machine.changes().watch(WatchSpec { range: KeyRange::all(), after: None, values: false });
+    run(&mut machine, vec![membership(9), Entry::noop(), entry(steps(vec![Step::put("other", "1")]))]);
+    machine.flush().unwrap();
+    let mut machine = LevelMachine::open(kv, LevelOptions::default()).unwrap();
+    run(&mut machine, vec![entry(steps(vec![Step::put("key", "1")]))]);
+    assert!(matches!(events(&mut machine, &KeyRange::key("key"), 3), Err(Error::Compacted { .. })));
 }

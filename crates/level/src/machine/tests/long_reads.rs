@@ -158,6 +158,6 @@ fn page_of_events_is_whole_whatever_is_written_or_compacted_meanwhile() {
         let Change::Put { key, value } = &event.change else { panic!("{event:?}") };
         (value.value[9_999], event.previous.as_ref().map_or(0, |it| it.value.value[0]), key[0])
     });
-    assert!(seen.eq((1..=8).flat_map(|version| (0..10).map(move |key| (version, version - 1, key)))));
+    assert!(seen.eq((1..=8).flat_map(|version| (0..10).rev().map(move |key| (version, version - 1, key)))));
     assert_eq!((page.more, page.next.revision), (false, latest));
 }

@@ -35,9 +35,10 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 const EVENT_BYTES: usize = if cfg!(test) { PAGE_BYTES / 9 } else { 256 };
 /// Number of change rows that are as cheap to list as one value is to load.
 const LISTED_PER_LOAD: usize = if cfg!(test) { 2 } else { 8 };
-/// Number of changes in the first round, and the factor by which each round may multiply the page.
-const FIRST_ROUND: usize = if cfg!(test) { 3 } else { 32 };
-const GROWTH: usize = 16;
+/// Factor by which a round may multiply the page's events.
+const GROWTH: usize = if cfg!(test) { 4 } else { 16 };
+/// Number of rounds that may overflow the page, each of which wastes most of its work.
+const OVERFLOWS_MAX: usize = 2;
 /// Maximum number of one key's changes that are loaded without a pause.
 const RUN_MAX: usize = if cfg!(test) { 4 } else { 256 };
 
@@ -73,6 +74,7 @@ pub(crate) struct EventRead {
     /// Number of changes that the round should list.
     wanted: usize,
     round: Round,
+    overflows: usize,
     page: EventPage,
     bytes: usize,
     bytes_max: usize,
@@ -120,7 +122,7 @@ impl EventRead {
     fn new(query: EventQuery, last: u64, page: EventPage, bytes_max: usize) -> EventRead {
         let listable = Budget { rows: LISTED_PER_LOAD * (bytes_max / EVENT_BYTES), bytes: 2 * bytes_max };
         let (unlisted, round) = (Some(query.from), Round::default());
-        EventRead { query, last, unlisted, listable, wanted: FIRST_ROUND, round, page, bytes: 0, bytes_max }
+        EventRead { query, last, unlisted, listable, wanted: 1, round, overflows: 0, page, bytes: 0, bytes_max }
     }
 
     /// Returns the oldest revision whose changes the read needs.
@@ -142,7 +144,7 @@ impl EventRead {
             if self.round.loaded < self.round.changes.len() && !self.is_overfull() {
                 self.load_run(kv, pins, &mut budget)?;
             } else if !self.finish_round() {
-                let (next, more) = (self.unlisted.unwrap_or(self.page.next), self.unlisted.is_some());
+                let (next, more) = (self.unlisted.unwrap_or(self.page.next), self.unlisted.is_some() || self.page.more);
                 return Ok(Some(EventPage { events: mem::take(&mut self.page.events), next, more, ..self.page }));
             }
         }
@@ -194,7 +196,7 @@ impl EventRead {
             let (event, size) = versions.event(change)?;
             slots[change.slot].1 = Some((event, EVENT_BYTES + size));
             (*loaded, *bytes) = (*loaded + 1, *bytes + EVENT_BYTES + size);
-            budget.spend(1, size);
+            budget.spend(1, size.max(versions.rows.as_mut().map_or(0, RowScan::take_read_bytes)));
             if self.bytes + *bytes > self.bytes_max || budget.bytes == 0 {
                 break;
             }
@@ -204,23 +206,21 @@ impl EventRead {
 
     /// Moves the round's events to the page, as far as they are loaded and fit. Returns whether another round follows.
     fn finish_round(&mut self) -> bool {
-        let events = &mut self.page.events;
-        for (position, loaded) in mem::take(&mut self.round).slots {
+        let (Round { slots, loaded, bytes, .. }, events) = (mem::take(&mut self.round), &mut self.page.events);
+        for (position, slot) in slots {
             // The first event is returned regardless of its size, so that every change is readable.
-            let Some((event, size)) = loaded.filter(|it| events.is_empty() || self.bytes + it.1 <= self.bytes_max)
-            else {
-                (self.unlisted, self.wanted) = (Some(position), 1);
-                // That change must be listed again, even if the budget for listing is spent.
-                self.listable = Budget { rows: 1, bytes: 1 };
-                return events.is_empty();
+            let Some((event, size)) = slot.filter(|it| events.is_empty() || self.bytes + it.1 <= self.bytes_max) else {
+                (self.unlisted, self.overflows) = (Some(position), self.overflows + 1);
+                break;
             };
             events.push(event);
             self.bytes += size;
         }
-        // A round that overflows is mostly wasted, so it leaves a margin.
+        // The margin allows for somewhat larger events than this round's.
         let room = self.bytes_max.saturating_sub(self.bytes) / 8 * 7;
-        self.wanted = (room / (self.bytes / events.len().max(1)).max(1)).min(GROWTH * events.len());
-        self.unlisted.is_some() && !self.listable.is_spent() && self.wanted > events.len() / 4
+        self.wanted = (room / (bytes / loaded.max(1)).max(1)).min(GROWTH * events.len());
+        let may_continue = self.unlisted.is_some() && !self.listable.is_spent() && self.overflows < OVERFLOWS_MAX;
+        may_continue && self.wanted > events.len() / 4
     }
 }
 
@@ -242,7 +242,9 @@ impl<'a> Versions<'a> {
         let rows = (needs_previous || run.len() > 1).then(|| {
             let from = Bound::Included(layout::history_key(key, position.revision.0 + u64::from(!needs_previous)));
             let rows = RowScan::new(kv, ScanRange { from, ..KeyRange::key(key.clone()).history(false) });
-            rows.expecting(run.len() + usize::from(needs_previous)).with_values(query.values || query.previous)
+            // A further row would stay in memory with these, although nothing counts it.
+            let puts = run.iter().filter(|change| matches!(change.kind, Kind::Created | Kind::Updated)).count();
+            rows.expecting(puts + usize::from(needs_previous)).with_values(query.values || query.previous)
         });
         Versions { kv, pins, query, rows, row: None }
     }
