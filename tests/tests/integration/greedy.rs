@@ -40,7 +40,7 @@ use self::{
 use crate::presence::CROWD;
 
 /// The budgets that a node derives from a cgroup with [`memory::CAP_BYTES`].
-const BUDGETS: [&str; 4] = ["--memory-budget", "128MiB", "--client-memory", "384MiB"];
+const BUDGETS: [&str; 4] = ["--memory-budget", "128MiB", "--client-memory", "256MiB"];
 const PORTS: [&str; 5] = ["--etcd", "--redis", "127.0.0.1:0", "--http", "127.0.0.1:0"];
 /// Memory that may stay reserved at the end, for the connections that read the gauge and the status.
 const RESERVED_BYTES_MAX: f64 = 1_048_576.0;

@@ -36,8 +36,9 @@ pub const SMALL_BYTES: usize = 64 << 10;
 const GUARANTEED_BYTES: usize = 4 * SMALL_BYTES;
 /// A reservation up to this size is possible under any budget, because a single request or reply may need it.
 const POSSIBLE_BYTES: usize = 24 << 20;
-/// Ceilings for small and large calls in the node's queue, which rejects everybody's calls at 64 MiB.
-const QUEUE_BYTES_MAX: (usize, usize) = (48 << 20, 32 << 20);
+/// Ceilings for small and large calls in the node's queue. A follower forwards 8 MiB at a time, and rejects everybody's
+/// commands that wait 2 s behind those. Below twice that, a command waits for only one such round.
+const QUEUE_BYTES_MAX: (usize, usize) = (15 << 20, 12 << 20);
 
 /// The use of reserved memory, which determines how much of the budget it can take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

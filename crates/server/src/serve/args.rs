@@ -85,7 +85,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 20..=u64::MAX))]
     pub(crate) memory_budget: Option<u64>,
     /// Memory for all clients' requests, replies and watches, such as 1GiB. When it runs short, the heaviest user waits
-    /// or is disconnected. Default: 3/8 of the machine's or container's memory, at most 2GiB
+    /// or is disconnected. Default: 1/4 of the machine's or container's memory, at most 2GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::size_in(16 << 20..=u64::MAX))]
     pub(crate) client_memory: Option<u64>,
     /// Disk space to keep free for elections, deletes and compaction, such as 500MiB. Writes that add data are refused

@@ -5,24 +5,24 @@
 //!
 //! The reservation ends when the answer is returned. The caller then charges for its encoded response.
 
+mod need;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::VecDeque,
+    future::poll_fn,
     mem,
+    pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
-use bincode::{config, enc::write::SizeWriter};
 use coracle::level::{
-    Error, ReadAt, Result, Step,
+    Error, ReadAt, Result,
     internal::resuming_watch_with,
     procedure::LocalReplica,
-    store::{
-        self, Answer, Call, ChangeStream, Kv, Limits, Pipeline, ReadRequest, WatchSpec, WriteRequest, ended_watch,
-    },
+    store::{self, Answer, Call, ChangeStream, Kv, KvPipeline, Pipeline, WatchSpec, ended_watch},
 };
 use coracle_listener::{Account, Purpose, Reservation};
 use futures_util::{
@@ -30,19 +30,10 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
+use tokio::runtime::Handle;
 
+use self::need::{AnswerSize, FIRST_CAP, Need};
 use super::catch_up::{CatchUp, SharedHistory};
-
-/// The first cap for a read that probably has a small answer.
-const FIRST_CAP: usize = 16 << 10;
-/// Number of keys that the first cap is meant for.
-const FIRST_KEYS: usize = 64;
-/// The first cap for other reads, if the memory is free. It is the default limit for an answer.
-const FULL_CAP: usize = 4 << 20;
-/// The size to expect for a value that a write returns.
-const VALUE_BYTES: usize = 2 << 20;
-/// A call's share of the node's queue besides its bytes, which limits the number of calls too.
-const CALL_BYTES: usize = 1 << 10;
 
 /// One connection's view of a local store.
 #[derive(Clone)]
@@ -50,23 +41,6 @@ pub(crate) struct MeteredKv {
     kv: Arc<dyn Kv>,
     account: Account,
     catch_up: CatchUp,
-}
-
-/// The memory that a call needs.
-#[derive(Clone, Copy)]
-struct Need {
-    request_bytes: usize,
-    answer: AnswerSize,
-}
-
-#[derive(Clone, Copy)]
-enum AnswerSize {
-    /// No more than the request, or limited by the session that stores it.
-    Negligible,
-    /// At most this size. The call has an effect, so it cannot run twice.
-    AtMost(usize),
-    /// Any size, and probably within this cap.
-    Capped(usize),
 }
 
 /// The memory for a call in flight.
@@ -93,7 +67,7 @@ impl MeteredKv {
                 Some(self.try_reserve(Purpose::Read, cap).or_else(|| self.try_reserve(Purpose::Read, FIRST_CAP))?)
             }
         };
-        Some(Permit { _queue: self.try_reserve(Purpose::Queue, need.request_bytes)?, answer })
+        Some(Permit { _queue: self.try_reserve(Purpose::Queue, need.queue_bytes)?, answer })
     }
 
     async fn wait_for_permit(self, need: Need) -> Result<Permit> {
@@ -102,7 +76,7 @@ impl MeteredKv {
             AnswerSize::AtMost(bytes) => Some(self.account.reserve(Purpose::Write, bytes).await?),
             AnswerSize::Capped(_) => Some(self.account.reserve(Purpose::Read, FIRST_CAP).await?),
         };
-        Ok(Permit { _queue: self.account.reserve(Purpose::Queue, need.request_bytes).await?, answer })
+        Ok(Permit { _queue: self.account.reserve(Purpose::Queue, need.queue_bytes).await?, answer })
     }
 
     /// Runs a read again, after its answer turned out to need `bytes`.
@@ -127,60 +101,15 @@ impl MeteredKv {
     }
 }
 
-impl Need {
-    fn of(call: &Call) -> Need {
-        let few = |keys: usize| AnswerSize::Capped(if keys <= FIRST_KEYS { FIRST_CAP } else { FULL_CAP });
-        let (bytes, answer) = match call {
-            Call::After { write, .. } => return Need::of(write),
-            Call::GetMany { keys, .. } | Call::ContainsMany { keys, .. } => (size(keys), few(keys.len())),
-            Call::Page { scan, .. } => (size(scan), few(scan.limit as usize)),
-            Call::Lookup { lookup, .. } => {
-                let answer = match lookup {
-                    ReadRequest::Open { .. } => AnswerSize::AtMost(FULL_CAP),
-                    ReadRequest::Range(query) if query.range.is_empty() || query.range.single_key().is_some() => few(1),
-                    ReadRequest::Range(query) => few(usize::try_from(query.limit).unwrap_or(usize::MAX)),
-                    _ => few(1),
-                };
-                (size(lookup), answer)
-            }
-            Call::Commit { txn, .. } => (size(txn), AnswerSize::Negligible),
-            Call::Update { update: update @ WriteRequest::Transaction(transaction), once: None } => {
-                let returned = |steps: &[Step]| steps.iter().map(returned_bytes).fold(0, usize::saturating_add);
-                let bytes = returned(&transaction.then).max(returned(&transaction.otherwise));
-                (size(update), AnswerSize::AtMost(bytes.min(Limits::CEILING.answer_bytes_max)))
-            }
-            Call::Update { update, .. } => (size(update), AnswerSize::Negligible),
-            _ => (0, AnswerSize::Negligible),
-        };
-        Need { request_bytes: CALL_BYTES + bytes, answer }
-    }
-
+impl Permit {
     /// Returns the call to make, and a copy if it may have to run again.
-    fn cap(self, call: Call, permit: &Permit) -> (Call, Option<Call>) {
-        match (self.answer, &permit.answer) {
+    fn cap(&self, call: Call, need: Need) -> (Call, Option<Call>) {
+        match (need.answer, &self.answer) {
             (AnswerSize::Capped(_), Some(answer)) => {
                 (Call::Capped { bytes_max: answer.bytes(), read: Box::new(call.clone()) }, Some(call))
             }
             _ => (call, None),
         }
-    }
-}
-
-fn size(request: &impl serde::Serialize) -> usize {
-    let mut writer = SizeWriter::default();
-    // Cannot fail: these are plain data, and the writer only counts.
-    let _ = bincode::serde::encode_into_writer(request, &mut writer, config::legacy());
-    writer.bytes_written
-}
-
-/// Returns the size to expect for a step's result.
-fn returned_bytes(step: &Step) -> usize {
-    match step {
-        Step::Get(_) | Step::TryIncrement(..) | Step::Create { .. } | Step::Rank { .. } => VALUE_BYTES,
-        Step::Range(query) if query.range.is_empty() => 0,
-        Step::Range(query) if query.range.single_key().is_some() => VALUE_BYTES,
-        Step::Range(_) | Step::Trim { values: true, .. } | Step::Unrank { values: true, .. } => usize::MAX,
-        _ => 0,
     }
 }
 
@@ -199,7 +128,12 @@ impl store::Backend for MeteredKv {
             Some(permit) => permit,
             None => Box::pin(self.clone().wait_for_permit(need)).await?,
         };
-        let (call, copy) = need.cap(call, &permit);
+        let (call, copy) = permit.cap(call, need);
+        if matches!(call, Call::Commit { .. } | Call::Update { .. } | Call::After { .. }) {
+            let kv = self.kv.clone();
+            let write = async move { (kv.call(call).await, permit).0 };
+            return Uncancelable(Some(write.boxed())).await;
+        }
         let answer = self.kv.call(call).await;
         drop(permit);
         match copy.zip(needed_bytes(&answer)) {
@@ -244,6 +178,34 @@ impl store::Backend for MeteredKv {
     }
 }
 
+/// A write that runs to its end even if it is dropped. It stays in the node's queue either way, so its client must not
+/// get its share back by disconnecting.
+struct Uncancelable(Option<BoxFuture<'static, Result<Answer>>>);
+
+impl Future for Uncancelable {
+    type Output = Result<Answer>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Answer>> {
+        let Some(write) = &mut self.0 else { return Poll::Pending };
+        let answer = ready!(write.poll_unpin(cx));
+        self.0 = None;
+        Poll::Ready(answer)
+    }
+}
+
+impl Drop for Uncancelable {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(finish_in_background);
+    }
+}
+
+fn finish_in_background(work: impl Future<Output: Send> + Send + 'static) {
+    // Without a runtime, the server has stopped.
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn(work);
+    }
+}
+
 struct MeteredPipeline {
     kv: MeteredKv,
     pipeline: Box<dyn Pipeline>,
@@ -268,7 +230,7 @@ struct Flight {
 
 impl MeteredPipeline {
     fn start(&mut self, number: u64, call: Call, need: Need, permit: Permit) {
-        let (call, copy) = need.cap(call, &permit);
+        let (call, copy) = permit.cap(call, need);
         let position = self.free.pop().unwrap_or_else(|| {
             self.flights.push(None);
             self.flights.len() - 1
@@ -289,6 +251,25 @@ impl MeteredPipeline {
             }
         }
         self.pipeline.submit();
+    }
+}
+
+/// Like an [`Uncancelable`] write, each call in flight keeps its permit until the node answers.
+impl Drop for MeteredPipeline {
+    fn drop(&mut self) {
+        if self.flights.len() == self.free.len() {
+            return;
+        }
+        let mut pipeline = mem::replace(&mut self.pipeline, Box::new(KvPipeline::new(self.kv.kv.clone())));
+        let (mut flights, mut answers) = (mem::take(&mut self.flights), Vec::new());
+        let mut left = flights.len() - self.free.len();
+        finish_in_background(async move {
+            pipeline.submit();
+            while left > 0 {
+                poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
+                left -= answers.drain(..).filter_map(|(position, _)| flights[position as usize].take()).count();
+            }
+        });
     }
 }
 

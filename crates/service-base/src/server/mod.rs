@@ -150,7 +150,7 @@ impl Builder {
 
     /// Limits the memory for all clients' requests, replies and watches, like `coracle serve --client-memory`.
     ///
-    /// The default is three eighths of the machine's or container's memory, and at most 2 GiB.
+    /// The default is a quarter of the machine's or container's memory, and at most 2 GiB.
     pub fn client_memory(mut self, bytes: u64) -> Builder {
         self.security.budget = Budget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
         self
@@ -343,7 +343,7 @@ pub struct Server {
 impl Server {
     /// Returns a builder with all ports disabled.
     pub fn builder() -> Builder {
-        let client_memory = coracle::machine_memory().map_or(u64::MAX, |bytes| bytes / 8 * 3);
+        let client_memory = coracle::machine_memory().map_or(u64::MAX, |bytes| bytes / 4);
         let builder = Builder {
             name: name::of_host(),
             ports: BTreeMap::new(),

@@ -1,8 +1,9 @@
-use std::future::poll_fn;
+use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::level::{MemoryKv, store::KvPipeline};
+use coracle::level::{KeyRange, MemoryKv, Step};
 use coracle_listener::Budget;
+use tokio::{sync::Semaphore, time::sleep};
 
 use super::*;
 
@@ -77,4 +78,50 @@ async fn c34_writes_wait_in_order_for_their_share_of_the_queue() {
     drop(queued);
     assert_eq!(next(&mut *pipeline).await.len(), 2);
     assert_eq!(len(kv.call(get("key")).await), 1);
+}
+
+/// A store that answers one call for each permit.
+struct Slow(Arc<Semaphore>);
+
+impl store::Backend for Slow {
+    async fn call(&self, _: Call) -> Result<Answer> {
+        self.0.acquire().await.unwrap().forget();
+        Ok(Answer::Done)
+    }
+}
+
+fn slow_store() -> (Arc<dyn Kv>, Arc<Semaphore>, Budget) {
+    let (answers, budget) = (Arc::new(Semaphore::new(0)), Budget::new(1024 * MIB));
+    let kv = Arc::new(Pipelined(Arc::new(Slow(answers.clone()))));
+    (Arc::new(MeteredKv::new(kv.clone(), SharedHistory::new(kv), budget.account("test", None))), answers, budget)
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_abandoned_write_keeps_its_share_until_the_node_answers() {
+    let write = || Call::write(vec![Step::put("key", vec![0; MIB])], None);
+    for is_pipelined in [false, true] {
+        let (kv, answers, budget) = slow_store();
+        match is_pipelined {
+            true => kv.pipeline().unwrap().push(1, write()),
+            false => assert!(kv.call(write()).now_or_never().is_none()),
+        }
+        sleep(Duration::from_secs(1)).await;
+        assert!(budget.bytes() > MIB);
+        answers.add_permits(1);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(budget.bytes(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_short_requests_for_much_work_get_few_places_in_the_queue() {
+    let clear = Step::Clear { range: KeyRange::all(), limit: None, reverse: false };
+    for steps in [vec![clear; 8], vec![Step::del("k"); 100_000]] {
+        let (kv, answers, _) = slow_store();
+        let mut calls = FuturesUnordered::from_iter((0..50).map(|_| kv.call(Call::write(steps.clone(), None))));
+        assert!(calls.next().now_or_never().is_none());
+        answers.add_permits(50);
+        // Each call that has reached the store is handed a permit at once.
+        assert!((45..50).contains(&answers.available_permits()), "{}", answers.available_permits());
+    }
 }
