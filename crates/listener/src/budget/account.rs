@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Budget, GUARANTEED_BYTES, POOLS, Pool, Purpose, SMALL_BYTES, eviction::Victims, usage::Counters};
+use super::{Budget, GUARANTEED_BYTES, POOLS, Pool, Purpose, Rule, SMALL_BYTES, eviction::Victims, usage::Counters};
 use crate::Activity;
 
 /// Time after which a waiting reservation fails.
@@ -195,8 +195,12 @@ impl Account {
             return true;
         }
         let level = budget.gauge(pool).bytes.load(SeqCst).saturating_sub(held);
+        let is_permitted = |rule: Rule| Some(level) <= rule.threshold(own, bytes);
         bytes <= budget.reservation_bytes_max(purpose)
-            && Some(level) <= budget.rule(purpose, is_small).threshold(own, bytes)
+            && (is_permitted(budget.rule(purpose, is_small))
+                || purpose == Purpose::Read
+                    && budget.has_few_reads(held, bytes)
+                    && is_permitted(budget.few_reads_rule()))
     }
 
     /// Takes bytes from the budget if the rule permits it. Concurrent calls can exceed it by one reservation each.
@@ -209,27 +213,35 @@ impl Account {
         let mut holding = self.0.holding.lock();
         let fits = self.fits(&holding.owner, purpose, (held, bytes), is_small);
         if fits {
-            self.add(&mut holding, purpose.pool(), bytes);
+            self.add(&mut holding, purpose, bytes);
         }
         fits
     }
 
     /// Takes bytes that are already allocated. If the budget is overdrawn, the heaviest owner is disconnected.
     pub(super) fn take(&self, purpose: Purpose, bytes: usize) {
-        let total = self.add(&mut self.0.holding.lock(), purpose.pool(), bytes);
+        let total = self.add(&mut self.0.holding.lock(), purpose, bytes);
         if let Some(excess @ 1..) = total.checked_sub(self.budget().rule(purpose, true).ceiling) {
             self.evict(purpose.pool(), excess, Victims::Any);
         }
     }
 
     /// Returns the pool's new size.
-    fn add(&self, holding: &mut Holding, pool: Pool, bytes: usize) -> usize {
+    fn add(&self, holding: &mut Holding, purpose: Purpose, bytes: usize) -> usize {
+        let pool = purpose.pool();
+        if purpose == Purpose::Read {
+            self.budget().0.read_bytes.fetch_add(bytes, SeqCst);
+        }
         holding.held[pool as usize] += bytes;
         holding.owner.held[pool as usize].fetch_add(bytes, SeqCst);
         self.budget().gauge(pool).bytes.fetch_add(bytes, SeqCst) + bytes
     }
 
-    pub(super) fn give_back(&self, pool: Pool, bytes: usize) {
+    pub(super) fn give_back(&self, purpose: Purpose, bytes: usize) {
+        let pool = purpose.pool();
+        if purpose == Purpose::Read {
+            self.budget().0.read_bytes.fetch_sub(bytes, SeqCst);
+        }
         {
             let mut holding = self.0.holding.lock();
             holding.held[pool as usize] -= bytes;
@@ -275,7 +287,10 @@ impl Account {
                 }
                 let released = gauge.released.notified();
                 let own = owner.held[pool as usize].load(SeqCst);
-                let threshold = self.budget().rule(purpose, is_small).threshold(own, bytes);
+                let mut threshold = self.budget().rule(purpose, is_small).threshold(own, bytes);
+                if purpose == Purpose::Read && self.budget().has_few_reads(0, 0) {
+                    threshold = threshold.max(self.budget().few_reads_rule().threshold(own, bytes));
+                }
                 gauge.awaited.fetch_max(threshold.unwrap_or(0) + 1, SeqCst);
                 if self.try_take(purpose, bytes, is_small) {
                     return;

@@ -105,6 +105,8 @@ pub struct Budget(Arc<Shared>);
 struct Shared {
     bytes_max: usize,
     gauges: [Gauge; POOLS],
+    /// The part of the messages' pool that is reserved for [`Purpose::Read`].
+    read_bytes: AtomicUsize,
     registry: Mutex<Registry>,
     scheduler: Arc<Scheduler>,
     cut_off_log: LogLimit,
@@ -130,6 +132,7 @@ impl Budget {
         Budget(Arc::new(Shared {
             bytes_max,
             gauges: Default::default(),
+            read_bytes: AtomicUsize::new(0),
             registry: Mutex::default(),
             scheduler: Arc::default(),
             cut_off_log: LogLimit::new(10, LOG_INTERVAL),
@@ -167,6 +170,19 @@ impl Budget {
             (Purpose::Queue, false) => (QUEUE_BYTES_MAX.1, 1),
         };
         Rule { ceiling, ratio }
+    }
+
+    /// Returns whether reads would stay within a sixteenth of the budget if one grew from `held` to `bytes`, or that one
+    /// is the only read.
+    fn has_few_reads(&self, held: usize, bytes: usize) -> bool {
+        let others = self.0.read_bytes.load(SeqCst).saturating_sub(held);
+        others == 0 || others.saturating_add(bytes) <= self.0.bytes_max / 16
+    }
+
+    /// Returns the rule for a read while there are few. Requests keep their memory until they are answered, so they
+    /// would deadlock if they could take all the room for their replies.
+    fn few_reads_rule(&self) -> Rule {
+        Rule { ceiling: self.0.bytes_max / 16 * 11, ratio: 4 }
     }
 
     /// Returns the largest possible reservation.

@@ -128,7 +128,7 @@ impl Reservation {
     pub fn resize(&mut self, bytes: usize) {
         match std::mem::replace(&mut self.bytes, bytes) {
             before if before < bytes => self.account.take(self.purpose, bytes - before),
-            before if before > bytes => self.account.give_back(self.purpose.pool(), before - bytes),
+            before if before > bytes => self.account.give_back(self.purpose, before - bytes),
             _ => {}
         }
     }

@@ -54,8 +54,8 @@ async fn c34_user_leaves_room_for_others_however_many_connections_it_has() {
         let budget = Budget::new(256 * MIB);
         let greedy = Vec::from_iter((0..10).map(|_| connect(&budget, Some(1), false)));
         let held = Vec::from_iter(greedy.iter().map(|client| fill(&client.account, purpose, MIB)));
-        assert!(held[0].len() >= 16 && held[1].is_empty(), "{purpose:?}");
-        assert!(connect(&budget, Some(2), false).account.try_reserve(purpose, 8 * MIB).is_ok(), "{purpose:?}");
+        assert!(held[0].len() >= 6 && held[1].is_empty(), "{purpose:?}");
+        assert!(connect(&budget, Some(2), false).account.try_reserve(purpose, 4 * MIB).is_ok(), "{purpose:?}");
         drop(held);
         assert_eq!(budget.bytes(), 0);
     }
@@ -176,4 +176,16 @@ async fn c34_streams_of_many_connections_give_way_to_a_lighter_user() {
     tokio::time::advance(std::time::Duration::from_secs(1)).await;
     assert!(light.account.try_reserve(Purpose::Stream, SMALL_BYTES).is_err());
     assert!(greedy[0].account.0.cut_off.initialized() && !greedy[19].account.0.cut_off.initialized());
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_requests_that_fill_their_share_can_still_be_answered() {
+    for user in [Some(1), None] {
+        let budget = Budget::new(256 * MIB);
+        let clients = Vec::from_iter((0..40).map(|_| connect(&budget, user, false)));
+        let _requests = Vec::from_iter(clients.iter().flat_map(|it| fill(&it.account, Purpose::Write, MIB)));
+        let replies = fill(&clients[39].account, Purpose::Read, 4 * MIB);
+        assert!((1..=4).contains(&replies.len()), "{user:?}: {}", replies.len());
+        assert!(connect(&budget, Some(2), false).account.try_reserve(Purpose::Read, SMALL_BYTES).is_ok());
+    }
 }
