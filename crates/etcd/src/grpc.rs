@@ -19,7 +19,7 @@ use tonic::{
 
 use crate::error::{self, Result};
 
-/// Encoded requests, or responses with their prefixes. Only a large range or a large event splits a response across items.
+/// Encoded requests, or responses with their prefixes. Only a large range or event splits a response across items.
 pub(crate) type Messages = BoxStream<'static, Result<Bytes>>;
 
 pub(crate) fn requests(body: Body, headers: &HeaderMap, bytes_max: usize) -> Messages {

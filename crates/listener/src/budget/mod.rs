@@ -172,8 +172,8 @@ impl Budget {
         Rule { ceiling, ratio }
     }
 
-    /// Returns whether reads would stay within a sixteenth of the budget if one grew from `held` to `bytes`, or that one
-    /// is the only read.
+    /// Returns whether a read that grows from `held` to `bytes` is the only one, or leaves all reads within a sixteenth
+    /// of the budget.
     fn has_few_reads(&self, held: usize, bytes: usize) -> bool {
         let others = self.0.read_bytes.load(SeqCst).saturating_sub(held);
         others == 0 || others.saturating_add(bytes) <= self.0.bytes_max / 16

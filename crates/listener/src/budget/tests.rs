@@ -91,7 +91,7 @@ async fn waiting_reservation_continues_as_soon_as_memory_is_released() {
 async fn c34_stalled_client_is_disconnected_for_a_waiting_one() {
     let budget = Budget::new(256 * MIB);
     let [heavy, light, waiter] = [true, true, false].map(|is_stalled| connect(&budget, None, is_stalled));
-    let _held = [(&heavy, 90), (&light, 1)].map(|(it, mib)| it.account.try_reserve(Purpose::Write, mib * MIB).unwrap());
+    let _held = [(&heavy, 90), (&light, 1)].map(|(it, mib)| it.account.try_reserve(Purpose::Read, mib * MIB).unwrap());
     let mut waiting = Box::pin(waiter.account.reserve(Purpose::Read, 8 * MIB));
     assert!(waiting.as_mut().now_or_never().is_none());
     assert!(!heavy.is_cut_off(), "a short pause is no stall");
@@ -104,7 +104,7 @@ async fn c34_stalled_client_is_disconnected_for_a_waiting_one() {
 async fn c34_busy_client_is_disconnected_only_for_a_lighter_owner_that_has_waited_long() {
     let budget = Budget::new(256 * MIB);
     let [heavy, same, other] = [1, 1, 2].map(|user| connect(&budget, Some(user), false));
-    let _held = heavy.account.try_reserve(Purpose::Write, 95 * MIB).unwrap();
+    let _held = heavy.account.try_reserve(Purpose::Read, 95 * MIB).unwrap();
     assert!(matches!(same.account.reserve(Purpose::Read, 8 * MIB).await, Err(Error::Busy { .. })));
     assert!(!heavy.is_cut_off());
     let began = Instant::now();

@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 const POSTPONEMENT: Duration = Duration::from_millis(100);
 /// Maximum size of a page, unless a quarter of the budget is more. Only a single large revision comes near it.
 const PAGE_BYTES_MAX: usize = 32 << 20;
-/// Size that each lagging request adds to a read. Each page wakes its watchers, so it must be worth that to all of them.
+/// Size that each lagging request adds to a read. A page wakes each of its watchers, and should be worth that.
 const READ_BYTES_PER_REQUEST: usize = 4 << 10;
 /// The store's default page size.
 const READ_BYTES: usize = 1 << 20;

@@ -16,7 +16,7 @@ const FULL_CAP: usize = 4 << 20;
 const VALUE_BYTES: usize = 2 << 20;
 /// A call's share of the node's queue besides its bytes, which limits the number of calls too.
 const CALL_BYTES: usize = 1 << 10;
-/// The share for each step or condition. The queue drains at about 16 MiB of shares per second, whatever they stand for.
+/// The share for each step or condition. Many small steps take much longer than their bytes suggest.
 const OPERATION_BYTES: usize = 512;
 /// The share for each key range that a transaction reads or clears.
 const RANGE_BYTES: usize = 256 << 10;
