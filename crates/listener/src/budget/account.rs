@@ -17,7 +17,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Budget, GUARANTEED_BYTES, POOLS, Pool, Purpose, Rule, SMALL_BYTES, eviction::Victims, usage::Counters};
+use super::{
+    Budget, GUARANTEED_BYTES, ONLY_CALL_BYTES_MAX, POOLS, Pool, Purpose, Rule, SMALL_BYTES, eviction::Victims,
+    usage::Counters,
+};
 use crate::Activity;
 
 /// Time after which a waiting reservation fails.
@@ -195,6 +198,9 @@ impl Account {
             return true;
         }
         let level = budget.gauge(pool).bytes.load(SeqCst).saturating_sub(held);
+        if pool == Pool::Queue && own == 0 && bytes <= ONLY_CALL_BYTES_MAX.0 && level <= ONLY_CALL_BYTES_MAX.1 {
+            return true;
+        }
         let is_permitted = |rule: Rule| Some(level) <= rule.threshold(own, bytes);
         bytes <= budget.reservation_bytes_max(purpose)
             && (is_permitted(budget.rule(purpose, is_small))
@@ -238,17 +244,16 @@ impl Account {
     }
 
     pub(super) fn give_back(&self, purpose: Purpose, bytes: usize) {
-        let pool = purpose.pool();
-        if purpose == Purpose::Read {
-            self.budget().0.read_bytes.fetch_sub(bytes, SeqCst);
-        }
+        let (pool, few) = (purpose.pool(), self.budget().few_reads_bytes());
+        let reads = (purpose == Purpose::Read).then(|| self.budget().0.read_bytes.fetch_sub(bytes, SeqCst));
+        let become_few = reads.is_some_and(|before| before > few && before - bytes <= few);
         {
             let mut holding = self.0.holding.lock();
             holding.held[pool as usize] -= bytes;
             holding.owner.held[pool as usize].fetch_sub(bytes, SeqCst);
         }
         let gauge = self.budget().gauge(pool);
-        if gauge.bytes.fetch_sub(bytes, SeqCst) - bytes < gauge.awaited.load(SeqCst) {
+        if gauge.bytes.fetch_sub(bytes, SeqCst) - bytes < gauge.awaited.load(SeqCst) || become_few {
             gauge.awaited.store(0, SeqCst);
             gauge.released.notify_waiters();
         }
@@ -288,7 +293,7 @@ impl Account {
                 let released = gauge.released.notified();
                 let own = owner.held[pool as usize].load(SeqCst);
                 let mut threshold = self.budget().rule(purpose, is_small).threshold(own, bytes);
-                if purpose == Purpose::Read && self.budget().has_few_reads(0, 0) {
+                if purpose == Purpose::Read && self.budget().has_few_reads(0, bytes) {
                     threshold = threshold.max(self.budget().few_reads_rule().threshold(own, bytes));
                 }
                 gauge.awaited.fetch_max(threshold.unwrap_or(0) + 1, SeqCst);

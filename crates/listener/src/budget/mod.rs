@@ -39,6 +39,8 @@ const POSSIBLE_BYTES: usize = 24 << 20;
 /// Ceilings for small and large calls in the node's queue. A follower forwards 8 MiB at a time, and rejects everybody's
 /// commands that wait 2 s behind those. Below twice that, a command waits for only one such round.
 const QUEUE_BYTES_MAX: (usize, usize) = (15 << 20, 12 << 20);
+/// An owner's only call gets in up to this size, such as a delete of one range, while the queue is below this level.
+const ONLY_CALL_BYTES_MAX: (usize, usize) = (512 << 10, 32 << 20);
 
 /// The use of reserved memory, which determines how much of the budget it can take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,17 +168,21 @@ impl Budget {
             (Purpose::Read | Purpose::Write, true) => (6 * eighth, 4),
             (Purpose::Write, false) => (5 * eighth, 2),
             (Purpose::Read, false) => (3 * eighth, 1),
-            (Purpose::Queue, true) => (QUEUE_BYTES_MAX.0, 4),
+            (Purpose::Queue, true) => (QUEUE_BYTES_MAX.0, 1),
             (Purpose::Queue, false) => (QUEUE_BYTES_MAX.1, 1),
         };
         Rule { ceiling, ratio }
     }
 
-    /// Returns whether a read that grows from `held` to `bytes` is the only one, or leaves all reads within a sixteenth
-    /// of the budget.
+    /// Returns the size up to which reads count as few. That is twice what the history's cache may hold.
+    fn few_reads_bytes(&self) -> usize {
+        self.0.bytes_max / 8
+    }
+
+    /// Returns whether the other reads are few, and leave room for one that grows from `held` to `bytes`.
     fn has_few_reads(&self, held: usize, bytes: usize) -> bool {
         let others = self.0.read_bytes.load(SeqCst).saturating_sub(held);
-        others == 0 || others.saturating_add(bytes) <= self.0.bytes_max / 16
+        others <= self.few_reads_bytes() && others.saturating_add(bytes) <= self.rule(Purpose::Read, false).ceiling
     }
 
     /// Returns the rule for a read while there are few. Requests keep their memory until they are answered, so they

@@ -185,7 +185,15 @@ async fn c34_requests_that_fill_their_share_can_still_be_answered() {
         let clients = Vec::from_iter((0..40).map(|_| connect(&budget, user, false)));
         let _requests = Vec::from_iter(clients.iter().flat_map(|it| fill(&it.account, Purpose::Write, MIB)));
         let replies = fill(&clients[39].account, Purpose::Read, 4 * MIB);
-        assert!((1..=4).contains(&replies.len()), "{user:?}: {}", replies.len());
+        assert!((1..=9).contains(&replies.len()), "{user:?}: {}", replies.len());
         assert!(connect(&budget, Some(2), false).account.try_reserve(Purpose::Read, SMALL_BYTES).is_ok());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_range_delete_gets_into_a_queue_that_small_calls_have_filled() {
+    let budget = Budget::new(256 * MIB);
+    let clients = Vec::from_iter((0..40).map(|_| connect(&budget, None, false)));
+    let _calls = Vec::from_iter(clients[1..].iter().flat_map(|it| fill(&it.account, Purpose::Queue, 4 << 10)));
+    assert_eq!(fill(&clients[0].account, Purpose::Queue, 400 << 10).len(), 1);
 }

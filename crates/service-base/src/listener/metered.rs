@@ -11,18 +11,17 @@ mod tests;
 
 use std::{
     collections::VecDeque,
-    future::poll_fn,
     mem,
-    pin::Pin,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
+    time::Duration,
 };
 
 use coracle::level::{
     Error, ReadAt, Result,
     internal::resuming_watch_with,
     procedure::LocalReplica,
-    store::{self, Answer, Call, ChangeStream, Kv, KvPipeline, Pipeline, WatchSpec, ended_watch},
+    store::{self, Answer, Call, ChangeStream, Kv, Pipeline, WatchSpec, ended_watch},
 };
 use coracle_listener::{Account, Purpose, Reservation};
 use futures_util::{
@@ -30,10 +29,13 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::sleep};
 
 use self::need::{AnswerSize, FIRST_CAP, Need};
 use super::catch_up::{CatchUp, SharedHistory};
+
+/// Time for which an abandoned write keeps its share of the queue.
+const ABANDONED_TIME: Duration = Duration::from_secs(2);
 
 /// One connection's view of a local store.
 #[derive(Clone)]
@@ -45,8 +47,10 @@ pub(crate) struct MeteredKv {
 
 /// The memory for a call in flight.
 struct Permit {
-    _queue: Reservation,
+    queue: Reservation,
     answer: Option<Reservation>,
+    /// Whether the call is a write that the node has not answered.
+    is_writing: bool,
 }
 
 impl MeteredKv {
@@ -67,7 +71,7 @@ impl MeteredKv {
                 Some(self.try_reserve(Purpose::Read, cap).or_else(|| self.try_reserve(Purpose::Read, FIRST_CAP))?)
             }
         };
-        Some(Permit { _queue: self.try_reserve(Purpose::Queue, need.queue_bytes)?, answer })
+        Some(Permit { queue: self.try_reserve(Purpose::Queue, need.queue_bytes)?, answer, is_writing: false })
     }
 
     async fn wait_for_permit(self, need: Need) -> Result<Permit> {
@@ -76,7 +80,7 @@ impl MeteredKv {
             AnswerSize::AtMost(bytes) => Some(self.account.reserve(Purpose::Write, bytes).await?),
             AnswerSize::Capped(_) => Some(self.account.reserve(Purpose::Read, FIRST_CAP).await?),
         };
-        Ok(Permit { _queue: self.account.reserve(Purpose::Queue, need.queue_bytes).await?, answer })
+        Ok(Permit { queue: self.account.reserve(Purpose::Queue, need.queue_bytes).await?, answer, is_writing: false })
     }
 
     /// Runs a read again, after its answer turned out to need `bytes`.
@@ -101,9 +105,28 @@ impl MeteredKv {
     }
 }
 
+/// An abandoned write may already be in the log, so its client must not get its share back at once by disconnecting.
+impl Drop for Permit {
+    fn drop(&mut self) {
+        // Without a runtime, the server has stopped.
+        if self.is_writing
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let share = self.queue.split(usize::MAX);
+            runtime.spawn(sleep(ABANDONED_TIME).map(|()| drop(share)));
+        }
+    }
+}
+
 impl Permit {
+    /// Ends a call that the node has answered.
+    fn release(mut self) {
+        self.is_writing = false;
+    }
+
     /// Returns the call to make, and a copy if it may have to run again.
-    fn cap(&self, call: Call, need: Need) -> (Call, Option<Call>) {
+    fn start(&mut self, call: Call, need: Need) -> (Call, Option<Call>) {
+        self.is_writing = matches!(call, Call::Commit { .. } | Call::Update { .. } | Call::After { .. });
         match (need.answer, &self.answer) {
             (AnswerSize::Capped(_), Some(answer)) => {
                 (Call::Capped { bytes_max: answer.bytes(), read: Box::new(call.clone()) }, Some(call))
@@ -124,18 +147,13 @@ fn needed_bytes(answer: &Result<Answer>) -> Option<usize> {
 impl store::Backend for MeteredKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         let need = Need::of(&call);
-        let permit = match self.try_permit(need) {
+        let mut permit = match self.try_permit(need) {
             Some(permit) => permit,
             None => Box::pin(self.clone().wait_for_permit(need)).await?,
         };
-        let (call, copy) = permit.cap(call, need);
-        if matches!(call, Call::Commit { .. } | Call::Update { .. } | Call::After { .. }) {
-            let kv = self.kv.clone();
-            let write = async move { (kv.call(call).await, permit).0 };
-            return Uncancelable(Some(write.boxed())).await;
-        }
+        let (call, copy) = permit.start(call, need);
         let answer = self.kv.call(call).await;
-        drop(permit);
+        permit.release();
         match copy.zip(needed_bytes(&answer)) {
             Some((read, bytes)) => Box::pin(self.clone().read_large(read, bytes)).await,
             None => answer,
@@ -178,34 +196,6 @@ impl store::Backend for MeteredKv {
     }
 }
 
-/// A write that runs to its end even if it is dropped. It stays in the node's queue either way, so its client must not
-/// get its share back by disconnecting.
-struct Uncancelable(Option<BoxFuture<'static, Result<Answer>>>);
-
-impl Future for Uncancelable {
-    type Output = Result<Answer>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Answer>> {
-        let Some(write) = &mut self.0 else { return Poll::Pending };
-        let answer = ready!(write.poll_unpin(cx));
-        self.0 = None;
-        Poll::Ready(answer)
-    }
-}
-
-impl Drop for Uncancelable {
-    fn drop(&mut self) {
-        self.0.take().into_iter().for_each(finish_in_background);
-    }
-}
-
-fn finish_in_background(work: impl Future<Output: Send> + Send + 'static) {
-    // Without a runtime, the server has stopped.
-    if let Ok(runtime) = Handle::try_current() {
-        runtime.spawn(work);
-    }
-}
-
 struct MeteredPipeline {
     kv: MeteredKv,
     pipeline: Box<dyn Pipeline>,
@@ -225,17 +215,17 @@ struct MeteredPipeline {
 struct Flight {
     number: u64,
     copy: Option<Call>,
-    _permit: Permit,
+    permit: Permit,
 }
 
 impl MeteredPipeline {
-    fn start(&mut self, number: u64, call: Call, need: Need, permit: Permit) {
-        let (call, copy) = permit.cap(call, need);
+    fn start(&mut self, number: u64, call: Call, need: Need, mut permit: Permit) {
+        let (call, copy) = permit.start(call, need);
         let position = self.free.pop().unwrap_or_else(|| {
             self.flights.push(None);
             self.flights.len() - 1
         });
-        self.flights[position] = Some(Flight { number, copy, _permit: permit });
+        self.flights[position] = Some(Flight { number, copy, permit });
         self.pipeline.push(position as u64, call);
     }
 
@@ -251,25 +241,6 @@ impl MeteredPipeline {
             }
         }
         self.pipeline.submit();
-    }
-}
-
-/// Like an [`Uncancelable`] write, each call in flight keeps its permit until the node answers.
-impl Drop for MeteredPipeline {
-    fn drop(&mut self) {
-        if self.flights.len() == self.free.len() {
-            return;
-        }
-        let mut pipeline = mem::replace(&mut self.pipeline, Box::new(KvPipeline::new(self.kv.kv.clone())));
-        let (mut flights, mut answers) = (mem::take(&mut self.flights), Vec::new());
-        let mut left = flights.len() - self.free.len();
-        finish_in_background(async move {
-            pipeline.submit();
-            while left > 0 {
-                poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
-                left -= answers.drain(..).filter_map(|(position, _)| flights[position as usize].take()).count();
-            }
-        });
     }
 }
 
@@ -300,7 +271,8 @@ impl Pipeline for MeteredPipeline {
                 break;
             }
             for (position, answer) in answered.drain(..) {
-                let Some(Flight { number, copy, .. }) = self.flights[position as usize].take() else { continue };
+                let Some(Flight { number, copy, permit }) = self.flights[position as usize].take() else { continue };
+                permit.release();
                 self.free.push(position as usize);
                 match copy.zip(needed_bytes(&answer)) {
                     Some((read, bytes)) => {

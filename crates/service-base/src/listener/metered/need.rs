@@ -19,7 +19,7 @@ const CALL_BYTES: usize = 1 << 10;
 /// The share for each step or condition. Many small steps take much longer than their bytes suggest.
 const OPERATION_BYTES: usize = 512;
 /// The share for each key range that a transaction reads or clears.
-const RANGE_BYTES: usize = 256 << 10;
+const RANGE_BYTES: usize = 128 << 10;
 /// Maximum share for a call's work, so that the largest calls still get in beside many small ones.
 const WORK_BYTES_MAX: usize = 4 << 20;
 
@@ -65,6 +65,9 @@ impl Need {
             }
             Call::Update { update: update @ WriteRequest::Transaction(transaction), .. } => {
                 (size(update) + work(transaction), AnswerSize::Negligible)
+            }
+            Call::Update { update: update @ WriteRequest::Revoke(_), .. } => {
+                (size(update) + share(0, 1), AnswerSize::Negligible)
             }
             Call::Update { update, .. } => (size(update), AnswerSize::Negligible),
             _ => (0, AnswerSize::Negligible),

@@ -1,9 +1,9 @@
-use std::time::Duration;
+use std::future::poll_fn;
 
 use bytes::Bytes;
-use coracle::level::{KeyRange, MemoryKv, Step};
+use coracle::level::{KeyRange, MemoryKv, Step, store::KvPipeline};
 use coracle_listener::Budget;
-use tokio::{sync::Semaphore, time::sleep};
+use tokio::sync::Semaphore;
 
 use super::*;
 
@@ -97,7 +97,7 @@ fn slow_store() -> (Arc<dyn Kv>, Arc<Semaphore>, Budget) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c34_abandoned_write_keeps_its_share_until_the_node_answers() {
+async fn c34_abandoned_write_is_canceled_but_keeps_its_share_for_a_while() {
     let write = || Call::write(vec![Step::put("key", vec![0; MIB])], None);
     for is_pipelined in [false, true] {
         let (kv, answers, budget) = slow_store();
@@ -105,18 +105,18 @@ async fn c34_abandoned_write_keeps_its_share_until_the_node_answers() {
             true => kv.pipeline().unwrap().push(1, write()),
             false => assert!(kv.call(write()).now_or_never().is_none()),
         }
-        sleep(Duration::from_secs(1)).await;
-        assert!(budget.bytes() > MIB);
         answers.add_permits(1);
-        sleep(Duration::from_secs(1)).await;
-        assert_eq!(budget.bytes(), 0);
+        sleep(ABANDONED_TIME / 2).await;
+        assert!(budget.bytes() > MIB);
+        sleep(ABANDONED_TIME).await;
+        assert_eq!((budget.bytes(), answers.available_permits()), (0, 1));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn c34_short_requests_for_much_work_get_few_places_in_the_queue() {
     let clear = Step::Clear { range: KeyRange::all(), limit: None, reverse: false };
-    for steps in [vec![clear; 8], vec![Step::del("k"); 100_000]] {
+    for steps in [vec![clear; 16], vec![Step::del("k"); 100_000]] {
         let (kv, answers, _) = slow_store();
         let mut calls = FuturesUnordered::from_iter((0..50).map(|_| kv.call(Call::write(steps.clone(), None))));
         assert!(calls.next().now_or_never().is_none());
