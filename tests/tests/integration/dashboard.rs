@@ -9,8 +9,10 @@ use std::{
     thread,
 };
 
-use coracle_tests::{binary::binary, browser::Browser, skip::skip, wait::wait_until};
+use coracle_tests::{binary::binary, browser::Browser, cluster::Cluster, http, skip::skip, wait::wait_until};
 use serde_json::json;
+
+use crate::redis_clients;
 
 /// Buttons of a node, each with the one that takes its place.
 const BUTTONS: [(&str, &str); 10] = [
@@ -98,7 +100,6 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
     screenshot("keys");
     check_verdicts(&browser);
     wait_for_text(&browser, "#charts .u-legend", "/s");
-    wait_for_text(&browser, "#client-rows", "gRPC 127.0.0.1:");
     let frames = browser.evaluate_async(FRAMES_PER_SECOND);
     // This depends on the machine, so that it is no condition of the test.
     let _ = writeln!(io::stderr(), "the dashboard shows {frames} frames per second");
@@ -113,6 +114,22 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
     let is_fault = |message: &String| message.contains("Uncaught") || message.contains("Content Security Policy");
     let faults: Vec<String> = browser.messages().into_iter().filter(is_fault).collect();
     assert!(faults.is_empty(), "{faults:?}");
+}
+
+/// The demo's page has no such table, because it does not belong to one node.
+#[test]
+fn dashboard_of_a_node_lists_its_heaviest_clients() {
+    let browser = match Browser::start() {
+        Ok(browser) => browser,
+        Err(missing) => return skip("chromium", &missing),
+    };
+    let cluster = Cluster::with_nodes(1, &["--http", "127.0.0.1:0", "--redis", "127.0.0.1:0"]);
+    let mut redis = redis_clients::connect(&http::address(&cluster.nodes[0], "redis")).unwrap();
+    redis::cmd("MULTI").exec(&mut redis).unwrap();
+    redis::cmd("SET").arg("key").arg(vec![0_u8; 1 << 20]).exec(&mut redis).unwrap();
+    browser.open(&format!("http://{}/", http::address_of(&cluster.nodes[0])));
+    wait_for_text(&browser, "#clients:not([hidden]) #client-rows", "Redis 127.0.0.1:");
+    wait_for_text(&browser, "#client-memory", "reserved");
 }
 
 /// Presses the buttons of the node that the tour has added, and those of the links.
