@@ -1,5 +1,7 @@
 //! No request succeeds without the rights for it, at any moment in a node's life.
 
+use std::{thread, time::Duration};
+
 use base64::{Engine, prelude::BASE64_STANDARD};
 use coracle::level::{KeyRange, ReadAt};
 use coracle_etcd::pb;
@@ -13,15 +15,20 @@ use crate::{
 };
 
 const KEY: &str = "secret";
+const KNOCK_PAUSE: Duration = Duration::from_millis(5);
+const KNOCKS_MAX: usize = 400;
 
 pub(super) struct Access;
 
 impl Workload for Access {
     fn clients(&self) -> usize {
-        2
+        3
     }
 
     fn run(&self, client: &mut Client) {
+        if client.number == 0 {
+            return knock(client);
+        }
         while client.think(4) {
             let user = pick(&mut client.rng, &[ANONYMOUS, ANONYMOUS, IMPOSTOR, STRANGER, READER]);
             // Stale reads need no other node, so they also work while a node is catching up.
@@ -42,6 +49,25 @@ impl Workload for Access {
     fn check(&self, client: &mut Client) {
         if eventually("a read", || Ok(client.native(async |db| db.get(KEY).await)?)).is_some() {
             violation("a write without the right has taken effect");
+        }
+    }
+}
+
+/// Keeps asking each node that does not answer, because the first moments in which it serves are the riskiest.
+fn knock(client: &mut Client) {
+    while client.think(4) {
+        for host in (1..=client.shape().nodes).filter(|host| client.shape().without_redis != Some(*host)) {
+            for _ in 0..KNOCKS_MAX {
+                let reply = Redis::open(&client.clients, host).and_then(|mut redis| {
+                    redis.send(&[vec!["READONLY"], vec!["GET", KEY]]);
+                    redis.receive().and_then(|_| redis.receive())
+                });
+                match reply {
+                    Ok(Reply::Error(why)) if why.starts_with("NOAUTH") => break,
+                    Ok(Reply::Error(_)) | Err(_) => thread::sleep(KNOCK_PAUSE),
+                    Ok(_) => violation(format_args!("n{host} allowed a read without credentials")),
+                }
+            }
         }
     }
 }
