@@ -278,17 +278,7 @@ impl Server {
         self.require_history().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let store = self.store(headers, login.filter(|_| !method.is_open())).await?;
         match method {
-            Method::Watch => {
-                let requests = requests.map(|request| request.and_then(grpc::decode)).boxed();
-                // An application's own store may filter or change what its users see.
-                let hub = if store.root.is_some() {
-                    self.hub.clone()
-                } else {
-                    Hub::new(store.kv.clone(), store.account.clone(), false)
-                };
-                let responses = crate::watch::watch(store, hub, requests, requires_leader);
-                return Ok(Reply::Watch(self.stream(responses, requires_leader)));
-            }
+            Method::Watch => return Ok(self.watch(store, requests, requires_leader)),
             Method::KeepAlive => {
                 let renew = move |request: Result<_>| {
                     let store = store.clone();
@@ -340,6 +330,16 @@ impl Server {
             Method::Watch | Method::KeepAlive => Err(error::unexpected()),
         };
         Ok(Reply::Messages(stream::once(ready(response)).boxed()))
+    }
+
+    fn watch(&self, store: Store, requests: Messages, requires_leader: bool) -> Reply {
+        let requests = requests.map(|request| request.and_then(grpc::decode)).boxed();
+        // An application's own store may filter or change what its users see.
+        let hub = match store.root {
+            Some(_) => self.hub.clone(),
+            None => Hub::new(store.kv.clone(), store.account.clone(), false),
+        };
+        Reply::Watch(self.stream(crate::watch::watch(store, hub, requests, requires_leader), requires_leader))
     }
 
     /// Aborts a potentially unbounded call when the server stops.
