@@ -18,8 +18,7 @@ use tokio::{
 };
 
 use super::{
-    Budget, GUARANTEED_BYTES, ONLY_CALL_BYTES_MAX, POOLS, Pool, Purpose, Rule, SMALL_BYTES, eviction::Victims,
-    usage::Counters,
+    Budget, GUARANTEED_BYTES, POOLS, PURPOSES, Pool, Purpose, SMALL_BYTES, eviction::Victims, usage::Counters,
 };
 use crate::Activity;
 
@@ -42,7 +41,7 @@ pub(super) struct Owner {
     pub(super) held: [AtomicUsize; POOLS],
     connections: AtomicUsize,
     /// Queues the owner's waiting reservations by purpose, so that only the first competes with other owners.
-    turns: [tokio::sync::Mutex<()>; 4],
+    turns: [tokio::sync::Mutex<()>; PURPOSES],
     threads: Arc<Semaphore>,
     /// Held while one of the owner's tasks waits for a thread of the scheduler.
     offloading: tokio::sync::Mutex<()>,
@@ -198,15 +197,8 @@ impl Account {
             return true;
         }
         let level = budget.gauge(pool).bytes.load(SeqCst).saturating_sub(held);
-        if pool == Pool::Queue && own == 0 && bytes <= ONLY_CALL_BYTES_MAX.0 && level <= ONLY_CALL_BYTES_MAX.1 {
-            return true;
-        }
-        let is_permitted = |rule: Rule| Some(level) <= rule.threshold(own, bytes);
         bytes <= budget.reservation_bytes_max(purpose)
-            && (is_permitted(budget.rule(purpose, is_small))
-                || purpose == Purpose::Read
-                    && budget.has_few_reads(held, bytes)
-                    && is_permitted(budget.few_reads_rule()))
+            && Some(level) <= budget.threshold(purpose, is_small, own, (held, bytes))
     }
 
     /// Takes bytes from the budget if the rule permits it. Concurrent calls can exceed it by one reservation each.
@@ -246,14 +238,14 @@ impl Account {
     pub(super) fn give_back(&self, purpose: Purpose, bytes: usize) {
         let (pool, few) = (purpose.pool(), self.budget().few_reads_bytes());
         let reads = (purpose == Purpose::Read).then(|| self.budget().0.read_bytes.fetch_sub(bytes, SeqCst));
-        let become_few = reads.is_some_and(|before| before > few && before - bytes <= few);
+        let opens_read_reserve = reads.is_some_and(|before| before > few && before - bytes <= few);
         {
             let mut holding = self.0.holding.lock();
             holding.held[pool as usize] -= bytes;
             holding.owner.held[pool as usize].fetch_sub(bytes, SeqCst);
         }
         let gauge = self.budget().gauge(pool);
-        if gauge.bytes.fetch_sub(bytes, SeqCst) - bytes < gauge.awaited.load(SeqCst) || become_few {
+        if gauge.bytes.fetch_sub(bytes, SeqCst) - bytes < gauge.awaited.load(SeqCst) || opens_read_reserve {
             gauge.awaited.store(0, SeqCst);
             gauge.released.notify_waiters();
         }
@@ -267,7 +259,7 @@ impl Account {
             Purpose::Stream => {
                 Victims::Heavier((ceiling / 16).max(4 * self.owner().held[Pool::Streams as usize].load(SeqCst)))
             }
-            Purpose::Read | Purpose::Queue => Victims::Stalled,
+            Purpose::Read | Purpose::SmallCall | Purpose::LargeCall => Victims::Stalled,
         };
         self.evict(purpose.pool(), bytes, victims);
         self.check_size(purpose, bytes).err().unwrap_or(Error::Busy { retry_after: RETRY_AFTER })
@@ -292,19 +284,19 @@ impl Account {
                 }
                 let released = gauge.released.notified();
                 let own = owner.held[pool as usize].load(SeqCst);
-                let mut threshold = self.budget().rule(purpose, is_small).threshold(own, bytes);
-                if purpose == Purpose::Read && self.budget().has_few_reads(0, bytes) {
-                    threshold = threshold.max(self.budget().few_reads_rule().threshold(own, bytes));
-                }
+                // Every answered call wakes the large ones that wait, or new calls would pass them.
+                let threshold = match purpose {
+                    Purpose::LargeCall => Some(usize::MAX - 1),
+                    _ => self.budget().threshold(purpose, is_small, own, (0, bytes)),
+                };
                 gauge.awaited.fetch_max(threshold.unwrap_or(0) + 1, SeqCst);
                 if self.try_take(purpose, bytes, is_small) {
                     return;
                 }
-                self.evict(
-                    pool,
-                    bytes,
-                    if began.elapsed() < EVICTION_DELAY { Victims::Stalled } else { Victims::Heavier(0) },
-                );
+                // A slow disk or a lost quorum fills the queue too, which is no client's fault.
+                let is_patient =
+                    began.elapsed() < EVICTION_DELAY || matches!(pool, Pool::SmallCalls | Pool::LargeCalls);
+                self.evict(pool, bytes, if is_patient { Victims::Stalled } else { Victims::Heavier(0) });
                 // The threshold rises without notice when the owner releases memory.
                 if is_small || turn.is_some() {
                     let _ = timeout(CHECK_INTERVAL, released).await;

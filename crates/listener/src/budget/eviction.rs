@@ -45,6 +45,7 @@ impl Account {
             }
             *next_search = Some(now + SEARCH_INTERVAL);
         }
+        let heavy_owner_bytes = (budget.gauge(pool).bytes.load(SeqCst) / 8).max(2 * SMALL_BYTES);
         for other in budget.connections() {
             let (held, its_owner) = {
                 let holding = other.0.holding.lock();
@@ -65,7 +66,9 @@ impl Account {
                 Victims::Stalled => false,
                 Victims::Heavier(least) => !Arc::ptr_eq(&owner, &its_owner) && total > least.max(own + bytes),
             };
-            if is_eligible && held > 2 * SMALL_BYTES {
+            // An owner can also take much of a pool through many light connections.
+            let is_heavy = held > 2 * SMALL_BYTES || held > 0 && total > heavy_owner_bytes;
+            if is_eligible && is_heavy {
                 candidates.push((total, is_stalled, held, other));
             }
         }

@@ -36,11 +36,13 @@ pub const SMALL_BYTES: usize = 64 << 10;
 const GUARANTEED_BYTES: usize = 4 * SMALL_BYTES;
 /// A reservation up to this size is possible under any budget, because a single request or reply may need it.
 const POSSIBLE_BYTES: usize = 24 << 20;
-/// Ceilings for small and large calls in the node's queue. A follower forwards 8 MiB at a time, and rejects everybody's
-/// commands that wait 2 s behind those. Below twice that, a command waits for only one such round.
-const QUEUE_BYTES_MAX: (usize, usize) = (15 << 20, 12 << 20);
-/// An owner's only call gets in up to this size, such as a delete of one range, while the queue is below this level.
-const ONLY_CALL_BYTES_MAX: (usize, usize) = (512 << 10, 32 << 20);
+/// Ceiling for small calls in the node's queue. A follower forwards 8 MiB at a time, and rejects everybody's commands
+/// that wait 2 s behind those. One owner's small and large calls therefore stay below twice that.
+const SMALL_CALLS_BYTES_MAX: usize = 8 << 20;
+/// Ceiling for large calls in the node's queue. An owner gets half of it, and one further call.
+const LARGE_CALLS_BYTES_MAX: usize = 10 << 20;
+/// No call counts for more, so that one owner's calls cannot reach [`LARGE_CALLS_BYTES_MAX`].
+const CALL_BYTES_MAX: usize = 4 << 20;
 
 /// The use of reserved memory, which determines how much of the budget it can take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,26 +53,37 @@ pub enum Purpose {
     Write,
     /// A stream or a watcher, which lasts until its client closes it.
     Stream,
-    /// A call that the node has not answered yet.
-    Queue,
+    /// A call of up to [`SMALL_BYTES`] that the node has not answered yet.
+    SmallCall,
+    /// A larger call. The two kinds never wait for each other.
+    LargeCall,
 }
+
+const PURPOSES: usize = 5;
 
 /// A part of the budget whose bytes are counted together.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pool {
     Messages,
     Streams,
-    Queue,
+    SmallCalls,
+    LargeCalls,
 }
 
-const POOLS: usize = 3;
+const POOLS: usize = 4;
 
 impl Purpose {
+    /// Returns the purpose and the size to reserve for a call's place in the node's queue.
+    pub fn of_call(bytes: usize) -> (Purpose, usize) {
+        (if bytes <= SMALL_BYTES { Purpose::SmallCall } else { Purpose::LargeCall }, bytes.min(CALL_BYTES_MAX))
+    }
+
     fn pool(self) -> Pool {
         match self {
             Purpose::Read | Purpose::Write => Pool::Messages,
             Purpose::Stream => Pool::Streams,
-            Purpose::Queue => Pool::Queue,
+            Purpose::SmallCall => Pool::SmallCalls,
+            Purpose::LargeCall => Pool::LargeCalls,
         }
     }
 }
@@ -168,27 +181,43 @@ impl Budget {
             (Purpose::Read | Purpose::Write, true) => (6 * eighth, 4),
             (Purpose::Write, false) => (5 * eighth, 2),
             (Purpose::Read, false) => (3 * eighth, 1),
-            (Purpose::Queue, true) => (QUEUE_BYTES_MAX.0, 1),
-            (Purpose::Queue, false) => (QUEUE_BYTES_MAX.1, 1),
+            (Purpose::SmallCall, _) => (SMALL_CALLS_BYTES_MAX, 1),
+            (Purpose::LargeCall, _) => (LARGE_CALLS_BYTES_MAX, 1),
         };
         Rule { ceiling, ratio }
     }
 
-    /// Returns the size up to which reads count as few. That is twice what the history's cache may hold.
-    fn few_reads_bytes(&self) -> usize {
-        self.0.bytes_max / 8
+    /// Returns the highest pool size at which an owner that holds `own` can grow a reservation from `held` to `bytes`.
+    /// Both the pool's size and `own` exclude `held`.
+    fn threshold(&self, purpose: Purpose, is_small: bool, own: usize, (held, bytes): (usize, usize)) -> Option<usize> {
+        let rule = self.rule(purpose, is_small);
+        match purpose {
+            // If a call had to fit, a steady flow of smaller ones would starve it.
+            Purpose::LargeCall => rule.threshold(own, 0),
+            Purpose::Read if self.may_use_read_reserve(own, held, bytes) => {
+                rule.threshold(own, bytes).max(Rule { ceiling: self.sixteenths(11), ratio: 4 }.threshold(own, bytes))
+            }
+            _ => rule.threshold(own, bytes),
+        }
     }
 
-    /// Returns whether the other reads are few, and leave room for one that grows from `held` to `bytes`.
-    fn has_few_reads(&self, held: usize, bytes: usize) -> bool {
+    /// Returns whether a read may use the room above the ceiling for requests. These keep their memory until they are
+    /// answered, so they would deadlock if they could take all the room for their replies.
+    fn may_use_read_reserve(&self, own: usize, held: usize, bytes: usize) -> bool {
         let others = self.0.read_bytes.load(SeqCst).saturating_sub(held);
-        others <= self.few_reads_bytes() && others.saturating_add(bytes) <= self.rule(Purpose::Read, false).ceiling
+        others <= self.few_reads_bytes()
+            && others.saturating_add(bytes) <= self.rule(Purpose::Read, false).ceiling
+            // One owner alone must leave room for the others' large requests.
+            && own.saturating_add(bytes) <= self.sixteenths(9)
     }
 
-    /// Returns the rule for a read while there are few. Requests keep their memory until they are answered, so they
-    /// would deadlock if they could take all the room for their replies.
-    fn few_reads_rule(&self) -> Rule {
-        Rule { ceiling: self.0.bytes_max / 16 * 11, ratio: 4 }
+    /// Returns the size of the other reads at which the read reserve closes: twice what the history's cache may hold.
+    fn few_reads_bytes(&self) -> usize {
+        self.sixteenths(2)
+    }
+
+    fn sixteenths(&self, count: usize) -> usize {
+        self.0.bytes_max / 16 * count
     }
 
     /// Returns the largest possible reservation.

@@ -50,7 +50,7 @@ fn fill(account: &Account, purpose: Purpose, bytes: usize) -> Vec<Reservation> {
 
 #[tokio::test(start_paused = true)]
 async fn c34_user_leaves_room_for_others_however_many_connections_it_has() {
-    for purpose in [Purpose::Read, Purpose::Write, Purpose::Stream, Purpose::Queue] {
+    for purpose in [Purpose::Read, Purpose::Write, Purpose::Stream, Purpose::LargeCall] {
         let budget = Budget::new(256 * MIB);
         let greedy = Vec::from_iter((0..10).map(|_| connect(&budget, Some(1), false)));
         let held = Vec::from_iter(greedy.iter().map(|client| fill(&client.account, purpose, MIB)));
@@ -191,9 +191,65 @@ async fn c34_requests_that_fill_their_share_can_still_be_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c34_range_delete_gets_into_a_queue_that_small_calls_have_filled() {
+async fn c34_one_user_cannot_fill_the_room_for_large_requests_with_its_replies() {
     let budget = Budget::new(256 * MIB);
-    let clients = Vec::from_iter((0..40).map(|_| connect(&budget, None, false)));
-    let _calls = Vec::from_iter(clients[1..].iter().flat_map(|it| fill(&it.account, Purpose::Queue, 4 << 10)));
-    assert_eq!(fill(&clients[0].account, Purpose::Queue, 400 << 10).len(), 1);
+    let greedy = connect(&budget, Some(1), false);
+    let _requests = fill(&greedy.account, Purpose::Write, MIB);
+    let _replies = [60, 30, 4].map(|mib| fill(&greedy.account, Purpose::Read, mib * MIB));
+    assert!(connect(&budget, Some(2), false).account.try_reserve(Purpose::Write, 8 * MIB).is_ok());
+}
+
+/// Takes places in the queue until the account is refused.
+fn fill_queue(account: &Account, call_bytes: usize) -> Vec<Reservation> {
+    let (purpose, bytes) = Purpose::of_call(call_bytes);
+    fill(account, purpose, bytes)
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_small_and_large_calls_do_not_wait_for_each_other() {
+    for (first, second) in [(4 << 10, 12 * MIB), (12 * MIB, 4 << 10)] {
+        let budget = Budget::new(256 * MIB);
+        let clients = Vec::from_iter((0..40).map(|_| connect(&budget, None, false)));
+        let _calls = Vec::from_iter(clients.iter().flat_map(|it| fill_queue(&it.account, first)));
+        assert!(fill_queue(&clients[0].account, second).len() > 1, "{second}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_one_users_calls_leave_room_for_the_largest_call() {
+    let budget = Budget::new(256 * MIB);
+    let greedy = connect(&budget, Some(1), false);
+    let mut calls = fill_queue(&greedy.account, 100 << 10);
+    calls.pop();
+    calls.extend(fill_queue(&greedy.account, 12 * MIB));
+    assert_eq!(fill_queue(&connect(&budget, Some(2), false).account, 12 * MIB).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_largest_call_takes_the_first_place_that_smaller_ones_free() {
+    for user in [Some(1), None] {
+        let budget = Budget::new(256 * MIB);
+        let clients = Vec::from_iter((0..40).map(|_| connect(&budget, user, false)));
+        let mut calls =
+            Vec::from_iter(clients[1..].iter().flat_map(|it| it.account.try_reserve(Purpose::LargeCall, MIB / 2)));
+        let mut largest = Box::pin(clients[0].account.reserve(Purpose::LargeCall, CALL_BYTES_MAX));
+        assert!(largest.as_mut().now_or_never().is_none());
+        calls.pop();
+        assert!(largest.now_or_never().is_some_and(|place| place.is_ok()), "{user:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_full_queue_disconnects_only_stalled_clients_however_light() {
+    for is_stalled in [false, true] {
+        let budget = Budget::new(256 * MIB);
+        let clients = Vec::from_iter((0..200).map(|number| connect(&budget, Some(number % 3), is_stalled)));
+        let _calls =
+            Vec::from_iter(clients.iter().flat_map(|it| it.account.try_reserve(Purpose::LargeCall, 100 << 10)));
+        let [first, second] = [4, 5].map(|user| connect(&budget, Some(user), false));
+        let _last = fill_queue(&first.account, CALL_BYTES_MAX);
+        assert!(matches!(second.account.reserve(Purpose::LargeCall, MIB).await, Err(Error::Busy { .. })));
+        assert!(!first.is_cut_off());
+        assert_eq!(clients.iter().any(|it| it.is_cut_off()), is_stalled);
+    }
 }

@@ -35,7 +35,7 @@ use self::need::{AnswerSize, FIRST_CAP, Need};
 use super::catch_up::{CatchUp, SharedHistory};
 
 /// Time for which an abandoned write keeps its share of the queue.
-const ABANDONED_TIME: Duration = Duration::from_secs(2);
+const ABANDONED_WRITE_TIME: Duration = Duration::from_secs(2);
 
 /// One connection's view of a local store.
 #[derive(Clone)]
@@ -71,7 +71,8 @@ impl MeteredKv {
                 Some(self.try_reserve(Purpose::Read, cap).or_else(|| self.try_reserve(Purpose::Read, FIRST_CAP))?)
             }
         };
-        Some(Permit { queue: self.try_reserve(Purpose::Queue, need.queue_bytes)?, answer, is_writing: false })
+        let (purpose, bytes) = Purpose::of_call(need.queue_bytes);
+        Some(Permit { queue: self.try_reserve(purpose, bytes)?, answer, is_writing: false })
     }
 
     async fn wait_for_permit(self, need: Need) -> Result<Permit> {
@@ -80,7 +81,8 @@ impl MeteredKv {
             AnswerSize::AtMost(bytes) => Some(self.account.reserve(Purpose::Write, bytes).await?),
             AnswerSize::Capped(_) => Some(self.account.reserve(Purpose::Read, FIRST_CAP).await?),
         };
-        Ok(Permit { queue: self.account.reserve(Purpose::Queue, need.queue_bytes).await?, answer, is_writing: false })
+        let (purpose, bytes) = Purpose::of_call(need.queue_bytes);
+        Ok(Permit { queue: self.account.reserve(purpose, bytes).await?, answer, is_writing: false })
     }
 
     /// Runs a read again, after its answer turned out to need `bytes`.
@@ -113,7 +115,7 @@ impl Drop for Permit {
             && let Ok(runtime) = Handle::try_current()
         {
             let share = self.queue.split(usize::MAX);
-            runtime.spawn(sleep(ABANDONED_TIME).map(|()| drop(share)));
+            runtime.spawn(sleep(ABANDONED_WRITE_TIME).map(|()| drop(share)));
         }
     }
 }

@@ -20,8 +20,6 @@ const CALL_BYTES: usize = 1 << 10;
 const OPERATION_BYTES: usize = 512;
 /// The share for each key range that a transaction reads or clears.
 const RANGE_BYTES: usize = 128 << 10;
-/// Maximum share for a call's work, so that the largest calls still get in beside many small ones.
-const WORK_BYTES_MAX: usize = 4 << 20;
 
 /// The memory that a call needs.
 #[derive(Clone, Copy)]
@@ -94,7 +92,7 @@ fn work(transaction: &Transaction) -> usize {
 }
 
 fn share(operations: usize, ranges: usize) -> usize {
-    (OPERATION_BYTES * operations).saturating_add(RANGE_BYTES.saturating_mul(ranges)).min(WORK_BYTES_MAX)
+    OPERATION_BYTES * operations + RANGE_BYTES * ranges
 }
 
 fn size(request: &impl serde::Serialize) -> usize {

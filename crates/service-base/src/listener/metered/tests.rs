@@ -71,7 +71,7 @@ async fn c34_pipelined_large_read_waits_without_blocking_later_calls() {
 async fn c34_writes_wait_in_order_for_their_share_of_the_queue() {
     let (kv, held) = short_of_memory().await;
     let (queued, mut pipeline) =
-        (held.account().try_reserve(Purpose::Queue, 20 * MIB).unwrap(), kv.pipeline().unwrap());
+        (held.account().try_reserve(Purpose::LargeCall, 20 * MIB).unwrap(), kv.pipeline().unwrap());
     pipeline.push(1, Call::write(vec![Step::put("key", vec![0; MIB])], None));
     pipeline.push(2, Call::write(vec![Step::put("key", "1")], None));
     assert!(next(&mut *pipeline).now_or_never().is_none());
@@ -106,9 +106,9 @@ async fn c34_abandoned_write_is_canceled_but_keeps_its_share_for_a_while() {
             false => assert!(kv.call(write()).now_or_never().is_none()),
         }
         answers.add_permits(1);
-        sleep(ABANDONED_TIME / 2).await;
+        sleep(ABANDONED_WRITE_TIME / 2).await;
         assert!(budget.bytes() > MIB);
-        sleep(ABANDONED_TIME).await;
+        sleep(ABANDONED_WRITE_TIME).await;
         assert_eq!((budget.bytes(), answers.available_permits()), (0, 1));
     }
 }
