@@ -9,6 +9,9 @@ use super::{Db, Result, db::ROW_BYTES};
 
 /// Initial and maximum number of rows per scan page.
 const PAGE_LENS: (usize, usize) = (8, 1024);
+/// Once a procedure has [spent](Db::spent) this much, it gets copies of its rows. A slice keeps its whole page in
+/// memory, so a command that picks a few rows from each page would hold all that it has scanned.
+const SLICED_COST_MAX: usize = 2 << 20;
 
 /// The evidence that a procedure's rows are unchanged when it commits (C33).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,7 +110,10 @@ impl Scan {
     /// Returns the next suffix and its value.
     pub(crate) fn next(&mut self, db: &mut Db<'_>) -> Result<Option<(Bytes, Bytes)>> {
         loop {
-            if let Some((key, value)) = self.page.next() {
+            if let Some((mut key, mut value)) = self.page.next() {
+                if db.spent() > SLICED_COST_MAX {
+                    (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
+                }
                 if self.rows.proof == Proof::EachRow && db.writes.effect(&key).is_none() {
                     db.depend_on(&key, Some(value.clone()))?;
                 }
@@ -119,9 +125,9 @@ impl Scan {
             }
             let page = db.page(&range, self.reverse, self.page_len, self.rows.is_new)?;
             if let Some((last, _)) = page.entries.last().filter(|_| page.more) {
-                let mut rest = range.clone();
+                let (mut rest, last) = (range.clone(), Bytes::copy_from_slice(last));
                 *(if self.reverse { &mut rest.to } else { &mut rest.from }) = Bound::Excluded(last.clone());
-                *(if self.reverse { &mut range.from } else { &mut range.to }) = Bound::Included(last.clone());
+                *(if self.reverse { &mut range.from } else { &mut range.to }) = Bound::Included(last);
                 self.ranges.push(rest);
             }
             match self.rows.proof {
@@ -153,5 +159,72 @@ impl Scan {
             skipped += 1;
         }
         Ok(skipped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use coracle_kv::{Revision, procedure::KeyCount, store::ScanPage};
+
+    use super::*;
+    use crate::data::{Clock, Layout, Settings, Source};
+
+    const ROWS: u32 = 100_000;
+
+    /// Numbered rows. Each page is one buffer, which holds a clone of this.
+    #[derive(Clone, Default)]
+    struct Numbers(Arc<()>);
+
+    struct Buffer(Vec<u8>, #[expect(dead_code, reason = "counts the buffers")] Numbers);
+
+    impl AsRef<[u8]> for Buffer {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    impl Source for Numbers {
+        fn page(&self, range: &KeyRange, _: bool, limit: usize) -> coracle_kv::Result<ScanPage> {
+            let first = match &range.from {
+                Bound::Excluded(last) => u32::from_be_bytes(last[..].try_into().unwrap()) + 1,
+                _ => 0,
+            };
+            let numbers = first..ROWS.min(first + limit as u32);
+            let buffer = Bytes::from_owner(Buffer(numbers.clone().flat_map(u32::to_be_bytes).collect(), self.clone()));
+            let entries = buffer.chunks(4).map(|key| (buffer.slice_ref(key), buffer.slice_ref(key))).collect();
+            Ok(ScanPage { entries, more: numbers.end < ROWS })
+        }
+
+        fn get(&self, _: &Bytes) -> coracle_kv::Result<Option<(Bytes, Revision)>> {
+            Ok(None)
+        }
+
+        fn expiry(&self, _: &Bytes) -> coracle_kv::Result<Option<Expiry>> {
+            Ok(None)
+        }
+
+        fn lease_deadline(&self, _: &Bytes) -> coracle_kv::Result<Option<Duration>> {
+            Ok(None)
+        }
+
+        fn key_count(&self, _: u32) -> coracle_kv::Result<Option<KeyCount>> {
+            Ok(None)
+        }
+
+        fn times(&self) -> coracle_kv::Result<(Duration, Duration)> {
+            Ok(Default::default())
+        }
+    }
+
+    #[test]
+    fn c34_long_scan_that_picks_a_few_rows_keeps_few_pages_in_memory() {
+        let (source, clock) = (Numbers::default(), Clock::default());
+        let db = &mut Db::new(Settings::new(&source, &clock, Layout::Versioned), 0);
+        let mut scan = Rows { proof: Proof::Ranges, ..Rows::internal("") }.scan(KeyRange::all(), false);
+        let picked = Vec::from_iter(std::iter::from_fn(|| scan.next(db).unwrap()).step_by(1000));
+        assert_eq!((picked.len(), &picked[99].0[..]), (100, &99_000_u32.to_be_bytes()[..]));
+        assert!(Arc::strong_count(&source.0) < 10, "{} pages", Arc::strong_count(&source.0));
     }
 }

@@ -94,8 +94,6 @@ fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: St
 fn erase(db: &mut Db<'_>, range: KeyRange, step: &mut Step) -> Result<Option<[Bytes; 2]>> {
     let mut scan = db.keys(range.clone(), false)?;
     while let Some((key, value)) = scan.next(db)? {
-        // A slice would keep the whole page in memory.
-        let key = Bytes::copy_from_slice(&key);
         if step.keys == 0 || step.key_bytes == 0 || step.value_bytes == 0 {
             let last = match range.to {
                 Bound::Included(last) => last,

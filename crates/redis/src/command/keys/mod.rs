@@ -81,14 +81,14 @@ fn outermost(db: &mut Db<'_>, range: KeyRange, reverse: bool) -> Result<Option<B
     Ok(db.keys(range, reverse)?.expecting(1).next(db)?.map(|(key, _)| key))
 }
 
-/// Returns the first keys in a range, without keeping their values in memory.
+/// Returns the first keys in a range.
 fn first_keys(db: &mut Db<'_>, range: KeyRange, limit: usize) -> Result<Vec<Bytes>> {
     let (mut scan, mut keys) = (db.keys(range, false)?.expecting(limit), Vec::new());
     while keys.len() < limit
         && let Some((key, _)) = scan.next(db)?
     {
         db.keep(size_of::<Bytes>() + key.len())?;
-        keys.push(Bytes::copy_from_slice(&key));
+        keys.push(key);
     }
     Ok(keys)
 }
@@ -112,8 +112,7 @@ fn keys(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         db.spend(pattern.cost().of(&key))?;
         if pattern.matches(&key) {
             db.keep(size_of::<Reply>() + key.len())?;
-            // A slice would keep the whole page in memory.
-            keys.push(Reply::copy(key));
+            keys.push(Reply::Bulk(key));
         }
     }
     Ok(Reply::Array(keys))
