@@ -105,7 +105,7 @@ impl Node {
         let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(has_scripting));
         let services = Arc::new(Services { clock, cursors, hub, scripts });
         let shared = Shared {
-            procedures: Arc::new(Procedures::new(kv.clone(), services.clone(), topology, &account)),
+            procedures: Arc::new(Procedures::new(kv.clone(), services.clone(), topology, &budget)),
             services,
             budget,
             slots: Slots::new("Redis", options.connections_max, IDLE_TIME_MIN),

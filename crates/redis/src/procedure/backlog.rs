@@ -1,58 +1,76 @@
-//! Keeps one user's slow procedures from holding up everybody else's in the executor.
+//! The jobs that wait for the executor. The user who has had the least of its time goes first (C34).
 
-use std::{
-    collections::HashMap,
-    time::{Duration, Instant},
-};
+use std::{collections::VecDeque, time::Duration};
 
 use coracle_kv::auth::UserId;
 
-/// A procedure that takes this long is slow.
+/// A job that costs this much is slow.
 const SLOW_TIME: Duration = Duration::from_millis(10);
-/// After a slow procedure, other users go first for this many times its duration.
-const PENALTY_FACTOR: u32 = 16;
 
-/// The users who have run slow procedures, each with the time until which others go first.
-#[derive(Default)]
-pub(super) struct Penalties {
-    until: HashMap<UserId, Instant>,
-    /// The user to whom all queued jobs belong, if a search has found no other since one last arrived.
-    sole_user: Option<UserId>,
+/// One user's jobs, which keep their order.
+struct Lane<J> {
+    user: UserId,
+    jobs: VecDeque<J>,
+    /// The value of the backlog's clock at which the user's next turn begins.
+    turn: Duration,
+    was_slow: bool,
 }
 
-impl Penalties {
-    pub(super) fn record(&mut self, user: UserId, began: Instant) {
-        let now = Instant::now();
-        if now - began >= SLOW_TIME {
-            self.until.insert(user, now + (now - began) * PENALTY_FACTOR);
-        }
-        self.until.retain(|_, until| now < *until);
+pub(super) struct Backlog<J> {
+    /// The users who have jobs, or whose next turn has not come yet.
+    lanes: Vec<Lane<J>>,
+    /// The latest turn that has begun. A user who joins starts here, so that idle time earns no credit.
+    clock: Duration,
+}
+
+impl<J> Backlog<J> {
+    pub(super) fn new() -> Backlog<J> {
+        Backlog { lanes: Vec::new(), clock: Duration::ZERO }
     }
 
-    pub(super) fn contains(&self, user: UserId) -> bool {
-        self.until.contains_key(&user)
+    fn lane(&mut self, user: UserId) -> &mut Lane<J> {
+        let at = self.lanes.iter().position(|lane| lane.user == user).unwrap_or_else(|| {
+            self.lanes.push(Lane { user, jobs: VecDeque::new(), turn: self.clock, was_slow: false });
+            self.lanes.len() - 1
+        });
+        &mut self.lanes[at]
     }
 
-    /// Records that a user's job has joined the queue.
-    pub(super) fn add_job(&mut self, user: UserId) {
-        self.sole_user.take_if(|sole| *sole != user);
+    pub(super) fn push_back(&mut self, user: UserId, job: J) {
+        self.lane(user).jobs.push_back(job);
     }
 
-    /// Picks the first job whose user has no penalty, or else the first job of the user whose penalty ends first.
-    pub(super) fn pick(&mut self, jobs: impl Iterator<Item = (usize, UserId)>) -> Option<usize> {
-        let (mut best, mut has_others): (Option<(Instant, usize, UserId)>, _) = (None, false);
-        for (position, user) in jobs {
-            if best.is_some_and(|(.., first)| first == user) {
-                continue;
-            }
-            let Some(until) = self.until.get(&user).filter(|_| self.sole_user != Some(user)) else {
-                return Some(position);
-            };
-            has_others |= best.is_some();
-            best = best.filter(|(earliest, ..)| earliest <= until).or(Some((*until, position, user)));
-        }
-        self.sole_user = best.filter(|_| !has_others).map(|(.., user)| user);
-        best.map(|(_, position, _)| position)
+    /// Puts a job back. Unless its user has been charged, it is the next one again.
+    pub(super) fn push_front(&mut self, user: UserId, job: J) {
+        self.lane(user).jobs.push_front(job);
+    }
+
+    /// Takes the next job among those that may run.
+    pub(super) fn pop(&mut self, may_run: impl Fn(&J) -> bool) -> Option<J> {
+        self.lanes.retain(|lane| !lane.jobs.is_empty() || lane.turn > self.clock);
+        let ready = self.lanes.iter_mut().filter_map(|lane| Some((lane.jobs.iter().position(&may_run)?, lane)));
+        let (at, lane) = ready.min_by_key(|(_, lane)| lane.turn)?;
+        self.clock = self.clock.max(lane.turn);
+        lane.jobs.remove(at)
+    }
+
+    /// Delays a user's next turn by the cost of its job.
+    pub(super) fn charge(&mut self, user: UserId, cost: Duration) {
+        let lane = self.lane(user);
+        (lane.turn, lane.was_slow) = (lane.turn + cost, cost >= SLOW_TIME);
+    }
+
+    /// Returns whether a user's previous job was slow.
+    pub(super) fn was_slow(&self, user: UserId) -> bool {
+        self.lanes.iter().any(|lane| lane.user == user && lane.was_slow)
+    }
+
+    pub(super) fn retain(&mut self, is_wanted: impl Fn(&J) -> bool) {
+        self.lanes.iter_mut().for_each(|lane| lane.jobs.retain(&is_wanted));
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &J> {
+        self.lanes.iter().flat_map(|lane| &lane.jobs)
     }
 }
 
@@ -60,18 +78,41 @@ impl Penalties {
 mod tests {
     use super::*;
 
+    const GREEDY: UserId = UserId(1);
+    const MODEST: UserId = UserId(2);
+
+    /// Runs jobs, each of which is its user and its cost in milliseconds, and returns their costs.
+    fn run(backlog: &mut Backlog<(UserId, u64)>, count: usize) -> Vec<u64> {
+        let next = || {
+            let (user, millis) = backlog.pop(|_| true)?;
+            backlog.charge(user, Duration::from_millis(millis));
+            Some(millis)
+        };
+        std::iter::from_fn(next).take(count).collect()
+    }
+
+    fn add(backlog: &mut Backlog<(UserId, u64)>, user: UserId, costs: &[u64]) {
+        costs.iter().for_each(|&millis| backlog.push_back(user, (user, millis)));
+    }
+
     #[test]
-    fn c34_slow_user_lets_others_go_first_and_keeps_its_own_order() {
-        let (mut penalties, [slow, slower, quick]) = (Penalties::default(), [1, 2, 3].map(UserId));
-        let pick = |penalties: &mut Penalties, users: &[UserId]| penalties.pick(users.iter().copied().enumerate());
-        assert_eq!(pick(&mut penalties, &[slow, quick]), Some(0));
-        for (user, seconds) in [(slow, 10), (slower, 20)] {
-            penalties.record(user, Instant::now().checked_sub(Duration::from_secs(seconds)).unwrap());
-        }
-        assert_eq!(pick(&mut penalties, &[slower, slow, slow, quick]), Some(3));
-        assert_eq!(pick(&mut penalties, &[slower, slow, slow]), Some(1));
-        assert_eq!(pick(&mut penalties, &[slow, slow]), Some(0));
-        penalties.add_job(quick);
-        assert_eq!(pick(&mut penalties, &[slow, quick]), Some(1));
+    fn c34_users_share_the_time_and_keep_their_own_order() {
+        let mut backlog = Backlog::new();
+        add(&mut backlog, GREEDY, &[100, 101, 5, 102]);
+        assert_eq!(run(&mut backlog, 2), [100, 101]);
+        add(&mut backlog, MODEST, &[1, 2, 99, 3]);
+        assert_eq!(run(&mut backlog, 9), [1, 2, 99, 5, 3, 102]);
+        assert!(backlog.was_slow(GREEDY) && !backlog.was_slow(MODEST));
+    }
+
+    #[test]
+    fn job_that_is_put_back_for_free_is_the_next_one() {
+        let mut backlog = Backlog::new();
+        add(&mut backlog, GREEDY, &[1, 2]);
+        run(&mut backlog, 1);
+        let job = backlog.pop(|_| true).unwrap();
+        add(&mut backlog, MODEST, &[3]);
+        backlog.push_front(GREEDY, job);
+        assert_eq!(run(&mut backlog, 9), [2, 3]);
     }
 }

@@ -24,7 +24,7 @@
 //! While it drains, no job runs.
 
 use std::{
-    collections::{BTreeMap, HashSet, VecDeque},
+    collections::{BTreeMap, HashSet},
     mem,
     sync::{Arc, mpsc},
     thread,
@@ -41,7 +41,7 @@ use coracle_kv::{
 
 use super::{
     Outcome,
-    fairness::Penalties,
+    backlog::Backlog,
     invocation::Execution,
     job::Job,
     link::{Event, ExecutorHandle, Link},
@@ -59,6 +59,10 @@ use crate::data::{Changes, Layout, keys::RESERVED};
 const STACK_BYTES: usize = 16 << 20;
 /// Time after which a group of entries is submitted, even if more procedures are queued.
 const GROUP_TIME: Duration = Duration::from_millis(1);
+/// A job's cost for each byte that it writes, which later entries wait for. That assumes a log of 100 MB/s.
+const NANOS_PER_BYTE: u64 = 10;
+/// Interval at which a busy executor drops the jobs that nobody waits for.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum attempts per procedure. After that, the client's node backs off and resends it.
 const ATTEMPTS_MAX: u32 = 32;
 /// Maximum size of a reply embedded in its entry, for local and remote clients respectively.
@@ -100,10 +104,13 @@ pub(super) struct Executor {
     group: Option<Instant>,
     /// Whether that group serves a blocked client.
     has_pop: bool,
-    queue: VecDeque<Job>,
+    backlog: Backlog<Job>,
+    next_sweep: Instant,
     /// The entries in flight, by their number in the pipeline.
     proposals: BTreeMap<u64, Proposal>,
     next_number: u64,
+    /// Total size of all proposed writes.
+    written_bytes: u64,
     speculation: Speculation,
     /// Jobs whose entries were rejected, with the answers, by number.
     rejected: BTreeMap<u64, (Job, Result<WriteResponse>)>,
@@ -114,7 +121,6 @@ pub(super) struct Executor {
     /// Blocked clients that have stopped waiting.
     departed: Recent<u64>,
     turns: Turns,
-    penalties: Penalties,
     /// A key whose promised elements the first job would take, and the deadline until which that job yields.
     yielding: Option<(Bytes, Instant)>,
     /// Local blocked clients that are about to retry.
@@ -133,16 +139,17 @@ impl Executor {
             link: link.clone(),
             group: None,
             has_pop: false,
-            queue: VecDeque::new(),
+            backlog: Backlog::new(),
+            next_sweep: Instant::now(),
             proposals: BTreeMap::new(),
             next_number: UNANSWERED + 1,
+            written_bytes: 0,
             speculation: Speculation::default(),
             rejected: BTreeMap::new(),
             is_draining: false,
             completed: Recent::new(COMPLETED_KEPT),
             departed: Recent::new(DEPARTED_KEPT),
             turns: Turns::new(),
-            penalties: Penalties::default(),
             yielding: None,
             expected: Vec::new(),
         };
@@ -159,10 +166,7 @@ impl Executor {
         loop {
             loop {
                 match events.try_recv() {
-                    Ok(Event::Job(job)) => {
-                        self.penalties.add_job(job.author);
-                        self.accept(job);
-                    }
+                    Ok(Event::Job(job)) => self.accept(job),
                     Ok(Event::Blocked { waiter, .. }) if self.departed.contains(&waiter) => {}
                     Ok(Event::Blocked { waiter, is_local, block }) => {
                         self.turns.wait(waiter, is_local, &block, &self.waiting)
@@ -184,9 +188,7 @@ impl Executor {
             let remaining = self.group.map_or(GROUP_TIME, |started| GROUP_TIME.saturating_sub(started.elapsed()));
             if !remaining.is_zero() {
                 if let Some(job) = self.next_job() {
-                    let (author, began) = (job.author, Instant::now());
                     self.execute(job);
-                    self.penalties.record(author, began);
                     continue;
                 }
                 // A push and the pop that it wakes should commit together, as they do in Redis.
@@ -215,7 +217,7 @@ impl Executor {
             Err(error) => job.verdict = Some(Err(error)),
         }
         self.expected.retain(|waiter| Some(*waiter) != job.invocation.waiter);
-        self.queue.push_back(job);
+        self.backlog.push_back(job.author, job);
     }
 
     fn next_job(&mut self) -> Option<Job> {
@@ -226,13 +228,10 @@ impl Executor {
         }
         self.yielding.take_if(|(key, until)| self.turns.promised(key, None) == 0 || Instant::now() >= *until);
         // A blocking command is alone on its connection, so it can overtake others.
-        let may_run = |(_, job): &(usize, &Job)| self.yielding.is_none() || job.invocation.waiter.is_some();
-        let at =
-            self.penalties.pick(self.queue.iter().enumerate().filter(may_run).map(|(at, job)| (at, job.author)))?;
-        self.queue.remove(at)
+        self.backlog.pop(|job| self.yielding.is_none() || job.invocation.waiter.is_some())
     }
 
-    fn execute(&mut self, mut job: Job) {
+    fn execute(&mut self, job: Job) {
         match job.invocation.waiter {
             Some(_) if Bug::PopOutlivesClient.is_on() => {}
             // After a leader change, a client's departure may not reach this node.
@@ -243,7 +242,7 @@ impl Executor {
         }
         // Other users' entries must not wait for a job that is probably slow.
         let is_others = |proposal: &Proposal| proposal.job.author != job.author;
-        if self.penalties.contains(job.author) && self.proposals.values().next_back().is_some_and(is_others) {
+        if self.backlog.was_slow(job.author) && self.proposals.values().next_back().is_some_and(is_others) {
             self.submit();
         }
         self.group.get_or_insert_with(Instant::now);
@@ -254,6 +253,17 @@ impl Executor {
                 return self.await_predecessor(job);
             }
         }
+        let (author, began, bytes) = (job.author, Instant::now(), self.written_bytes);
+        self.attempt(job);
+        let now = Instant::now();
+        self.backlog.charge(author, now - began + Duration::from_nanos((self.written_bytes - bytes) * NANOS_PER_BYTE));
+        if now >= self.next_sweep {
+            self.next_sweep = now + SWEEP_INTERVAL;
+            self.backlog.retain(|job| !job.is_abandoned(now, &self.tickets));
+        }
+    }
+
+    fn attempt(&mut self, mut job: Job) {
         job.attempts += 1;
         let draft = match self.draft(&mut job) {
             Ok(draft) => draft,
@@ -269,7 +279,7 @@ impl Executor {
             && let Some(key) = self.turns.broken_promise(&draft.changes.writes)
         {
             (job.has_yielded, self.yielding) = (true, Some((key, Instant::now() + PROMISE_TIME)));
-            return self.queue.push_front(job);
+            return self.backlog.push_front(job.author, job);
         }
         match (job.invocation.waiter, &draft.outcome) {
             (Some(waiter), Ok(Outcome::Blocked(block, _))) => {
@@ -288,7 +298,7 @@ impl Executor {
     /// Runs a job next, once nothing is in flight.
     fn postpone(&mut self, job: Job) {
         self.is_draining = true;
-        self.queue.push_front(job);
+        self.backlog.push_front(job.author, job);
     }
 
     /// Returns the predecessor's sequence number, unless it is known to be applied.
@@ -344,7 +354,7 @@ impl Executor {
         if Bug::StagedRowsHidden.is_on() {
             self.runner.outbox().stage(&mut changes).ok();
         }
-        self.speculation.add(number, &changes.writes);
+        self.written_bytes += self.speculation.add(number, &changes.writes) as u64;
         let staged = self.runner.outbox().stage(&mut changes);
         let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
             Ok(reply) => reply,
@@ -414,20 +424,19 @@ impl Executor {
     /// Discards the speculation, and requeues or fails the rejected jobs. No entry may be in flight.
     fn start_over(&mut self) {
         (self.is_draining, self.speculation) = (false, Speculation::default());
-        let (mut again, mut keys) = (VecDeque::new(), HashSet::new());
+        let (mut again, mut keys) = (Vec::new(), HashSet::new());
         for (mut job, answer) in mem::take(&mut self.rejected).into_values() {
             let follows_retry = job.predecessor().is_some_and(|key| keys.contains(&key));
             match self.prepare_retry(&mut job, answer, follows_retry) {
                 Ok(()) => {
                     keys.insert(job.key());
-                    again.push_back(job);
+                    again.push(job);
                 }
                 Err(error) => self.fail(&job, error),
             }
         }
-        again.append(&mut self.queue);
-        self.queue = again;
-        if self.queue.iter().any(|job| job.attempts > 0)
+        again.into_iter().rev().for_each(|job| self.backlog.push_front(job.author, job));
+        if self.backlog.iter().any(|job| job.attempts > 0)
             && let Err(error) = self.runner.catch_up()
         {
             tracing::debug!(%error, "failed to catch up before running Redis commands again");

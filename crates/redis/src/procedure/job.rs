@@ -1,23 +1,31 @@
 //! A procedure in the executor.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_kv::{Result, auth::UserId};
-use coracle_listener::Account;
+use coracle_listener::{Account, Reservation};
 
 use super::{
     Invocation, Outcome,
     message::{Order, TicketKey, ticket_key},
+    tickets::Tickets,
 };
 
+/// Time in which a job still starts after its connection has closed. Some clients close it without reading a reply.
+const GRACE_TIME: Duration = Duration::from_secs(1);
+
 /// The node to which a job's client is connected.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
     Local,
-    /// Another node, which resends the job to the next leader once this term has ended.
-    Forwarded {
-        term: u64,
-    },
+    Forwarded(Box<Forwarded>),
+}
+
+/// Another node resends its job once this term has ended, or after the timeout.
+pub(super) struct Forwarded {
+    pub(super) term: u64,
+    pub(super) timeout: Duration,
+    /// The memory for the job while it waits. A local job's connection accounts for that.
+    pub(super) _memory: Reservation,
 }
 
 pub(super) struct Job {
@@ -59,7 +67,16 @@ impl Job {
     }
 
     pub(super) fn is_local(&self) -> bool {
-        self.origin == Origin::Local
+        matches!(self.origin, Origin::Local)
+    }
+
+    /// Returns whether nobody waits for this job any more.
+    pub(super) fn is_abandoned(&self, now: Instant, tickets: &Tickets) -> bool {
+        let age = now.saturating_duration_since(self.received);
+        match &self.origin {
+            Origin::Local => age >= GRACE_TIME && !tickets.is_open(self.key()),
+            Origin::Forwarded(forwarded) => age >= forwarded.timeout,
+        }
     }
 
     /// Returns the connection's write that must be applied first.

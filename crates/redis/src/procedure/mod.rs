@@ -4,10 +4,10 @@
 //! leader's. A read-only procedure runs [on the client's node](query). Without cluster format 9, or on a store in
 //! another process, procedures run [optimistically](portable).
 
+mod backlog;
 mod blocking;
 mod contention;
 mod executor;
-mod fairness;
 mod flush;
 mod invocation;
 mod job;
@@ -34,7 +34,7 @@ use coracle_kv::{
     procedure::{LocalReplica, StateReader},
     store::{Answer, Call, Kv, OrderedWriter, WriteRequest, WriteResponse},
 };
-use coracle_listener::Account;
+use coracle_listener::{Account, Budget};
 
 pub(crate) use self::{
     blocking::Wait,
@@ -66,15 +66,15 @@ pub(crate) struct Procedures {
 }
 
 impl Procedures {
-    /// Creates the state. Other nodes' procedures are charged to `account`.
+    /// Creates the state. Other nodes' procedures are charged to `budget`.
     pub(crate) fn new(
         kv: Arc<dyn Kv>,
         services: Arc<Services>,
         topology: Option<Arc<dyn Topology>>,
-        account: &Account,
+        budget: &Budget,
     ) -> Procedures {
         let waiting = Arc::new(Waiting::new(Level::new(kv.clone())));
-        let router = |replica| Router::new(kv.clone(), replica, services.clone(), waiting.clone(), topology, account);
+        let router = |replica| Router::new(kv.clone(), replica, services.clone(), waiting.clone(), topology, budget);
         let router = kv.replica().map(router).map(Arc::new);
         Procedures { services, kv, router, portable: Portable::default(), waiting, threads: Threads::default() }
     }

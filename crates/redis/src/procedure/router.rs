@@ -5,7 +5,7 @@
 //! that it has an executor, each node uses its own, which is just as safe (C33) but causes conflicts.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     pin::pin,
     sync::{
         Arc, OnceLock,
@@ -23,7 +23,7 @@ use coracle_kv::{
     procedure::{Leadership, LocalReplica, Notice, StateReader},
     store::{self, Answer, Call, IdempotencyKey, Kv, KvPipeline, Pipeline, WriteRequest},
 };
-use coracle_listener::Account;
+use coracle_listener::{Account, Budget, Purpose};
 use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::{
@@ -35,7 +35,7 @@ use tokio::{
 use super::{
     contention::Contention,
     executor::Executor,
-    job::{Job, Origin},
+    job::{Forwarded, Job, Origin},
     link::{Event, ExecutorHandle},
     message::{self, Message, Order, TicketKey, ticket_key},
     notes::{Note, Notes},
@@ -55,6 +55,10 @@ const TIME_PER_KIB: Duration = Duration::from_millis(6);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs locally.
 const FORWARDED_BYTES_MAX: usize = 4 << 20;
+/// One user's forwarded procedures may take one part in this many of the client budget.
+const WAITING_SHARE: usize = 8;
+/// Time after which a rejected procedure should be resent.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Flag that marks a pipeline call number as a signal.
 const SIGNAL: u64 = 1 << 63;
 
@@ -68,8 +72,9 @@ pub(super) struct Router {
     tickets: Arc<Tickets>,
     /// `None` if blocked clients can only reach the leader through the log.
     notes: Option<Notes>,
-    /// The account for other nodes' procedures.
-    account: Account,
+    budget: Budget,
+    /// Each user's account for the procedures that other nodes forward.
+    accounts: Mutex<HashMap<UserId, Account>>,
     /// Started by the first procedure. Its thread exits when this is dropped.
     executor: OnceLock<Option<ExecutorHandle>>,
     /// The last term whose leader has confirmed that it has an executor.
@@ -90,7 +95,7 @@ impl Router {
         services: Arc<Services>,
         waiting: Arc<Waiting>,
         topology: Option<Arc<dyn Topology>>,
-        account: &Account,
+        budget: &Budget,
     ) -> Router {
         Router {
             kv,
@@ -100,7 +105,8 @@ impl Router {
             waiting,
             tickets: Arc::default(),
             notes: topology.and_then(Notes::new),
-            account: account.clone(),
+            budget: budget.clone(),
+            accounts: Mutex::default(),
             executor: OnceLock::new(),
             serving: AtomicU64::new(0),
             probed: Mutex::new(None),
@@ -153,15 +159,34 @@ impl Router {
         match message::decode(data) {
             Ok(Message::Probe) => self.answer_probe(is_leader.then_some(term)),
             Ok(Message::Serving(term)) => drop(self.serving.fetch_max(term, Ordering::Relaxed)),
-            Ok(Message::Order(sent_in, order)) if is_leader && sent_in == term => {
-                self.execute(Job::new(order, author, self.account.clone(), Origin::Forwarded { term }))
-            }
+            Ok(Message::Order(sent_in, order)) if is_leader && sent_in == term => self.accept(order, author, term),
             Ok(Message::Part(key, attempt, part)) => self.tickets.hold(key, attempt, part),
             Ok(Message::Failed(key, error)) => self.tickets.fail(key, true, error),
             Ok(Message::Left(waiter)) => self.forget(waiter),
             Ok(Message::Contended) => self.contention.add(None),
             _ => {}
         }
+    }
+
+    /// Queues a forwarded procedure, unless too many of its user's are waiting.
+    fn accept(&self, order: Order, author: UserId, term: u64) {
+        let (account, bytes) = (self.account(author), order.invocation.len());
+        if account.bytes() > self.budget.bytes_max() / WAITING_SHARE {
+            let key = ticket_key(order.once);
+            return self.send(&Message::Failed(key, Error::Busy { retry_after: RETRY_AFTER }));
+        }
+        let mut memory = account.reservation(Purpose::Write);
+        memory.resize(size_of::<Job>() + bytes);
+        let origin = Origin::Forwarded(Box::new(Forwarded { term, timeout: forward_timeout(bytes), _memory: memory }));
+        self.execute(Job::new(order, author, account, origin));
+    }
+
+    fn account(&self, user: UserId) -> Account {
+        let mut accounts = self.accounts.lock();
+        if !accounts.contains_key(&user) {
+            accounts.retain(|_, account| account.bytes() > 0);
+        }
+        accounts.entry(user).or_insert_with(|| self.budget.account("Redis", None)).clone()
     }
 
     fn answer_probe(&self, led_term: Option<u64>) {
@@ -264,6 +289,11 @@ impl Router {
     }
 }
 
+/// Returns the time after which a forwarded procedure of this size is resent.
+fn forward_timeout(bytes: usize) -> Duration {
+    FORWARD_TIMEOUT + TIME_PER_KIB * (bytes >> 10) as u32
+}
+
 /// A user's store, whose pipelines treat a signal as an [`Invocation`](super::Invocation) to run.
 pub(super) struct RoutedKv {
     pub(super) kv: Arc<dyn Kv>,
@@ -319,8 +349,7 @@ impl RoutedPipeline {
             self.open.push_back((number, key));
         }
         let term = router.forwarding_term().filter(|_| invocation.len() <= FORWARDED_BYTES_MAX);
-        let timeout = FORWARD_TIMEOUT + TIME_PER_KIB * (invocation.len() >> 10) as u32;
-        let forwarded = term.map(|term| (term, Instant::now() + timeout));
+        let forwarded = term.map(|term| (term, Instant::now() + forward_timeout(invocation.len())));
         router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded }, &self.account);
         let order = Order { once, previous, invocation };
         let Some((term, _)) = forwarded else {

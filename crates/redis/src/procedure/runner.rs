@@ -62,7 +62,7 @@ impl Runner {
 
     /// Returns whether a job was sent to this node in a term that has ended.
     pub(super) fn is_outdated(&self, job: &Job) -> bool {
-        matches!(job.origin, Origin::Forwarded { term } if term != self.replica.leadership().term)
+        matches!(&job.origin, Origin::Forwarded(forwarded) if forwarded.term != self.replica.leadership().term)
     }
 
     /// Waits until a follower has applied everything that has committed, so that the next attempts can succeed.

@@ -47,13 +47,14 @@ impl Speculation {
         self.entries.len() >= ENTRIES_MAX.0 || self.bytes >= ENTRIES_MAX.1
     }
 
-    /// Adds all a procedure's writes, including those staged ahead of its entry.
-    pub(super) fn add(&mut self, number: u64, writes: &[(Bytes, Effect)]) {
+    /// Adds all a procedure's writes, including those staged ahead of its entry. Returns their size.
+    pub(super) fn add(&mut self, number: u64, writes: &[(Bytes, Effect)]) -> usize {
         writes.iter().for_each(|(key, effect)| drop(self.overlay.write(key.clone(), effect.clone(), number)));
         let (written, bytes) =
             (writes.iter().map(|(key, _)| key.clone()).collect(), writes.iter().map(outbox::size).sum());
         self.bytes += bytes;
         self.entries.push_back(Entry { number, written, bytes, revision: None });
+        bytes
     }
 
     pub(super) fn commit(&mut self, number: u64, revision: Revision) {

@@ -72,6 +72,10 @@ impl Tickets {
         self.0.lock().entry(key).or_insert_with(new).receiver = Some(receiver);
     }
 
+    pub(super) fn is_open(&self, key: TicketKey) -> bool {
+        self.0.lock().contains_key(&key)
+    }
+
     pub(super) fn close(&self, key: TicketKey) {
         self.0.lock().remove(&key);
     }

@@ -1,20 +1,34 @@
 //! Commands on a node with little client memory, and beside a large flush.
 
-use std::{future::pending, net::SocketAddr, sync::Arc};
+use std::{
+    future::{pending, poll_fn},
+    net::SocketAddr,
+    pin::pin,
+    sync::Arc,
+    thread,
+    time::Duration,
+};
 
 use coracle::testing::TestCluster;
-use coracle_level::{MemoryKv, WriteBatch};
+use coracle_level::{MemoryKv, WriteBatch, store::Kv};
 use coracle_listener::Budget;
 use coracle_redis::Server;
 use futures_util::future::join_all;
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, time::timeout};
 
-use crate::common::{Client, start, wait_for_clients};
+use crate::{
+    common::{Client, DEADLINE, start, wait_for_clients},
+    follower::Follower,
+};
 
 async fn serve(budget: &Budget) -> SocketAddr {
+    serve_store(Arc::new(MemoryKv::new()), budget).await
+}
+
+async fn serve_store(kv: Arc<dyn Kv>, budget: &Budget) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(Server::new(Arc::new(MemoryKv::new())).budget(budget.clone()).serve(listener, pending()));
+    tokio::spawn(Server::new(kv).budget(budget.clone()).serve(listener, pending()));
     address
 }
 
@@ -85,4 +99,45 @@ async fn c34_burst_of_large_writes_waits_instead_of_losing_connections() {
         client.reply().await
     };
     assert_eq!(join_all((0..60).map(set)).await, ["+OK"; 60]);
+}
+
+#[tokio::test]
+async fn c34_closed_connection_leaves_no_backlog_of_procedures() {
+    let (follower, address) = Follower::start().await;
+    // A slow disk.
+    follower.on_read(|_| thread::sleep(Duration::from_millis(50)));
+    let (mut greedy, mut next) = (Client::connect(address).await, Client::connect(address).await);
+    greedy.send((1..=200).map(|key| format!("HSET {key} field 1\r\n")).collect::<String>()).await;
+    assert_eq!(greedy.reply().await, ":1");
+    drop(greedy);
+    assert_eq!(next.ask("HSETNX 200 field 1").await, ":1");
+}
+
+#[tokio::test]
+async fn c34_forwarded_procedures_take_a_limited_share_of_the_leaders_memory() {
+    let (cluster, budget) = (TestCluster::start(3).await, Budget::new(64 << 20));
+    let leader = cluster.leader().await;
+    let mut blocker = Client::connect(serve_store(cluster.node(leader).kv(), &budget).await).await;
+    let follower = start(cluster.node((leader + 1) % 3).kv()).await;
+    // A follower runs its first procedures itself.
+    for _ in 0..3 {
+        Client::connect(follower).await.ask("LPOP nothing").await;
+    }
+    blocker.send("EVAL \"for i = 1, 1e7 do end\" 0\r\n").await;
+    let value = "x".repeat(1_000_000);
+    let push = async |_| {
+        let mut client = Client::connect(follower).await;
+        client.send(format!("*3\r\n$5\r\nRPUSH\r\n$1\r\nl\r\n${}\r\n{value}\r\n", value.len())).await;
+        client.reply().await[1..].parse::<u32>().unwrap()
+    };
+    let (mut pushes, mut peak) = (pin!(join_all((0..24).map(push))), 0);
+    let pushing = poll_fn(|cx| {
+        peak = peak.max(budget.bytes());
+        cx.waker().wake_by_ref();
+        pushes.as_mut().poll(cx)
+    });
+    let mut lengths = timeout(DEADLINE, pushing).await.unwrap();
+    lengths.sort_unstable();
+    assert_eq!(lengths, Vec::from_iter(1..=24));
+    assert!((1_000_000..20 << 20).contains(&peak), "{peak}");
 }
