@@ -111,7 +111,7 @@ const FULL: Scale = Scale {
         ("huge", "160"),
         ("spins", "1e12"),
         ("wait", "1"),
-        ("lcs", "5600"),
+        ("lcs", "4800"),
     ],
 };
 

@@ -83,6 +83,8 @@ impl Connection {
         }
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
+        // After an orderly close, the node would run the rest of the pipeline, and the next entries would wait for it.
+        stream.set_zero_linger()?;
         let mut connection = Connection::Redis(stream);
         let outcome = connection.send(&Request::new(api, &["AUTH", token].map(str::to_owned)), 1, usize::MAX).await;
         outcome.error.map_or(Ok(connection), |error| Err(error.into()))
