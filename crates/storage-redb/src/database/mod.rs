@@ -177,7 +177,13 @@ impl Database {
         disk.remove(&with_suffix(found.as_deref().unwrap_or(path), COPY_SUFFIX))?;
         let has_checksums = catch_panic(&place, "open the database", || Ok(Checksummed::is_layout_of(&*file)?))?;
         let len = catch_panic(&place, "open the database", || Ok(file.len()?))?;
-        let is_verified = mode == Mode::Inspect || (found.is_some() && !has_checksums && len <= VERIFIED_BYTES_MAX);
+        let restore_len = || Ok(has_checksums && Checksummed::new(file.clone()).restore_len()?);
+        let was_truncated = catch_panic(&place, "open the database", restore_len)?;
+        if was_truncated {
+            tracing::warn!(place, len, "the key-value data was truncated; verifying the rest");
+        }
+        let is_unchecked = found.is_some() && !has_checksums && len <= VERIFIED_BYTES_MAX;
+        let is_verified = mode == Mode::Inspect || was_truncated || is_unchecked;
         let (space, mut builder) = (Arc::default(), Redb::builder());
         builder.set_cache_size(cache_bytes).set_check_integrity_on_open(is_verified);
         let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);

@@ -22,6 +22,7 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Buf;
 use parking_lot::Mutex;
 
 use super::device::{DataFile, read_or_damage};
@@ -32,6 +33,8 @@ const PAGE_BYTES: u64 = PAGE as u64;
 const EXTENT_PAGES: u64 = PAGE_BYTES / 4;
 /// Size of redb's header. The rest of its first page is unused.
 pub(crate) const HEADER_BYTES: usize = 320;
+/// Position of the region sizes and counts in redb's header.
+const LAYOUT_AT: usize = 16;
 const SECTOR: usize = 512;
 /// Position of redb's header in the first sector.
 const HEADER: Range<usize> = 128..128 + HEADER_BYTES;
@@ -82,6 +85,24 @@ impl Checksummed {
             read_or_damage(file, &mut mark, MARK_AT as u64)?;
         }
         Ok(mark == *MARK)
+    }
+
+    /// Extends a file that is shorter than redb's header says, since redb would panic. Returns whether it was.
+    ///
+    /// No crash leaves such a file: redb grows it before the header changes, and shrinks it afterwards. The new pages
+    /// fail their checksums, so nothing is lost only if they were free.
+    pub(crate) fn restore_len(&self) -> io::Result<bool> {
+        let mut header = [0; LAYOUT_AT + 16];
+        self.read_header(&mut header)?;
+        let mut fields = &header[LAYOUT_AT..];
+        let [head_pages, region_pages, full_regions, last_pages] = [(); 4].map(|()| u64::from(fields.get_u32_le()));
+        let last_region = if last_pages > 0 { head_pages + last_pages } else { 0 };
+        let pages = full_regions.saturating_mul(head_pages + region_pages).saturating_add(1 + last_region);
+        let is_short = self.len()? / PAGE_BYTES < pages;
+        if is_short {
+            self.set_len(pages.saturating_mul(PAGE_BYTES))?;
+        }
+        Ok(is_short)
     }
 
     /// Calls `access` with the extent's checksums, starting at the run's first page.
