@@ -12,7 +12,7 @@ use coracle_level::{
     store::Limits,
 };
 use coracle_node::{BootstrapMode, Configuration, StartOptions};
-use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
+use coracle_storage::{KvStore, MachineId, MachineKind, StateMachine, StorageError, Store};
 use coracle_typed::internal::Link;
 
 use crate::{BuildError, stored_machine};
@@ -84,8 +84,20 @@ impl Machine {
         let options = LevelOptions { limits, ..LevelOptions::default() };
         match custom {
             Some(custom) => Ok(custom),
-            None => Ok(Machine::new(LevelMachine::open(store.kv(group)?, options)?)),
+            None => Ok(Machine::new(open_key_value_store(&store.kv(group)?, options)?)),
         }
+    }
+}
+
+/// Opens the key-value store. If that runs into a damaged page, it starts empty, and the node restores it from a
+/// snapshot or its peers, as after damage that was found earlier.
+fn open_key_value_store(kv: &Arc<dyn KvStore>, options: LevelOptions) -> Result<LevelMachine, StorageError> {
+    match LevelMachine::open(kv.clone(), options.clone()) {
+        // Rows that are intact but cannot be decoded may be the same on every replica, and are left in place.
+        Err(error) if kv.check_health().is_err_and(|health| health.is_damage()) => {
+            if kv.set_aside(&error.to_string())? { LevelMachine::open(kv.clone(), options) } else { Err(error) }
+        }
+        opened => opened,
     }
 }
 

@@ -4,8 +4,9 @@
 use std::{fs, path::Path, time::Duration};
 
 use coracle::{
-    MemoryNetwork, Node,
+    MemoryNetwork, Node, StoppedNode, StoreOptions,
     core::GroupId,
+    level::WriteBatch,
     open_store,
     storage::{KvOp, ScanRange},
 };
@@ -47,6 +48,36 @@ async fn damaged_data_is_set_aside_and_recovered_from_a_snapshot() {
     for node in [first, second, third] {
         node.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_that_the_state_machine_finds_while_it_opens_is_repaired_in_the_same_start() {
+    let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+    let url = format!("file:{}", folder.path().display());
+    let start = async || Node::builder().network(&network).address("/memory/1").storage(&url).build().await.unwrap();
+    let node = start().await;
+    node.db().put("zzz", "marker in the last page").await.unwrap();
+    // The store itself reads the first 8 MiB when it opens.
+    for part in 0..10 {
+        let mut batch = WriteBatch::new();
+        (0..1000).for_each(|number| _ = batch.put(format!("key-{part}-{number}"), vec![0; 900]));
+        node.db().write(batch).await.unwrap();
+    }
+    node.defragment().await.unwrap();
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    // This waits until the node has closed its files.
+    drop(StoppedNode::open(&url.parse().unwrap(), &StoreOptions::default()).unwrap());
+    let data = folder.path().join("state.redb");
+    let mut bytes = fs::read(&data).unwrap();
+    let places =
+        Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at] == b'm' && bytes[*at..].starts_with(b"marker")));
+    places.into_iter().for_each(|at| bytes[at] ^= 1);
+    fs::write(&data, bytes).unwrap();
+    let node = start().await;
+    assert_eq!(get(&node.db(), "zzz").await.as_deref(), Some("marker in the last page"));
+    assert!(folder.path().join("state.aside").exists(), "the damaged data is kept");
+    node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
