@@ -83,6 +83,7 @@ impl Slots {
 
     /// Evicts the idle connection that buffers the most, if it holds at least `bytes_min`. Returns whether it did.
     #[doc(hidden)]
+    #[deprecated(since = "0.1.3", note = "the `Budget` disconnects clients when memory is short")]
     pub fn evict_largest(&self, bytes_min: usize) -> bool {
         self.evict(|_, activity| Some(activity.bytes()).filter(|bytes| *bytes >= bytes_min))
     }

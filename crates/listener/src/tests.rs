@@ -73,6 +73,7 @@ async fn only_the_longest_idle_connection_is_closed_for_a_new_one() {
     assert!(!slots.make_room(), "a connection is evicted once");
 }
 
+#[expect(deprecated, reason = "released programs call it")]
 #[tokio::test(start_paused = true)]
 async fn idle_connection_with_the_largest_buffers_gives_way() {
     let (slots, mut tasks) = (Slots::new("test", 10, IDLE_TIME_MIN), JoinSet::new());

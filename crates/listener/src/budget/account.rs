@@ -23,15 +23,15 @@ use super::{
 use crate::Activity;
 
 /// Time after which a waiting reservation fails.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Waiting time after which heavier owners are disconnected, even if they read their replies.
 const EVICTION_DELAY: Duration = Duration::from_secs(5);
 /// Interval at which a waiting reservation looks for connections to close.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which a reservation that is not first in its owner's queue tries anyway.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which a client should retry a rejected request.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The error for a request that may succeed later.
+pub(super) const BUSY: Error = Error::Busy { retry_after: Duration::from_millis(100) };
 /// Number of threads that one owner's long requests may occupy.
 const THREADS_MAX: usize = 4;
 
@@ -249,6 +249,9 @@ impl Account {
             gauge.awaited.store(0, SeqCst);
             gauge.released.notify_waiters();
         }
+        if pool == Pool::LargeCalls {
+            self.budget().advance_line();
+        }
     }
 
     /// Returns the error for bytes that cannot be reserved now, and makes room for a retry.
@@ -262,7 +265,7 @@ impl Account {
             Purpose::Read | Purpose::SmallCall | Purpose::LargeCall => Victims::Stalled,
         };
         self.evict(purpose.pool(), bytes, victims);
-        self.check_size(purpose, bytes).err().unwrap_or(Error::Busy { retry_after: RETRY_AFTER })
+        self.check_size(purpose, bytes).err().unwrap_or(BUSY)
     }
 
     fn check_size(&self, purpose: Purpose, bytes: usize) -> Result<()> {
@@ -284,18 +287,13 @@ impl Account {
                 }
                 let released = gauge.released.notified();
                 let own = owner.held[pool as usize].load(SeqCst);
-                // Every answered call wakes the large ones that wait, or new calls would pass them.
-                let threshold = match purpose {
-                    Purpose::LargeCall => Some(usize::MAX - 1),
-                    _ => self.budget().threshold(purpose, is_small, own, (0, bytes)),
-                };
+                let threshold = self.budget().threshold(purpose, is_small, own, (0, bytes));
                 gauge.awaited.fetch_max(threshold.unwrap_or(0) + 1, SeqCst);
                 if self.try_take(purpose, bytes, is_small) {
                     return;
                 }
                 // A slow disk or a lost quorum fills the queue too, which is no client's fault.
-                let is_patient =
-                    began.elapsed() < EVICTION_DELAY || matches!(pool, Pool::SmallCalls | Pool::LargeCalls);
+                let is_patient = began.elapsed() < EVICTION_DELAY || pool == Pool::SmallCalls;
                 self.evict(pool, bytes, if is_patient { Victims::Stalled } else { Victims::Heavier(0) });
                 // The threshold rises without notice when the owner releases memory.
                 if is_small || turn.is_some() {
@@ -303,7 +301,7 @@ impl Account {
                 }
             }
         };
-        timeout(WAIT_TIMEOUT, waiting).await.map_err(|_| Error::Busy { retry_after: RETRY_AFTER })
+        timeout(WAIT_TIMEOUT, waiting).await.map_err(|_| BUSY)
     }
 }
 

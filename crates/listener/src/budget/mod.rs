@@ -8,6 +8,7 @@
 
 mod account;
 mod eviction;
+mod line;
 mod reservation;
 #[cfg(test)]
 mod tests;
@@ -26,8 +27,11 @@ use coracle_transport::{LogLimit, links::LOG_INTERVAL};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use self::account::{Connection, Owner};
 pub use self::{account::Account, reservation::Reservation, usage::Usage};
+use self::{
+    account::{Connection, Owner},
+    line::Line,
+};
 use crate::cpu::Scheduler;
 
 /// A request or reply up to this size is small.
@@ -37,7 +41,7 @@ const GUARANTEED_BYTES: usize = 4 * SMALL_BYTES;
 /// A reservation up to this size is possible under any budget, because a single request or reply may need it.
 const POSSIBLE_BYTES: usize = 24 << 20;
 /// Ceiling for small calls in the node's queue. A follower forwards 8 MiB at a time, and rejects everybody's commands
-/// that wait 2 s behind those. One owner's small and large calls therefore stay below twice that.
+/// that wait 2 s behind those. One owner's shares of both kinds therefore stay below twice that.
 const SMALL_CALLS_BYTES_MAX: usize = 8 << 20;
 /// Ceiling for large calls in the node's queue. An owner gets half of it, and one further call.
 const LARGE_CALLS_BYTES_MAX: usize = 10 << 20;
@@ -122,6 +126,7 @@ struct Shared {
     gauges: [Gauge; POOLS],
     /// The part of the messages' pool that is reserved for [`Purpose::Read`].
     read_bytes: AtomicUsize,
+    line: Line,
     registry: Mutex<Registry>,
     scheduler: Arc<Scheduler>,
     cut_off_log: LogLimit,
@@ -148,6 +153,7 @@ impl Budget {
             bytes_max,
             gauges: Default::default(),
             read_bytes: AtomicUsize::new(0),
+            line: Line::default(),
             registry: Mutex::default(),
             scheduler: Arc::default(),
             cut_off_log: LogLimit::new(10, LOG_INTERVAL),

@@ -2,8 +2,12 @@
 
 use bytes::Bytes;
 use coracle_kv::Result;
+use tokio::time::timeout;
 
-use super::{Account, Purpose, SMALL_BYTES};
+use super::{
+    Account, Purpose, SMALL_BYTES,
+    account::{BUSY, WAIT_TIMEOUT},
+};
 
 /// Reserved memory. Dropping it returns the memory to the budget.
 ///
@@ -39,6 +43,9 @@ impl Account {
     /// `Busy` after 30 s, and `LimitExceeded` if the budget is too small.
     pub async fn reserve(&self, purpose: Purpose, bytes: usize) -> Result<Reservation> {
         if !self.try_take(purpose, bytes, bytes <= SMALL_BYTES) {
+            if purpose == Purpose::LargeCall {
+                return Box::pin(timeout(WAIT_TIMEOUT, self.wait_in_line(bytes))).await.map_err(|_| BUSY);
+            }
             Box::pin(self.wait_and_take(purpose, bytes)).await?;
         }
         Ok(Reservation { account: self.clone(), purpose, bytes, wanted: None })

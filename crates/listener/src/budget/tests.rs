@@ -235,8 +235,28 @@ async fn c34_largest_call_takes_the_first_place_that_smaller_ones_free() {
         let mut largest = Box::pin(clients[0].account.reserve(Purpose::LargeCall, CALL_BYTES_MAX));
         assert!(largest.as_mut().now_or_never().is_none());
         calls.pop();
+        assert!(clients[1].account.try_reserve(Purpose::LargeCall, MIB / 2).is_err(), "a later call has passed it");
         assert!(largest.now_or_never().is_some_and(|place| place.is_ok()), "{user:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_owners_take_turns_in_a_full_queue_and_a_canceled_call_leaves_nothing_behind() {
+    let budget = Budget::new(256 * MIB);
+    let [greedy, modest, others @ ..] = [1, 2, 3, 4, 5].map(|user| connect(&budget, Some(user), false));
+    let _held = others.each_ref().map(|it| it.account.try_reserve(Purpose::LargeCall, 3 * MIB).unwrap());
+    let mut place = connect(&budget, None, false).account.try_reserve(Purpose::LargeCall, 2 * MIB).unwrap();
+    let mut calls =
+        [&greedy, &greedy, &greedy, &modest].map(|it| Box::pin(it.account.reserve(Purpose::LargeCall, 2 * MIB)));
+    assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
+    let [first, canceled, third, modests] = calls;
+    drop(canceled);
+    for next in [first, modests, third] {
+        drop(place);
+        place = next.now_or_never().expect("it is this call's turn").unwrap();
+    }
+    drop(place);
+    assert_eq!(budget.bytes(), 9 * MIB);
 }
 
 #[tokio::test(start_paused = true)]
