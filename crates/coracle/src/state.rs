@@ -32,7 +32,7 @@ const DELETED: &str = "state.migrated";
 /// The key-value data in a directory.
 pub(crate) struct DirectoryState {
     path: PathBuf,
-    /// Whether to leave old-format and corrupt data untouched.
+    /// Whether to leave old-format and corrupt data in place.
     is_kept: bool,
     options: RedbOptions,
     /// `None` until a group asks for its data.

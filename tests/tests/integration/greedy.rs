@@ -22,12 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_tests::{
-    cluster::Cluster,
-    http,
-    skip::skip,
-    wait::{TIMEOUT, eventually_correct},
-};
+use coracle_tests::{cluster::Cluster, http, skip::skip, wait::eventually_correct};
 use tokio::{runtime::Builder, task::JoinSet, time};
 
 use self::{
@@ -46,6 +41,8 @@ const PORTS: [&str; 5] = ["--etcd", "--redis", "127.0.0.1:0", "--http", "127.0.0
 const RESERVED_BYTES_MAX: f64 = 1_048_576.0;
 /// Pause between two rounds of small requests, and before a retry.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Timeout for an entry on its own, which first waits for the backlog that the previous entry has left.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Separates a failed entry and its problems, which stay on one line for the summary of the test run.
 const SEPARATOR: &str = " -- ";
 const ELECTION: &str = "the terms changed";
@@ -227,7 +224,7 @@ async fn run(site: &Arc<Site>, entry: &Entry, modest: &mut Modest) -> Vec<String
 
 /// Runs an entry alone, and checks its outcome. Retries while the previous entry's work keeps the node busy.
 async fn probe(site: &Site, entry: &Entry) -> Result<(), String> {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + PROBE_TIMEOUT;
     let is_feed = entry.kind == Kind::Feed;
     loop {
         let request = site.request(entry, 0);
@@ -236,7 +233,7 @@ async fn probe(site: &Site, entry: &Entry) -> Result<(), String> {
             outcome = connection.send(&request, 1, if is_feed { site.large_bytes() } else { usize::MAX }) => outcome,
             // A stream reports a rejected watcher in a message, and stays open.
             () = site.feed(8 * site.scale.feeds), if is_feed => continue,
-            () = time::sleep_until(deadline.into()) => return Err(format!("alone, it takes over {TIMEOUT:?}")),
+            () = time::sleep_until(deadline.into()) => return Err(format!("alone, it takes over {PROBE_TIMEOUT:?}")),
         };
         match entry.kind.check(&outcome, request.len(), site.large_bytes()) {
             Err(_) if outcome.is_transient() && Instant::now() + 2 * PAUSE < deadline => time::sleep(PAUSE).await,

@@ -12,7 +12,7 @@ use super::{Db, Failure, Head, Kind, Layout, Result, Rows, keys, rows::Proof};
 use crate::{error, number};
 
 /// Maximum name length that is stored in full in a row key. The store permits 64 KiB keys.
-const NAME_BYTES_MAX: usize = 48 << 10;
+pub(super) const NAME_BYTES_MAX: usize = 48 << 10;
 /// Prefix for index rows that hold longer names, by hash.
 pub(crate) const LONG_NAMES: &[u8] = b"#";
 

@@ -112,7 +112,11 @@ impl Scan {
         loop {
             if let Some((mut key, mut value)) = self.page.next() {
                 if db.spent() > SLICED_COST_MAX {
-                    (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
+                    key = Bytes::copy_from_slice(&key);
+                    // A scan over keys looks at their values only for the type.
+                    if self.rows.proof != Proof::Ranges {
+                        value = Bytes::copy_from_slice(&value);
+                    }
                 }
                 if self.rows.proof == Proof::EachRow && db.writes.effect(&key).is_none() {
                     db.depend_on(&key, Some(value.clone()))?;
@@ -222,9 +226,13 @@ mod tests {
     fn c34_long_scan_that_picks_a_few_rows_keeps_few_pages_in_memory() {
         let (source, clock) = (Numbers::default(), Clock::default());
         let db = &mut Db::new(Settings::new(&source, &clock, Layout::Versioned), 0);
-        let mut scan = Rows { proof: Proof::Ranges, ..Rows::internal("") }.scan(KeyRange::all(), false);
-        let picked = Vec::from_iter(std::iter::from_fn(|| scan.next(db).unwrap()).step_by(1000));
-        assert_eq!((picked.len(), &picked[99].0[..]), (100, &99_000_u32.to_be_bytes()[..]));
+        let mut picked = Vec::new();
+        for proof in [Proof::Ranges, Proof::Head] {
+            let mut scan = Rows { proof, ..Rows::internal("") }.scan(KeyRange::all(), false);
+            let rows = std::iter::from_fn(|| scan.next(db).unwrap()).step_by(1000);
+            picked.extend(rows.map(|(key, value)| if proof == Proof::Head { value } else { key }));
+        }
+        assert_eq!((picked.len(), &picked[199][..]), (200, &99_000_u32.to_be_bytes()[..]));
         assert!(Arc::strong_count(&source.0) < 10, "{} pages", Arc::strong_count(&source.0));
     }
 }

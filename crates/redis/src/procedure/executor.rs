@@ -43,7 +43,7 @@ use super::{
     Outcome,
     backlog::Backlog,
     invocation::Execution,
-    job::Job,
+    job::{Job, Origin},
     link::{Event, ExecutorHandle, Link},
     message::{self, Message, TicketKey},
     recent::Recent,
@@ -53,7 +53,10 @@ use super::{
     turns::{PROMISE_TIME, Turns},
     waiting::Waiting,
 };
-use crate::data::{Changes, Layout, keys::RESERVED};
+use crate::{
+    command,
+    data::{Changes, Layout, keys::RESERVED},
+};
 
 /// Stack size for the executor thread, which also runs Lua.
 const STACK_BYTES: usize = 16 << 20;
@@ -61,7 +64,7 @@ const STACK_BYTES: usize = 16 << 20;
 const GROUP_TIME: Duration = Duration::from_millis(1);
 /// A job's cost for each byte that it writes, which later entries wait for. That assumes a log of 100 MB/s.
 const NANOS_PER_BYTE: u64 = 10;
-/// Interval at which a busy executor drops the jobs that nobody waits for.
+/// Interval at which a busy executor drops abandoned jobs.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum attempts per procedure. After that, the client's node backs off and resends it.
 const ATTEMPTS_MAX: u32 = 32;
@@ -109,8 +112,8 @@ pub(super) struct Executor {
     /// The entries in flight, by their number in the pipeline.
     proposals: BTreeMap<u64, Proposal>,
     next_number: u64,
-    /// Total size of all proposed writes.
-    written_bytes: u64,
+    /// Total size of all proposed writes, including the work for their rows.
+    proposed_work: u64,
     speculation: Speculation,
     /// Jobs whose entries were rejected, with the answers, by number.
     rejected: BTreeMap<u64, (Job, Result<WriteResponse>)>,
@@ -143,7 +146,7 @@ impl Executor {
             next_sweep: Instant::now(),
             proposals: BTreeMap::new(),
             next_number: UNANSWERED + 1,
-            written_bytes: 0,
+            proposed_work: 0,
             speculation: Speculation::default(),
             rejected: BTreeMap::new(),
             is_draining: false,
@@ -216,6 +219,11 @@ impl Executor {
             Ok(invocation) => job.invocation = invocation,
             Err(error) => job.verdict = Some(Err(error)),
         }
+        if let Origin::Forwarded(forwarded) = &mut job.origin
+            && let Err(error) = forwarded.charge(job.invocation.requests.iter().map(|it| command::size(it)).sum())
+        {
+            return self.fail(&job, error);
+        }
         self.expected.retain(|waiter| Some(*waiter) != job.invocation.waiter);
         self.backlog.push_back(job.author, job);
     }
@@ -253,10 +261,10 @@ impl Executor {
                 return self.await_predecessor(job);
             }
         }
-        let (author, began, bytes) = (job.author, Instant::now(), self.written_bytes);
+        let (author, began, bytes) = (job.author, Instant::now(), self.proposed_work);
         self.attempt(job);
         let now = Instant::now();
-        self.backlog.charge(author, now - began + Duration::from_nanos((self.written_bytes - bytes) * NANOS_PER_BYTE));
+        self.backlog.charge(author, now - began + Duration::from_nanos((self.proposed_work - bytes) * NANOS_PER_BYTE));
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.backlog.retain(|job| !job.is_abandoned(now, &self.tickets));
@@ -295,7 +303,7 @@ impl Executor {
         self.propose(job, draft);
     }
 
-    /// Runs a job next, once nothing is in flight.
+    /// Makes a job its user's next one, once nothing is in flight.
     fn postpone(&mut self, job: Job) {
         self.is_draining = true;
         self.backlog.push_front(job.author, job);
@@ -354,7 +362,7 @@ impl Executor {
         if Bug::StagedRowsHidden.is_on() {
             self.runner.outbox().stage(&mut changes).ok();
         }
-        self.written_bytes += self.speculation.add(number, &changes.writes) as u64;
+        self.proposed_work += self.speculation.add(number, &changes.writes) as u64;
         let staged = self.runner.outbox().stage(&mut changes);
         let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
             Ok(reply) => reply,

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_kv::{Result, auth::UserId};
-use coracle_listener::{Account, Reservation};
+use coracle_kv::{Error, Result, auth::UserId};
+use coracle_listener::{Account, Reservation, SMALL_BYTES};
 
 use super::{
     Invocation, Outcome,
@@ -11,8 +11,12 @@ use super::{
     tickets::Tickets,
 };
 
-/// Time in which a job still starts after its connection has closed. Some clients close it without reading a reply.
+/// A younger job runs even if its connection is lost, because some clients close it without reading a reply.
 const GRACE_TIME: Duration = Duration::from_secs(1);
+/// One user's forwarded jobs may take one part in this many of the client budget, and small ones twice as much.
+const FORWARDED_SHARE: usize = 8;
+/// The error for a job that does not fit, which its node then resends.
+const BUSY: Error = Error::Busy { retry_after: Duration::from_millis(100) };
 
 /// The node to which a job's client is connected.
 pub(super) enum Origin {
@@ -25,7 +29,20 @@ pub(super) struct Forwarded {
     pub(super) term: u64,
     pub(super) timeout: Duration,
     /// The memory for the job while it waits. A local job's connection accounts for that.
-    pub(super) _memory: Reservation,
+    pub(super) memory: Reservation,
+}
+
+impl Forwarded {
+    /// Accounts for the invocation's size, unless the user's other jobs have used up their share.
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<()> {
+        let account = self.memory.account();
+        let share = account.budget().bytes_max() / FORWARDED_SHARE;
+        if account.bytes() - self.memory.bytes() > if bytes <= SMALL_BYTES { 2 * share } else { share } {
+            return Err(BUSY);
+        }
+        self.memory.resize(size_of::<Job>() + bytes);
+        Ok(())
+    }
 }
 
 pub(super) struct Job {
@@ -70,7 +87,7 @@ impl Job {
         matches!(self.origin, Origin::Local)
     }
 
-    /// Returns whether nobody waits for this job any more.
+    /// Returns whether the job's connection is lost, or its node has resent it.
     pub(super) fn is_abandoned(&self, now: Instant, tickets: &Tickets) -> bool {
         let age = now.saturating_duration_since(self.received);
         match &self.origin {
@@ -82,5 +99,26 @@ impl Job {
     /// Returns the connection's write that must be applied first.
     pub(super) fn predecessor(&self) -> Option<TicketKey> {
         self.order.previous.map(|previous| (self.order.once.session.0, previous))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_listener::{Budget, Purpose};
+
+    use super::*;
+
+    #[test]
+    fn c34_forwarded_jobs_take_a_limited_share_and_leave_room_for_small_ones() {
+        let account = Budget::new(64 << 20).account("test", None);
+        let charged = |bytes| {
+            let mut job = Forwarded { term: 1, timeout: Duration::ZERO, memory: account.reservation(Purpose::Write) };
+            job.charge(bytes).ok().map(|()| job)
+        };
+        let mut large = Vec::from_iter(std::iter::from_fn(|| charged(1 << 20)).take(100));
+        assert_eq!(large.len(), 8);
+        assert!(charged(100).is_some());
+        // Decoding makes jobs larger.
+        assert_eq!([0, 1].map(|job| large[job].charge(30 << 20).is_ok()), [true, false]);
     }
 }

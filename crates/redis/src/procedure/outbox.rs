@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use super::message::{self, Message, TicketKey};
 use crate::data::Changes;
 
-/// Approximate time to apply a row, expressed in bytes.
+/// Approximate size of a row in an entry, besides its key and value.
 const ROW_BYTES: usize = 40;
 /// Time after which the store removes an uncommitted procedure's staged rows.
 const GUARD_TTL: Duration = Duration::from_secs(600);

@@ -55,10 +55,6 @@ const TIME_PER_KIB: Duration = Duration::from_millis(6);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs locally.
 const FORWARDED_BYTES_MAX: usize = 4 << 20;
-/// One user's forwarded procedures may take one part in this many of the client budget.
-const WAITING_SHARE: usize = 8;
-/// Time after which a rejected procedure should be resent.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Flag that marks a pipeline call number as a signal.
 const SIGNAL: u64 = 1 << 63;
 
@@ -171,14 +167,12 @@ impl Router {
     /// Queues a forwarded procedure, unless too many of its user's are waiting.
     fn accept(&self, order: Order, author: UserId, term: u64) {
         let (account, bytes) = (self.account(author), order.invocation.len());
-        if account.bytes() > self.budget.bytes_max() / WAITING_SHARE {
-            let key = ticket_key(order.once);
-            return self.send(&Message::Failed(key, Error::Busy { retry_after: RETRY_AFTER }));
+        let memory = account.reservation(Purpose::Write);
+        let mut forwarded = Box::new(Forwarded { term, timeout: forward_timeout(bytes), memory });
+        match forwarded.charge(bytes) {
+            Ok(()) => self.execute(Job::new(order, author, account, Origin::Forwarded(forwarded))),
+            Err(error) => self.send(&Message::Failed(ticket_key(order.once), error)),
         }
-        let mut memory = account.reservation(Purpose::Write);
-        memory.resize(size_of::<Job>() + bytes);
-        let origin = Origin::Forwarded(Box::new(Forwarded { term, timeout: forward_timeout(bytes), _memory: memory }));
-        self.execute(Job::new(order, author, account, origin));
     }
 
     fn account(&self, user: UserId) -> Account {

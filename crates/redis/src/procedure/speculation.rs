@@ -18,6 +18,9 @@ use crate::data::Overlay;
 
 /// Maximum number and total size of speculative entries.
 const ENTRIES_MAX: (usize, usize) = (1024, 8 << 20);
+/// The size that each row counts for besides its bytes. Everybody's later entries wait until it is applied, and until
+/// the row that it replaces is collected.
+const ROW_WORK_BYTES: usize = 1 << 10;
 
 struct Entry {
     number: u64,
@@ -50,8 +53,8 @@ impl Speculation {
     /// Adds all a procedure's writes, including those staged ahead of its entry. Returns their size.
     pub(super) fn add(&mut self, number: u64, writes: &[(Bytes, Effect)]) -> usize {
         writes.iter().for_each(|(key, effect)| drop(self.overlay.write(key.clone(), effect.clone(), number)));
-        let (written, bytes) =
-            (writes.iter().map(|(key, _)| key.clone()).collect(), writes.iter().map(outbox::size).sum());
+        let written = writes.iter().map(|(key, _)| key.clone()).collect();
+        let bytes = writes.iter().map(|write| ROW_WORK_BYTES + outbox::size(write)).sum();
         self.bytes += bytes;
         self.entries.push_back(Entry { number, written, bytes, revision: None });
         bytes
@@ -75,5 +78,20 @@ impl Speculation {
             (self.bytes, self.floor) = (self.bytes - bytes, self.floor.max(revision));
             written.into_iter().for_each(|key| self.overlay.retire(key, number));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c34_one_entry_with_many_small_rows_fills_the_speculation() {
+        let mut speculation = Speculation::default();
+        let rows = Vec::from_iter((0..10_000_u16).map(|row| (row.to_be_bytes().to_vec().into(), Effect::Delete)));
+        speculation.add(1, &rows[..1000]);
+        assert!(!speculation.is_full());
+        speculation.add(2, &rows);
+        assert!(speculation.is_full());
     }
 }

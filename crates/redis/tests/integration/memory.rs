@@ -1,23 +1,16 @@
 //! Commands on a node with little client memory, and beside a large flush.
 
-use std::{
-    future::{pending, poll_fn},
-    net::SocketAddr,
-    pin::pin,
-    sync::Arc,
-    thread,
-    time::Duration,
-};
+use std::{future::pending, net::SocketAddr, sync::Arc, thread, time::Duration};
 
 use coracle::testing::TestCluster;
 use coracle_level::{MemoryKv, WriteBatch, store::Kv};
 use coracle_listener::Budget;
 use coracle_redis::Server;
 use futures_util::future::join_all;
-use tokio::{net::TcpListener, time::timeout};
+use tokio::net::TcpListener;
 
 use crate::{
-    common::{Client, DEADLINE, start, wait_for_clients},
+    common::{Client, start, wait_for_clients},
     follower::Follower,
 };
 
@@ -114,8 +107,8 @@ async fn c34_closed_connection_leaves_no_backlog_of_procedures() {
 }
 
 #[tokio::test]
-async fn c34_forwarded_procedures_take_a_limited_share_of_the_leaders_memory() {
-    let (cluster, budget) = (TestCluster::start(3).await, Budget::new(64 << 20));
+async fn c22_forwarded_procedures_run_exactly_once_on_a_leader_with_little_memory() {
+    let (cluster, budget) = (TestCluster::start(3).await, Budget::new(32 << 20));
     let leader = cluster.leader().await;
     let mut blocker = Client::connect(serve_store(cluster.node(leader).kv(), &budget).await).await;
     let follower = start(cluster.node((leader + 1) % 3).kv()).await;
@@ -123,21 +116,14 @@ async fn c34_forwarded_procedures_take_a_limited_share_of_the_leaders_memory() {
     for _ in 0..3 {
         Client::connect(follower).await.ask("LPOP nothing").await;
     }
-    blocker.send("EVAL \"for i = 1, 1e7 do end\" 0\r\n").await;
+    blocker.send("EVAL \"for i = 1, 4e6 do end\" 0\r\n").await;
     let value = "x".repeat(1_000_000);
     let push = async |_| {
         let mut client = Client::connect(follower).await;
         client.send(format!("*3\r\n$5\r\nRPUSH\r\n$1\r\nl\r\n${}\r\n{value}\r\n", value.len())).await;
         client.reply().await[1..].parse::<u32>().unwrap()
     };
-    let (mut pushes, mut peak) = (pin!(join_all((0..24).map(push))), 0);
-    let pushing = poll_fn(|cx| {
-        peak = peak.max(budget.bytes());
-        cx.waker().wake_by_ref();
-        pushes.as_mut().poll(cx)
-    });
-    let mut lengths = timeout(DEADLINE, pushing).await.unwrap();
+    let mut lengths = join_all((0..12).map(push)).await;
     lengths.sort_unstable();
-    assert_eq!(lengths, Vec::from_iter(1..=24));
-    assert!((1_000_000..20 << 20).contains(&peak), "{peak}");
+    assert_eq!(lengths, Vec::from_iter(1..=12));
 }

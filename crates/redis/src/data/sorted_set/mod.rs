@@ -15,7 +15,7 @@ use bytes::Bytes;
 use coracle_kv::collections::{RankingKeys, Score};
 
 use self::index::{BUCKET_MAX, Index};
-use super::{Collection, Db, Failure, Kind, Result, Scan, db::ROW_BYTES};
+use super::{Collection, Db, Failure, Kind, Result, Scan, collection::NAME_BYTES_MAX, db::ROW_BYTES};
 
 pub(crate) const KEYS: RankingKeys<'static> = RankingKeys(b"");
 /// Bounds for the rows ordered by name.
@@ -262,7 +262,8 @@ impl Members<'_> {
         while (members.len() as u64) < limit
             && let Some(member) = self.next(db)?
         {
-            db.keep(ROW_BYTES + self.collection.name().len() + member.0.len())?;
+            // A longer name is already counted.
+            db.keep(ROW_BYTES + self.collection.name().len() + member.0.len().min(NAME_BYTES_MAX))?;
             members.push(member);
         }
         Ok(members)
