@@ -12,6 +12,8 @@ const SENDERS_MAX: usize = 256;
 const RANGES_MAX: usize = 1024;
 /// Generous size of an outcome without its reply.
 const OUTCOME_BYTES: usize = 32;
+/// A larger outcome is sent in a message of its own.
+const COMBINED_BYTES_MAX: usize = 16 << 10;
 
 /// Identity of a command that a peer forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,7 +130,8 @@ impl ForwardResponses {
             let mut bytes = 0;
             let mut message: Option<(ForwardedCommand, Vec<Forwarded>)> = None;
             for (forwarded, outcome) in answers {
-                let size = size(&outcome);
+                // A full send queue drops large messages first, and others' outcomes must not be lost with them (C34).
+                let size = Some(size(&outcome)).filter(|size| *size <= COMBINED_BYTES_MAX).unwrap_or(bytes_max);
                 match &mut message {
                     Some((first, outcomes)) if continues(first, outcomes, &forwarded) && bytes + size <= bytes_max => {
                         outcomes.push(outcome);
@@ -225,24 +228,29 @@ mod tests {
 
     #[test]
     fn responses_are_combined_up_to_the_size_limit() {
-        let mut effects = Effects::new(NodeId(1));
-        let mut answers = ForwardResponses::default();
-        for sequence in [1, 2, 3, 7] {
-            answers
-                .push(forwarded(1, sequence), Forwarded::Applied { index: Index(sequence), reply: vec![0; 10].into() });
+        assert_eq!(messages([1, 2, 3, 7].map(|sequence| (sequence, 10)), 100), [(1, 2), (3, 1), (7, 1)]);
+    }
+
+    #[test]
+    fn c34_large_outcome_shares_no_message() {
+        assert_eq!(messages([(1, 10), (2, 20_000), (3, 10), (4, 10)], 1 << 20), [(1, 1), (2, 1), (3, 2)]);
+    }
+
+    /// Sends replies, each with its sequence number and size. Returns each message's first number and outcome count.
+    fn messages(replies: [(u64, usize); 4], bytes_max: usize) -> Vec<(u64, usize)> {
+        let (mut effects, mut answers) = (Effects::new(NodeId(1)), ForwardResponses::default());
+        for (sequence, bytes) in replies {
+            let outcome = Forwarded::Applied { index: Index(sequence), reply: vec![0; bytes].into() };
+            answers.push(forwarded(1, sequence), outcome);
         }
-        answers.send(&mut effects, 100);
-        let sent: Vec<(u64, usize)> = effects
-            .late
-            .iter()
-            .map(|effect| match effect {
-                Effect::Send(Message { body: Body::ProposeResponse { sequence, outcomes, .. }, .. }) => {
-                    (*sequence, outcomes.len())
-                }
-                other => panic!("unexpected {other:?}"),
-            })
-            .collect();
-        assert_eq!(sent, [(1, 2), (3, 1), (7, 1)]);
+        answers.send(&mut effects, bytes_max);
         assert!(answers.by_peer.is_empty());
+        let summary = |effect: &Effect| match effect {
+            Effect::Send(Message { body: Body::ProposeResponse { sequence, outcomes, .. }, .. }) => {
+                (*sequence, outcomes.len())
+            }
+            other => panic!("unexpected {other:?}"),
+        };
+        effects.late.iter().map(summary).collect()
     }
 }

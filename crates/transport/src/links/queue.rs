@@ -13,6 +13,9 @@ use crate::{
 
 /// Maximum bytes per peer in the first lane.
 const SHARE_BYTES: usize = 16 << 10;
+/// Larger frames leave the last sixteenth of a lane free. Not every small frame is resent: without its outcome, a
+/// forwarded write fails.
+const SMALL_FRAME_BYTES: usize = 32 << 10;
 /// Capacity that an empty lane retains, in frames.
 const KEPT_FRAMES: usize = 1024;
 
@@ -60,7 +63,9 @@ impl Lanes {
         let (small, backlog) = (&member.counters.small_bytes, &member.counters.backlog_bytes);
         let is_small = backlog.load(Ordering::Relaxed) == 0 && small.load(Ordering::Relaxed) + size <= SHARE_BYTES;
         let (lane, bytes) = if is_small { (&mut self.small, small) } else { (&mut self.backlog, backlog) };
-        if lane.frames.len() >= limits.queue_frames_max || lane.bytes.saturating_add(size) > limits.queue_bytes_max {
+        let kept_free = if size > SMALL_FRAME_BYTES && lane.bytes > 0 { limits.queue_bytes_max / 16 } else { 0 };
+        let bytes_max = limits.queue_bytes_max - kept_free;
+        if lane.frames.len() >= limits.queue_frames_max || lane.bytes.saturating_add(size) > bytes_max {
             return false;
         }
         bytes.fetch_add(size, Ordering::Relaxed);
@@ -138,10 +143,20 @@ mod tests {
     #[test]
     fn small_frames_overtake_the_backlog_of_another_group() {
         let (mut lanes, busy, quiet) = (Lanes::default(), member(1), member(2));
-        assert_eq!((0..5).map(|number| push(&mut lanes, &busy, number, 256 << 10)).filter(|fits| *fits).count(), 4);
-        assert!(!push(&mut lanes, &busy, 5, 128), "a frame never overtakes those of its own group");
+        assert_eq!((0..5).map(|number| push(&mut lanes, &busy, number, 256 << 10)).filter(|fits| *fits).count(), 3);
+        while push(&mut lanes, &busy, 5, 2048) {}
+        assert!(!push(&mut lanes, &busy, 6, 128), "a frame never overtakes those of its own group");
         assert!(push(&mut lanes, &quiet, 0, 128));
         assert_eq!(take(&mut lanes, 1000), [(2, 0), (1, 0)]);
+    }
+
+    #[test]
+    fn c34_large_frames_leave_room_for_small_ones_of_their_group() {
+        let (mut lanes, busy) = (Lanes::default(), member(1));
+        while push(&mut lanes, &busy, 0, 64 << 10) {}
+        assert!(push(&mut lanes, &busy, 1, 128));
+        lanes.clear();
+        assert!(push(&mut lanes, &busy, 2, LIMITS.queue_bytes_max), "the largest frame fits into an empty queue");
     }
 
     #[test]
