@@ -6,7 +6,6 @@ use std::{fs, path::Path, time::Duration};
 use coracle::{
     MemoryNetwork, Node, StoppedNode, StoreOptions,
     core::GroupId,
-    level::WriteBatch,
     open_store,
     storage::{KvOp, ScanRange},
 };
@@ -54,15 +53,11 @@ async fn damaged_data_is_set_aside_and_recovered_from_a_snapshot() {
 async fn damage_that_the_state_machine_finds_while_it_opens_is_repaired_in_the_same_start() {
     let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let url = format!("file:{}", folder.path().display());
-    let start = async || Node::builder().network(&network).address("/memory/1").storage(&url).build().await.unwrap();
+    // The store itself reads a database that fits in its cache, before the state machine does.
+    let builder = || Node::builder().store_options(StoreOptions::default().memory_budget(4096));
+    let start = async || builder().network(&network).address("/memory/1").storage(&url).build().await.unwrap();
     let node = start().await;
-    node.db().put("zzz", "marker in the last page").await.unwrap();
-    // The store itself reads the first 8 MiB when it opens.
-    for part in 0..10 {
-        let mut batch = WriteBatch::new();
-        (0..1000).for_each(|number| _ = batch.put(format!("key-{part}-{number}"), vec![0; 900]));
-        node.db().write(batch).await.unwrap();
-    }
+    node.db().put("zzz", "marker in the only page").await.unwrap();
     node.defragment().await.unwrap();
     node.snapshot().await.unwrap();
     node.shutdown().await;
@@ -75,7 +70,7 @@ async fn damage_that_the_state_machine_finds_while_it_opens_is_repaired_in_the_s
     places.into_iter().for_each(|at| bytes[at] ^= 1);
     fs::write(&data, bytes).unwrap();
     let node = start().await;
-    assert_eq!(get(&node.db(), "zzz").await.as_deref(), Some("marker in the last page"));
+    assert_eq!(get(&node.db(), "zzz").await.as_deref(), Some("marker in the only page"));
     assert!(folder.path().join("state.aside").exists(), "the damaged data is kept");
     node.shutdown().await;
 }
