@@ -21,6 +21,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let cli = Cli::from_env().unwrap_or_else(|error| error.exit());
+    if let Command::Serve(args) = &cli.command {
+        serve::allocator::adapt_if_memory_is_tight(args);
+    }
     serve::open_files::raise_limit();
     let threads = if let Command::Serve(args) = &cli.command { Some(serve::threads(args)) } else { None };
     let is_json = cli.cluster.json;

@@ -48,8 +48,10 @@ fn c34_polls_of_an_empty_queue_write_nothing() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn node_with_little_memory_uses_no_huge_pages() {
+fn node_with_little_memory_uses_no_huge_pages_and_returns_freed_memory_early() {
     let cluster = Cluster::with_nodes(1, &["--client-memory", "512MiB"]);
     let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
     assert!(!status.contains("THP_enabled:\t1"), "{status}");
+    let environment = std::fs::read(format!("/proc/{}/environ", cluster.nodes[0].pid())).unwrap();
+    assert!(String::from_utf8_lossy(&environment).contains("MIMALLOC_PURGE_DELAY="));
 }

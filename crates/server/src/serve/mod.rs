@@ -1,9 +1,9 @@
 //! `coracle serve`: runs a node and its client ports until shutdown.
 
+pub(crate) mod allocator;
 pub(crate) mod args;
 mod check;
 mod failure;
-mod huge_pages;
 pub(crate) mod log;
 mod mistyped;
 mod next_steps;
@@ -133,7 +133,6 @@ fn server(args: &ServeArgs) -> Outcome<coracle_service::Builder> {
         .connections_max(open_files::clients_max(args.addresses.len(), ports)?)
         .not_ready_message(not_ready_reason(args))
         .on_log_level(log::set_level);
-    huge_pages::avoid_if_memory_is_tight(args.client_memory);
     if let Some(bytes) = args.client_memory {
         server = server.client_memory(bytes);
     }
