@@ -137,7 +137,7 @@ impl Node {
     /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
     ///
     /// # Errors
-    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (11 for a typed one),
+    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (12 for a typed one),
     /// [`Error::Unavailable`] if the request was not committed in time, and [`Error::Closed`] if the node has stopped.
     pub async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision> {
         let format = self.comparison_feed()?.format();

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::machine::unknown_variant;
 use crate::{
-    api::{Result, Step, WriteRequest},
+    api::{Effect, Result, Step, WriteRequest},
     machine::collections::effects_may_grow,
 };
 
@@ -52,6 +52,22 @@ pub fn may_grow(command: &[u8]) -> bool {
     }
     let Ok(CommandRef::Txn { ops, .. }) = read_command(command) else { return false };
     ops.iter().any(|op| !matches!(op, OpRef::Delete { .. }))
+}
+
+/// Returns whether a command that does not [grow the data](may_grow) may still add a little, such as a put beside a
+/// delete that finds nothing. A leader admits such commands only until they have used half the disk reserve.
+#[doc(hidden)]
+pub fn uses_margin(command: &[u8]) -> bool {
+    let (_, command) = split_user(split_previous(command).1);
+    match is_update(command).then(|| decode_update(command)) {
+        Some(Ok((WriteRequest::Transaction(it), _))) => {
+            it.then.iter().chain(&it.otherwise).any(|step| matches!(step, Step::Put { .. }))
+        }
+        Some(Ok((WriteRequest::Effects(effects), _))) => {
+            effects.writes.iter().any(|(_, effect)| matches!(effect, Effect::Put(..)))
+        }
+        _ => false,
+    }
 }
 
 /// Each removal may come with one short put, because that is how clients shrink a collection.
