@@ -39,6 +39,63 @@ fn program() -> UserId {
     UserId::PROGRAM
 }
 
+/// The part of the margin above the quota that [`Effects`] may fill, from cluster format 12 on (C30).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Margin {
+    /// The quota applies.
+    #[default]
+    None,
+    /// For writes that store a client's data, such as a message. They cannot crowd out the next kind.
+    Half,
+    /// For the bookkeeping that consuming or removing data takes.
+    Full,
+}
+
+impl Margin {
+    /// The keys whose release names a margin. Nothing is stored under them, and the released encoding has no room for a
+    /// field.
+    const MARKS: [(Margin, &[u8]); 2] = [(Margin::Half, b"!redis!q1"), (Margin::Full, b"!redis!q2")];
+}
+
+impl Effects {
+    /// Creates unconditional effects that set one key.
+    pub fn put(key: Bytes, value: Bytes, expiry: Expiry) -> Effects {
+        Effects {
+            author: UserId::PROGRAM,
+            writes: vec![(key, Effect::Put(value, expiry))],
+            conditions: Vec::new(),
+            expected: Vec::new(),
+            patches: Vec::new(),
+            reply: Bytes::new(),
+            is_announced: false,
+        }
+    }
+
+    /// Lets the effects fill a margin, by marking them with a last write. Requires [`StateReader::has_margin`].
+    #[must_use]
+    pub fn within(mut self, margin: Margin) -> Effects {
+        if let Some((_, key)) = Margin::MARKS.into_iter().find(|(marked, _)| *marked == margin && self.has_puts()) {
+            self.writes.push((Bytes::from_static(key), Effect::Release));
+        }
+        self
+    }
+
+    /// Returns the margin that the effects may fill, and the writes without its mark.
+    pub fn split_margin(&self) -> (Margin, &[(Bytes, Effect)]) {
+        if let Some(((last, Effect::Release), writes)) = self.writes.split_last()
+            && let Some((margin, _)) = Margin::MARKS.into_iter().find(|(_, key)| last == key)
+        {
+            return (margin, writes);
+        }
+        (Margin::None, &self.writes)
+    }
+
+    /// Returns whether the effects store or patch a value.
+    pub fn has_puts(&self) -> bool {
+        !self.patches.is_empty() || self.writes.iter().any(|(_, effect)| matches!(effect, Effect::Put(..)))
+    }
+}
+
 /// Overwrites part of a value or extends it, keeping its expiry. An append then replicates only the new bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Patch {
@@ -166,6 +223,16 @@ pub enum Notice {
 pub trait StateReader: Send + Sync {
     /// Returns whether the replica has applied the switch to cluster format 9.
     fn is_supported(&self) -> bool;
+
+    /// Returns whether the replica has applied the switch to cluster format 12, which adds the [`Margin`].
+    fn has_margin(&self) -> bool {
+        false
+    }
+
+    /// Returns the number of bytes by which the data may still grow, within the quota and a margin.
+    fn room(&self, _margin: Margin) -> u64 {
+        u64::MAX
+    }
 
     /// Returns a number that changes whenever the state is replaced, or `None` while it is incomplete. Reads are valid
     /// only if it is the same before and after them.

@@ -1,6 +1,7 @@
 //! Applies procedure effects.
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::V0_1_3;
 
 use super::{
     LevelMachine,
@@ -10,7 +11,7 @@ use super::{
 };
 use crate::api::{
     Effect, Effects, Expiry, WriteResponse,
-    procedure::{Expected, Notice, fingerprint},
+    procedure::{Expected, Margin, Notice, fingerprint},
 };
 
 impl LevelMachine {
@@ -35,8 +36,11 @@ impl LevelMachine {
 
     /// Adds the effects to a transaction. If a patch does not fit its key, adds nothing and returns that key.
     fn write_effects(&self, transaction: &mut Transaction<'_>, effects: &Effects) -> Fallible<Option<Bytes>> {
-        transaction.reserve(effects.writes.len());
-        for (key, effect) in &effects.writes {
+        let (margin, writes) =
+            if self.format >= V0_1_3 { effects.split_margin() } else { (Margin::None, &effects.writes[..]) };
+        transaction.set_margin(margin);
+        transaction.reserve(writes.len());
+        for (key, effect) in writes {
             match effect {
                 Effect::Put(value, expiry) => {
                     let expiry = self.expiry.key_expiry(*expiry, || transaction.expiry(key))?;

@@ -10,7 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{ClusterFormat::V0_1_2, LogTime, TIME_RESOLUTION};
+use coracle_core::{
+    ClusterFormat::{V0_1_2, V0_1_3},
+    LogTime, TIME_RESOLUTION,
+};
 use coracle_storage::{KvStore, ScanRange, StorageError};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -26,7 +29,7 @@ use super::{
 };
 use crate::api::{
     Error, KeyRange, Result, Revision, ScanPage,
-    procedure::{KeyCount, Notice, StateReader, StoredKey},
+    procedure::{KeyCount, Margin, Notice, StateReader, StoredKey},
 };
 use crate::machine::layout::RangeRows;
 
@@ -41,6 +44,7 @@ pub struct ProcedureFeed {
     kv: Weak<dyn KvStore>,
     pins: Arc<Pins>,
     is_supported: AtomicBool,
+    has_margin: AtomicBool,
     /// Odd while the state is incomplete.
     epoch: AtomicU64,
     totals: Mutex<Totals>,
@@ -64,6 +68,8 @@ struct Totals {
     /// Key counts by space, if `is_counted`.
     key_counts: Vec<KeyCount>,
     is_counted: bool,
+    /// The room within each [`Margin`].
+    rooms: [u64; 3],
 }
 
 impl fmt::Debug for ProcedureFeed {
@@ -94,6 +100,15 @@ impl ProcedureFeed {
 impl StateReader for ProcedureFeed {
     fn is_supported(&self) -> bool {
         self.is_supported.load(Ordering::Acquire)
+    }
+
+    fn has_margin(&self) -> bool {
+        self.has_margin.load(Ordering::Acquire)
+    }
+
+    fn room(&self, margin: Margin) -> u64 {
+        let margin = if self.has_margin() { margin } else { Margin::None };
+        self.totals.lock().rooms[margin as usize]
     }
 
     fn epoch(&self) -> Option<u64> {
@@ -188,11 +203,13 @@ impl ProcedurePublisher {
             reading: (LogTime::ZERO, Instant::now()),
             key_counts: Vec::new(),
             is_counted: false,
+            rooms: [u64::MAX; 3],
         };
         let feed = ProcedureFeed {
             kv: Arc::downgrade(kv),
             pins,
             is_supported: AtomicBool::new(false),
+            has_margin: AtomicBool::new(false),
             epoch: AtomicU64::new(0),
             totals: Mutex::new(totals),
             notices: OnceLock::new(),
@@ -239,6 +256,7 @@ impl LevelMachine {
         }
         (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
         (totals.generation, totals.applied) = (totals.generation + 1, Revision(self.applied.0));
+        totals.rooms = [Margin::None, Margin::Half, Margin::Full].map(|margin| self.size.room(margin));
         totals.hidden.clone_from(&self.past.hidden.clears);
         counts.unwrap_or_default().clone_into(&mut totals.key_counts);
     }
@@ -257,6 +275,7 @@ impl LevelMachine {
         if self.health.is_hidden() {
             return;
         }
+        feed.has_margin.store(self.format >= V0_1_3, Ordering::Release);
         feed.is_supported.store(self.format >= V0_1_2, Ordering::Release);
         if feed.epoch().is_none() {
             feed.epoch.fetch_add(1, Ordering::SeqCst);

@@ -9,7 +9,13 @@
 //! Data written before the format switch is counted in key order, one bounded step per time entry, so that writes never
 //! wait for a full scan. The cursor is replicated state: all replicas have the same partial total at the same index.
 
-use std::{ops::Bound, sync::Arc};
+use std::{
+    ops::Bound,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
@@ -27,11 +33,18 @@ use super::{
     transaction::Changes,
 };
 use crate::machine::tables::{Row, SnapshotInfo, Table};
-use crate::{api::Error, machine::command};
+use crate::{
+    api::{Error, procedure::Margin},
+    machine::command,
+};
 
 pub(super) const SIZE: u8 = b'z';
 /// Sentinel for no quota.
 const NO_QUOTA: u64 = u64::MAX;
+/// The margin is one part in this many of the quota. Like its minimum, that is part of the cluster format.
+const MARGIN_DIVISOR: u64 = 16;
+/// Minimum margin. Half of it holds a value of the default maximum size.
+const MARGIN_BYTES_MIN: u64 = 4 << 20;
 
 /// Rows and bytes that the format switch counts: enough for a new cluster, and quick on any thread.
 pub(super) const SWITCH_STEP: (usize, usize) = (256, 256 << 10);
@@ -54,6 +67,9 @@ pub struct DataSize {
     pub keys: Option<u64>,
     /// The number of leases.
     pub leases: u64,
+    /// Whether the data has reached the quota, or the last write that the quota refused would still not fit. A replica
+    /// forgets that write when it restarts or installs a snapshot.
+    pub is_full: bool,
 }
 
 /// Publishes the data size for a [`LevelMachine`] that a replica owns. Clones refer to the same state machine.
@@ -76,11 +92,15 @@ pub(super) struct Size {
     uncounted: Option<Bytes>,
     /// Whether the stored row is outdated.
     is_dirty: bool,
+    /// The room that the last refused write needed, until there is that much. It is not stored, so it must not affect
+    /// any entry's result.
+    wanted: AtomicU64,
 }
 
 impl Default for Size {
     fn default() -> Size {
-        Size { bytes: 0, quota: NO_QUOTA, uncounted: Some(Bytes::from_static(&[layout::DATA])), is_dirty: false }
+        let uncounted = Some(Bytes::from_static(&[layout::DATA]));
+        Size { bytes: 0, quota: NO_QUOTA, uncounted, is_dirty: false, wanted: AtomicU64::new(0) }
     }
 }
 
@@ -93,7 +113,7 @@ impl Size {
             Some(&layout::DATA) => Some(Bytes::copy_from_slice(rest)),
             Some(_) => return Err(layout::damaged(&[SIZE], "its cursor is not a key")),
         };
-        Ok(Size { bytes, quota, uncounted, is_dirty: false })
+        Ok(Size { bytes, quota, uncounted, ..Size::default() })
     }
 
     pub(super) fn row(&self) -> (Bytes, Bytes) {
@@ -121,7 +141,29 @@ impl Size {
         growth <= 0 || self.bytes.saturating_add_signed(growth) <= self.quota
     }
 
-    /// Checks a transaction's net effect against the quota.
+    /// Returns the number of bytes by which the data may grow, within the quota and a margin.
+    pub(super) fn room(&self, margin: Margin) -> u64 {
+        let full = (self.quota / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN);
+        let extra = match margin {
+            Margin::None => 0,
+            Margin::Half => full / 2,
+            Margin::Full => full,
+        };
+        self.quota.saturating_add(extra).saturating_sub(self.bytes)
+    }
+
+    /// Returns [`DataSize::is_full`], and forgets a refused write that would now fit.
+    fn update_fullness(&self) -> bool {
+        // A write that is huge for its quota must not make a mostly empty store look full for good.
+        let wanted = self.wanted.load(Ordering::Relaxed).min(self.quota / 2);
+        let is_full = self.room(Margin::None) < wanted.max(1);
+        if !is_full {
+            self.wanted.store(0, Ordering::Relaxed);
+        }
+        is_full
+    }
+
+    /// Checks a transaction's net effect against the quota, and against the margin if it may use that.
     pub(super) fn check(&self, changes: &Changes) -> crate::api::Result<()> {
         if self.quota == NO_QUOTA {
             return Ok(());
@@ -129,11 +171,12 @@ impl Size {
         let each = changes.iter().filter_map(|(row, change)| {
             Some(growth(row, change.before, change.after.as_ref()?.as_ref().map(|(head, _)| *head)))
         });
-        let growth = each.sum();
-        if self.allows(growth) {
+        let growth = u64::try_from(each.sum::<i64>()).unwrap_or(0);
+        if growth <= self.room(changes.margin) {
             return Ok(());
         }
-        Err(Error::QuotaExceeded { quota: self.quota, size: self.bytes.saturating_add_signed(growth) })
+        self.wanted.store(growth, Ordering::Relaxed);
+        Err(Error::QuotaExceeded { quota: self.quota, size: self.bytes.saturating_add(growth) })
     }
 }
 
@@ -195,6 +238,7 @@ impl LevelMachine {
             quota: (quota != NO_QUOTA).then_some(quota),
             keys: self.exact_key_counts().map(|spaces| spaces.iter().map(|space| space.keys).sum()),
             leases: self.expiry.leases.len() as u64,
+            is_full: self.size.update_fullness(),
         };
         let size = (self.format >= V0_1_2).then_some(size);
         *self.size_feed.0.lock() = size;

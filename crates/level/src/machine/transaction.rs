@@ -13,7 +13,7 @@ use super::{
     layout,
     past::{hidden::ranges, history::Blocks},
 };
-use crate::api::{Error, KeyRange, Revision, StepResult};
+use crate::api::{Error, KeyRange, Revision, StepResult, procedure::Margin};
 
 /// Maximum number of key bytes shown in an error.
 const SHOWN_KEY_BYTES: usize = 64;
@@ -79,6 +79,8 @@ pub(super) struct Changes {
     rest: IndexMap<Bytes, Change>,
     /// The steps that hide a range. Keys that the transaction also accesses one by one are deleted like any other.
     hidings: Vec<Hiding>,
+    /// The margin above the quota that the changes may fill.
+    pub(super) margin: Margin,
 }
 
 /// A step that hides a range.
@@ -138,6 +140,10 @@ impl<'a> Transaction<'a> {
 
     pub(super) fn into_changes(self) -> Changes {
         self.changes
+    }
+
+    pub(super) fn set_margin(&mut self, margin: Margin) {
+        self.changes.margin = margin;
     }
 
     pub(super) fn discard(&mut self) {

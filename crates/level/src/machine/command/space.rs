@@ -10,7 +10,7 @@ use super::{
 };
 use crate::machine::unknown_variant;
 use crate::{
-    api::{Effect, Result, Step, WriteRequest},
+    api::{Result, Step, WriteRequest, procedure::Margin},
     machine::collections::effects_may_grow,
 };
 
@@ -37,7 +37,7 @@ pub(crate) fn decode_quota(bytes: &[u8]) -> Result<Option<u64>> {
 /// while disks are low on space.
 ///
 /// Any put counts, since only the state shows whether it overwrites a key. Deletes, sessions, leases, pins and
-/// administration do not.
+/// administration do not, and neither do a procedure's effects that may exceed the quota.
 pub fn may_grow(command: &[u8]) -> bool {
     let (_, command) = split_user(split_previous(command).1);
     if read_put(command).is_some() {
@@ -46,7 +46,10 @@ pub fn may_grow(command: &[u8]) -> bool {
     if is_update(command) {
         return match decode_update(command) {
             Ok((WriteRequest::Transaction(it), _)) => steps_may_grow(&it.then) || steps_may_grow(&it.otherwise),
-            Ok((WriteRequest::Effects(effects), _)) => !effects.patches.is_empty() || effects_may_grow(&effects.writes),
+            Ok((WriteRequest::Effects(effects), _)) => {
+                effects.split_margin().0 == Margin::None
+                    && (!effects.patches.is_empty() || effects_may_grow(&effects.writes))
+            }
             _ => false,
         };
     }
@@ -63,9 +66,7 @@ pub fn uses_margin(command: &[u8]) -> bool {
         Some(Ok((WriteRequest::Transaction(it), _))) => {
             it.then.iter().chain(&it.otherwise).any(|step| matches!(step, Step::Put { .. }))
         }
-        Some(Ok((WriteRequest::Effects(effects), _))) => {
-            effects.writes.iter().any(|(_, effect)| matches!(effect, Effect::Put(..)))
-        }
+        Some(Ok((WriteRequest::Effects(effects), _))) => effects.has_puts(),
         _ => false,
     }
 }

@@ -1,6 +1,7 @@
 //! Tests cluster format 9: effects, signals, the state reader, and rejection of writes in the first layout.
 
 mod garbage;
+mod margin;
 mod model;
 
 use std::time::Duration;
