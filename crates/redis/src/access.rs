@@ -100,6 +100,10 @@ impl Access {
         self.0.as_ref().map_or(Ok(()), |rights| rights.user()?.check_range(range))
     }
 
+    pub(crate) fn may_write(&self, key: &[u8]) -> bool {
+        self.0.as_ref().is_none_or(|rights| rights.user().is_ok_and(|user| user.check_key(key, true).is_ok()))
+    }
+
     /// Returns whether the client may write at least one key, which opening a session requires.
     pub(crate) fn is_writer(&self) -> bool {
         self.0.as_ref().is_none_or(|rights| rights.user().is_ok_and(|user| user.check_writer().is_ok()))

@@ -1,10 +1,15 @@
 //! Pub/sub commands.
 
 use bytes::Bytes;
+use coracle_kv::{
+    Step,
+    procedure::{Effects, Margin},
+    store::{Call, WriteRequest},
+};
 
 use super::{
     Arguments, Flags, Group, Keys, Outcome, Services, Spec,
-    direct::{Context, Write},
+    direct::{Context, Write, Written},
     subcommand::{self, Subcommand},
 };
 use crate::{
@@ -55,10 +60,18 @@ pub(super) fn publish_directly(args: Arguments<'_>, context: &Context<'_>) -> Op
     let (message, hub) = (message(args).ok()?, context.services.hub.clone());
     let channel = Topic::channel(message.channel.clone(), message.is_sharded);
     let local = hub.local_receivers(&channel)?;
-    Some(Write::plain(vec![hub.step(&message)], move |written| {
+    let (key, value, expiry) = hub.row(&message);
+    let call = if (context.may_use_margin)(&key) {
+        let effects = Effects::put(key, value, expiry).within(Margin::Half);
+        Call::Update { update: WriteRequest::Effects(Box::new(effects)), once: None }
+    } else {
+        Call::write(vec![Step::Put { key, value, expiry }], None)
+    };
+    let reply = move |written: Written| {
         hub.record(written.revision);
         Reply::count(local + hub.remote_receivers(&channel))
-    }))
+    };
+    Some(Write { call, reply: Box::new(reply) })
 }
 
 fn publish(db: &mut Db<'_>, services: &Services, args: Arguments<'_>) -> Outcome {

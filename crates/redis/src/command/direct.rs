@@ -84,6 +84,9 @@ impl TryFrom<Answer> for Written {
             Answer::Updated(WriteResponse::Transaction(outcome)) => {
                 Ok(Written { held: outcome.held, results: outcome.results, revision: outcome.revision })
             }
+            Answer::Updated(WriteResponse::Completed(revision, _)) => {
+                Ok(Written { held: true, results: Vec::new(), revision })
+            }
             _ => Err(Error::Unknown("unexpected response type from the store".to_owned())),
         }
     }
@@ -97,6 +100,8 @@ pub(crate) struct Context<'a> {
     pub(crate) has_procedures: bool,
     /// Returns whether direct writes to a store key keep procedures from committing.
     pub(crate) is_contended: &'a dyn Fn(&Bytes) -> bool,
+    /// Returns whether the client may write an internal row above the quota.
+    pub(crate) may_use_margin: &'a dyn Fn(&[u8]) -> bool,
 }
 
 impl Context<'_> {

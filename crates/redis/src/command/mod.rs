@@ -12,6 +12,7 @@ mod hyperloglog;
 mod keys;
 mod lists;
 mod maintenance;
+mod oom;
 mod scan;
 mod scripts;
 mod sets;
@@ -26,6 +27,7 @@ mod table;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_kv::procedure::Margin;
 
 pub(crate) use self::{
     args::{Arguments, Unit},
@@ -102,14 +104,18 @@ pub(crate) fn call(db: &mut Db<'_>, services: &Services, spec: &'static Spec, re
         Run::Serviced(run) => run(db, services, args),
         Run::Connection(_) => Err(not_in_script().into()),
     };
-    match outcome {
+    let outcome = match outcome {
         Err(Failure::Command(reply)) => {
             db.roll_back(savepoint);
             Ok(reply)
         }
         Err(Failure::Blocked(_, reply)) if db.is_nested => Ok(reply),
         outcome => outcome,
+    };
+    if db.has_written_since(savepoint) {
+        db.limit_margin(spec.margin(request).max(if db.allows_oom { Margin::Half } else { Margin::None }));
     }
+    outcome
 }
 
 /// Returns whether a request looks like an HTTP request line or header, using the same check as Redis.

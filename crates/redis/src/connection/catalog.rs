@@ -1,6 +1,7 @@
 //! `COMMAND`, from which cluster clients learn key positions.
 
 use bytes::Bytes;
+use coracle_kv::procedure::Margin;
 
 use crate::{
     command::{
@@ -107,6 +108,7 @@ fn describe(spec: &Spec) -> Reply {
     let flags = [
         ("write", spec.has(Flags::WRITE)),
         ("readonly", is_read(spec)),
+        ("denyoom", spec.margin(&[]) == Margin::None),
         ("pubsub", spec.family() == "pubsub"),
         ("noscript", spec.has(Flags::NO_SCRIPT)),
         ("blocking", spec.has(Flags::BLOCKING)),

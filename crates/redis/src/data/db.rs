@@ -11,7 +11,7 @@ use coracle_kv::{
     Error, Expiry, KeyRange,
     auth::User,
     internal::within,
-    procedure::{Effect, Expected, Patch, fingerprint},
+    procedure::{Effect, Expected, Margin, Patch, fingerprint},
     store::ScanPage,
 };
 
@@ -58,6 +58,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) may_scan: bool,
     /// Returns a log clock reading taken after the procedure was requested, if the procedure can commit a deadline.
     pub(crate) read_clock: &'a dyn Fn() -> coracle_kv::Result<Option<ClockReading>>,
+    /// Returns the number of bytes by which the data may probably still grow.
+    pub(crate) room: &'a dyn Fn(Margin) -> u64,
 }
 
 impl<'a> Settings<'a> {
@@ -75,6 +77,7 @@ impl<'a> Settings<'a> {
             promised: &|_| 0,
             may_scan: true,
             read_clock: &|| Ok(None),
+            room: &|_| u64::MAX,
         }
     }
 }
@@ -115,6 +118,8 @@ pub(crate) struct Changes {
     pub(crate) created: Vec<Bytes>,
     pub(crate) messages: Vec<Message>,
     pub(crate) events: Vec<Event>,
+    /// The margin above the quota that all of the procedure's writes may fill.
+    pub(crate) margin: Margin,
 }
 
 /// A key as the procedure first read it.
@@ -139,6 +144,8 @@ pub(crate) struct Db<'a> {
     pub(super) database: u32,
     /// Whether the current command is part of a transaction or script.
     pub(crate) is_nested: bool,
+    /// Whether the current script may call commands that the quota would otherwise refuse.
+    pub(crate) allows_oom: bool,
     /// The time at which the first script began. All of a transaction's scripts share one timeout.
     pub(crate) scripts_started: Option<Instant>,
     /// The heap size that is reserved for scripts, once they have outgrown their first.
@@ -163,12 +170,13 @@ impl<'a> Db<'a> {
             settings,
             database,
             is_nested: false,
+            allows_oom: false,
             scripts_started: None,
             script_heap: None,
             seen: BTreeMap::new(),
             writes: Overlay::default(),
             undo: Vec::new(),
-            changes: Changes::default(),
+            changes: Changes { margin: Margin::Full, ..Changes::default() },
             time: Cell::new(None),
             spent: 0,
             kept_bytes: 0,
@@ -227,6 +235,15 @@ impl<'a> Db<'a> {
         self.time.set(None);
         let Changes { created, messages, events, .. } = &self.changes;
         Savepoint { undo: self.undo.len(), created: created.len(), messages: messages.len(), events: events.len() }
+    }
+
+    pub(crate) fn has_written_since(&self, savepoint: Savepoint) -> bool {
+        self.undo.len() > savepoint.undo || self.changes.messages.len() > savepoint.messages
+    }
+
+    /// Lowers the procedure's margin. Its writes commit together, so the strictest command decides.
+    pub(crate) fn limit_margin(&mut self, margin: Margin) {
+        self.changes.margin = self.changes.margin.min(margin);
     }
 
     /// Discards the writes since a savepoint. The reads stay, because the reply depends on them.

@@ -366,7 +366,9 @@ impl Executor {
         let staged = self.runner.outbox().stage(&mut changes);
         let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
             Ok(reply) => reply,
-            Err(error) if is_final(&error) && job.verdict.is_none() => {
+            Err(error)
+                if (is_final(&error) || matches!(error, Error::QuotaExceeded { .. })) && job.verdict.is_none() =>
+            {
                 job.verdict = Some(Err(error));
                 return self.postpone(job);
             }
@@ -378,11 +380,12 @@ impl Executor {
         if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) && !Bug::WatchedKeysIgnored.is_on() {
             conditions.extend(job.invocation.watches(Layout::Versioned));
         }
-        let Changes { expected, mut writes, patches, .. } = changes;
+        let Changes { expected, mut writes, patches, margin, .. } = changes;
         writes.retain(|(key, _)| patches.binary_search_by(|patch| patch.key.cmp(key)).is_err());
         let effects =
             Effects { author: job.author, expected, conditions, writes, patches, reply, is_announced: !job.is_local() };
-        let mut call = Call::Update { update: WriteRequest::Effects(Box::new(effects)), once: Some(job.order.once) };
+        let update = WriteRequest::Effects(Box::new(effects.within(margin)));
+        let mut call = Call::Update { update, once: Some(job.order.once) };
         if let Some(previous) = self.open_predecessor(&job) {
             call = Call::After { previous, write: Box::new(call) };
         }

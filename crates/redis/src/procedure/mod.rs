@@ -153,11 +153,18 @@ impl Caller {
         self.state().is_some()
     }
 
+    /// Returns whether the client may write an internal row as [`Effects`](coracle_kv::procedure::Effects), which can
+    /// exceed the quota. The store checks no roles for such a row then.
+    pub(crate) fn may_use_margin(&self, row: &[u8]) -> bool {
+        self.state().is_some_and(|state| state.has_margin()) && self.access.may_write(row)
+    }
+
     /// Calls `find` with the context for direct requests.
     pub(crate) fn with_context<T>(&self, database: u32, find: impl FnOnce(&Context<'_>) -> T) -> T {
         let Procedures { services, router, .. } = &*self.procedures;
         let is_contended = |key: &_| router.as_ref().is_some_and(|router| router.contention.includes(key));
-        find(&Context { services, database, has_procedures: self.has_executor(), is_contended: &is_contended })
+        let (has_procedures, may_use_margin) = (self.has_executor(), &|row: &[u8]| self.may_use_margin(row));
+        find(&Context { services, database, has_procedures, is_contended: &is_contended, may_use_margin })
     }
 
     /// Runs one procedure. The connection must have nothing else in flight.

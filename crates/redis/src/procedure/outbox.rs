@@ -10,7 +10,7 @@ use coracle_kv::{
     Error, Expiry, Result,
     auth::UserId,
     internal::simulation::limit,
-    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, elements_prefix, fingerprint},
+    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, Margin, elements_prefix, fingerprint},
     store::{Kv, WriteRequest, WriteResponse},
 };
 use tokio::runtime::Handle;
@@ -55,7 +55,9 @@ impl Outbox<'_> {
             let is_row = |(row, _): &(Bytes, Effect)| row.starts_with(&prefix);
             if changes.writes.iter().filter(|write| is_row(write)).map(size).sum::<usize>() >= entry_bytes() / 8 {
                 let rows = changes.writes.extract_if(.., |write| is_row(write)).collect();
-                let guard = self.write_guarded([GUARDS, &key].concat().into(), version, rows)?;
+                // If a later part is refused, the earlier ones stay until their guard expires.
+                let margin = changes.margin.min(Margin::Half);
+                let guard = self.write_guarded([GUARDS, &key].concat().into(), version, rows, margin)?;
                 changes.writes.push((guard.key.clone(), Effect::Release));
                 changes.expected.push(guard);
             }
@@ -64,7 +66,13 @@ impl Outbox<'_> {
     }
 
     /// Writes rows in parts, each of which depends on the previous one. Returns the guard's final state.
-    fn write_guarded(&self, guard: Bytes, version: u64, rows: Vec<(Bytes, Effect)>) -> Result<Expected> {
+    fn write_guarded(
+        &self,
+        guard: Bytes,
+        version: u64,
+        rows: Vec<(Bytes, Effect)>,
+        margin: Margin,
+    ) -> Result<Expected> {
         let (mut rows, mut expected, mut part) = (rows.into_iter().peekable(), None, 0_u64);
         loop {
             let (mut writes, mut bytes) = (Vec::new(), 0);
@@ -86,7 +94,8 @@ impl Outbox<'_> {
                 reply,
                 is_announced: false,
             };
-            match self.runtime.block_on(self.kv.update(WriteRequest::Effects(Box::new(effects)), None))? {
+            let update = WriteRequest::Effects(Box::new(effects.within(margin)));
+            match self.runtime.block_on(self.kv.update(update, None))? {
                 WriteResponse::Completed(..) if rows.peek().is_none() => return Ok(written),
                 WriteResponse::Completed(..) => expected = Some(written),
                 _ => return Err(Error::Conflict),

@@ -10,7 +10,7 @@ use std::{
 use coracle_kv::{
     Error, Level, ReadAt, Result, Revision,
     internal::simulation::Bug,
-    procedure::{LocalReplica, StateReader},
+    procedure::{LocalReplica, Margin, StateReader},
     store::Kv,
 };
 use coracle_listener::Purpose;
@@ -118,13 +118,18 @@ impl Runner {
         // The executor cannot wait for memory. The client's node retries instead.
         let memory = RefCell::new(job.account.reservation(Purpose::Write));
         let reserve = |total| memory.borrow_mut().try_cover(total);
-        let settings = Settings { reserve: &reserve, promised: &promised, read_clock: &read_clock, ..settings };
+        let room = &|margin| self.state.room(margin);
+        let settings = Settings { reserve: &reserve, promised: &promised, read_clock: &read_clock, room, ..settings };
         let execute = AssertUnwindSafe(|| job.invocation.execute(&self.services, settings));
         // A bug in one command must not kill the thread that all others depend on.
-        panic::catch_unwind(execute).unwrap_or_else(|_| {
+        let mut execution = panic::catch_unwind(execute).unwrap_or_else(|_| {
             let error = Error::Rejected("internal error while executing the command".to_owned());
             Execution { outcome: Err(error), changes: Changes::default(), cost: 0 }
-        })
+        });
+        if !self.state.has_margin() {
+            execution.changes.margin = Margin::None;
+        }
+        execution
     }
 
     /// Returns a log clock reading that began after `since`.

@@ -26,7 +26,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, Level, Revision, Step, procedure::Effect};
+use coracle_kv::{
+    Error, Expiry, Level, Revision,
+    procedure::{Effect, Effects, Margin},
+    store::{WriteRequest, WriteResponse},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -131,13 +135,26 @@ impl Hub {
     }
 
     /// Sets `notify-keyspace-events` for the whole cluster, through a client's own store.
-    pub(crate) async fn set_event_classes(self: &Arc<Hub>, db: &Level, text: &[u8]) -> Result<(), Reply> {
+    pub(crate) async fn set_event_classes(
+        self: &Arc<Hub>,
+        db: &Level,
+        text: &[u8],
+        may_use_margin: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), Reply> {
         cpu::spend(cpu::ITEM * text.len()).await;
         let classes = Classes::parse(text).ok_or(Reply::error(INVALID_CLASS))?;
         let revision = match db.put(rows::SETTING, classes.letters()).await {
             // Client libraries enable their events at startup, even as unprivileged users.
             Err(Error::PermissionDenied(_)) if self.mirror.setting().is_none_or(|set| set.includes(classes)) => {
                 return Ok(());
+            }
+            // Such a library would not start on a full store otherwise.
+            Err(refusal @ (Error::QuotaExceeded { .. } | Error::LowSpace)) if may_use_margin(rows::SETTING) => {
+                let put = Effects::put(Bytes::from_static(rows::SETTING), classes.letters().into(), Expiry::Never);
+                match db.kv().update(WriteRequest::Effects(Box::new(put.within(Margin::Full))), None).await {
+                    Ok(WriteResponse::Completed(revision, _)) => revision,
+                    other => return Err(error::from_store(&other.err().unwrap_or(refusal))),
+                }
             }
             written => written.map_err(|error| error::from_store(&error))?,
         };
@@ -172,10 +189,9 @@ impl Hub {
         }
     }
 
-    /// Returns the write that publishes one message.
-    pub(crate) fn step(&self, message: &Message) -> Step {
-        let (key, value, expiry) = rows::message_row(message, self.next_message.fetch_add(1, Ordering::Relaxed), 0);
-        Step::Put { key, value, expiry }
+    /// Returns the row that publishes one message.
+    pub(crate) fn row(&self, message: &Message) -> (Bytes, Bytes, Expiry) {
+        rows::message_row(message, self.next_message.fetch_add(1, Ordering::Relaxed), 0)
     }
 
     /// Records that this node has published a message.

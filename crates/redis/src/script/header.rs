@@ -8,7 +8,7 @@ use crate::{
     resp::{self, Reply},
 };
 
-/// Script and function flags. Only `no-writes` has an effect here.
+/// Script and function flags. Only `no-writes` and `allow-oom` have an effect here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ScriptFlags(u8);
 
@@ -28,6 +28,10 @@ impl ScriptFlags {
 
     pub(crate) fn is_read_only(self) -> bool {
         self.0 & 1 == 1
+    }
+
+    pub(crate) fn allows_oom(self) -> bool {
+        self.0 & 2 == 2
     }
 }
 

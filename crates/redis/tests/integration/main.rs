@@ -25,6 +25,7 @@ mod messages;
 mod migration;
 mod order;
 mod procedures;
+mod quota;
 mod scripts;
 mod sentinel;
 mod server;

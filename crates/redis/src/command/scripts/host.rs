@@ -3,6 +3,7 @@
 use std::mem;
 
 use bytes::Bytes;
+use coracle_kv::procedure::Margin;
 
 use crate::{
     command::{self, Flags, Outcome, Services, Spec},
@@ -16,6 +17,7 @@ struct Commands<'a, 'db> {
     db: &'a mut Db<'db>,
     services: &'a Services,
     is_read_only: bool,
+    has_flags: bool,
 }
 
 /// Returns whether a command is a variant such as `EVAL_RO`.
@@ -36,9 +38,10 @@ pub(super) fn run(
     }
     let is_read_only = is_read_only(command) || flags.is_some_and(ScriptFlags::is_read_only);
     let (database, was_nested) = (db.database(), mem::replace(&mut db.is_nested, true));
-    let outcome = script(&mut Commands { db, services, is_read_only });
+    db.allows_oom = flags.is_some_and(ScriptFlags::allows_oom);
+    let outcome = script(&mut Commands { db, services, is_read_only, has_flags: flags.is_some() });
     db.select(database);
-    db.is_nested = was_nested;
+    (db.is_nested, db.allows_oom) = (was_nested, false);
     outcome
 }
 
@@ -53,7 +56,11 @@ impl Host for Commands<'_, '_> {
                 let name = request[0].escape_ascii();
                 Reply::error(format!("ERR {name} command is not allowed with BLOCK option from scripts"))
             }
-            Ok(spec) => command::call(self.db, self.services, spec, request)?,
+            Ok(spec) => {
+                // Redis cannot undo a script, so it refuses nothing after the first write of one without flags.
+                self.db.allows_oom |= !self.has_flags && spec.has(Flags::WRITE) && spec.margin(request) != Margin::None;
+                command::call(self.db, self.services, spec, request)?
+            }
             Err(refusal @ Reply::Refusal(_)) => refusal,
             Err(_) if is_known(request) => Reply::error("ERR Wrong number of args calling Redis command from script"),
             Err(_) => Reply::error("ERR Unknown Redis command called from script"),

@@ -7,10 +7,11 @@
 //! | `b`, digest | Its source code |
 //! | `q`, queue, position | Its digest |
 //!
-//! A script stays in the node's local cache if its command cannot write, or if the cluster does not have format 9 yet.
+//! A script stays in the node's local cache if its command cannot write, if the quota leaves no room for it, or if the
+//! cluster does not have format 9 yet.
 
 use bytes::Bytes;
-use coracle_kv::{Error, KeyRange};
+use coracle_kv::{Error, KeyRange, procedure::Margin};
 use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, read, rows};
@@ -25,6 +26,9 @@ const ENTRIES: u8 = b's';
 const SOURCES: u8 = b'b';
 const QUEUES: u8 = b'q';
 
+/// Room that replicating a script requires besides its source, for its other rows and its first writes.
+const SPARE_BYTES: u64 = 4 << 10;
+
 /// An eviction queue, oldest first. `EVAL` cannot evict scripts added by `SCRIPT LOAD`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Queue {
@@ -38,6 +42,14 @@ impl Queue {
         match self {
             Queue::Evaluated => (500, 32 << 20),
             Queue::Loaded => (2500, 64 << 20),
+        }
+    }
+
+    /// Returns the margin above the quota that the queue's scripts may fill. Only `SCRIPT LOAD` promises to keep one.
+    fn margin(self) -> Margin {
+        match self {
+            Queue::Evaluated => Margin::None,
+            Queue::Loaded => Margin::Half,
         }
     }
 }
@@ -115,7 +127,8 @@ pub(super) fn add(
     source: &[u8],
     queue: Option<Queue>,
 ) -> Result<()> {
-    let (sender, queue) = (Owner::of(db.settings().user), queue.filter(|_| !db.settings().is_read_only));
+    let fits = |queue: &Queue| source.len() as u64 + SPARE_BYTES <= (db.settings().room)(queue.margin());
+    let (sender, queue) = (Owner::of(db.settings().user), queue.filter(|it| !db.settings().is_read_only && fits(it)));
     let is_covered =
         |known: Entry| queue.is_none_or(|queue| queue <= known.queue && known.owner.shared_with(sender) == known.owner);
     if entry(db, digest)?.is_some_and(is_covered) {

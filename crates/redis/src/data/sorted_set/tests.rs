@@ -28,6 +28,7 @@ fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
         promised: &|_| 0,
         may_scan: true,
         read_clock: &|| Ok(None),
+        room: &|_| u64::MAX,
     };
     test(&mut Db::new(settings, 0));
 }
