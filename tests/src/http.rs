@@ -4,7 +4,10 @@ use std::io::{BufRead, BufReader};
 
 use ureq::{Agent, Body, http};
 
-use crate::{node::Node, wait::TIMEOUT};
+use crate::{
+    node::Node,
+    wait::{TIMEOUT, eventually},
+};
 
 /// Response to a request.
 #[derive(Debug)]
@@ -74,4 +77,15 @@ pub fn get(address: &str, path: &str) -> String {
     let response = request(address, "GET", path, "").unwrap();
     assert_eq!(response.status, 200, "{path}: {}", response.body);
     response.body
+}
+
+/// Waits until etcd's health check on a node, which runs with `--etcd`, gives this reason. It is empty on success.
+///
+/// # Panics
+/// Panics if that does not happen in time.
+pub fn wait_for_etcd_health(node: &Node, reason: &str) {
+    eventually(&format!("/health reports {reason:?}"), || {
+        let Response { body, .. } = request(&node.endpoint(), "GET", "/health", "")?;
+        if body.contains(&format!("\"reason\":\"{reason}\"")) { Ok(()) } else { Err(body) }
+    });
 }

@@ -3,8 +3,14 @@
 use async_trait::async_trait;
 pub use coracle_listener::LeaderStatus;
 use tokio::sync::watch;
+use tonic::Status;
 
-use crate::{error::Result, method, pb, store::Store};
+use crate::{
+    error::Result,
+    method,
+    pb::{self, AlarmType, alarm_request::AlarmAction},
+    store::Store,
+};
 
 /// The etcd version whose behavior clients may assume.
 pub(crate) const VERSION: &str = "3.6.0";
@@ -65,6 +71,11 @@ pub trait Cluster: Send + Sync {
     fn leader_status(&self) -> watch::Receiver<LeaderStatus> {
         watch::channel(LeaderStatus::Known).1
     }
+
+    /// Returns all members' active alarms, even without a leader. The default reports none.
+    async fn alarms(&self) -> Vec<pb::AlarmMember> {
+        Vec::new()
+    }
 }
 
 /// A single-member cluster without addresses, for a store such as `MemoryKv`.
@@ -97,6 +108,9 @@ pub(crate) async fn member_list(store: &Store, _: pb::MemberListRequest) -> Resu
 pub(crate) async fn status(store: &Store, _: pb::StatusRequest) -> Result<pb::StatusResponse> {
     let (state, Identity { member, term, .. }) = (store.cluster.state().await, store.cluster.identity());
     let bytes = i64::try_from(state.bytes).unwrap_or(i64::MAX);
+    let no_leader = state.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+    let describe = |it: &pb::AlarmMember| format!("memberID:{} alarm:{}", it.member_id, it.alarm().as_str_name());
+    let errors = no_leader.into_iter().chain(store.cluster.alarms().await.iter().map(describe)).collect();
     Ok(pb::StatusResponse {
         header: store.current_header().await?,
         version: VERSION.to_owned(),
@@ -106,14 +120,31 @@ pub(crate) async fn status(store: &Store, _: pb::StatusRequest) -> Result<pb::St
         raft_index: state.commit_index,
         raft_term: term,
         raft_applied_index: state.applied_index,
-        errors: state.leader.is_none().then(|| "etcdserver: no leader".to_owned()).into_iter().collect(),
+        errors,
         is_learner: state.members.iter().any(|it| it.id == member && it.is_learner),
     })
 }
 
-pub(crate) async fn alarm(store: &Store, request: pb::AlarmRequest) -> Result<pb::AlarmResponse> {
-    if request.action() == pb::alarm_request::AlarmAction::Activate {
-        return Err(method::unimplemented("raising an alarm"));
+/// Lists the alarms. They follow their causes, so a client can neither raise nor clear one.
+pub(crate) async fn alarm(store: &Store, request: pb::AlarmCall) -> Result<pb::AlarmList> {
+    let mut alarms = store.cluster.alarms().await;
+    alarms.retain(|it| request.alarm() == AlarmType::None || it.alarm == request.alarm);
+    match request.action() {
+        AlarmAction::Get => {}
+        AlarmAction::Activate => return Err(method::unimplemented("raising an alarm")),
+        AlarmAction::Deactivate => {
+            alarms.retain(|it| [0, it.member_id].contains(&request.member_id));
+            if let Some(active) = alarms.first() {
+                let advice = match active.alarm() {
+                    AlarmType::Corrupt => "run `coracle verify` for next steps",
+                    _ => "delete keys, raise the quota or add disk space",
+                };
+                let name = active.alarm().as_str_name();
+                return Err(Status::failed_precondition(format!(
+                    "cannot disarm {name}: it clears by itself once its cause is gone; {advice}"
+                )));
+            }
+        }
     }
-    Ok(pb::AlarmResponse { header: store.current_header().await? })
+    Ok(pb::AlarmList { header: store.current_header().await?, alarms })
 }

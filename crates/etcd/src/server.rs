@@ -213,7 +213,7 @@ impl Server {
                 }));
             }
             let method = match uri.path() {
-                "/health" => return Ok(self.health().await),
+                "/health" => return Ok(self.health(uri.query().unwrap_or_default()).await),
                 "/version" => {
                     let versions = json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
                     return Ok(json::response(StatusCode::OK, versions.to_string()));
@@ -233,15 +233,20 @@ impl Server {
         respond.await.unwrap_or_else(|status| refuse(uri.path(), status))
     }
 
-    async fn health(&self) -> Response<Body> {
-        let read = async {
-            self.require_history().await.and(self.root.kv.contains_many(ReadAt::Linearizable, Vec::new()).await)
+    async fn health(&self, query: &str) -> Response<Body> {
+        let has = |name, value| query.split('&').any(|pair| pair.split_once('=') == Some((name, value)));
+        let at = if has("serializable", "true") { ReadAt::Stale } else { ReadAt::Linearizable };
+        let read = async { self.require_history().await.and(self.root.kv.contains_many(at, Vec::new()).await) };
+        let alarms = self.root.cluster.alarms().await;
+        let reason = match alarms.iter().map(|it| it.alarm().as_str_name()).find(|name| !has("exclude", name)) {
+            Some(name) => format!("ALARM {name}"),
+            None => match timeout(HEALTH_TIMEOUT, read).await {
+                Ok(Ok(_)) => String::new(),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "RAFT NO LEADER".to_owned(),
+            },
         };
-        let (status, reason) = match timeout(HEALTH_TIMEOUT, read).await {
-            Ok(Ok(_)) => (StatusCode::OK, String::new()),
-            Ok(Err(error)) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-            Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "RAFT NO LEADER".to_owned()),
-        };
+        let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         json::response(status, json!({ "health": reason.is_empty().to_string(), "reason": reason }).to_string())
     }
 

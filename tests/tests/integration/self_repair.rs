@@ -98,6 +98,27 @@ async fn p07_damaged_leader_and_follower_repair_themselves_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rebuilding_node_raises_the_corrupt_alarm_until_it_has_finished() {
+    let cluster = Cluster::start(&[&SMALL[..], &["--etcd"]].concat());
+    fill(&cluster.level()).await;
+    eventually("the node has flushed most keys", || {
+        let status = cluster.status(0);
+        if status["base"].as_u64().unwrap() >= 40 { Ok(()) } else { Err(status.to_string()) }
+    });
+    // Without its peers, the node cannot finish.
+    cluster.nodes[1..].iter().for_each(|node| node.signal("STOP"));
+    flip_bits(&cluster.nodes[0].data);
+    let (client, deadline) = (cluster.client_at(0), Instant::now() + TIMEOUT);
+    while !cluster.nodes[0].log().contains("the state is damaged") {
+        assert!(Instant::now() < deadline, "deadline missed: no rebuild: {}", cluster.nodes[0].log_tail());
+        let _ = timeout(TIMEOUT / 100, answers_all(&client, ReadAt::Stale)).await;
+    }
+    http::wait_for_etcd_health(&cluster.nodes[0], "ALARM CORRUPT");
+    cluster.nodes[1..].iter().for_each(|node| node.signal("CONT"));
+    cluster.nodes.iter().for_each(|node| http::wait_for_etcd_health(node, ""));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn p07_single_node_without_its_whole_log_fails_the_backup_and_names_the_next_step() {
     let mut cluster = Cluster::with_nodes(1, &SMALL);
     fill(&cluster.level()).await;

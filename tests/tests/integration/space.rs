@@ -3,7 +3,7 @@
 use coracle_tests::{
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,
-    ports,
+    http, ports,
     release::{V0_1_1, V0_1_2},
     wait::{eventually, eventually_correct},
 };
@@ -128,6 +128,8 @@ fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
     };
     let (mut cluster, redis) = start(|at, node| node.store_in_files(disks[at].folder().join("data"), ""));
     succeeds(&cluster, &["put", "small", "1"]);
+    redis_answers(&redis[0], &["XGROUP", "CREATE", "jobs", "workers", "0", "MKSTREAM"], None);
+    redis_answers(&redis[0], &["XADD", "jobs", "*", "f", "v"], None);
     // Other files keep the test short.
     let ballast = |disk: &SmallDisk, name: &str, free_after: u64| {
         let excess = coracle::storage::files::disk_space(disk.folder()).unwrap().free_bytes.saturating_sub(free_after);
@@ -152,6 +154,8 @@ fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
         let is_refused = redis.iter().map(set).all(|set| set.is_err_and(|error| error.code() == Some("OOM")));
         if is_refused && status.matches("low on disk space").count() == 3 { Ok(()) } else { Err(status) }
     });
+    redis_answers(&redis[0], &["XREADGROUP", "GROUP", "workers", "one", "STREAMS", "jobs", ">"], None);
+    redis_answers(&redis[1], &["EVAL", "return redis.call('PUBLISH', 'news', 'full')", "0"], None);
     coracle_tests::wait::wait_until("the nodes stay ready for deletes", || {
         cluster.statuses().iter().all(|status| status["name"].is_string() && status["not_ready"].is_null())
     });
@@ -169,6 +173,27 @@ fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
         let output = put_large(&cluster);
         if output.code == Some(0) { Ok(()) } else { Err(format!("{output:?}")) }
     });
+}
+
+#[test]
+fn c30_majority_at_its_disk_reserve_raises_nospace_but_stays_ready() {
+    let mut cluster = Cluster::start(&["--etcd", "--redis", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
+    let redis = http::address(&cluster.nodes[0], "redis");
+    let restart = |cluster: &mut Cluster, node: usize, extra: &[String]| {
+        cluster.nodes[node].extra = extra.to_vec();
+        restart_with(cluster, node, None);
+    };
+    let usual = cluster.nodes[0].extra.clone();
+    let low = [&usual[..], &["--disk-reserve".to_owned(), "1000000GiB".to_owned()]].concat();
+    for node in [1, 2] {
+        http::wait_for_etcd_health(&cluster.nodes[0], "");
+        restart(&mut cluster, node, &low);
+    }
+    http::wait_for_etcd_health(&cluster.nodes[0], "ALARM NOSPACE");
+    redis_answers(&redis, &["SET", "k", "v"], Some("OOM"));
+    http::get(&http::address_of(&cluster.nodes[0]), "/health/ready");
+    restart(&mut cluster, 1, &usual);
+    http::wait_for_etcd_health(&cluster.nodes[0], "");
 }
 
 #[test]

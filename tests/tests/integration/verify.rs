@@ -51,7 +51,7 @@ fn rebuilt(cluster: &Cluster) -> Vec<usize> {
 
 #[test]
 fn c29_first_comparison_only_raises_an_alarm_until_the_operator_trusts_the_majority() {
-    let mut cluster = Cluster::start(&["--verify-interval", "off", "--http", "127.0.0.1:0"]);
+    let mut cluster = Cluster::start(&["--verify-interval", "off", "--http", "127.0.0.1:0", "--etcd"]);
     cluster.cli(&["put", "a", "boat"]).expect(0);
     let id = cluster.id(2);
     diverge(&mut cluster, 2);
@@ -66,6 +66,7 @@ fn c29_first_comparison_only_raises_an_alarm_until_the_operator_trusts_the_major
             && http::get(&http::address_of(&cluster.nodes[0]), "/metrics").contains("coracle_diverged_replicas 1")
             && cluster.nodes[0].log().contains("replicas have diverged")
     });
+    http::wait_for_etcd_health(&cluster.nodes[0], "ALARM CORRUPT");
     let targets = [http::address_of(&cluster.nodes[0])];
     match Prometheus::start(&targets) {
         Ok(prometheus) => prometheus.wait_for("CoracleReplicasDiverged", &targets[0]),
@@ -79,6 +80,7 @@ fn c29_first_comparison_only_raises_an_alarm_until_the_operator_trusts_the_major
     });
     assert_eq!(verify(&cluster, "agreed", 0)["diverged"], json!([]));
     assert_eq!(rebuilt(&cluster), [2]);
+    http::wait_for_etcd_health(&cluster.nodes[0], "");
     assert!(!cluster.nodes[2].data.join("state.diverged.2").exists(), "one rebuild is enough");
     assert_eq!(cluster.id(2), id, "the node keeps its identity");
     cluster.cli(&["get", "stray"]).expect(1);

@@ -1,6 +1,7 @@
 //! Tests of the etcd API on real connections.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
+mod alarms;
 mod common;
 mod differential;
 mod expiry;

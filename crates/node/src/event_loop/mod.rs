@@ -510,7 +510,7 @@ impl EventLoop {
             }
             Event::Repaired => tracing::info!("repaired the log"),
             Event::StateDamaged => self.report_state_damage(now),
-            Event::StateRebuilt { index } => tracing::info!(%index, "rebuilt the damaged state; serving reads again"),
+            Event::StateRebuilt { index } => self.report_rebuilt_state(*index),
             Event::DiskSlow => {
                 if let Some(suppressed) = self.pacer.disk_log.permit() {
                     tracing::warn!(suppressed, "slow disk: a log write exceeded its timeout");

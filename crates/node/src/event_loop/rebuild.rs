@@ -1,8 +1,8 @@
 //! The event loop's part in rebuilding a damaged state (C31): polling for damage, and reporting the rebuild.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use coracle_core::Time;
+use coracle_core::{Index, Time};
 use coracle_replica::RequestError;
 
 use crate::{event_loop::EventLoop, observe::measurements::count};
@@ -25,9 +25,15 @@ impl EventLoop {
         let damage = self.replica.state_damage().unwrap_or_default();
         tracing::error!(damage, "the state is damaged; setting it aside and suspending reads until it is rebuilt");
         count(&self.state.meter.state_rebuilds);
+        self.state.meter.is_rebuilding.store(true, Relaxed);
         let rejection = RequestError::Rejected(self.replica.redirection());
         for pending in self.reads.take_running() {
             self.finish(now, pending, Err(rejection.clone()));
         }
+    }
+
+    pub(crate) fn report_rebuilt_state(&self, index: Index) {
+        self.state.meter.is_rebuilding.store(false, Relaxed);
+        tracing::info!(%index, "rebuilt the damaged state; serving reads again");
     }
 }

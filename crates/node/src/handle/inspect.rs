@@ -99,6 +99,12 @@ impl Node {
         self.shared.state_time.is_snapshot_refused()
     }
 
+    /// Returns whether the node is rebuilding a damaged state.
+    #[doc(hidden)]
+    pub fn is_rebuilding(&self) -> bool {
+        self.shared.state.meter.is_rebuilding.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Publishes a state machine event to the node's observers.
     #[doc(hidden)]
     pub fn publish_event(&self, event: NodeEvent) {

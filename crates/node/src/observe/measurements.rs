@@ -153,6 +153,7 @@ pub(crate) struct Meter {
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_installed: AtomicU64,
     pub(crate) state_rebuilds: AtomicU64,
+    pub(crate) is_rebuilding: AtomicBool,
     write_micros: AtomicU64,
 }
 

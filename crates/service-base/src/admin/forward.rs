@@ -69,6 +69,12 @@ pub(crate) struct Description {
     /// Whether its disk is full, or its state or user table is incomplete.
     #[prost(bool, tag = "6")]
     pub(crate) is_impaired: bool,
+    /// Whether its disk is full or down to its reserve.
+    #[prost(bool, tag = "7")]
+    pub(crate) is_disk_low: bool,
+    /// Whether it is repairing its log or rebuilding its state.
+    #[prost(bool, tag = "8")]
+    pub(crate) is_damaged: bool,
 }
 
 /// A member's latest known [`Appointment`]. It is also the request for a [`Description`].
@@ -192,7 +198,16 @@ impl LocalNode {
         let has_leader = status.leader.is_some() && self.node.is_running();
         let (applied_index, appointed) = (status.applied_index.0, Some(self.appointed()));
         let is_impaired = status.is_full || status.is_state_behind || !self.settings.completeness.is_complete();
-        Description { redis_host, redis_port: port.into(), has_leader, applied_index, appointed, is_impaired }
+        Description {
+            redis_host,
+            redis_port: port.into(),
+            has_leader,
+            applied_index,
+            appointed,
+            is_impaired,
+            is_disk_low: status.is_full || self.node.disk_usage().is_some_and(|disk| disk.is_low()),
+            is_damaged: status.damaged_entries > 0 || self.node.is_rebuilding(),
+        }
     }
 
     fn appointed(&self) -> AppointmentMessage {

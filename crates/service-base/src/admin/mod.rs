@@ -1,5 +1,7 @@
 //! The local node, as the client and admin ports see it.
 
+#[cfg(feature = "etcd")]
+pub(crate) mod alarms;
 mod completeness;
 mod control;
 mod diagnosis;

@@ -6,7 +6,7 @@ use coracle::{
     core::MemberRole,
     level::{Error, Result, auth::UserId, store::Kv},
 };
-use coracle_etcd::{Cluster, Identity, LeaderStatus, Login, Member, NodeState, Server, refuse};
+use coracle_etcd::{Cluster, Identity, LeaderStatus, Login, Member, NodeState, Server, pb, refuse};
 use coracle_listener::Account;
 use futures_util::stream;
 use http_body::Body as _;
@@ -21,7 +21,7 @@ use super::{
     spool::RequestBody,
 };
 use crate::{
-    admin::LocalNode,
+    admin::{LocalNode, alarms::Alarms},
     auth::{Caller, Tickets},
     listener::Peer,
 };
@@ -38,7 +38,8 @@ impl EtcdApi {
         let local = Arc::clone(&tickets.local);
         let cluster = local.node.status().cluster.map_or(0, |cluster| cluster.0);
         let (kv, budget) = (local.node.kv(), local.budget().clone());
-        EtcdApi { server: Server::with_budget(kv, Arc::new(Members { local, cluster, scheme }), &budget), tickets }
+        let members = Members { local, cluster, scheme, alarms: Alarms::default() };
+        EtcdApi { server: Server::with_budget(kv, Arc::new(members), &budget), tickets }
     }
 }
 
@@ -46,6 +47,7 @@ struct Members {
     local: Arc<LocalNode>,
     cluster: u64,
     scheme: &'static str,
+    alarms: Alarms,
 }
 
 #[tonic::async_trait]
@@ -62,6 +64,10 @@ impl Cluster for Members {
 
     fn leader_status(&self) -> watch::Receiver<LeaderStatus> {
         self.local.leader_status.subscribe()
+    }
+
+    async fn alarms(&self) -> Vec<pb::AlarmMember> {
+        self.alarms.list(&self.local).await
     }
 
     async fn state(&self) -> NodeState {
