@@ -85,6 +85,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is close to its disk reserve"
           description: "Delete keys or add disk space. Writes that add data are refused unless a majority has free space above the reserve."
+      - alert: CoracleRepairRoom
+        expr: coracle_repair_room_bytes < coracle_disk_reserve_bytes
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is almost too full to be repaired"
+          description: "Delete keys or add disk space. A node that lags or has damaged data needs room for a snapshot."
+      - alert: CoracleSnapshotDoesNotFit
+        expr: coracle_snapshot_shortage_bytes > 0
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has no room for the snapshot that it needs"
+          description: "Add the disk space that `coracle status` names, and make sure that all other voters are up."
       - alert: CoracleDiskSlow
         expr: coracle_disk_slow == 1
         for: 1m

@@ -8,7 +8,7 @@ use std::{
 use coracle_core::{NodeId, Time};
 use coracle_level::{
     Error, Result, Revision,
-    internal::{Comparer, ComparerOptions, ComparisonFeed, Pace},
+    internal::{Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest},
     machine::{Comparison, Verdict},
     wire::{CommandReply, decode_reply, encode_comparison_start},
 };
@@ -35,6 +35,7 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
     let (started, mut changes) = (Instant::now(), feed.subscribe());
     let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
+    let mut room = RoomRequest::new(feed.clone());
     let (mut changed_at, mut has_warned) = (started, false);
     // An alarm raised before startup is logged again.
     let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
@@ -50,12 +51,21 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
             continue;
         }
-        let is_resting = node.is_hibernating() && !comparer.is_busy() && changed_at.elapsed() >= SETTLE_TIME;
+        if let Some(command) = room.poll(Time::ZERO.plus(started.elapsed())) {
+            if let Ok(Ok(reply)) = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await
+                && let Ok(CommandReply::Committed(committed)) = decode_reply(&reply.data)
+            {
+                room.on_reply(Time::ZERO.plus(started.elapsed()), committed.revision.0);
+            }
+            continue;
+        }
+        let is_busy = comparer.is_busy() || room.is_busy();
+        let is_resting = node.is_hibernating() && !is_busy && changed_at.elapsed() >= SETTLE_TIME;
         drop(node);
         if let Some(pace) = feed.hashing() {
             hash_piece(feed.clone(), pace).await;
         } else {
-            let tick = if comparer.is_busy() { BUSY_TICK } else { IDLE_TICK };
+            let tick = if is_busy { BUSY_TICK } else { IDLE_TICK };
             let tick = options.interval.map_or(tick, |interval| interval.clamp(BUSY_TICK, tick));
             let tick = if is_resting { resting_tick(options.interval).max(tick) } else { tick };
             if timeout(tick, changes.changed()).await.is_ok() {

@@ -97,6 +97,7 @@ mod recorder;
 mod recovery;
 mod runtime;
 mod settings;
+mod shrink_history;
 #[cfg(all(feature = "file-redb", feature = "sled"))]
 mod sled_state;
 mod space;

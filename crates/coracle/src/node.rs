@@ -106,6 +106,10 @@ impl Node {
         }
         match changes {
             MachineChanges::KeyValue(feeds) => {
+                if space.directory.is_some() {
+                    let (room, bytes) = (node.watch_majority_room(), feeds.history_bytes.clone());
+                    node.runtime().spawn(crate::shrink_history::run(node.downgrade(), room, space.clone(), bytes));
+                }
                 let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(feeds.procedures.clone());
                 let kv = kv.with_changes(feeds.changes.clone()).with_users(feeds.users.clone());
                 local = Some(Arc::new(kv.with_backups(feeds.backups.clone())));

@@ -1,6 +1,7 @@
 //! Disk space: data size, quota, disk reserve and defragmentation.
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
     thread,
@@ -13,7 +14,7 @@ use coracle_level::{
     internal::SizeFeed,
     machine::DataSize,
     store::Kv,
-    wire::{decode_administered, encode_quota, may_grow},
+    wire::{decode_administered, encode_quota, may_grow, uses_margin},
 };
 use coracle_node::{DiskReserve, RequestError, StartOptions};
 use coracle_storage::{Store, files};
@@ -21,11 +22,6 @@ use parking_lot::Mutex;
 
 use crate::{Metric, Node, machine::Machine};
 
-/// Usual lower bound for the default reserve. It covers new log segments, one last large write, and the pages that
-/// deletes rewrite.
-const RESERVE_BYTES_MIN: u64 = 32 << 20;
-/// Upper bound for the default reserve. A large volume may be shared, and nearly full for other reasons.
-const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Time for a store to delete obsolete files in the background, before a directory is measured.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
@@ -40,6 +36,10 @@ pub struct DiskUsage {
     /// Free space beyond the reserve and any unflushed data. Unless a majority of the voters has some, writes that add
     /// data fail with [`Error::LowSpace`].
     pub room_bytes: u64,
+    /// Free space beyond half the reserve and any unflushed data.
+    margin_bytes: u64,
+    /// Size of the key-value data of all groups.
+    state_bytes: u64,
 }
 
 /// The data directory's size before and after [`Node::defragment`]. Both are 0 if the node has no directory.
@@ -55,24 +55,28 @@ pub struct Defragmented {
 /// The latest measurement of a store and its volume, with its round. All groups share it, because measuring a store
 /// takes time in proportion to their number.
 #[derive(Default)]
-pub(crate) struct Volume(Mutex<Option<(u64, Reading)>>);
+pub(crate) struct Volume {
+    latest: Mutex<Option<(u64, Reading)>>,
+    groups: Mutex<BTreeSet<GroupId>>,
+}
 
 #[derive(Clone, Copy)]
 struct Reading {
     unflushed: u64,
     reusable: u64,
+    state: u64,
     disk: files::DiskSpace,
 }
 
 impl Volume {
     fn read(&self, round: u64, store: &dyn Store) -> Option<Reading> {
-        let mut latest = self.0.lock();
+        let mut latest = self.latest.lock();
         if latest.is_none_or(|(last, _)| last != round) {
             // Read before the free space: a flush in between then counts twice, instead of not at all.
             let (unflushed, reusable) = (store.unflushed_bytes(), store.reusable_bytes());
             // Some network and user-space file systems report no size.
             let disk = files::disk_space(store.directory()?).ok().filter(|disk| disk.size_bytes > 0)?;
-            *latest = Some((round, Reading { unflushed, reusable, disk }));
+            *latest = Some((round, Reading { unflushed, reusable, state: store.state_bytes(), disk }));
         }
         latest.map(|(_, reading)| reading)
     }
@@ -81,7 +85,8 @@ impl Volume {
 /// Access to a node's disk. It does not keep the store open.
 pub(crate) struct Space {
     store: Weak<dyn Store>,
-    directory: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
+    volume: Arc<Volume>,
     group: GroupId,
     /// `None` for a custom state machine.
     size: Option<SizeFeed>,
@@ -104,7 +109,9 @@ impl Space {
         reserve_bytes: Option<u64>,
         start: &mut StartOptions,
     ) -> Arc<Space> {
+        volume.groups.lock().insert(group);
         let space = Arc::new(Space {
+            volume,
             store: Arc::downgrade(store),
             directory: store.directory().map(Path::to_owned),
             group,
@@ -116,12 +123,17 @@ impl Space {
         });
         if space.size.is_some() && space.directory.is_some() {
             let space = space.clone();
-            let room = move |round| {
-                space.measure(&volume, round).filter(|disk| disk.reserve_bytes > 0).map(|disk| disk.room_bytes)
+            let measure = move |round| {
+                let disk = space.measure(round).filter(|disk| disk.reserve_bytes > 0)?;
+                Some((disk.room_bytes, Some(disk.margin_bytes)))
             };
-            start.disk_reserve = Some(DiskReserve::in_rounds(room, may_grow));
+            start.disk_reserve = Some(DiskReserve::with_margin(measure, may_grow, uses_margin));
         }
         space
+    }
+
+    pub(crate) fn usage(&self) -> Option<DiskUsage> {
+        *self.latest.lock()
     }
 
     fn data_size(&self) -> Option<DataSize> {
@@ -129,13 +141,16 @@ impl Space {
     }
 
     /// Measures the disk, and logs when the node reaches its reserve or recovers. May wait for the device.
-    fn measure(&self, volume: &Volume, round: u64) -> Option<DiskUsage> {
-        let Reading { unflushed, reusable, disk } = volume.read(round, &*self.store.upgrade()?)?;
+    fn measure(&self, round: u64) -> Option<DiskUsage> {
+        let store = self.store.upgrade()?;
+        let Reading { unflushed, reusable, state: state_bytes, disk } = self.volume.read(round, &*store)?;
         let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(0, |size| size.bytes);
         let (free_bytes, reserve_bytes) =
-            (disk.free_bytes, self.reserve_bytes.unwrap_or(default_reserve(disk.size_bytes)));
-        let room_bytes = room(free_bytes, reserve_bytes, unflushed.saturating_add(snapshot), reusable);
-        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes };
+            (disk.free_bytes, self.reserve_bytes.unwrap_or(files::default_reserve(disk.size_bytes)));
+        store.set_reserve(reserve_bytes);
+        let [room_bytes, margin_bytes] = [reserve_bytes, reserve_bytes / 2]
+            .map(|kept_free| room(free_bytes, kept_free, unflushed.saturating_add(snapshot), reusable));
+        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes, margin_bytes, state_bytes };
         let last = self.latest.lock().replace(usage);
         match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
             (false, true) => tracing::warn!(
@@ -175,11 +190,6 @@ fn room(free: u64, reserve: u64, owed: u64, reusable: u64) -> u64 {
     free.saturating_add(credit).saturating_sub(reserve.saturating_add(owed))
 }
 
-/// Returns the default reserve on a volume of this size.
-fn default_reserve(volume_bytes: u64) -> u64 {
-    (volume_bytes / 20).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(volume_bytes / 3)
-}
-
 impl DiskUsage {
     /// Returns whether the node is down to its reserve.
     pub fn is_low(&self) -> bool {
@@ -202,7 +212,26 @@ impl Node {
     /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value
     /// store in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
-        *self.parts.space.latest.lock()
+        self.parts.space.usage()
+    }
+
+    /// Estimates the space that would be left after this node had replaced damaged data with a peer's snapshot. The
+    /// result is negative if the snapshot would not fit. Returns `None` without data on disk, or without another voter.
+    pub fn repair_room(&self) -> Option<i64> {
+        let DiskUsage { free_bytes, reserve_bytes, state_bytes, .. } =
+            self.disk_usage().filter(|it| it.state_bytes > 0)?;
+        let status = self.raft_status();
+        let (voters, others) = (status.membership.voters(), status.membership.voters().filter(|id| *id != status.id));
+        let (voters, others) = (voters.count(), others.count());
+        let may_give_up = 2 * others > voters && self.parts.space.volume.groups.lock().len() == 1;
+        let needed = reserve_bytes / 2 + state_bytes / 16 + if may_give_up { 0 } else { state_bytes };
+        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        (others > 0).then(|| signed(free_bytes) - signed(needed))
+    }
+
+    /// Returns how much disk space this node lacks for the snapshot that it needs, if that keeps it from catching up.
+    pub fn snapshot_shortage(&self) -> Option<u64> {
+        Some(self.parts.comparisons.as_ref()?.shortage()?.missing_bytes)
     }
 
     /// Sets or removes the cluster-wide quota on the total size of all keys and values. Works on any node.
@@ -263,9 +292,21 @@ impl Node {
                 "Free space beyond the reserve and unflushed data.",
                 disk.map(|disk| disk.room_bytes),
             ),
+            (
+                "coracle_snapshot_shortage_bytes",
+                "Disk space that the node lacks for the snapshot that it needs.",
+                disk.map(|_| self.snapshot_shortage().unwrap_or(0)),
+            ),
         ]
         .into_iter()
         .filter_map(|(name, help, value)| Some(Metric::gauge(name, help, value? as f64)))
+        .chain(self.repair_room().map(|bytes| {
+            Metric::gauge(
+                "coracle_repair_room_bytes",
+                "Free space that a repair from a peer would leave.",
+                bytes as f64,
+            )
+        }))
     }
 }
 

@@ -126,6 +126,16 @@ impl KvEngine for DirectoryState {
         self.engine.lock().as_ref().map_or(0, |engine| engine.reusable_bytes())
     }
 
+    fn state_bytes(&self) -> u64 {
+        self.engine.lock().as_ref().map_or(0, |engine| engine.state_bytes())
+    }
+
+    fn set_reserve(&self, bytes: u64) {
+        if let Some(engine) = &*self.engine.lock() {
+            engine.set_reserve(bytes);
+        }
+    }
+
     fn close(&self) {
         if let Some(engine) = &*self.engine.lock() {
             engine.close();
@@ -147,14 +157,19 @@ fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
     if let Err(error) = delete_migrated(&old, &path.join(DELETED)) {
         tracing::warn!(%error, "cannot delete the migrated sled data, which is no longer needed");
     }
-    match RedbEngine::open(&new, options.clone()) {
+    let engine = match RedbEngine::open(&new, options.clone()) {
         Err(error @ StorageError::Damaged { .. }) => {
             let renamed = RedbEngine::damaged_path(&new);
             RedbEngine::set_aside(&new, if files::exists(&new)? { &new } else { &renamed }, &error.to_string())?;
-            Ok(Arc::new(RedbEngine::open(&new, options.clone())?))
+            RedbEngine::open(&new, options.clone())?
         }
-        opened => Ok(Arc::new(opened?)),
-    }
+        opened => opened?,
+    };
+    let path = path.to_owned();
+    engine.set_sole_group_check(move |group| {
+        matches!(files::identity::read(&path), Ok(Some(identity)) if identity.groups().all(|(id, _)| id == group))
+    });
+    Ok(Arc::new(engine))
 }
 
 /// Deletes the old-format data after a migration. Data without the marker file was put there later, and is kept.

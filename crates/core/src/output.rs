@@ -364,6 +364,9 @@ pub enum Event {
         /// Whether the log no longer fits on the leader's disk. Otherwise it grows faster than the peer receives it.
         is_disk_low: bool,
     },
+    /// The replica deletes its state to make room for the leader's snapshot, after a majority has verified its own.
+    /// [`Event::StateRebuilt`] follows.
+    StateGivenUp,
 }
 
 /// The reason a group stopped permanently. A group only ever stops because of its own disk or log, never because of a

@@ -74,7 +74,9 @@ pub mod procedure {
 #[doc(hidden)]
 pub mod internal {
     pub use coracle_kv::internal::*;
-    pub use coracle_tables::comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace};
+    pub use coracle_tables::comparison::{
+        COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest,
+    };
 
     pub use crate::machine::{backup::BackupRequest, deadlines::HoldDeadlines, size::SizeFeed};
 }

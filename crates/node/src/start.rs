@@ -225,10 +225,12 @@ impl Starting {
         replica.set_state_time(storage.state_time.clone());
         if let Some(reserve) = &self.start.disk_reserve {
             replica.set_growth_check(reserve.may_grow);
+            replica.set_margin_check(reserve.uses_margin);
         }
         replica.set_hibernation(self.start.hibernate_after);
         replica.set_leader_priority(clock.now(), self.start.leader_priority);
         replica.set_state_health(storage.state_health.clone());
+        replica.set_streams(storage.streams.clone());
         // A log that never blocks is in memory, and has no device to scrub.
         if storage.log_blocks() {
             replica.start_scrub();

@@ -12,7 +12,8 @@ const SENDERS_MAX: usize = 256;
 const RANGES_MAX: usize = 1024;
 /// Generous size of an outcome without its reply.
 const OUTCOME_BYTES: usize = 32;
-/// A larger outcome is sent in a message of its own.
+/// Size limit for a message with several outcomes. A full send queue drops larger messages first, and others' outcomes
+/// must not be lost with them (C34).
 const COMBINED_BYTES_MAX: usize = 16 << 10;
 
 /// Identity of a command that a peer forwarded.
@@ -126,12 +127,12 @@ impl ForwardResponses {
         if self.by_peer.is_empty() {
             return;
         }
+        let bytes_max = bytes_max.min(COMBINED_BYTES_MAX);
         for (peer, answers) in std::mem::take(&mut self.by_peer) {
             let mut bytes = 0;
             let mut message: Option<(ForwardedCommand, Vec<Forwarded>)> = None;
             for (forwarded, outcome) in answers {
-                // A full send queue drops large messages first, and others' outcomes must not be lost with them (C34).
-                let size = Some(size(&outcome)).filter(|size| *size <= COMBINED_BYTES_MAX).unwrap_or(bytes_max);
+                let size = size(&outcome);
                 match &mut message {
                     Some((first, outcomes)) if continues(first, outcomes, &forwarded) && bytes + size <= bytes_max => {
                         outcomes.push(outcome);
@@ -234,6 +235,7 @@ mod tests {
     #[test]
     fn c34_large_outcome_shares_no_message() {
         assert_eq!(messages([(1, 10), (2, 20_000), (3, 10), (4, 10)], 1 << 20), [(1, 1), (2, 1), (3, 2)]);
+        assert_eq!(messages([(1, 12_000), (2, 12_000), (3, 12_000), (4, 10)], usize::MAX), [(1, 1), (2, 1), (3, 2)]);
     }
 
     /// Sends replies, each with its sequence number and size. Returns each message's first number and outcome count.

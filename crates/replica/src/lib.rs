@@ -77,6 +77,7 @@ mod state_health;
 mod state_time;
 mod state_worker;
 mod store_format;
+mod streams;
 #[cfg(test)]
 mod testing;
 mod tombstone;
@@ -109,4 +110,5 @@ pub use snapshot_worker::SnapshotWorker;
 pub use state_health::StateHealth;
 pub use state_time::StateTime;
 pub use state_worker::{StateWorker, Work};
+pub use streams::SnapshotStreams;
 pub use tombstone::{Tombstone, TombstoneError};

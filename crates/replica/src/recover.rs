@@ -5,7 +5,10 @@ use coracle_storage::{
     Applied, LogBatch, LogStore, RecoveredLog, SnapshotStore, StateMachine, StatePosition, StorageError,
 };
 
-use crate::{Start, state_worker::VerifyingReader};
+use crate::{
+    Start,
+    state_worker::{VerifyingReader, has_room_for},
+};
 
 /// Recovers a replica's state from its stores. Returns `None` if the log is empty, meaning that the node has not been
 /// bootstrapped yet.
@@ -33,17 +36,22 @@ pub fn recover(
     if let Some(external) = machine.external() {
         check_position(&found, membership, external.position())?;
     }
+    let received = machine.receiver().and_then(|receiver| receiver.received());
+    if let Some(meta) = received.as_ref().filter(|meta| is_needed(meta, &found, machine)) {
+        found = continue_log(log, group, found, meta, tail_bytes_max)?;
+        machine.install_received(meta.last_included_index)?;
+    }
     let mut damaged = snapshots.damaged()?;
     let snapshot = newest_usable(snapshots, &found, machine, &mut damaged)?;
-    if let Some(meta) = snapshot.as_ref().filter(|meta| is_needed(meta, &found, machine)) {
-        if !contains_entry(&found, meta.last_included_index, meta.last_included_term) {
-            restart_log_after(log, group, &found, meta)?;
-            found = log.recover(group, tail_bytes_max)?;
-        }
+    if let Some(meta) = snapshot.as_ref().filter(|meta| is_needed(meta, &found, machine))
+        && (!has_peers(&found) || has_room_for(machine, meta))
+    {
+        found = continue_log(log, group, found, meta, tail_bytes_max)?;
         VerifyingReader::install(snapshots, meta, machine)?;
     }
     let applied = flushed(machine)?;
-    if let Some(meta) = snapshot.as_ref().filter(|meta| can_replace_damage(meta, &found, applied.applied)) {
+    if let Some(meta) = received.iter().chain(&snapshot).find(|meta| can_replace_damage(meta, &found, applied.applied))
+    {
         log.write(&[LogBatch { base: Some(base_of(meta)), ..LogBatch::append(group, Vec::new()) }])?;
         found = log.recover(group, tail_bytes_max)?;
     }
@@ -61,6 +69,21 @@ pub fn recover(
     let (is_durable, damaged_snapshots) = (machine.is_durable(), damaged.iter().map(StorageError::to_string).collect());
     let recovered = recovered(found, applied.applied);
     Ok(Some(Start { recovered, applied, snapshot, is_durable, damaged_snapshots }))
+}
+
+/// Returns a log that continues the snapshot.
+fn continue_log(
+    log: &dyn LogStore,
+    group: GroupId,
+    found: RecoveredLog,
+    meta: &SnapshotMeta,
+    tail_bytes_max: usize,
+) -> Result<RecoveredLog, StorageError> {
+    if contains_entry(&found, meta.last_included_index, meta.last_included_term) {
+        return Ok(found);
+    }
+    restart_log_after(log, group, &found, meta)?;
+    log.recover(group, tail_bytes_max)
 }
 
 /// Returns the newest snapshot. Verifies it if it is needed, and discards damaged ones.

@@ -6,6 +6,7 @@ use crate::{
     Completion,
     state_health::JobGuard,
     state_worker::{SnapshotWrite, failed},
+    streams::Measuring,
 };
 
 /// Writes a snapshot or flushes the state. Call [`run`](SnapshotJob::run) on a dedicated thread, or call
@@ -15,6 +16,7 @@ pub struct SnapshotJob(Task, Option<JobGuard>);
 
 enum Task {
     Snapshot(SnapshotWrite),
+    Stream(Measuring),
     /// `None` after it has run.
     Flush(Option<FlushJob>),
 }
@@ -22,6 +24,10 @@ enum Task {
 impl SnapshotJob {
     pub(crate) fn snapshot(writing: SnapshotWrite) -> SnapshotJob {
         SnapshotJob(Task::Snapshot(writing), None)
+    }
+
+    pub(crate) fn stream(measuring: Measuring) -> SnapshotJob {
+        SnapshotJob(Task::Stream(measuring), None)
     }
 
     pub(crate) fn flush(job: FlushJob) -> SnapshotJob {
@@ -54,6 +60,7 @@ impl Task {
     fn step(&mut self) -> Option<Completion> {
         match self {
             Task::Snapshot(writing) => writing.step(),
+            Task::Stream(measuring) => measuring.step(),
             Task::Flush(job) => Some(match job.take()?() {
                 Ok(flushed) => Completion::Flushed { applied: Applied { applied: flushed, flushed } },
                 Err(error) => failed("the state machine", &error),
@@ -66,6 +73,7 @@ impl std::fmt::Debug for Task {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Task::Snapshot(writing) => writing.fmt(f),
+            Task::Stream(_) => f.write_str("Stream"),
             Task::Flush(_) => f.write_str("Flush"),
         }
     }

@@ -7,14 +7,16 @@ use coracle_core::{InstallSnapshot, NodeId, SnapshotMeta, Term};
 use coracle_storage::{SnapshotStore, SnapshotWriter, StorageError};
 
 use crate::{
-    Completion,
+    Completion, SnapshotStreams,
     replica::SCRUB_PEER,
     state_worker::{damaged, failed, is_no_space},
+    streams::PRUNE_PEER,
 };
 
 /// Reads stored snapshots for peers, and stores received ones.
 pub struct SnapshotWorker {
     store: Arc<dyn SnapshotStore>,
+    streams: SnapshotStreams,
     /// Snapshot that is being received.
     open: Option<(SnapshotMeta, Box<dyn SnapshotWriter>)>,
     /// Snapshot that is being read for each peer.
@@ -48,14 +50,27 @@ impl ReadProgress {
 impl SnapshotWorker {
     /// Creates a worker for the snapshots in `store`.
     pub fn new(store: Arc<dyn SnapshotStore>) -> SnapshotWorker {
-        SnapshotWorker { store, open: None, reads: BTreeMap::new() }
+        SnapshotWorker { store, streams: SnapshotStreams::default(), open: None, reads: BTreeMap::new() }
+    }
+
+    /// Lets the worker read from the state and write to it directly. The replica must
+    /// [have the same handle](crate::Replica::set_streams).
+    #[must_use]
+    pub fn with_streams(self, streams: SnapshotStreams) -> SnapshotWorker {
+        SnapshotWorker { streams, ..self }
     }
 
     /// Reads up to `len` bytes at `offset` from the snapshot `content`. The snapshot is verified before the last chunk
     /// is returned, so a peer never receives a complete damaged snapshot.
     pub fn read(&mut self, peer: NodeId, content: u64, offset: u64, len: usize) -> Completion {
-        if peer == SCRUB_PEER && offset == 0 {
+        if peer == PRUNE_PEER {
+            return self.prune(content);
+        } else if peer == SCRUB_PEER && offset == 0 {
             self.store.evict(content);
+        } else if peer != SCRUB_PEER
+            && let Some(read) = self.streams.read(peer, content, offset, len)
+        {
+            return read;
         }
         let read = self.store.read(content, offset, len).and_then(|data| {
             if let Some(data) = &data {
@@ -66,6 +81,16 @@ impl SnapshotWorker {
         match read {
             Ok(data) => Completion::SnapshotRead { peer, content, offset, data },
             Err(error @ StorageError::Damaged { .. }) => self.discard_damaged(content, &error),
+            Err(error) => failed("a stored snapshot", &error),
+        }
+    }
+
+    /// Deletes the stored snapshots, unless there is a newer one than `content`.
+    fn prune(&mut self, content: u64) -> Completion {
+        let is_outdated = |latest: Option<SnapshotMeta>| latest.is_some_and(|latest| latest.content == content);
+        match self.store.latest().and_then(|latest| if is_outdated(latest) { self.store.keep_only(0) } else { Ok(()) })
+        {
+            Ok(()) => Completion::SnapshotRead { peer: PRUNE_PEER, content, offset: 0, data: None },
             Err(error) => failed("a stored snapshot", &error),
         }
     }
@@ -102,7 +127,8 @@ impl SnapshotWorker {
         match self.store_piece(piece) {
             Ok((offset, whole)) => Completion::SnapshotStored { from, term, meta: meta.into(), offset, whole },
             // The stored part stays. The leader asks for the offset and continues from there.
-            Err(error) if is_no_space(&error) => {
+            // A state machine that receives the snapshot reports its own failures.
+            Err(error) if is_no_space(&error) || self.streams.receiver_for(&meta).is_some() => {
                 Completion::SnapshotNotStored { what: format!("the received snapshot: {error}") }
             }
             Err(error) => failed("the received snapshot", &error),
@@ -137,10 +163,13 @@ impl SnapshotWorker {
         {
             return Ok(Some(writer));
         }
-        if self.store.latest()?.is_some_and(|latest| latest == *meta) {
-            return Ok(None);
+        let latest = self.store.latest()?;
+        match self.streams.receiver_for(meta) {
+            _ if latest.as_ref() == Some(meta) => Ok(None),
+            Some(receiver) if receiver.received().as_ref() == Some(meta) => Ok(None),
+            Some(receiver) => receiver.begin(meta, latest.map_or(0, |latest| latest.size)).map(Some),
+            None => self.store.resume(meta).map(Some),
         }
-        self.store.resume(meta).map(Some)
     }
 }
 

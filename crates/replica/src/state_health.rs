@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Completion, RequestId, StateEffect, Work,
-    state_worker::{VerifyingReader, failed},
+    state_worker::{VerifyingReader, failed, has_room_for},
 };
 
 /// Query that polls the state machine for damage.
@@ -45,6 +45,8 @@ struct Shared {
 struct Exchange {
     /// Description of the first damage in the current state.
     damage: Option<String>,
+    /// Whether the state is intact, but given up to make room (C35).
+    is_given_up: bool,
     reset: Option<Reset>,
     outcome: Option<ResetOutcome>,
 }
@@ -82,6 +84,10 @@ impl StateHealth {
 
     pub(crate) fn damage(&self) -> Option<String> {
         self.0.exchange.lock().damage.clone()
+    }
+
+    pub(crate) fn is_given_up(&self) -> bool {
+        self.0.exchange.lock().is_given_up
     }
 
     pub(crate) fn request_reset(&self, reset: Reset) -> StateEffect {
@@ -160,6 +166,7 @@ impl StateGuard {
             StateEffect::Query { request: CHECK, .. } if !self.health.is_damaged() => {
                 let checked = machine.check_health().and_then(|()| machine.maintain());
                 let completion = checked.map_or_else(|error| failed("the state machine", &error), |()| answered(CHECK));
+                self.health.0.exchange.lock().is_given_up = machine.rebuild() == Rebuild::GivenUp;
                 self.health.note(&completion);
                 Some(completion)
             }
@@ -201,7 +208,7 @@ impl StateGuard {
         };
         let mut exchange = self.health.0.exchange.lock();
         if matches!(outcome, ResetOutcome::Done { .. }) {
-            exchange.damage = None;
+            (exchange.damage, exchange.is_given_up) = (None, false);
             self.health.0.is_damaged.store(false, Ordering::Release);
         }
         exchange.outcome = Some(outcome);
@@ -220,6 +227,9 @@ impl StateGuard {
                 snapshots.discard(meta.content)?;
             }
         }
+        if machine.rebuild() == Rebuild::GivenUp {
+            snapshots.keep_only(0)?;
+        }
         let (&first, &last) = (reset.continuable.start(), reset.continuable.end());
         let has_wrong_snapshots = machine.rebuild() == Rebuild::WithEarlierSnapshots;
         let last = if has_wrong_snapshots { last.min(machine.wrong_since().prev()) } else { last };
@@ -230,6 +240,7 @@ impl StateGuard {
             return Ok(ResetOutcome::Refused(why.to_owned()));
         }
         machine.set_aside(&self.health.damage().unwrap_or_default(), self.served)?;
+        let snapshot = snapshot.filter(|meta| !reset.has_peers || has_room_for(machine, meta));
         if let Some(meta) = &snapshot {
             VerifyingReader::install(snapshots, meta, machine)?;
         }

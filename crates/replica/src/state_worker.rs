@@ -7,8 +7,9 @@ use coracle_core::{EntryBatch, EntryKind, SnapshotMeta};
 use coracle_storage::{Applied, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError};
 
 use crate::{
-    Completion, LongQuery, QueryWork, RequestId, SnapshotJob, StateEffect, StateHealth, StateTime,
+    Completion, LongQuery, QueryWork, RequestId, SnapshotJob, SnapshotStreams, StateEffect, StateHealth, StateTime,
     state_health::StateGuard,
+    streams::{Measuring, STREAMED},
 };
 
 /// Number of bytes that are read or written at once.
@@ -22,6 +23,7 @@ pub struct StateWorker {
     snapshots: Arc<dyn SnapshotStore>,
     time: StateTime,
     guard: StateGuard,
+    streams: SnapshotStreams,
 }
 
 /// Result of a [`StateEffect`].
@@ -42,13 +44,16 @@ pub(crate) struct SnapshotWrite {
     hasher: crc32fast::Hasher,
     meta: SnapshotMeta,
     shared: StateTime,
+    /// Whether a snapshot without a file can replace the state meanwhile.
+    may_be_replaced: bool,
 }
 
 impl StateWorker {
     /// Creates a worker for `machine`, which stores its snapshots in `snapshots`.
     pub fn new(machine: Box<dyn StateMachine>, snapshots: Arc<dyn SnapshotStore>) -> StateWorker {
         let time = StateTime::of(&*machine);
-        StateWorker { guard: StateGuard::new(&*machine), machine, snapshots, time }
+        let streams = SnapshotStreams::new(machine.receiver());
+        StateWorker { guard: StateGuard::new(&*machine), machine, snapshots, time, streams }
     }
 
     /// Returns the state machine's time, for [`Replica::set_state_time`](crate::Replica::set_state_time).
@@ -60,6 +65,11 @@ impl StateWorker {
     /// `None` if it does not support rebuilds.
     pub fn health(&self) -> Option<&StateHealth> {
         self.guard.health()
+    }
+
+    /// Returns the handle through which snapshots are sent and received without files.
+    pub fn streams(&self) -> SnapshotStreams {
+        self.streams.clone()
     }
 
     /// Returns the state machine.
@@ -91,7 +101,7 @@ impl StateWorker {
             },
             StateEffect::InstallSnapshot { meta } => self.install(&meta),
             StateEffect::TakeSnapshot { meta } => match self.take_snapshot(*meta) {
-                Ok(writing) => return Work::Snapshot(SnapshotJob::snapshot(writing)),
+                Ok(job) => return Work::Snapshot(job),
                 Err(error @ StorageError::SnapshotRefused(_)) => {
                     self.time.note_snapshot(Some(&error));
                     Ok(Completion::SnapshotNotTaken { what: error.to_string() })
@@ -157,13 +167,17 @@ impl StateWorker {
     }
 
     fn install(&mut self, meta: &SnapshotMeta) -> Result<Completion, StorageError> {
-        VerifyingReader::install(&*self.snapshots, meta, &mut *self.machine)?;
+        if self.streams.receiver_for(meta).is_some_and(|receiver| receiver.received().as_ref() == Some(meta)) {
+            self.machine.install_received(meta.last_included_index)?;
+        } else {
+            VerifyingReader::install(&*self.snapshots, meta, &mut *self.machine)?;
+        }
         self.time.update(&*self.machine);
         self.delete_older_snapshots()?;
         Ok(Completion::SnapshotInstalled { applied: self.machine.applied() })
     }
 
-    fn take_snapshot(&mut self, mut meta: SnapshotMeta) -> Result<SnapshotWrite, StorageError> {
+    fn take_snapshot(&mut self, mut meta: SnapshotMeta) -> Result<SnapshotJob, StorageError> {
         let applied = self.machine.applied().applied;
         if applied != meta.last_included_index {
             let expected = meta.last_included_index;
@@ -172,16 +186,23 @@ impl StateWorker {
             )));
         }
         self.delete_older_snapshots()?;
-        let source = self.machine.snapshot()?;
+        let mut source = self.machine.snapshot()?;
+        if meta.content == STREAMED {
+            source = match Measuring::new(&self.streams, &meta, source) {
+                Ok(measuring) => return Ok(SnapshotJob::stream(measuring)),
+                Err(source) => source,
+            };
+        }
         meta.size = 0;
-        Ok(SnapshotWrite {
+        Ok(SnapshotJob::snapshot(SnapshotWrite {
             source,
             store: self.snapshots.clone(),
             writer: None,
             hasher: crc32fast::Hasher::new(),
             meta,
             shared: self.time.clone(),
-        })
+            may_be_replaced: self.streams.can_receive(),
+        }))
     }
 }
 
@@ -220,6 +241,7 @@ impl SnapshotWrite {
                 Some(Completion::SnapshotNotTaken { what: format!("the snapshot: {error}") })
             }
             Err(StorageError::SnapshotRefused(what)) => Some(Completion::SnapshotNotTaken { what }),
+            Err(StorageError::Stopped(what)) if self.may_be_replaced => Some(Completion::SnapshotNotTaken { what }),
             Err(error) => Some(failed("the snapshot", &error)),
         }
     }
@@ -339,6 +361,13 @@ impl<'a> VerifyingReader<'a> {
         let piece = self.take_piece().map_err(io::Error::other)?;
         if self.is_damaged { Err(io::ErrorKind::InvalidData.into()) } else { Ok(piece) }
     }
+}
+
+/// Returns whether a stored snapshot fits on the disk beside whatever the state machine has set aside, as far as that
+/// is known.
+pub(crate) fn has_room_for(machine: &dyn StateMachine, meta: &SnapshotMeta) -> bool {
+    let receiver = machine.receiver().filter(|receiver| receiver.accepts(meta));
+    !receiver.is_some_and(|receiver| matches!(receiver.begin(meta, meta.size), Err(StorageError::Full { .. })))
 }
 
 /// Returns the error for a snapshot with a wrong checksum.

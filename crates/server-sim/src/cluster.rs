@@ -14,7 +14,6 @@ use crate::{
 };
 
 /// The smallest size at which the default disk reserve leaves room for the workloads.
-const DISK_BYTES: u64 = 128 << 20;
 const PEER_PORT: u16 = 9490;
 /// Time that a node may take to shut down. Its Redis port drains for up to 20 s, on a clock that may be slow.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -65,7 +64,10 @@ impl Cluster {
     }
 
     fn install(&mut self, host: Host, mode: StartMode) -> Result<()> {
-        os::insert_disk(host, Disk::new(self.disk_path(host), DISK_BYTES, self.shape.sync_time_max, self.rng.fork())?);
+        os::insert_disk(
+            host,
+            Disk::new(self.disk_path(host), self.shape.disk_bytes(), self.shape.sync_time_max, self.rng.fork())?,
+        );
         self.machine(host).mode = mode;
         Ok(())
     }

@@ -66,7 +66,8 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
         ClockJump => !shape.has_exact_clocks() && rng.bool(),
         _ => rng.bool(),
     };
-    FAULTS.into_iter().filter(is_chosen).chain([Transfer]).collect()
+    let lags = if shape.profile == Profile::TinyDisks { 8 } else { 0 };
+    FAULTS.into_iter().filter(is_chosen).chain([Transfer]).chain(std::iter::repeat_n(Lag, lags)).collect()
 }
 
 pub(crate) struct Faults<'a> {
@@ -250,6 +251,15 @@ async fn compact(clients: &Clients, host: Host, includes_history: bool) -> Resul
     db.del("lag").await?;
     if let Some(history) = db.history().await?.filter(|it| includes_history && it.oldest < it.latest) {
         db.change_history(HistoryCommand::Compact(history.latest)).await?;
+    }
+    if clients.shape.profile == Profile::TinyDisks {
+        // A snapshot file would not fit.
+        let (admin, hosts) = (clients.native(ADMIN, Some(host)), 1..=clients.shape.nodes);
+        let addresses: Vec<_> = hosts.map(|host| grpc_address(host).to_string()).collect();
+        for address in &addresses {
+            admin.defragment(address).await?;
+        }
+        return Ok(());
     }
     Ok(clients.native(ADMIN, Some(host)).take_snapshot(None).await.map(drop)?)
 }

@@ -23,6 +23,8 @@ pub(crate) enum Profile {
     SlowDisks,
     /// Disks that other programs fill for a while
     FullDisks,
+    /// Disks that hold the data once, but not twice
+    TinyDisks,
 }
 
 impl Profile {
@@ -90,7 +92,8 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 impl Shape {
     pub(crate) fn new(rng: &mut Rng, profile: Profile) -> Shape {
         let (nodes, has_slow_links) = (pick(rng, &[3, 3, 3, 4, 5]), profile == Profile::SlowLinks);
-        let (think_time, has_small_limits) = (millis(pick(rng, &[100, 300, 600])), rng.u8(..5) > 0);
+        let (think_time, has_small_limits) =
+            (millis(pick(rng, &[100, 300, 600])), rng.u8(..5) > 0 || profile == Profile::TinyDisks);
         let shape = Shape {
             profile,
             nodes,
@@ -107,7 +110,7 @@ impl Shape {
             without_redis: rng.bool().then(|| rng.u8(1..=nodes)),
             prefers_leader_without_redis: rng.bool(),
             has_small_limits,
-            quota_bytes: (rng.u8(..5) == 0).then_some(250 << 10),
+            quota_bytes: (rng.u8(..5) == 0 && profile != Profile::TinyDisks).then_some(250 << 10),
             log_entries_max: pick(rng, &[50, 300, 10_000]),
             memory_bytes: pick(rng, &[256 << 10, 1 << 20, 32 << 20]),
             clock_percents: pick(rng, &[(100, 100), (100, 100), (100, 100), (95, 105), (50, 200)]),
@@ -140,9 +143,13 @@ impl Shape {
         }
     }
 
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        if self.profile == Profile::TinyDisks { 36 << 20 } else { 128 << 20 }
+    }
+
     /// Returns whether a write may be refused for lack of space.
     pub(crate) fn may_be_full(&self) -> bool {
-        self.quota_bytes.is_some() || self.profile == Profile::FullDisks
+        self.quota_bytes.is_some() || matches!(self.profile, Profile::FullDisks | Profile::TinyDisks)
     }
 
     /// Returns whether this seed has the ports, limits, faults and clients without which a bug is rarely noticed.

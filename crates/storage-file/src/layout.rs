@@ -132,6 +132,14 @@ impl KvEngine for StoreKvEngine {
         self.0.reusable_bytes()
     }
 
+    fn state_bytes(&self) -> u64 {
+        self.0.state_bytes()
+    }
+
+    fn set_reserve(&self, bytes: u64) {
+        self.0.set_reserve(bytes);
+    }
+
     fn close(&self) {
         self.0.close();
     }

@@ -213,6 +213,14 @@ impl Store for FileStore {
         self.shared.kv.reusable_bytes()
     }
 
+    fn state_bytes(&self) -> u64 {
+        self.shared.kv.state_bytes()
+    }
+
+    fn set_reserve(&self, bytes: u64) {
+        self.shared.kv.set_reserve(bytes);
+    }
+
     fn identity(&self) -> Result<Option<Identity>> {
         layout::read(&self.shared.identity)
     }

@@ -8,7 +8,7 @@ use std::{
     collections::HashMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
-    FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow, VisitStart,
+    FlushJob, IncomingData, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow, VisitStart,
 };
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -38,6 +38,7 @@ pub(crate) struct Engines {
     is_closed: AtomicBool,
     /// Whether older damaged databases may exist that can be deleted once all groups have data again.
     has_superseded: AtomicBool,
+    pub(crate) is_sole_group: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
 }
 
 /// A group's data, and the engine that it belongs to.
@@ -64,6 +65,7 @@ impl Engines {
             exporting: Mutex::default(),
             is_closed: AtomicBool::new(false),
             has_superseded: AtomicBool::new(mode != Mode::Inspect && aside::has_superseded(path)),
+            is_sole_group: OnceLock::new(),
         })
     }
 
@@ -146,6 +148,10 @@ impl Handle {
         self.attached.read()
     }
 
+    fn is_sole_group(&self) -> bool {
+        self.engines.is_sole_group.get().is_some_and(|is_sole| is_sole(self.group))
+    }
+
     /// Sets this group's data aside, and leaves the other groups alone.
     fn set_group_aside(&self, reason: &str) -> Result<()> {
         let _one = self.engines.exporting.lock();
@@ -203,6 +209,14 @@ impl KvStore for Handle {
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
         self.read().kv.write(batch, applied)
+    }
+
+    fn write_with_copies(&self, batch: KvBatch, copies: Vec<(Bytes, Bytes)>, applied: Index) -> Result<()> {
+        self.read().kv.write_with_copies(batch, copies, applied)
+    }
+
+    fn incoming(&self) -> Option<&dyn IncomingData> {
+        Some(self)
     }
 
     fn update(&self, key: &[u8], applied: Index, make: &mut MakeValue<'_>) -> Result<bool> {
@@ -286,5 +300,51 @@ impl KvStore for Handle {
 
     fn is_durable(&self) -> bool {
         true
+    }
+}
+
+impl IncomingData for Handle {
+    fn begin(&self, bytes: u64) -> Result<()> {
+        self.read().kv.with_group(|shared, group| shared.begin_incoming(group, bytes))
+    }
+
+    fn add(&self, page: Page) -> Result<()> {
+        self.read().kv.with_group(|shared, group| shared.add_incoming(group, page))
+    }
+
+    fn seal(&self, label: Bytes) -> Result<()> {
+        self.read().kv.with_group(|shared, group| shared.seal_incoming(group, &label))
+    }
+
+    fn label(&self) -> Result<Option<Bytes>> {
+        self.read().kv.with_group(|shared, group| shared.incoming_label(group))
+    }
+
+    fn switch(&self, applied: Index) -> Result<()> {
+        self.read().kv.with_group(|shared, group| {
+            shared.discard_changes(group).and_then(|()| shared.switch_to_incoming(group, applied, true))
+        })?;
+        self.engines.delete_superseded();
+        Ok(())
+    }
+
+    fn discard(&self) -> Result<()> {
+        self.read().kv.with_group(|shared, group| shared.discard_incoming(group))
+    }
+
+    fn disposable_bytes(&self) -> Result<u64> {
+        let engine = self.read().engine.clone();
+        let database = &engine.shared.database;
+        if !self.is_sole_group() {
+            return Ok(database.writer().usage.group_bytes(self.group));
+        }
+        // The free pages already count as room.
+        let current = aside::database_bytes(&self.engines.path).saturating_sub(database.reusable_bytes());
+        Ok(current + aside::damaged_bytes(&self.engines.path))
+    }
+
+    fn delete_damaged(&self) -> Result<()> {
+        let _unchanged = self.engines.groups.lock();
+        if self.is_sole_group() { aside::delete_damaged(&self.engines.path) } else { Ok(()) }
     }
 }

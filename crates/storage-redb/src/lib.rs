@@ -124,6 +124,13 @@ impl RedbEngine {
         engine::damaged_path(path)
     }
 
+    /// Lets a group delete damaged databases when it gives up its data, if `is_sole` finds that the node has no other
+    /// group. A damaged database cannot be asked which groups it contains.
+    #[doc(hidden)]
+    pub fn set_sole_group_check(&self, is_sole: impl Fn(GroupId) -> bool + Send + Sync + 'static) {
+        self.engines.is_sole_group.get_or_init(|| Box::new(is_sole));
+    }
+
     /// Sets aside `damaged`, a file or directory holding damaged data from the closed database at `path`, and logs
     /// `reason`.
     ///
@@ -169,6 +176,14 @@ impl KvEngine for RedbEngine {
 
     fn reusable_bytes(&self) -> u64 {
         self.engines.current().shared.database.reusable_bytes()
+    }
+
+    fn state_bytes(&self) -> u64 {
+        self.engines.current().shared.database.state_bytes()
+    }
+
+    fn set_reserve(&self, bytes: u64) {
+        self.engines.current().shared.set_reserve(bytes);
     }
 
     fn close(&self) {

@@ -189,6 +189,15 @@ impl<I: Interceptor> StateMachine for Intercepted<I> {
         self.inner.maintain()
     }
 
+    /// Every snapshot has to pass through [`Interceptor::install`].
+    fn receiver(&self) -> Option<Arc<dyn crate::SnapshotReceiver>> {
+        None
+    }
+
+    fn install_received(&mut self, index: Index) -> Result<()> {
+        self.inner.install_received(index)
+    }
+
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         self.inner.external()
     }

@@ -133,6 +133,16 @@ pub trait KvEngine: Send + Sync {
         0
     }
 
+    /// Returns the size of all groups' live data, including history. Must not block on a device.
+    #[doc(hidden)]
+    fn state_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Sets the disk space that the node keeps free. Must not block on a device.
+    #[doc(hidden)]
+    fn set_reserve(&self, _bytes: u64) {}
+
     /// Stops waiting for space. From now on, calls that run out of space return an error.
     fn close(&self) {}
 }
@@ -154,6 +164,16 @@ pub trait KvStore: Send + Sync {
     /// # Errors
     /// Fails if the data cannot be written.
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()>;
+
+    /// Like [`KvStore::write`]. Each pair in `copies` names a key in the batch, and the key that had the same value
+    /// before the batch. The store may share that value instead of writing it again.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be written.
+    #[doc(hidden)]
+    fn write_with_copies(&self, batch: KvBatch, _copies: Vec<(Bytes, Bytes)>, applied: Index) -> Result<()> {
+        self.write(batch, applied)
+    }
 
     /// Writes a single put whose value is computed by `make`, which must not call the store. Returns `false` and
     /// changes nothing if `make` returns `false`, or if the store has no faster path than `get` followed by `write`.
@@ -274,6 +294,12 @@ pub trait KvStore: Send + Sync {
     /// # Errors
     /// Fails if the data cannot be written.
     fn replace_end(&self, applied: Index) -> Result<()>;
+
+    /// Returns the interface for building new data while the current data stays in use, if the store has one.
+    #[doc(hidden)]
+    fn incoming(&self) -> Option<&dyn crate::IncomingData> {
+        None
+    }
 
     /// Returns the space used by deleted data to the file system, blocking until done. Other threads may keep reading
     /// and writing. Does nothing if the store has no unused space.

@@ -47,6 +47,7 @@ mod compat;
 mod error;
 mod external;
 mod in_memory;
+mod incoming;
 mod interceptor;
 mod kv;
 mod lock_file;
@@ -80,6 +81,8 @@ pub use error::{Result, StorageError};
 pub use external::ExternalMachine;
 pub use external::{LoadedState, StatePosition};
 pub use in_memory::{EntryContext, InMemory, Machine};
+#[doc(hidden)]
+pub use incoming::{IncomingData, SnapshotReceiver};
 pub use interceptor::{Intercepted, Interceptor};
 pub use kv::{
     FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange, ValueStart, VisitRow, VisitStart,

@@ -30,6 +30,9 @@ pub enum Rebuild {
     /// The state has been wrong [since a known index](StateMachine::wrong_since). The replica ignores the stored
     /// snapshots that include it.
     WithEarlierSnapshots,
+    /// The state is given up to make room for the leader's snapshot. The replica deletes its stored snapshots too.
+    #[doc(hidden)]
+    GivenUp,
 }
 
 /// A replicated state machine.
@@ -226,6 +229,21 @@ pub trait StateMachine: Send {
         Err(StorageError::Invalid(format!("the state machine cannot be rebuilt after {reason}")))
     }
 
+    /// Returns the part that receives snapshots without a file, if the state machine has one.
+    #[doc(hidden)]
+    fn receiver(&self) -> Option<Arc<dyn crate::SnapshotReceiver>> {
+        None
+    }
+
+    /// Like [`install`](StateMachine::install), for the snapshot that the [`receiver`](StateMachine::receiver) holds.
+    ///
+    /// # Errors
+    /// Fails if there is no such snapshot, or if the state cannot be written.
+    #[doc(hidden)]
+    fn install_received(&mut self, index: Index) -> Result<()> {
+        Err(StorageError::Invalid(format!("no snapshot was received at index {index}")))
+    }
+
     /// Returns the additional interface of a state machine that keeps its state outside the node's store.
     #[doc(hidden)]
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
@@ -288,6 +306,13 @@ pub trait SnapshotSource: Send {
     /// # Errors
     /// Fails if the state cannot be read.
     fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>>;
+
+    /// Returns a source that starts at the beginning of the same snapshot, if this one has not been read yet. All such
+    /// sources must yield identical bytes for the same `bytes_max`. A leader then needs no snapshot file.
+    #[doc(hidden)]
+    fn duplicate(&self) -> Option<Box<dyn SnapshotSource>> {
+        None
+    }
 }
 
 /// A snapshot in memory.

@@ -217,6 +217,16 @@ pub trait Store: Send + Sync {
         0
     }
 
+    /// Returns the size of all groups' live key-value data on disk, including history.
+    #[doc(hidden)]
+    fn state_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Sets the disk space that the node keeps free, for the store's background work.
+    #[doc(hidden)]
+    fn set_reserve(&self, _bytes: u64) {}
+
     /// Returns whether this process still owns the store. If not, the node sends nothing to its peers. Called often;
     /// must not block.
     fn may_answer(&self) -> bool {

@@ -8,6 +8,8 @@ use crate::rows::DATA;
 
 /// Approximate per-row memory overhead.
 const ROW_BYTES: usize = 64;
+/// No store shares a smaller value.
+const SHARED_BYTES_MIN: usize = 512;
 /// Maximum row capacity to retain for the next batch.
 const ROWS_KEPT_MAX: usize = 8192;
 
@@ -19,6 +21,8 @@ pub struct Batch {
     keeps_tables: bool,
     /// New row values, where `None` is a delete.
     rows: IndexMap<Bytes, Option<Bytes>>,
+    /// Rows whose new value is the stored value of another row, with that row.
+    copies: Vec<(Bytes, Bytes)>,
     bytes: usize,
     /// Whether `rows` changes a current value.
     has_data: bool,
@@ -26,7 +30,7 @@ pub struct Batch {
 
 impl Batch {
     pub fn new(keeps_tables: bool) -> Batch {
-        Batch { keeps_tables, rows: IndexMap::new(), bytes: 0, has_data: false }
+        Batch { keeps_tables, rows: IndexMap::new(), copies: Vec::new(), bytes: 0, has_data: false }
     }
 
     pub fn keeps_tables(&self) -> bool {
@@ -59,6 +63,25 @@ impl Batch {
         self.bytes += ROW_BYTES + row.len() + value.as_ref().map_or(0, Bytes::len);
         self.has_data |= row.first() == Some(&DATA);
         self.rows.insert(row, value);
+    }
+
+    /// Sets a row to the value that `origin` has now, which the store may then share.
+    pub fn set_copy(&mut self, row: Bytes, origin: &Bytes, value: Bytes) {
+        if value.len() >= SHARED_BYTES_MIN && self.row(origin).is_none() {
+            self.copies.push((row.clone(), origin.clone()));
+        }
+        self.set(row, Some(value));
+    }
+
+    /// Adds the changes from a batch that was built on top of this one.
+    pub fn append(&mut self, mut other: Batch) {
+        self.copies.append(&mut other.copies);
+        other.rows.into_iter().for_each(|(row, value)| self.set(row, value));
+    }
+
+    /// Drains the list of copied rows, for [`write_with_copies`](coracle_storage::KvStore::write_with_copies).
+    pub fn take_copies(&mut self) -> Vec<(Bytes, Bytes)> {
+        std::mem::take(&mut self.copies)
     }
 
     /// Counts a row that the store already holds for this batch.

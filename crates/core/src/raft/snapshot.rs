@@ -32,6 +32,11 @@ impl Raft {
         self.applying.applied < self.log.base().index && self.installing.is_none() && !self.is_state_abandoned()
     }
 
+    /// Returns whether a complete snapshot is about to replace the state.
+    pub fn is_installing(&self) -> bool {
+        self.installing.is_some()
+    }
+
     /// Returns whether the log holds the last entry that the snapshot covers.
     pub(super) fn log_covers(&self, meta: &SnapshotMeta) -> bool {
         let index = meta.last_included_index;

@@ -40,6 +40,12 @@ pub enum HistoryCommand {
     /// Discards the revisions before this one. Fails with [`Error::Compacted`](crate::Error::Compacted) if they are
     /// already compacted, and with [`Error::SnapshotGone`](crate::Error::SnapshotGone) for a future revision.
     Compact(Revision),
+    /// Discards the oldest revisions until the history is at most this large. A leader proposes it when disks fill up.
+    #[doc(hidden)]
+    Shrink {
+        /// The size to keep.
+        bytes_max: u64,
+    },
 }
 
 /// The history that a cluster keeps.

@@ -180,7 +180,7 @@ impl BackupSummary {
 /// made changes that the backup lacks, so [`Condition::Unchanged`](crate::Condition::Unchanged) must fail for any
 /// revision from before the restore.
 pub struct BackupCopy<'a, 'b> {
-    reader: snapshot::Reader<'a, 'b>,
+    reader: snapshot::Reader<&'a mut SnapshotReader<'b>>,
     /// First frame, read early because its checksum covers the revision in the header.
     first: Option<Page>,
 }

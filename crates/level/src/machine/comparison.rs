@@ -84,6 +84,9 @@ impl LevelMachine {
             return Err(damage);
         }
         Ok(Some(match Message::decode(data) {
+            Ok(Message::Claim { round, node }) => {
+                comparison::encode_reply(self.comparisons.table.claim(round, node, self.expiry.time()))
+            }
             Ok(message) => comparison::encode_reply(self.compare(index, message)?),
             Err(error) => encode_reply(&Err(Error::Protocol(error))),
         }))

@@ -418,6 +418,9 @@ impl LevelMachine {
         self.count_size(super::size::TIME_STEP)?;
         self.count_keys(super::size::TIME_STEP)?;
         self.reclaim()?;
+        if self.format >= V0_1_3 {
+            self.past.expire_history(index, time, &mut self.batch);
+        }
         // After `expire`, the next deadline is exact if it has passed, so all replicas agree.
         let is_behind = self.expiry.is_unlimited && self.expiry.next_deadline().is_some_and(|next| next <= time);
         self.expiry.backlog = is_behind.then_some(0);

@@ -15,6 +15,7 @@ use super::{
     command::{self, Request},
     layout, size, unknown_variant,
 };
+use crate::api::history::HistoryCommand;
 use crate::api::{self, Condition, Error, Step, UserCommand, UserRole, WriteRequest, unsupported};
 
 pub(super) const ROW: u8 = b'f';
@@ -53,6 +54,11 @@ pub(super) fn check<'a>(
         _ if format < V0_1_1 && command::is_update(command) => unsupported::UPDATES,
         Ok(Request::Update(update, _)) if format < V0_1_2 && needs_procedures(update) => unsupported::PROCEDURES,
         Ok(Request::Update(update, _)) if format < V0_1_2 && needs_history(update) => unsupported::HISTORY,
+        Ok(Request::Update(WriteRequest::History(HistoryCommand::Shrink { .. }), _))
+            if format < ClusterFormat::V0_1_3 =>
+        {
+            "shrinking the history requires cluster format 12"
+        }
         _ => return request,
     };
     Err(Error::Unsupported(why.to_owned()))

@@ -20,6 +20,8 @@ mod format;
 pub mod fuzzing;
 mod hash;
 mod head;
+mod incoming;
+mod kept_users;
 mod layout;
 mod leases;
 mod long_read;
@@ -55,8 +57,8 @@ use coracle_core::{
     EntryBatch, EntryKind, Index, LogTime,
 };
 use coracle_storage::{
-    Applied, FlushJob, KvStore, Page, Queried, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine,
-    StorageError,
+    Applied, FlushJob, KvStore, Queried, Rebuild, Result, SnapshotReader, SnapshotReceiver, SnapshotSource,
+    StateMachine, StorageError,
 };
 use coracle_tables::batch;
 pub use coracle_tables::comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
@@ -74,17 +76,15 @@ use self::{
     comparison::Comparisons,
     current::Meter,
     expiry::Expiry,
+    incoming::{Converter, Incoming},
     owners::Actor,
-    past::{Past, hidden},
+    past::Past,
     procedure_feed::ProcedurePublisher,
     sessions::Sessions,
     size::{Size, SizeFeed},
     users::Users,
 };
 use crate::api::{Limits, UserId};
-
-/// Number of expiry index rows that a snapshot installation buffers before writing them.
-const INDEX_ROWS: usize = 65_536;
 
 /// Options for a [`LevelMachine`]. They may differ between replicas, because none of them affects what a log entry
 /// does.
@@ -140,6 +140,7 @@ pub struct LevelMachine {
     procedures: ProcedurePublisher,
     backups: BackupFeed,
     health: rebuild::Health,
+    incoming: Arc<Incoming>,
     batch: Batch,
     /// Reusable row key buffer.
     row: Vec<u8>,
@@ -154,6 +155,7 @@ pub struct Feeds {
     pub procedures: Arc<procedure_feed::ProcedureFeed>,
     pub comparisons: coracle_tables::comparison::ComparisonFeed,
     pub size: SizeFeed,
+    pub history_bytes: Arc<std::sync::atomic::AtomicU64>,
 }
 
 impl LevelMachine {
@@ -171,7 +173,7 @@ impl LevelMachine {
         }
         let flushed = kv.flush()?;
         layout::check_version(&*kv)?;
-        let past = Past::new(flushed.0);
+        let (past, comparisons) = (Past::new(flushed.0), Comparisons::default());
         let mut machine = LevelMachine {
             options: LevelOptions { limits: options.limits.clamped(), ..options },
             applied: flushed,
@@ -184,7 +186,8 @@ impl LevelMachine {
             size: Size::default(),
             key_counts: KeyCounts::default(),
             garbage: Garbage::default(),
-            comparisons: Comparisons::default(),
+            incoming: Incoming::open(&kv, comparisons.feed.clone())?,
+            comparisons,
             actor: Actor::Anyone,
             author: UserId::ANYONE,
             meter: Meter::default(),
@@ -198,6 +201,7 @@ impl LevelMachine {
             kv,
         };
         machine.users.feed().set_stored(flushed > Index::ZERO);
+        machine.resume_hiding()?;
         machine.load(flushed)?;
         Ok(machine)
     }
@@ -216,6 +220,24 @@ impl LevelMachine {
         self.users.publish();
         self.restore_format(format, index.0);
         self.past.publish(index.0);
+        Ok(())
+    }
+
+    /// Replaces the stored data with the rows that `add` writes, which end at `index`.
+    fn replace(&mut self, index: Index, add: impl FnOnce(&dyn KvStore) -> Result<()>) -> Result<()> {
+        self.reload(index, |LevelMachine { kv, incoming, .. }| {
+            incoming.replace(|_| kv.replace_begin().and_then(|()| add(&**kv)).and_then(|()| kv.replace_end(index)))
+        })
+    }
+
+    /// Ends all reads, lets `change` replace the stored data, and loads the result.
+    fn reload(&mut self, index: Index, change: impl FnOnce(&LevelMachine) -> Result<()>) -> Result<()> {
+        self.comparisons.feed.forget_copy();
+        self.procedures.hide();
+        self.past.pins.clear();
+        change(self)?;
+        self.load(index)?;
+        self.publish_if_rebuilt();
         Ok(())
     }
 
@@ -244,12 +266,12 @@ impl LevelMachine {
     /// Writes the batch to the store, with the last executed entry's index.
     fn write(&mut self) -> Result<()> {
         self.write_tables();
-        let batch = self.batch.take();
+        let (batch, copies) = (self.batch.take(), self.batch.take_copies());
         let _guard = self.past.pins.lock_write();
         if let span @ Some(_) = self.past.history.span() {
             self.past.pins.set_history(span);
         }
-        self.kv.write(batch, self.applied)?;
+        self.kv.write_with_copies(batch, copies, self.applied)?;
         self.publish_totals();
         Ok(())
     }
@@ -370,25 +392,21 @@ impl StateMachine for LevelMachine {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
         let mut reader = snapshot::Reader::open(snapshot)?;
         reader.check_revision(index.0)?;
-        self.comparisons.feed.forget_copy();
-        self.procedures.hide();
-        self.past.pins.clear();
-        self.kv.replace_begin()?;
-        let mut expiring = Page::new();
-        while let Some(mut page) = reader.rows()? {
-            hidden::snapshot::restore(&mut page)?;
-            expiry::index_rows(&page, &mut expiring)?;
-            self.kv.replace_add(page)?;
-            // Stores insert fastest in key order, so these rows are written in a few large pages.
-            if expiring.len() >= INDEX_ROWS {
-                self.kv.replace_add(std::mem::take(&mut expiring))?;
+        self.replace(index, |kv| {
+            let mut converter = Converter::default();
+            while let Some(page) = reader.rows()? {
+                converter.convert(page, |page| kv.replace_add(page))?;
             }
-        }
-        self.kv.replace_add(expiring)?;
-        self.kv.replace_end(index)?;
-        self.load(index)?;
-        self.publish_if_rebuilt();
-        Ok(())
+            kv.replace_add(converter.finish())
+        })
+    }
+
+    fn receiver(&self) -> Option<Arc<dyn SnapshotReceiver>> {
+        self.kv.incoming().map(|_| self.incoming.clone() as _)
+    }
+
+    fn install_received(&mut self, index: Index) -> Result<()> {
+        self.reload(index, |machine| machine.incoming.switch(index))
     }
 
     fn size_hint(&self) -> Option<u64> {
@@ -408,6 +426,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn maintain(&mut self) -> Result<()> {
+        self.tidy_after_catching_up()?;
         self.past.collect_garbage_idle(&*self.kv, self.applied.0, &mut self.batch)?;
         self.garbage.trim(&*self.kv, layout::DELETED_ROWS as u64, &mut self.batch)?;
         self.write_pending()
@@ -430,6 +449,7 @@ impl StateMachine for LevelMachine {
             procedures,
             comparisons: self.comparisons(),
             size: self.size(),
+            history_bytes: self.past.history_bytes.clone(),
         }))
     }
 
@@ -438,7 +458,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn is_quick(&self, bytes: usize) -> bool {
-        self.kv.is_quick(bytes)
+        self.kv.is_quick(bytes) && !self.incoming.is_obsolete(self.applied)
     }
 
     fn is_quick_query(&self, query: &[u8]) -> bool {

@@ -1,15 +1,18 @@
-//! Sets a damaged state aside, so that the replica can rebuild it (C31).
+//! Sets a damaged state aside (C31), or gives up a state for lack of space (C35), so that the replica can rebuild it.
 //!
 //! The replica sends no queries during a rebuild. Watches, users and backups bypass it, so this module hides the
 //! incomplete state from them.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_1, Index};
-use coracle_storage::{Rebuild, Result, SnapshotSource, StateMachine, StorageError};
+use coracle_storage::{Rebuild, Result, SnapshotSource, StorageError};
 
-use super::{LevelMachine, snapshot};
+use super::{LevelMachine, kept_users, layout, snapshot};
 
 /// Tracks damage in the current state, and rebuild progress.
 #[derive(Default)]
@@ -22,6 +25,12 @@ pub(super) struct Health {
     are_changes_suspect: bool,
     /// Whether a replica comparison has found that the current state differs from the majority.
     pub(super) has_diverged: bool,
+    /// Whether the replica has been told that the state is given up.
+    is_given_up: AtomicBool,
+    /// Whether the store may hold the users of a state that was given up.
+    has_kept_users: bool,
+    /// The applied index at the last housekeeping.
+    tidied_at: Index,
 }
 
 impl Health {
@@ -64,40 +73,81 @@ impl LevelMachine {
     }
 
     pub(super) fn find_damage(&self) -> Result<()> {
-        self.kv.check_health().and_then(|()| check(&self.health.damage))
+        self.kv.check_health().and_then(|()| check(&self.health.damage))?;
+        if self.comparisons.feed.take_grant() {
+            self.health.is_given_up.store(true, Relaxed);
+            return Err(StorageError::damaged("the key-value state", "it leaves no room for the leader's snapshot"));
+        }
+        Ok(())
     }
 
     /// Only divergence can reach snapshots undetected. Other damage may hit every replica at once, and they must not
     /// all discard their snapshots.
     pub(super) fn rebuild_source(&self) -> Rebuild {
-        if self.health.has_diverged { Rebuild::WithoutOwnSnapshots } else { Rebuild::WithOwnSnapshots }
+        match (self.health.has_diverged, self.health.is_given_up.load(Relaxed) && self.kv.check_health().is_ok()) {
+            (true, _) => Rebuild::WithoutOwnSnapshots,
+            (false, true) => Rebuild::GivenUp,
+            (false, false) => Rebuild::WithOwnSnapshots,
+        }
     }
 
     /// Sets the data aside and continues with an empty state, which stays hidden until it has reached `required`.
     pub(super) fn start_rebuild(&mut self, reason: &str, required: Index) -> Result<()> {
+        let is_given_up = self.rebuild_source() == Rebuild::GivenUp;
+        let required = required.max(self.health.hidden_until.unwrap_or_default());
         // If the store is healthy, the rows themselves are wrong, and may have been for a long time.
-        self.health.are_changes_suspect |= self.health.has_diverged || self.kv.check_health().is_ok();
-        self.health.hidden_until = Some(Index::MAX);
+        self.health.are_changes_suspect |= self.health.has_diverged || !is_given_up && self.kv.check_health().is_ok();
         std::mem::take(&mut self.health.damage).get_or_init(|| ("the state".to_owned(), reason.to_owned()));
+        self.hide_until(Index::MAX);
+        // Readers on other threads check their pin after each read, so they never use the empty store.
+        self.past.pins.clear();
+        if is_given_up {
+            self.kv.incoming().map_or(Ok(()), |data| data.delete_damaged())?;
+        } else if !self.incoming.replace(|_| self.kv.set_aside(reason))? && self.kv.is_durable() {
+            let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
+            return Err(StorageError::Invalid(what.to_owned()));
+        }
+        (self.health.has_diverged, self.health.is_given_up) = (false, AtomicBool::new(false));
+        self.health.has_kept_users = is_given_up;
+        let kept = if is_given_up { kept_users::rows(&self.users.feed(), required) } else { Vec::new() };
+        // This resets every table, and keeps the feeds.
+        self.replace(Index::ZERO, |kv| kv.replace_add(kept))?;
+        self.health.hidden_until = Some(required);
+        self.publish_if_rebuilt();
+        Ok(())
+    }
+
+    fn hide_until(&mut self, required: Index) {
+        self.health.hidden_until = Some(required);
         self.past.changes.pause();
         self.procedures.hide();
         // An empty user table would admit anonymous clients.
         self.users.feed().set_paused(true);
-        // Readers on other threads check their pin after each read, so they never use the empty store.
-        self.past.pins.clear();
-        if !self.kv.set_aside(reason)? && self.kv.is_durable() {
-            let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
-            return Err(StorageError::Invalid(what.to_owned()));
+    }
+
+    /// Publishes the kept users instead of the state's own, if the node has restarted since it gave up its state.
+    pub(super) fn resume_hiding(&mut self) -> Result<()> {
+        let Some((required, format)) = kept_users::extent(&*self.kv)? else { return Ok(()) };
+        self.health.has_kept_users = true;
+        if self.applied < required {
+            let feed = self.users.feed();
+            feed.publish(Arc::new(kept_users::load(&*self.kv)?));
+            feed.set_format(format);
+            feed.set_stored(true);
+            self.hide_until(required);
         }
-        self.health.has_diverged = false;
-        // Installing an empty snapshot resets every table, and keeps the feeds.
-        let (mut writer, mut empty) = (snapshot::Writer::default(), BytesMut::new());
-        writer.write_header(snapshot::FIRST_VERSION, 0, &mut empty);
-        writer.write_end(&mut empty);
-        self.install(Index::ZERO, &mut empty.reader())?;
-        self.health.hidden_until = Some(required);
-        self.publish_if_rebuilt();
         Ok(())
+    }
+
+    /// Deletes what a lagging replica has kept or received, once the log has made it unnecessary.
+    pub(super) fn tidy_after_catching_up(&mut self) -> Result<()> {
+        if std::mem::replace(&mut self.health.tidied_at, self.applied) < self.applied {
+            self.incoming.end_shortage();
+        }
+        if !self.health.is_hidden() && std::mem::take(&mut self.health.has_kept_users) {
+            layout::delete_all(&*self.kv, kept_users::KEPT, self.applied)?;
+        }
+        self.incoming.discard_if_obsolete(self.applied)
     }
 
     /// Publishes the state again once a rebuild has caught up.

@@ -14,11 +14,15 @@
 //! Each checksum (CRC-32, IEEE) covers the whole stream before it, so that it also detects missing and misplaced
 //! frames.
 
-use std::{io::Read, iter::Peekable, ops::Bound, sync::Arc};
+use std::{
+    io::Read,
+    ops::Bound,
+    sync::{Arc, LazyLock},
+};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::ClusterFormat::{self, V0_1_0, V0_1_1};
-use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotReader, SnapshotSource, StorageError};
+use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotSource, StorageError};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
@@ -38,6 +42,8 @@ pub(super) const MAGIC: &[u8; 4] = b"CLVL";
 pub(super) const FIRST_VERSION: u8 = 2;
 /// Snapshot version in later cluster formats.
 pub(super) const VERSION: u8 = 3;
+/// Size of the magic, the version and the revision.
+pub(super) const HEADER_BYTES: usize = MAGIC.len() + 1 + 8;
 const ROWS: u8 = 1;
 const END: u8 = 2;
 /// Framing overhead: kind, length and checksum.
@@ -48,21 +54,26 @@ const PAYLOAD_BYTES_MAX: usize = 32 << 20;
 const RESERVED_BYTES_MAX: usize = 2 << 20;
 /// Maximum piece size, regardless of how much the reader requests.
 const PIECE_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of rows in a piece.
+/// Maximum number of values that are read at once.
 const PIECE_ROWS_MAX: usize = 16_384;
 
-/// Rows from the machine's in-memory tables.
-type TableRows = Peekable<Box<dyn Iterator<Item = (Bytes, Bytes)> + Send>>;
+/// Rows from the machine's in-memory tables, which the first reader encodes.
+type TableRows = Arc<LazyLock<Page, Box<dyn FnOnce() -> Page + Send>>>;
 
 /// Writes a snapshot at the pinned revision, while the machine applies further entries.
+///
+/// Frames end at positions that depend on the rows alone, so that every clone yields the same bytes.
+#[derive(Clone)]
 pub(super) struct Source {
     kv: Arc<dyn KvStore>,
-    pin: SnapshotPin,
+    pin: Arc<SnapshotPin>,
     version: u8,
     /// Part that comes next, or `None` after the last frame.
     rest: Option<Rest>,
     /// A copy of the tables, because they are not versioned.
     tables: TableRows,
+    /// Number of table rows that were written.
+    table_rows: usize,
     /// The garbage queue's rows, held until they are written.
     garbage: Option<QueuedRows>,
     hidden: HiddenRows,
@@ -71,6 +82,7 @@ pub(super) struct Source {
 }
 
 /// The rows still to be written. The parts are written in this order.
+#[derive(Clone)]
 enum Rest {
     /// Current values in a key range.
     Values(KeyRange),
@@ -86,13 +98,14 @@ enum Rest {
 impl Source {
     /// Starts a snapshot of the machine's current state, which must be in the store.
     pub(super) fn new(machine: &LevelMachine, pin: SnapshotPin) -> Source {
-        let tables: Box<dyn Iterator<Item = (Bytes, Bytes)> + Send> = Box::new(machine.table_rows());
+        let tables = machine.table_rows();
         Source {
             kv: machine.kv.clone(),
-            pin,
+            pin: Arc::new(pin),
             version: if machine.format < V0_1_1 { FIRST_VERSION } else { VERSION },
             rest: Some(Rest::Values(KeyRange::ALL)),
-            tables: tables.peekable(),
+            tables: Arc::new(LazyLock::new(Box::new(|| tables.collect()))),
+            table_rows: 0,
             garbage: machine.garbage.queued_rows(),
             hidden: machine.past.hidden.snapshot(),
             writer: Writer::default(),
@@ -120,7 +133,7 @@ impl Source {
         Err(StorageError::Stopped("an installed snapshot replaced the state during this snapshot".to_owned()))
     }
 
-    /// Appends a frame with the next current values. Returns the remaining key range.
+    /// Adds the next current values. Returns the remaining key range.
     fn write_values(&mut self, rest: &KeyRange, bytes_max: usize, out: &mut BytesMut) -> Result<KeyRange> {
         let pinned = PinnedRevision { revision: self.pin.revision, pins: &self.pin.pins };
         let limits = PageLimits { entries: PIECE_ROWS_MAX, bytes: bytes_max, values: true };
@@ -131,30 +144,24 @@ impl Source {
             Some((last, _)) if more => rest.split(last, false).1,
             _ => KeyRange::NONE,
         };
-        let row_bytes = |(key, value): &(Bytes, StoredValue)| (1 + key.len(), value.head.len() + value.value.len());
-        let bytes = entries.iter().map(row_bytes).map(|(key, value)| 8 + key + value).sum();
-        self.writer.rows += entries.len() as u64;
-        if !entries.is_empty() {
-            self.writer.frame(ROWS, bytes, out, |out| {
-                for entry in &entries {
-                    let (key_bytes, value_bytes) = row_bytes(entry);
-                    out.put_u32(key_bytes as u32);
-                    out.put_u8(layout::DATA);
-                    out.put_slice(&entry.0);
-                    out.put_u32(value_bytes as u32);
-                    entry.1.head.put(&entry.1.value, out);
-                }
+        for (key, StoredValue { head, value }) in &entries {
+            self.writer.push_row(out, |row| {
+                row.put_u32(1 + key.len() as u32);
+                row.put_u8(layout::DATA);
+                row.put_slice(key);
+                row.put_u32((head.len() + value.len()) as u32);
+                head.put(value, row);
             });
         }
         Ok(left)
     }
 
-    /// Appends a frame with the next hidden values. Returns the next part.
+    /// Adds the next hidden values. Returns the next part.
     fn write_hidden(&mut self, out: &mut BytesMut) -> Result<Rest> {
         let page = self.hidden.next_page(&*self.kv, &self.pin.pins);
         self.check_pin()?;
         let page = page?;
-        self.writer.write_rows(page.as_ref().unwrap_or(&Page::new()), out);
+        self.writer.push_rows(page.as_deref().unwrap_or_default(), out);
         Ok(if page.is_some() { Rest::Hidden } else { self.after_hidden() })
     }
 
@@ -162,7 +169,7 @@ impl Source {
         if self.pin.has_history() { Rest::History(layout::all(layout::HISTORY)) } else { self.after_history() }
     }
 
-    /// Appends a frame with the next replaced values. Returns the remaining row range.
+    /// Adds the next replaced values. Returns the remaining row range.
     fn write_history(&mut self, rest: ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let rows = layout::scan(&*self.kv, &rest, SCAN_ROWS, SCAN_BYTES)?;
         self.check_pin()?;
@@ -178,11 +185,11 @@ impl Source {
             }
         }
         self.check_pin()?;
-        self.writer.write_rows(&page, out);
+        self.writer.push_rows(&page, out);
         Ok(left)
     }
 
-    /// Appends a frame with the next rows in a range. Returns the remaining row range.
+    /// Adds the next rows in a range. Returns the remaining row range.
     fn write_range(&mut self, rest: &ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let mut rows = layout::scan(&*self.kv, rest, SCAN_ROWS, SCAN_BYTES)?;
         self.check_pin()?;
@@ -191,7 +198,7 @@ impl Source {
             row[0] != history::CHANGE
                 || !history::parse_change(row, value).is_ok_and(|(at, ..)| self.hidden.is_later(at))
         });
-        self.writer.write_rows(&rows, out);
+        self.writer.push_rows(&rows, out);
         Ok(left)
     }
 
@@ -200,29 +207,53 @@ impl Source {
         self.garbage.take().map_or(Rest::Tables, Rest::Garbage)
     }
 
-    /// Appends a frame with the next garbage queue rows. Returns the next part.
+    /// Adds the next garbage queue rows. Returns the next part.
     fn write_garbage(&mut self, mut rest: QueuedRows, out: &mut BytesMut) -> Result<Rest> {
         let Some(range) = self.write_range(&rest.range, out)? else { return Ok(Rest::Tables) };
         rest.range = range;
         Ok(Rest::Garbage(rest))
     }
 
-    /// Appends a frame with the next table rows.
-    fn write_tables(&mut self, bytes_max: usize, out: &mut BytesMut) {
-        let mut page = Page::new();
-        let mut bytes = 0;
-        while bytes < bytes_max && page.len() < PIECE_ROWS_MAX {
-            let Some((row, value)) = self.tables.next() else { break };
-            bytes += 8 + row.len() + value.len();
-            page.push((row, value));
+    /// Adds the next table rows.
+    fn write_tables(&mut self, out: &mut BytesMut) {
+        while let Some(row) = self.tables.get(self.table_rows).filter(|_| out.is_empty()) {
+            self.writer.push_rows(std::slice::from_ref(row), out);
+            self.table_rows += 1;
         }
-        self.writer.write_rows(&page, out);
+    }
+
+    /// Reads the next rows, and appends the frames that they complete. Returns the next part, if there is one.
+    fn advance(&mut self, rest: Rest, out: &mut BytesMut) -> Result<Option<Rest>> {
+        Ok(Some(match rest {
+            Rest::Values(keys) => match self.write_values(&keys, self.writer.frame_bytes, out)? {
+                left if !left.is_empty() => Rest::Values(left),
+                _ if self.hidden.clears.is_empty() => self.after_hidden(),
+                _ => Rest::Hidden,
+            },
+            Rest::Hidden => self.write_hidden(out)?,
+            Rest::History(rows) => match (self.write_history(rows, out)?, self.pin.retained) {
+                (Some(rest), _) => Rest::History(rest),
+                (None, Some(floor)) => Rest::Changes(history::rows_from(floor, self.pin.revision)),
+                (None, None) => self.after_history(),
+            },
+            Rest::Changes(rows) => self.write_range(&rows, out)?.map_or_else(|| self.after_history(), Rest::Changes),
+            Rest::Garbage(rows) => self.write_garbage(rows, out)?,
+            Rest::Tables if self.table_rows == self.tables.len() => return Ok(None),
+            Rest::Tables => {
+                self.write_tables(out);
+                Rest::Tables
+            }
+        }))
     }
 }
 
 /// Encodes a snapshot's header and frames.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Writer {
+    /// Rows that do not fill a frame yet.
+    pending: BytesMut,
+    /// Size at which the pending rows become a frame.
+    frame_bytes: usize,
     checksum: crc32fast::Hasher,
     rows: u64,
     digest: Option<Box<Xxh3Default>>,
@@ -238,21 +269,44 @@ impl Writer {
     }
 
     pub(super) fn write_end(&mut self, out: &mut BytesMut) {
+        self.flush(out);
         let count = self.rows;
         self.frame(END, 8, out, |out| out.put_u64(count));
     }
 
+    /// Appends one frame with these rows.
     pub(super) fn write_rows(&mut self, page: &Page, out: &mut BytesMut) {
-        self.rows += page.len() as u64;
-        let bytes = page.iter().map(|(row, value)| 8 + row.len() + value.len()).sum();
-        self.frame(ROWS, bytes, out, |out| {
-            for (row, value) in page {
-                out.put_u32(row.len() as u32);
-                out.put_slice(row);
-                out.put_u32(value.len() as u32);
-                out.put_slice(value);
-            }
-        });
+        self.frame_bytes = usize::MAX;
+        self.push_rows(page, out);
+        self.flush(out);
+    }
+
+    fn push_rows(&mut self, rows: &[(Bytes, Bytes)], out: &mut BytesMut) {
+        for (key, value) in rows {
+            self.push_row(out, |row| {
+                row.put_u32(key.len() as u32);
+                row.put_slice(key);
+                row.put_u32(value.len() as u32);
+                row.put_slice(value);
+            });
+        }
+    }
+
+    fn push_row(&mut self, out: &mut BytesMut, encode: impl FnOnce(&mut BytesMut)) {
+        encode(&mut self.pending);
+        self.rows += 1;
+        if self.pending.len() >= self.frame_bytes {
+            self.flush(out);
+        }
+    }
+
+    fn flush(&mut self, out: &mut BytesMut) {
+        let mut pending = std::mem::take(&mut self.pending);
+        if !pending.is_empty() {
+            self.frame(ROWS, pending.len(), out, |out| out.put_slice(&pending));
+        }
+        pending.clear();
+        self.pending = pending;
     }
 
     /// Appends a frame. `payload` has to write exactly `bytes`.
@@ -275,46 +329,29 @@ impl Writer {
 
 impl SnapshotSource for Source {
     fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>> {
-        let Some(rest) = self.rest.take() else { return Ok(None) };
-        let mut out = BytesMut::new();
-        if !self.has_begun {
-            self.has_begun = true;
-            self.writer.write_header(self.version, self.pin.revision, &mut out);
+        let (mut header, mut out) = (BytesMut::new(), BytesMut::new());
+        if !std::mem::replace(&mut self.has_begun, true) {
+            self.writer.write_header(self.version, self.pin.revision, &mut header);
         }
-        let bytes_max = bytes_max.clamp(1, PIECE_BYTES_MAX);
-        let next = match rest {
-            Rest::Values(keys) => match self.write_values(&keys, bytes_max, &mut out)? {
-                left if !left.is_empty() => Rest::Values(left),
-                _ if self.hidden.clears.is_empty() => self.after_hidden(),
-                _ => Rest::Hidden,
-            },
-            Rest::Hidden => self.write_hidden(&mut out)?,
-            Rest::History(rows) => match (self.write_history(rows, &mut out)?, self.pin.retained) {
-                (Some(rest), _) => Rest::History(rest),
-                (None, Some(floor)) => Rest::Changes(history::rows_from(floor, self.pin.revision)),
-                (None, None) => self.after_history(),
-            },
-            Rest::Changes(rows) => {
-                self.write_range(&rows, &mut out)?.map_or_else(|| self.after_history(), Rest::Changes)
+        self.writer.frame_bytes = bytes_max.clamp(1, PIECE_BYTES_MAX);
+        while let Some(rest) = self.rest.take_if(|_| out.is_empty()) {
+            self.rest = self.advance(rest, &mut out)?;
+            if self.rest.is_none() {
+                self.writer.write_end(&mut out);
             }
-            Rest::Garbage(rows) => self.write_garbage(rows, &mut out)?,
-            Rest::Tables => {
-                self.write_tables(bytes_max, &mut out);
-                Rest::Tables
-            }
-        };
-        if matches!(next, Rest::Tables) && self.tables.peek().is_none() {
-            self.writer.write_end(&mut out);
-        } else {
-            self.rest = Some(next);
         }
-        Ok(Some(out.freeze()))
+        header.unsplit(out);
+        Ok((!header.is_empty()).then(|| header.freeze()))
+    }
+
+    fn duplicate(&self) -> Option<Box<dyn SnapshotSource>> {
+        (!self.has_begun).then(|| Box::new(self.clone()) as _)
     }
 }
 
 /// Reads and validates a snapshot frame by frame.
-pub(super) struct Reader<'a, 'b> {
-    from: &'a mut SnapshotReader<'b>,
+pub(super) struct Reader<R> {
+    pub(super) from: R,
     checksum: crc32fast::Hasher,
     pub(super) version: u8,
     pub(super) revision: u64,
@@ -325,12 +362,18 @@ pub(super) struct Reader<'a, 'b> {
     format: ClusterFormat,
 }
 
-impl<'a, 'b> Reader<'a, 'b> {
-    pub(super) fn open(from: &'a mut SnapshotReader<'b>) -> Result<Reader<'a, 'b>> {
+/// Returns whether a [`Reader`] can decode or refuse the frame that starts with these bytes.
+pub(super) fn has_frame(bytes: &[u8]) -> bool {
+    let len = bytes.get(1..5).map(|mut len| len.get_u32() as usize);
+    len.is_some_and(|len| len > PAYLOAD_BYTES_MAX || bytes.len() >= FRAME_BYTES + len)
+}
+
+impl<R: Read> Reader<R> {
+    pub(super) fn open(from: R) -> Result<Reader<R>> {
         let checksum = crc32fast::Hasher::new();
         let mut reader =
             Reader { from, checksum, version: VERSION, revision: 0, rows: 0, last_key: None, format: V0_1_0 };
-        let mut head = reader.take(MAGIC.len() + 1 + 8)?;
+        let mut head = reader.take(HEADER_BYTES)?;
         let magic = head.split_to(MAGIC.len());
         if magic[..] != MAGIC[..] {
             return Err(damaged(format!("invalid magic \"{}\", expected \"CLVL\"", magic.escape_ascii())));
@@ -408,7 +451,7 @@ impl<'a, 'b> Reader<'a, 'b> {
             return Err(damaged(format!("row count mismatch: read {} rows, but the last frame disagrees", self.rows)));
         }
         let mut after = Vec::new();
-        self.from.take(1).read_to_end(&mut after).map_err(read_error)?;
+        self.from.by_ref().take(1).read_to_end(&mut after).map_err(read_error)?;
         if after.is_empty() { Ok(()) } else { Err(damaged("trailing bytes".to_owned())) }
     }
 
@@ -416,7 +459,7 @@ impl<'a, 'b> Reader<'a, 'b> {
     fn take(&mut self, len: usize) -> Result<Bytes> {
         // A forged length must not reserve much memory. The buffer grows with the bytes that arrive.
         let mut bytes = Vec::with_capacity(len.min(RESERVED_BYTES_MAX));
-        self.from.take(len as u64).read_to_end(&mut bytes).map_err(read_error)?;
+        self.from.by_ref().take(len as u64).read_to_end(&mut bytes).map_err(read_error)?;
         if bytes.len() < len {
             return Err(damaged("unexpected end of data".to_owned()));
         }

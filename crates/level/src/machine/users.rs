@@ -375,7 +375,7 @@ impl LevelMachine {
     }
 }
 
-fn user_key(name: &str) -> Bytes {
+pub(super) fn user_key(name: &str) -> Bytes {
     [&[USER], name.as_bytes()].concat().into()
 }
 

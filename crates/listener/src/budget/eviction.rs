@@ -27,6 +27,12 @@ pub(super) enum Victims {
 }
 
 impl Account {
+    /// Returns whether this account's client has stopped reading.
+    pub(super) fn is_stalled(&self) -> bool {
+        let since = self.0.slot.get().and_then(|slot| slot.activity.upgrade()?.stalled_since());
+        since.is_some_and(|since| since.elapsed() >= STALL_TIME)
+    }
+
     /// Closes the heaviest owners' heaviest connections, until they hold `bytes` together.
     pub(super) fn evict(&self, pool: Pool, bytes: usize, victims: Victims) {
         let (budget, index, now) = (self.budget(), pool as usize, Instant::now());

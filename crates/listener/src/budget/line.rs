@@ -71,7 +71,8 @@ impl Budget {
             && let Some(first) = state.owners.get_mut(at).and_then(|(_, waiters)| waiters.first_entry())
         {
             let mut place = first.get().account.reservation(Purpose::LargeCall);
-            if !place.try_add(first.get().bytes) {
+            // A connection that has stopped reading would only hold on to the place.
+            if first.get().account.is_stalled() || !place.try_add(first.get().bytes) {
                 at += 1;
                 continue;
             }

@@ -50,6 +50,8 @@ pub(crate) struct SharedNodeState {
     pub(crate) successors: Mutex<Vec<NodeId>>,
     /// The applied index, for command subscriptions. Updated only while a subscription exists.
     pub(crate) applied: watch::Sender<Index>,
+    /// The disk room that a majority does not exceed. Updated only on a leader, and only while it is short.
+    pub(crate) majority_room: watch::Sender<u64>,
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
     /// Link to the state machine, if its state lives outside the store.
@@ -123,6 +125,7 @@ impl SharedNodeState {
             events: EventChannel::default(),
             successors: Mutex::default(),
             applied: watch::Sender::new(Index::ZERO),
+            majority_room: watch::Sender::new(u64::MAX),
             fatal: OnceLock::new(),
             external: OnceLock::new(),
             state: Mutex::new(state),

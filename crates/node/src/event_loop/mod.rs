@@ -1,6 +1,7 @@
 //! The event loop: the one task that owns a group's replica.
 
 mod campaign;
+mod disk;
 mod hibernation;
 mod leadership;
 mod long_queries;
@@ -306,7 +307,7 @@ impl EventLoop {
             Item::Control(Control::Copied) => return self.emit(NodeEvent::Copied),
             Item::Control(Control::StateFailing) => return self.report_state_failure(),
             Item::Control(Control::StateQuestioned) => return self.answer_state_questions(),
-            Item::DiskRoom { bytes, applied } => return self.replica.set_disk_room(now, bytes, applied),
+            Item::DiskRoom { bytes, margin, applied } => return self.set_disk_room(now, bytes, margin, applied),
             Item::PeerProcess { peer, is_down } => return self.set_peer_down(now, peer, is_down),
             Item::LeaderPriority(priority) => return self.replica.set_leader_priority(now, priority),
             Item::MayCampaign(permit) => return self.campaign.grant(now, permit),
@@ -509,7 +510,7 @@ impl EventLoop {
                 tracing::error!(%at, "no other member has the damaged entry; waiting for a leader elected without this node to overwrite it. If the other members have no quorum, only a copy of this node's disk can restore the entry");
             }
             Event::Repaired => tracing::info!("repaired the log"),
-            Event::StateDamaged => self.report_state_damage(now),
+            Event::StateDamaged | Event::StateGivenUp => self.report_abandoned_state(now),
             Event::StateRebuilt { index } => self.report_rebuilt_state(*index),
             Event::DiskSlow => {
                 if let Some(suppressed) = self.pacer.disk_log.permit() {

@@ -21,11 +21,16 @@ impl EventLoop {
     }
 
     /// Logs that a rebuild has started, and rejects the queries that the damaged state will never answer.
-    pub(crate) fn report_state_damage(&mut self, now: Time) {
-        let damage = self.replica.state_damage().unwrap_or_default();
-        tracing::error!(damage, "the state is damaged; setting it aside and suspending reads until it is rebuilt");
-        count(&self.state.meter.state_rebuilds);
-        self.state.meter.is_rebuilding.store(true, Relaxed);
+    pub(crate) fn report_abandoned_state(&mut self, now: Time) {
+        if let Some(damage) = self.replica.state_damage() {
+            tracing::error!(damage, "the state is damaged; setting it aside and suspending reads until it is rebuilt");
+            count(&self.state.meter.state_rebuilds);
+            self.state.meter.is_rebuilding.store(true, Relaxed);
+        } else {
+            tracing::warn!(
+                "deleting the old state to make room for the leader's snapshot; a majority has verified its data"
+            );
+        }
         let rejection = RequestError::Rejected(self.replica.redirection());
         for pending in self.reads.take_running() {
             self.finish(now, pending, Err(rejection.clone()));
@@ -33,7 +38,7 @@ impl EventLoop {
     }
 
     pub(crate) fn report_rebuilt_state(&self, index: Index) {
-        self.state.meter.is_rebuilding.store(false, Relaxed);
-        tracing::info!(%index, "rebuilt the damaged state; serving reads again");
+        let state = if self.state.meter.is_rebuilding.swap(false, Relaxed) { "damaged state" } else { "state" };
+        tracing::info!(%index, "rebuilt the {state}; serving reads again");
     }
 }

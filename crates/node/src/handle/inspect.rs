@@ -133,6 +133,13 @@ impl Node {
         leader_client_address(&self.shared.status.borrow())
     }
 
+    /// Returns a channel that receives the majority's disk room at each measurement, while this node leads a group
+    /// that is short of space.
+    #[doc(hidden)]
+    pub fn watch_majority_room(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.shared.state.majority_room.subscribe()
+    }
+
     /// Describes the space shortage if the log is blocked by a full disk. The node rejects commands until space is
     /// available.
     pub fn no_space(&self) -> Option<String> {

@@ -6,9 +6,13 @@ use std::{fmt, sync::Arc};
 /// commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
 #[derive(Clone)]
 pub struct DiskReserve {
-    pub(crate) room: Arc<dyn Fn(u64) -> Option<u64> + Send + Sync>,
+    pub(crate) measure: Arc<dyn Fn(u64) -> Option<RoomAndMargin> + Send + Sync>,
     pub(crate) may_grow: fn(&[u8]) -> bool,
+    pub(crate) uses_margin: fn(&[u8]) -> bool,
 }
+
+/// The free space beyond the reserve and, if it is known, beyond half the reserve.
+type RoomAndMargin = (u64, Option<u64>);
 
 impl DiskReserve {
     /// Creates a reserve.
@@ -25,7 +29,17 @@ impl DiskReserve {
         room: impl Fn(u64) -> Option<u64> + Send + Sync + 'static,
         may_grow: fn(&[u8]) -> bool,
     ) -> DiskReserve {
-        DiskReserve { room: Arc::new(room), may_grow }
+        DiskReserve::with_margin(move |round| Some((room(round)?, None)), may_grow, |_| false)
+    }
+
+    /// Like [`DiskReserve::in_rounds`], but also limits the commands that may add a little at the reserve.
+    #[doc(hidden)]
+    pub fn with_margin(
+        measure: impl Fn(u64) -> Option<RoomAndMargin> + Send + Sync + 'static,
+        may_grow: fn(&[u8]) -> bool,
+        uses_margin: fn(&[u8]) -> bool,
+    ) -> DiskReserve {
+        DiskReserve { measure: Arc::new(measure), may_grow, uses_margin }
     }
 }
 

@@ -13,7 +13,9 @@ use std::{
 };
 
 use coracle_core::{EntryBatch, GroupId, Persist};
-use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateHealth, StateTime, StateWorker};
+use coracle_replica::{
+    Completion, LogWorker, SnapshotStreams, SnapshotWorker, StateEffect, StateHealth, StateTime, StateWorker,
+};
 use coracle_storage::{LogStore, MachineKind, SnapshotStore, StateMachine};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -83,6 +85,7 @@ pub(crate) struct Storage {
     /// The state machine's time, for the replica.
     pub(crate) state_time: StateTime,
     pub(crate) state_health: Option<StateHealth>,
+    pub(crate) streams: SnapshotStreams,
     /// `None` if the state is in the node's store.
     pub(crate) external: Option<Arc<ExternalLink>>,
     pub(crate) long_queries: LongQueries,
@@ -221,13 +224,13 @@ impl Storage {
     ) -> io::Result<Storage> {
         let tracker = TaskTracker::new();
         let token = tracker.token();
-        let worker = SnapshotAccess(SnapshotWorker::new(snapshots.clone()));
-        let snapshot_queue = threads.snapshots.queue(worker, inbox.clone(), token.clone())?;
         let is_quick = machine.is_quick(0);
         let states = if machine.kind() == MachineKind::KeyValue { &threads.states } else { &threads.machines };
         let external = ExternalLink::of(&mut *machine);
-        let worker = StateWorker::new(machine, snapshots);
-        let (state_time, state_health) = (worker.time(), worker.health().cloned());
+        let worker = StateWorker::new(machine, snapshots.clone());
+        let (state_time, state_health, streams) = (worker.time(), worker.health().cloned(), worker.streams());
+        let access = SnapshotAccess(SnapshotWorker::new(snapshots).with_streams(streams.clone()));
+        let snapshots = threads.snapshots.queue(access, inbox.clone(), token.clone())?;
         let runner = StateRunner {
             worker,
             snapshots: threads.snapshots.clone(),
@@ -255,7 +258,7 @@ impl Storage {
                 LogAccess::Threads { group, inbox, token, clock: PausedClock::current(), writes, reads }
             }
         };
-        Ok(Storage { log, state, snapshots: snapshot_queue, state_time, state_health, external, long_queries, tracker })
+        Ok(Storage { log, state, snapshots, state_time, state_health, streams, external, long_queries, tracker })
     }
 
     /// Returns whether log writes block on I/O.

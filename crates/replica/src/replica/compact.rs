@@ -6,7 +6,7 @@ use coracle_core::{Bug, Event, Index, Input as RaftInput, RejectReason, Snapshot
 use coracle_storage::Applied;
 
 use super::{Replica, change::SnapshotRequests};
-use crate::{Effect, LogUse, RequestError, Start, StateEffect, log_size::LogSize};
+use crate::{Effect, LogUse, RequestError, Start, StateEffect, log_size::LogSize, streams::STREAMED};
 
 /// Factor on the log's limits while a snapshot is being sent to a peer. A new snapshot would replace the one in
 /// transfer.
@@ -56,7 +56,11 @@ pub(super) struct Compaction {
 enum Activity {
     Nothing,
     Flushing,
-    TakingSnapshot,
+    /// With `is_streamed`, the snapshot is only for peers, and needs no file.
+    TakingSnapshot {
+        index: Index,
+        is_streamed: bool,
+    },
 }
 
 impl Compaction {
@@ -149,6 +153,7 @@ impl Replica {
         if self.compaction.lacks_snapshot() {
             return self.take_snapshot();
         }
+        self.prune_snapshots();
         self.consider_shrinking();
         if self.options.compaction.is_some() {
             return self.follow_policy();
@@ -251,12 +256,21 @@ impl Replica {
     /// Starts a snapshot, unless other work is in progress or there is no state yet.
     /// The effect follows everything that was submitted to the state machine, so the snapshot covers exactly that.
     pub(super) fn take_snapshot(&mut self) {
+        self.begin_snapshot(false);
+    }
+
+    pub(super) fn begin_snapshot(&mut self, is_streamed: bool) {
         let index = self.submitted_index();
         if self.compaction.activity != Activity::Nothing || self.is_behind_log() || index == Index::ZERO {
             return;
         }
         // After a refusal, an operator's request gets a new attempt, and with it the current reason.
         if self.compaction.retry_at.is_some() && (self.compaction.requests.is_empty() || !self.is_snapshot_refused()) {
+            return self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::NoSpace));
+        }
+        // A durable state can do without a snapshot, which must therefore leave the disk reserve alone.
+        if !is_streamed && self.compaction.is_durable && self.state_size().is_some_and(|size| self.exceeds_room(size)) {
+            self.compaction.retry_at = Some(self.now.plus(self.options.snapshot_timeout));
             return self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::NoSpace));
         }
         let Some(last_included_term) = self.raft.term_at(index) else { return };
@@ -266,7 +280,7 @@ impl Replica {
             membership.nodes.clear();
         }
         let meta = SnapshotMeta {
-            content: 0,
+            content: if is_streamed { STREAMED } else { 0 },
             last_included_index: index,
             last_included_term,
             membership_index,
@@ -274,15 +288,20 @@ impl Replica {
             size: 0,
             checksum: 0,
         };
-        self.compaction.activity = Activity::TakingSnapshot;
-        self.compaction.snapshotted_size = self.state_size().map(|size| (index, size));
-        self.compaction.requests.begin();
+        self.compaction.activity = Activity::TakingSnapshot { index, is_streamed };
+        if !is_streamed {
+            self.compaction.snapshotted_size = self.state_size().map(|size| (index, size));
+            self.compaction.requests.begin();
+        }
         self.effects.late.push_back(Effect::State(StateEffect::TakeSnapshot { meta: meta.into() }));
     }
 
     pub(super) fn on_snapshot_taken(&mut self, meta: SnapshotMeta) {
+        let is_streamed = matches!(self.compaction.activity, Activity::TakingSnapshot { is_streamed: true, .. });
         (self.compaction.activity, self.compaction.retry_at) = (Activity::Nothing, None);
-        self.compaction.stored(meta);
+        if !(is_streamed && self.pin_snapshot(&meta)) {
+            self.compaction.stored(meta);
+        }
         self.note_applied(self.applying.applied);
         // Start transfers first, so that the log that they need is kept.
         self.start_transfers();
@@ -296,8 +315,12 @@ impl Replica {
 
     /// Handles a snapshot that found no space or was refused. Requests for it fail, and the next attempt follows later.
     pub(super) fn on_snapshot_not_taken(&mut self, what: String) {
-        self.compaction.activity = Activity::Nothing;
+        let activity = std::mem::replace(&mut self.compaction.activity, Activity::Nothing);
         (self.compaction.is_shrinking, self.compaction.snapshotted_size) = (false, None);
+        if matches!(activity, Activity::TakingSnapshot { index, .. } if index < self.compaction.base_index) {
+            // The leader's snapshot has replaced the state.
+            return self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Busy));
+        }
         // A refusal may cost as much as a snapshot, and usually lasts until the next release.
         let (factor, error) = match self.is_snapshot_refused() {
             true => (REFUSAL_FACTOR, RequestError::SnapshotRefused(what)),

@@ -13,6 +13,7 @@
 //! | `reads.rs` | Queries |
 //! | `compact.rs` | Log compaction, and snapshots of this replica's state |
 //! | `send.rs` | Snapshots that are sent to peers |
+//! | `pinned.rs` | States that are pinned for those snapshots |
 //! | `receive.rs` | Snapshots that are received from the leader |
 //! | `rebuild.rs` | Replacing a damaged state |
 //! | `scrub.rs` | Background checks of the stored log and snapshot |
@@ -33,6 +34,7 @@ mod format;
 mod forward;
 mod hibernation;
 mod log_time;
+mod pinned;
 mod proposals;
 mod reads;
 mod rebuild;
@@ -103,6 +105,7 @@ pub struct Replica {
     applying: Applying,
     compaction: Compaction,
     sending: Sending,
+    pinned: pinned::Pinned,
     receiving: Receiving,
     formats: Formats,
     times: LogTimes,
@@ -171,6 +174,7 @@ impl Replica {
             applying,
             compaction,
             sending: Sending::default(),
+            pinned: pinned::Pinned::default(),
             receiving: Receiving::default(),
             formats: Formats::new(options.format_max),
             times,
@@ -387,7 +391,7 @@ impl Replica {
         self.abort_outdated_forwards();
         self.reads.retry_now();
         if !self.raft.is_leader() {
-            self.sending.clear();
+            self.stop_sending();
         }
     }
 
@@ -469,7 +473,7 @@ impl Replica {
         self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Stopped));
         // A stopped replica sends nothing to its peers.
         self.forward_responses = ForwardResponses::default();
-        self.sending.clear();
+        self.stop_sending();
         self.effects.late.push_back(Effect::Fatal { reason, what });
     }
 

@@ -35,6 +35,8 @@ pub(super) struct Rebuilding {
     damage: String,
     /// Number of rebuilds in a row.
     attempts: u32,
+    /// Whether the state was given up to make room (C35), which is no fault of this node.
+    is_given_up: bool,
     /// End of the last rebuild.
     finished_at: Time,
 }
@@ -70,7 +72,7 @@ impl Replica {
 
     /// Returns a description of the damage while the state is being rebuilt.
     pub fn state_damage(&self) -> Option<&str> {
-        self.is_rebuilding().then_some(&self.rebuilding.damage)
+        (self.is_rebuilding() && !self.rebuilding.is_given_up).then_some(&self.rebuilding.damage)
     }
 
     pub(super) fn is_rebuilding(&self) -> bool {
@@ -118,7 +120,8 @@ impl Replica {
         if rebuilding.phase == Phase::Healthy && self.now.since(rebuilding.finished_at) >= FORGET_AFTER {
             rebuilding.attempts = 0;
         }
-        rebuilding.attempts += 1;
+        rebuilding.is_given_up = rebuilding.health.as_ref().is_some_and(StateHealth::is_given_up);
+        rebuilding.attempts += u32::from(!rebuilding.is_given_up);
         rebuilding.phase = Phase::Draining { reset_at: self.now };
         rebuilding.damage = rebuilding.health.as_ref().and_then(StateHealth::damage).unwrap_or_default();
         self.raft.abandon_state(self.now);
@@ -134,7 +137,7 @@ impl Replica {
         for peer in self.raft.status().peers {
             self.fail_transfer(peer.id);
         }
-        self.sending.clear();
+        self.stop_sending();
         self.reject_reads(self.redirection());
         self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Busy));
         if self.rebuilding.attempts > ATTEMPTS_MAX {
@@ -142,7 +145,8 @@ impl Replica {
                 "it was already rebuilt {ATTEMPTS_MAX} times in a row; check the disk and memory, then replace this node"
             ));
         }
-        self.effects.late.push_back(Effect::Event(Event::StateDamaged));
+        let event = if self.rebuilding.is_given_up { Event::StateGivenUp } else { Event::StateDamaged };
+        self.effects.late.push_back(Effect::Event(event));
     }
 
     /// Takes the next step of the rebuild in progress.
@@ -206,7 +210,7 @@ impl Replica {
         let is_progressing = self.receiving.is_storing()
             || self.receiving.is_installing()
             || self.submitted_index() >= self.raft.base_index();
-        if has_healthy_leader || is_progressing {
+        if has_healthy_leader || is_progressing || self.rebuilding.is_given_up {
             self.rebuilding.phase = Phase::CatchingUp { required, give_up_at: self.patience() };
         } else if self.now >= give_up_at {
             self.give_up(

@@ -15,6 +15,8 @@ const STORING_MAX: usize = 64;
 pub(super) struct Receiving {
     /// Number of chunks that are being stored.
     storing: usize,
+    /// Their snapshot's content ID.
+    content: u64,
     /// Last index of the snapshot that is being installed.
     installing: Option<Index>,
 }
@@ -42,10 +44,19 @@ impl Receiving {
 impl Replica {
     /// Stores a chunk. The leader resends a chunk that was dropped.
     pub(super) fn on_store_snapshot(&mut self, from: NodeId, term: Term, piece: Box<InstallSnapshot>) {
-        if self.receiving.storing < STORING_MAX {
-            self.receiving.storing += 1;
+        // The state holds one received snapshot, and another must not displace it between its last chunk and its
+        // installation.
+        let is_other = self.receiving.is_storing() && self.receiving.content != piece.meta.content;
+        let may_displace = self.receiver_accepts(&piece.meta) && (is_other || self.raft.is_installing());
+        if self.receiving.storing < STORING_MAX && !may_displace {
+            (self.receiving.storing, self.receiving.content) = (self.receiving.storing + 1, piece.meta.content);
             self.effects.late.push_back(Effect::StoreSnapshot { from, term, piece });
         }
+    }
+
+    /// Returns whether this snapshot goes straight to the state, instead of a file.
+    fn receiver_accepts(&self, meta: &SnapshotMeta) -> bool {
+        self.pinned.streams.as_ref().is_some_and(|streams| streams.receiver_for(meta).is_some())
     }
 
     pub(super) fn on_snapshot_stored(
@@ -67,7 +78,9 @@ impl Replica {
     pub(super) fn on_install_snapshot(&mut self, meta: Box<SnapshotMeta>) {
         self.receiving.installing = Some(meta.last_included_index);
         self.times.note_commands(meta.last_included_term);
-        self.compaction.stored((*meta).clone());
+        if !self.receiver_accepts(&meta) {
+            self.compaction.stored((*meta).clone());
+        }
         self.effects.late.push_back(Effect::State(StateEffect::InstallSnapshot { meta }));
     }
 

@@ -3,6 +3,8 @@
 //! Each node reports its room, the free space beyond its reserve, together with the applied index at which it measured.
 //! The leader charges all later entries against that room, so a burst of writes cannot outrun the reports.
 //!
+//! Commands that may add only a little are admitted at the reserve, until they have used up its first half, the margin.
+//!
 //! `Body` cannot gain a variant, so a report travels as a `ProposeResponse` without outcomes. Its nonce exceeds every
 //! term, which makes older versions ignore it as an invalid [clock reading](crate::clock_reading).
 
@@ -19,6 +21,8 @@ const COST: u64 = 3;
 const OVERDRAFT_BYTES: u64 = 4 << 20;
 /// Marks the nonce of a report. The other bits hold the applied index.
 const REPORT: u64 = 1 << 63;
+/// Marks a report of the margin, from a node that has no room. Only sent from cluster format 12 on.
+const MARGIN: u64 = 1 << 62;
 /// Minimum time between two reports of a room that has barely changed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a report is forgotten, for example because its node was restarted without a reserve.
@@ -36,6 +40,10 @@ pub(super) const FORMAT: u32 = ClusterFormat::V0_1_2.number();
 pub(super) struct Reserve {
     /// Returns whether a command may grow the state. Without it, no command is refused.
     may_grow: Option<fn(&[u8]) -> bool>,
+    /// Returns whether another command needs the margin.
+    uses_margin: Option<fn(&[u8]) -> bool>,
+    /// This node's latest margin.
+    own_margin: Option<u64>,
     /// This node's latest room, and the applied index at which it was measured.
     own: Option<(u64, Index)>,
     /// This node's last report to the current leader, and its time.
@@ -57,9 +65,11 @@ struct Room {
     bytes: u64,
     /// Position at which later entries may have used up `bytes`.
     limit: u64,
+    /// The same two numbers for the margin, which includes the room.
+    margin: (u64, u64),
 }
 
-const UNLIMITED: Room = Room { bytes: u64::MAX, limit: u64::MAX };
+const UNLIMITED: Room = Room { bytes: u64::MAX, limit: u64::MAX, margin: (u64::MAX, u64::MAX) };
 
 impl Reserve {
     /// Forgets the charges for commands that are not in the log, after the core has rejected some.
@@ -75,6 +85,33 @@ impl Replica {
         self.reserve.may_grow = Some(may_grow);
     }
 
+    /// Limits the commands for which `uses_margin` returns true to the margin.
+    #[doc(hidden)]
+    pub fn set_margin_check(&mut self, uses_margin: fn(&[u8]) -> bool) {
+        self.reserve.uses_margin = Some(uses_margin);
+    }
+
+    /// Records the margin for the next [`set_disk_room`](Replica::set_disk_room).
+    #[doc(hidden)]
+    pub fn set_disk_margin(&mut self, bytes: Option<u64>) {
+        self.reserve.own_margin = bytes;
+    }
+
+    /// Returns the room that a majority of all voters does not exceed, if this replica is the leader and knows it.
+    #[doc(hidden)]
+    pub fn majority_room(&self) -> Option<u64> {
+        let room_of = |voter| self.reserve.rooms.get(&voter).filter(|(_, at)| self.now.since(*at) < REPORT_AGE_MAX);
+        let voters = self.raft.is_leader().then(|| self.raft.membership_at(Index::MAX).1.voters())?;
+        let mut rooms: Vec<_> = voters.map(|voter| room_of(voter).map_or(u64::MAX, |(room, _)| room.bytes)).collect();
+        rooms.sort_unstable();
+        rooms.get(rooms.len() / 2).copied().filter(|bytes| *bytes < u64::MAX)
+    }
+
+    /// Returns whether writing this much would take this node into its reserve.
+    pub(super) fn exceeds_room(&self, bytes: u64) -> bool {
+        self.reserve.own.is_some_and(|(room, _)| bytes > room.saturating_add(OVERDRAFT_BYTES))
+    }
+
     /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied`
     /// must be accounted for.
     ///
@@ -83,7 +120,7 @@ impl Replica {
         self.now = self.now.max(now);
         self.is_drained = false;
         self.reserve.own = Some((bytes, applied));
-        self.note_room(self.options.raft.id, bytes, applied);
+        self.note_room(self.options.raft.id, bytes, self.reserve.own_margin, applied);
         // The log is the only thing that can give way, so it gets at most half of what it could grow to.
         let configured = *self.reserve.log_bytes_max.get_or_insert(self.options.log_bytes_max);
         let share = bytes.saturating_add(self.compaction.log.bytes()) / 2;
@@ -98,10 +135,12 @@ impl Replica {
         self.reserve.own.is_some_and(|(room, _)| bytes > LOG_BYTES_MIN && bytes / 3 > room)
     }
 
-    fn note_room(&mut self, node: NodeId, bytes: u64, applied: Index) {
+    fn note_room(&mut self, node: NodeId, bytes: u64, margin: Option<u64>, applied: Index) {
         let log = &self.compaction.log;
-        let limit = log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST);
-        self.reserve.rooms.insert(node, (Room { bytes, limit }, self.now));
+        let limit = |bytes: u64| log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST);
+        // A report holds only one number, and older versions know no margin.
+        let margin = margin.or((bytes > 0).then_some(bytes)).map_or(UNLIMITED.margin, |bytes| (bytes, limit(bytes)));
+        self.reserve.rooms.insert(node, (Room { bytes, limit: limit(bytes), margin }, self.now));
         self.reserve.quorum = None;
     }
 
@@ -132,14 +171,17 @@ impl Replica {
         // A message may leave only after its term is durable (C5).
         let leader = self.raft.leader().filter(|leader| *leader != own && self.durable_term.term == term);
         let (Some(leader), Some(&(room, _))) = (leader, self.reserve.rooms.get(&own)) else { return };
+        let has_margin = bytes == 0 && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number();
+        let numbers = |room: Room| if has_margin { room.margin } else { (room.bytes, room.limit) };
         let is_current = |(last, at): (Room, Time)| {
-            let change = last.bytes.abs_diff(bytes).max(last.limit.abs_diff(room.limit).saturating_mul(COST));
-            self.now.since(at) < REPORT_INTERVAL && change <= last.bytes / 8
+            let ((before, limit_before), (now, limit)) = (numbers(last), numbers(room));
+            let change = before.abs_diff(now).max(limit_before.abs_diff(limit).saturating_mul(COST));
+            self.now.since(at) < REPORT_INTERVAL && change <= before / 8 && (last.bytes == 0) == (bytes == 0)
         };
         if !self.is_stopped && !self.reserve.reported.is_some_and(is_current) {
             self.reserve.reported = Some((room, self.now));
-            let report = Body::ProposeResponse { nonce: REPORT | applied.0, sequence: bytes, outcomes: Vec::new() };
-            self.effects.send_early(leader, term, report);
+            let (nonce, sequence) = (REPORT | if has_margin { MARGIN } else { 0 } | applied.0, numbers(room).0);
+            self.effects.send_early(leader, term, Body::ProposeResponse { nonce, sequence, outcomes: Vec::new() });
         }
     }
 
@@ -152,7 +194,8 @@ impl Replica {
             && self.raft.is_leader()
             && self.raft.membership_at(Index::MAX).1.node(from).is_some()
         {
-            self.note_room(from, *sequence, Index(nonce & !REPORT));
+            let (bytes, margin) = if nonce & MARGIN == 0 { (*sequence, None) } else { (0, Some(*sequence)) };
+            self.note_room(from, bytes, margin, Index(nonce & !(REPORT | MARGIN)));
         }
     }
 
@@ -161,10 +204,14 @@ impl Replica {
         let Some(may_grow) = self.reserve.may_grow.filter(|_| !self.reserve.rooms.is_empty()) else { return Ok(()) };
         let (room, bytes) = (self.quorum_room(), command.len() as u64);
         let position = self.reserve.position.max(self.compaction.log.appended());
-        let is_low = room.bytes == 0 || bytes * COST > room.bytes.saturating_add(OVERDRAFT_BYTES);
-        if (is_low || position > room.limit) && may_grow(command) {
-            // If only recent entries may have used up the room, the next reports decide.
-            return Err(if is_low { RequestError::LowSpace } else { RequestError::Rejected(RejectReason::Busy) });
+        for (needs_it, (left, limit)) in
+            [(Some(may_grow), (room.bytes, room.limit)), (self.reserve.uses_margin, room.margin)]
+        {
+            let is_low = left == 0 || bytes * COST > left.saturating_add(OVERDRAFT_BYTES);
+            if (is_low || position > limit) && needs_it.is_some_and(|needs_it| needs_it(command)) {
+                // If only recent entries may have used up the room, the next reports decide.
+                return Err(if is_low { RequestError::LowSpace } else { RequestError::Rejected(RejectReason::Busy) });
+            }
         }
         self.reserve.position = position + bytes;
         Ok(())
@@ -178,7 +225,8 @@ impl Replica {
         reserve.rooms.retain(|_, (_, at)| now.since(*at) < REPORT_AGE_MAX);
         // Disks tend to fill up together, so a new leader does not outrun its own room before it has the reports.
         let own = reserve.rooms.get(&status.id).filter(|_| now < reserve.awaited_until);
-        let unreported = own.map_or(UNLIMITED, |(own, _)| Room { bytes: u64::MAX, ..*own });
+        let unreported =
+            own.map_or(UNLIMITED, |(own, _)| Room { bytes: u64::MAX, margin: (u64::MAX, own.margin.1), ..*own });
         let room_of = |voter: &NodeId| reserve.rooms.get(voter).map_or(unreported, |(room, _)| *room);
         let mut voters: Vec<NodeId> = status.membership.voters().collect();
         let majority = voters.len() / 2 + 1;
@@ -192,7 +240,8 @@ impl Replica {
             values.sort_unstable_by(|a, b| b.cmp(a));
             values.get(majority - 1).copied().unwrap_or(u64::MAX)
         };
-        let room = Room { bytes: of_majority(|room| room.bytes), limit: of_majority(|room| room.limit) };
+        let margin = (of_majority(|room| room.margin.0), of_majority(|room| room.margin.1));
+        let room = Room { bytes: of_majority(|room| room.bytes), limit: of_majority(|room| room.limit), margin };
         reserve.quorum = Some((room, now));
         room
     }

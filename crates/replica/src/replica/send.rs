@@ -112,7 +112,7 @@ impl Sending {
         }
     }
 
-    pub(super) fn clear(&mut self) {
+    fn clear(&mut self) {
         self.transfers.clear();
         self.declined.clear();
         self.kept_log.clear();
@@ -158,6 +158,11 @@ impl Sending {
     /// Returns the peers whose snapshots have a size for which `is_over` holds.
     pub(super) fn over_budget(&self, is_over: impl Fn(u64) -> bool) -> Vec<NodeId> {
         self.active().filter(|(_, active)| is_over(active.meta.size)).map(|(peer, _)| peer).collect()
+    }
+
+    /// Returns the peers that still need chunks of this snapshot.
+    pub(super) fn receivers(&self, content: u64) -> Vec<NodeId> {
+        self.active().filter(|(_, it)| it.meta.content == content && !it.is_received).map(|(peer, _)| peer).collect()
     }
 
     /// Returns the transfer to this peer if it is of this snapshot (C8).
@@ -217,8 +222,29 @@ impl Replica {
         if !self.raft.is_leader() {
             return;
         }
+        // Reading the whole state for a peer that is down would be wasted. The core asks again once it responds.
+        if self.can_stream() && self.raft.status().peers.iter().any(|it| it.id == peer && !it.is_active) {
+            self.sending.stop(peer);
+            return self.step_core(RaftInput::SnapshotSendFailed { peer });
+        }
         self.sending.wait(peer);
         self.start_transfers();
+    }
+
+    pub(super) fn stop_sending(&mut self) {
+        self.sending.clear();
+        self.pinned.release(|_| true);
+    }
+
+    /// A state in memory needs its snapshot file anyway.
+    fn can_stream(&self) -> bool {
+        self.compaction.is_durable && self.pinned.streams.is_some()
+    }
+
+    /// Returns the newest snapshot that the log continues, whether it is stored or pinned.
+    fn snapshot_to_send(&self) -> Option<&SnapshotMeta> {
+        let pinned = self.pinned.newest().filter(|meta| meta.last_included_index >= self.compaction.base_index);
+        pinned.into_iter().chain(self.compaction.usable_snapshot()).max_by_key(|meta| meta.last_included_index)
     }
 
     /// Starts the transfers that wait. If none of the stored snapshots helps, takes one for all of them.
@@ -226,18 +252,18 @@ impl Replica {
         if self.sending.waiting == 0 {
             return;
         }
-        if let Some(index) = self.compaction.usable_snapshot().map(|meta| meta.last_included_index) {
+        if let Some(index) = self.snapshot_to_send().map(|meta| meta.last_included_index) {
             for peer in self.sending.waiting_for(index, self.now) {
                 self.start_transfer(peer);
             }
         }
         if !self.sending.waiting_for(self.submitted_index(), self.now).is_empty() {
-            self.take_snapshot();
+            self.begin_snapshot(self.can_stream());
         }
     }
 
     fn start_transfer(&mut self, peer: NodeId) {
-        let Some(meta) = self.compaction.usable_snapshot().cloned() else { return };
+        let Some(meta) = self.snapshot_to_send().cloned() else { return };
         self.step_core(RaftInput::SnapshotSending { peer, index: meta.last_included_index });
         let abort_at = self.now.plus(self.options.snapshot_timeout);
         let retry_at = self.now.plus(retry_interval(LatencyEstimate::default(), &self.options));
@@ -288,9 +314,16 @@ impl Replica {
             } else {
                 self.sending.keep_log(peer, until);
             }
+            if self.sending.receivers(content).is_empty() {
+                self.pinned.release(|other| other == content);
+            }
             return;
         }
+        let has_progressed = offset > active.acknowledged;
         active.on_response(offset, now, options);
+        if has_progressed {
+            self.renew_pin(content);
+        }
         self.read_chunks(peer, content);
     }
 
@@ -341,6 +374,7 @@ impl Replica {
     /// Lets the peer wait for the snapshot that replaced this one.
     fn restart_transfer(&mut self, peer: NodeId, content: u64) {
         self.compaction.remove(content);
+        self.pinned.release(|other| other == content);
         self.sending.wait(peer);
     }
 

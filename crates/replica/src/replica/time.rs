@@ -13,6 +13,7 @@ impl Replica {
         self.expire_waiting();
         self.expire_reads();
         self.check_transfers();
+        self.expire_pins();
         self.retry_snapshot();
         self.on_shrink_timer();
         self.on_log_timers();
@@ -34,6 +35,7 @@ impl Replica {
             self.ready_deadline(),
             self.reads.retry_at.filter(|_| !self.reads.waiting.is_empty()),
             self.sending.next_deadline(),
+            self.pinned.next_deadline(),
             self.compaction.next_retry(),
             self.compaction.shrink_at,
             self.next_log_timer(),

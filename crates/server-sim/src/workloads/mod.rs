@@ -1,6 +1,7 @@
 //! The clients that run under faults, and what they check.
 
 mod access;
+mod ballast;
 mod bank;
 mod commands;
 mod counters;
@@ -58,6 +59,8 @@ pub(crate) trait Workload: Sync {
 pub(crate) enum Name {
     // Comes first, because it needs an idle cluster.
     Expiry,
+    // Makes room for the later checks.
+    Ballast,
     Values,
     History,
     Watches,
@@ -87,7 +90,9 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         Commands | Tables | Ranges | Reads if shape.may_be_full() => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
-        Ledgers if !shape.has_small_limits || shape.profile == Profile::FullDisks => false,
+        Ledgers if !shape.has_small_limits || matches!(shape.profile, Profile::FullDisks | Profile::TinyDisks) => false,
+        Expiry if shape.profile == Profile::TinyDisks => false,
+        Ballast => shape.profile == Profile::TinyDisks,
         // It excludes two faults, so it runs less often.
         Ledgers => rng.u8(..200) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
@@ -99,6 +104,7 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
 pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box<dyn Workload>> {
     Ok(match name {
         Name::Expiry => Box::new(expiry::Expiry),
+        Name::Ballast => Box::new(ballast::Ballast::load(clients)),
         Name::Values => Box::<values::Values>::default(),
         Name::History => Box::<history::Transactions>::default(),
         Name::Watches => Box::<watches::Watches>::default(),

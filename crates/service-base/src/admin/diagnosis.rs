@@ -126,7 +126,20 @@ impl LocalNode {
         let name = |id: NodeId| self.name_of(id).unwrap_or_else(|| id.to_string());
         diagnosis.warnings = warnings(&diagnosis, &self.diagnostics.abandoned.lock().clone(), name);
         diagnosis.warnings.extend(self.replication_warnings(name));
+        diagnosis.warnings.extend(self.space_warning());
         diagnosis
+    }
+
+    /// Warns if this node has no room for a snapshot that it needs, or that a repair would need.
+    fn space_warning(&self) -> Option<String> {
+        let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
+        if let Some(missing) = self.node.snapshot_shortage().map(mebibytes) {
+            return Some(format!("cannot catch up: the leader's snapshot needs {missing} MiB more disk space"));
+        }
+        let (room, reserve) = (self.node.repair_room()?, self.node.disk_usage()?.reserve_bytes);
+        let state = if room < 0 { "too full" } else { "almost too full" };
+        let missing = mebibytes(reserve.checked_add_signed(-room).filter(|missing| *missing > 0)?);
+        Some(format!("the disk is {state} to repair this node from its peers; add at least {missing} MiB"))
     }
 
     /// Explains why this node, or a member that it leads, cannot serve linearizable reads.

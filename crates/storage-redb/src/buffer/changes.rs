@@ -29,6 +29,8 @@ pub(crate) struct Changes {
     rows: Rows,
     /// Large values, shared with their batches rather than copied. Overwritten values leave an empty slot.
     shared: Vec<Bytes>,
+    /// Values in `shared` that another key had before these changes: the key, that other key, and the slot.
+    copies: Vec<(Bytes, Bytes, usize)>,
     size: Size,
     applied: Index,
     /// Built once the changes are frozen, if they stay in memory for long.
@@ -115,6 +117,20 @@ impl Changes {
         self.size.bytes += large.len() + size_of::<Bytes>();
         self.size.has_large = true;
         self.insert_row(key);
+    }
+
+    /// Records that a key's new value equals the value that `origin` had before these changes.
+    pub(crate) fn note_copy(&mut self, key: Bytes, origin: Bytes) {
+        if let Some(slot) = self.rows.get(&key).and_then(shared_at) {
+            self.size.bytes += key.len() + origin.len() + size_of::<(Bytes, Bytes, usize)>();
+            self.copies.push((key, origin, slot));
+        }
+    }
+
+    /// Returns each key whose large value is a copy, with its origin and the value.
+    pub(crate) fn copies(&self) -> impl Iterator<Item = (&[u8], &[u8], &[u8])> {
+        let all = self.copies.iter().map(|(key, origin, slot)| (&key[..], &origin[..], &self.shared[*slot][..]));
+        all.filter(|(.., value)| !value.is_empty())
     }
 
     /// Like [`Changes::set`], but copies the value, and also accepts a pointer.

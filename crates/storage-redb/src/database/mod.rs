@@ -119,8 +119,9 @@ pub(crate) struct Database {
     /// the others.
     turnstile: Mutex<()>,
     writer: Mutex<Writer>,
-    /// [`Usage::reusable_bytes`] at the last commit, for readers that cannot wait for `writer`.
-    reusable: AtomicU64,
+    /// [`Usage::reusable_bytes`] and [`Usage::state_bytes`] at the last commit, for readers that cannot wait for
+    /// `writer`.
+    sizes: (AtomicU64, AtomicU64),
 }
 
 /// State that is locked during each transaction.
@@ -187,11 +188,10 @@ impl Database {
         let (space, mut builder) = (Arc::default(), Redb::builder());
         builder.set_cache_size(cache_bytes).set_check_integrity_on_open(is_verified);
         let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);
-        let (replaced, turnstile, reusable) = Default::default();
+        let (replaced, turnstile, sizes) = Default::default();
         let writer = Mutex::new(Writer { is_intact: true, ..Writer::default() });
         let values = ValueLog::new(disk.clone(), path)?;
-        let database =
-            Database { place, cache_bytes, disk, space, values, file, replaced, turnstile, writer, reusable };
+        let database = Database { place, cache_bytes, disk, space, values, file, replaced, turnstile, writer, sizes };
         database
             .check_format()
             .and_then(|()| database.load_usage(&mut database.writer()))
@@ -234,7 +234,7 @@ impl Database {
     fn load_usage(&self, writer: &mut Writer) -> Result<()> {
         let view = self.view()?;
         writer.usage = self.read("read the table sizes", || Usage::load(&view.transaction))?;
-        self.reusable.store(writer.usage.reusable_bytes(), Ordering::Relaxed);
+        self.publish_sizes(&writer.usage);
         Ok(())
     }
 
@@ -261,7 +261,17 @@ impl Database {
 
     /// Returns the space freed by deletes, which later commits reuse before the file grows.
     pub(crate) fn reusable_bytes(&self) -> u64 {
-        self.reusable.load(Ordering::Relaxed)
+        self.sizes.0.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the live data.
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.sizes.1.load(Ordering::Relaxed)
+    }
+
+    fn publish_sizes(&self, usage: &Usage) {
+        self.sizes.0.store(usage.reusable_bytes(), Ordering::Relaxed);
+        self.sizes.1.store(usage.state_bytes(), Ordering::Relaxed);
     }
 
     /// Takes the writer lock, which waits for the running transaction and blocks new ones.
@@ -292,7 +302,7 @@ impl Database {
             changed.usage.save(&transaction.inner)?;
             values.sync()?;
             transaction.inner.commit()?;
-            self.reusable.store(changed.usage.reusable_bytes(), Ordering::Relaxed);
+            self.publish_sizes(&changed.usage);
             *writer = changed;
             Ok(())
         })?;

@@ -97,6 +97,11 @@ impl References {
         counts
     }
 
+    /// Returns the size of the values that a table references.
+    pub(crate) fn table_bytes(&self, name: &str) -> u64 {
+        self.tables.get(name).map_or(0, |counts| counts.values().sum())
+    }
+
     pub(crate) fn has_any(&self, name: &str) -> bool {
         self.tables.contains_key(name)
     }

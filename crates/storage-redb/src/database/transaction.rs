@@ -73,6 +73,16 @@ impl Transaction<'_> {
         Ok(Some((rows, segments)))
     }
 
+    /// Returns the value log pointers in a group's committed rows.
+    pub(crate) fn pointers<'a>(
+        &self,
+        group: GroupId,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Vec<Option<Pointer>>, redb::Error> {
+        let table = self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(&Part::Rows.name(group)))?;
+        keys.map(|key| Ok(table.get(key)?.and_then(|row| row::pointer(key, row.value())))).collect()
+    }
+
     /// Re-appends values to the value log, skipping those whose rows have changed. Returns `false` if there was no
     /// room.
     pub(crate) fn move_values(

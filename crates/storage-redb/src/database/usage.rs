@@ -2,9 +2,13 @@
 
 use std::{collections::BTreeMap, mem};
 
+use coracle_core::GroupId;
 use redb::{ReadTransaction, ReadableTable, TableDefinition, TableError, WriteTransaction};
 
-use super::references::{References, pointers};
+use super::{
+    Part,
+    references::{References, pointers},
+};
 use crate::file::checksums::PAGE;
 
 /// Size of each table's rows under the table's name, and the peak under [`PEAK`].
@@ -23,7 +27,7 @@ pub(crate) struct Usage {
     changed: BTreeMap<String, u64>,
     /// Saved sizes, summed over all tables.
     totals: Totals,
-    /// Largest size that the groups' rows have had in this file.
+    /// Largest size that the groups' rows, including those from snapshots, have had in this file.
     peak: u64,
     /// Unlike the sizes, these are exact in every file.
     pub(crate) references: References,
@@ -94,7 +98,7 @@ impl Usage {
                 sizes.insert(&name[..], new)?;
             }
         }
-        self.peak = self.peak.max(self.totals.rows);
+        self.peak = self.peak.max(self.totals.rows + self.totals.incoming);
         if sizes.get(PEAK)?.is_none_or(|saved| saved.value() != self.peak) {
             sizes.insert(PEAK, self.peak)?;
         }
@@ -127,6 +131,17 @@ impl Usage {
 
     pub(crate) fn table_bytes(&self, name: &str) -> u64 {
         self.tables.get(name).copied().unwrap_or_default()
+    }
+
+    /// Returns the size of a group's rows and their values.
+    pub(crate) fn group_bytes(&self, group: GroupId) -> u64 {
+        let name = Part::Rows.name(group);
+        self.table_bytes(&name) + self.references.table_bytes(&name)
+    }
+
+    /// Returns the size of all groups' rows, and of the values that any table references.
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.totals.rows + self.references.totals().values().sum::<u64>()
     }
 
     /// Returns the space that all tables need, or `None` for a file that an older version created.

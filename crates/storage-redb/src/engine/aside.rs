@@ -123,6 +123,25 @@ pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
     numbered(path, "aside").try_for_each(|old| remove(&old))
 }
 
+fn damaged_copies(path: &Path) -> impl Iterator<Item = PathBuf> {
+    ["aside", "aside.newest"].map(|kind| path.with_extension(kind)).into_iter().chain(numbered(path, "aside"))
+}
+
+/// Returns the space that the damaged databases take.
+pub(crate) fn damaged_bytes(path: &Path) -> u64 {
+    damaged_copies(path).filter(|copy| !copy.is_dir()).map(|copy| database_bytes(&copy)).sum()
+}
+
+/// Returns the space that a database and its value log take.
+pub(crate) fn database_bytes(path: &Path) -> u64 {
+    files::allocated_bytes(path) + files::allocated_bytes(&value_log::directory(path))
+}
+
+/// Deletes all damaged databases, once the group's data is known to be intact on other nodes (C35).
+pub(crate) fn delete_damaged(path: &Path) -> Result<()> {
+    damaged_copies(path).filter(|copy| !copy.is_dir()).try_for_each(|copy| remove(&copy))
+}
+
 /// Renames a value log that has lost its database, because a new database would delete it.
 pub(crate) fn keep_orphaned_values(path: &Path) -> Result<()> {
     let (values, kept) = (value_log::directory(path), value_log::directory(&path.with_extension("orphaned")));

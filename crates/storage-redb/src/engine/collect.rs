@@ -51,11 +51,11 @@ impl Shared {
         if values.bytes() == 0 {
             return Ok(None);
         }
-        let (available, reserve) = (disk.available_bytes(&self.path)?, disk.reserve_bytes(&self.path)?);
+        let (available, reserve) = (disk.available_bytes(&self.path)?, self.reserve_bytes()?);
         let writer = self.database.writer();
         let references = &writer.usage.references;
         let garbage = values.bytes().saturating_sub(references.totals().values().sum());
-        let is_routine = !is_requested && available >= garbage.max(2 * reserve);
+        let is_routine = !is_requested && available.saturating_sub(reserve) >= garbage.max(reserve);
         if garbage < self.pacing.garbage_bytes || (is_routine && garbage < values.bytes() / 2) {
             return Ok(None);
         }
@@ -74,8 +74,10 @@ impl Shared {
         sparse.sort_unstable_by_key(|(live, garbage, _)| live * 1000 / (live + garbage).max(1));
         let (mut victims, mut moved, mut gain, mut skipped) = (BTreeSet::new(), 0, 0, None);
         let room = available.saturating_sub(self.collection_margin());
+        // Above the reserve, a pass must not be the reason why writes are refused.
+        let usual_room = available.checked_sub(reserve).map_or(room, |spare| spare.min(room)) / ROOM_DIVISOR;
         for (live, garbage, number) in sparse {
-            let moved_max = if gain < self.pacing.garbage_bytes { room } else { room / ROOM_DIVISOR };
+            let moved_max = if gain < self.pacing.garbage_bytes { room } else { usual_room };
             if moved + live <= moved_max {
                 victims.insert(number);
                 (moved, gain) = (moved + live, gain + garbage);

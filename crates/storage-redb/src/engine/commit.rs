@@ -5,6 +5,7 @@
 //! only their pointers stay in memory.
 
 use std::{
+    collections::BTreeSet,
     mem,
     ops::Bound,
     sync::Arc,
@@ -12,7 +13,7 @@ use std::{
 };
 
 use coracle_core::Index;
-use coracle_storage::{Result, simulation::limit};
+use coracle_storage::{Result, crc32, simulation::limit};
 
 use super::{
     Shared,
@@ -21,7 +22,7 @@ use super::{
 use crate::{
     buffer::changes::Changes,
     database::{Part, journal, transaction::Transaction},
-    row::{Changed, Stored},
+    row::{Changed, Pointer, Stored},
 };
 
 /// The commit thread's timer interval.
@@ -91,6 +92,8 @@ impl Pacing {
 /// The buffers of one group that a transaction makes durable.
 struct Flush<'a> {
     group: &'a Group,
+    /// The earlier buffers that are not merged yet.
+    journaled: Vec<Arc<Changes>>,
     buffers: Vec<Arc<Changes>>,
     /// The next journal chunk number, or `None` if the buffers are merged directly.
     next_chunk: Option<u64>,
@@ -111,9 +114,10 @@ impl Shared {
             return Ok(());
         }
         self.transact("commit the data", |transaction| {
-            for Flush { group, buffers, next_chunk } in &mut flushes {
+            for Flush { group, journaled, buffers, next_chunk } in &mut flushes {
                 for changes in buffers {
-                    self.separate(transaction, changes)?;
+                    self.separate(transaction, group, journaled, changes)?;
+                    journaled.push(changes.clone());
                     match next_chunk {
                         Some(next) => *next = journal::append(transaction, group.id, changes, *next)?,
                         None => transaction.change(group.id, Part::Rows, changes.iter())?,
@@ -124,7 +128,7 @@ impl Shared {
             Ok(())
         })?;
         self.close_tables();
-        for Flush { group, buffers, next_chunk } in &flushes {
+        for Flush { group, buffers, next_chunk, .. } in &flushes {
             if let Some(next) = *next_chunk {
                 buffers.iter().for_each(|changes| changes.build_filter());
                 let mut layers = group.lock();
@@ -146,18 +150,35 @@ impl Shared {
     }
 
     /// Moves a buffer's large values to the value log, and replaces the buffer with a copy that holds pointers instead.
+    /// A value that is already there under another key is not written again.
     fn separate(
         &self,
         transaction: &Transaction<'_>,
+        group: &Group,
+        earlier: &[Arc<Changes>],
         changes: &mut Arc<Changes>,
     ) -> std::result::Result<(), redb::Error> {
-        if changes.has_large_values()
-            && self.prefers_value_log()
-            && let Some((rows, segments)) = transaction.separate(changes.iter(), self.pacing.segment_bytes)?
+        if !changes.has_large_values() {
+            return Ok(());
+        }
+        let (mut rows, mut used) = (changes.iter().collect::<Vec<_>>(), BTreeSet::new());
+        for (key, pointer) in shared_pointers(transaction, group, earlier, changes)? {
+            if let Ok(at) = rows.binary_search_by_key(&key, |(key, _)| *key) {
+                rows[at].1 = Some(Stored::Pointer(pointer));
+                used.insert(pointer.segment);
+            }
+        }
+        if self.prefers_value_log()
+            && let Some((appended, segments)) = transaction.separate(rows.iter().copied(), self.pacing.segment_bytes)?
         {
+            rows = appended;
+            used.extend(segments.iter().map(|segment| segment.number));
+        }
+        if !used.is_empty() {
             let mut separated = Changes::after(changes.applied());
             rows.into_iter().for_each(|(key, value)| separated.store(key, value));
-            separated.segments = segments;
+            let segments = self.database.values.segments();
+            separated.segments = segments.iter().filter(|segment| used.contains(&segment.number)).cloned().collect();
             *changes = Arc::new(separated);
         }
         Ok(())
@@ -173,7 +194,9 @@ impl Shared {
         let is_small = (rows as u64).min(self.file_bytes() / PAGE_BYTES) <= small_rows as u64;
         // After a crash, older changes in the journal would hide newer ones in the rows.
         let is_journaled = layers.journaled > 0 || (self.has_journal() && !is_small);
-        (!buffers.is_empty()).then(|| Flush { group, buffers, next_chunk: is_journaled.then_some(layers.journal.end) })
+        let journaled = layers.frozen.range(..layers.journaled).map(|(changes, _)| changes.clone()).collect();
+        let next_chunk = is_journaled.then_some(layers.journal.end);
+        (!buffers.is_empty()).then_some(Flush { group, journaled, buffers, next_chunk })
     }
 
     /// Commits a group's next merge transaction, if one is due, and then requeues the group.
@@ -248,6 +271,16 @@ impl Shared {
         }
     }
 
+    /// Requests a merge of all waiting deletes, because their space is needed now.
+    pub(crate) fn merge_deletes(&self) {
+        for group in self.dirty_groups() {
+            let mut layers = group.lock();
+            if layers.merge.is_none() && layers.buffers().any(|changes| changes.deletes() > 0) {
+                self.request_merge(&group, &mut layers);
+            }
+        }
+    }
+
     /// Requests a merge if a group's changes exceed its buffer share, which may have shrunk since they were written.
     pub(crate) fn enforce_share(&self, group: &Arc<Group>) {
         let mut layers = group.lock();
@@ -293,6 +326,27 @@ impl Shared {
         }
         buffered + (pages * PAGE_BYTES).min(self.file_bytes() + new_tables * PAGE_BYTES)
     }
+}
+
+/// Returns a pointer for each of a buffer's copied values whose origin is in the value log.
+fn shared_pointers<'a>(
+    transaction: &Transaction<'_>,
+    group: &Group,
+    earlier: &[Arc<Changes>],
+    changes: &'a Changes,
+) -> std::result::Result<Vec<(&'a [u8], Pointer)>, redb::Error> {
+    let committed = transaction.pointers(group.id, changes.copies().map(|(_, origin, _)| origin))?;
+    let shared = changes.copies().zip(committed).filter_map(|((key, origin, value), committed)| {
+        let pointer = match earlier.iter().rev().find_map(|changes| changes.get(origin)) {
+            Some(Some(Stored::Pointer(pointer))) => pointer,
+            Some(_) => return None,
+            None => committed?,
+        };
+        // A pointer's checksum covers the key too.
+        let is_same = pointer.len as usize == value.len() && pointer.checksum == crc32(origin, value);
+        is_same.then(|| (key, Pointer { checksum: crc32(key, value), ..pointer }))
+    });
+    Ok(shared.collect())
 }
 
 impl Layers {

@@ -8,9 +8,9 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::Page;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::incoming::Incoming;
 use crate::{
     buffer::{changes::Changes, gaps::Gaps},
     database::Table,
@@ -71,7 +71,7 @@ pub(crate) struct Layers {
     /// The last durable batch's applied index.
     pub(crate) flushed: Index,
     /// Snapshot rows that are not written to the database yet.
-    pub(crate) incoming: Page,
+    pub(crate) incoming: Incoming,
     /// Whether a snapshot is replacing all data.
     pub(crate) is_replacing: bool,
     /// Whether `changed` contains puts from an incomplete batch, and so must not be frozen.
@@ -156,7 +156,7 @@ impl Layers {
     pub(crate) fn begin_replacing(&mut self) {
         (self.is_replacing, self.is_staging, self.is_freeze_due) = (true, false, false);
         self.changed = Changes::default();
-        self.incoming = Page::new();
+        self.incoming = Incoming::default();
         self.gaps.invalidate();
     }
 

@@ -15,18 +15,15 @@ use parking_lot::MutexGuard;
 use redb::ReadableTable;
 
 use super::{
-    Engine,
+    Engine, Shared,
     group::{Frozen, Group, Layers},
     scan::{self, Chunk, Request, Values},
 };
 use crate::{
-    buffer::{changes::Changes, filter::KeyHash, gaps},
-    database::{Part, Table, check_bounds},
+    buffer::{filter::KeyHash, gaps},
+    database::{Table, check_bounds},
     row::Stored,
 };
-
-/// A snapshot is written to the database in parts of this size.
-const INCOMING_BYTES: usize = 8 << 20;
 
 /// Maximum buffer bytes per byte of log entries. Small rows take more memory than their entries.
 const BYTES_FACTOR: usize = 3;
@@ -252,18 +249,9 @@ impl RedbKv {
         }
     }
 
-    /// Writes some snapshot rows to the database.
-    fn write_incoming(&self, rows: &Page) -> Result<()> {
-        let (shared, id) = (&self.engine.shared, self.group.id);
-        let rows = rows.iter().map(|(key, value)| (&key[..], Some(Stored::Inline(value))));
-        shared.transact("write a snapshot", |transaction| {
-            if shared.prefers_value_log()
-                && let Some((rows, _)) = transaction.separate(rows.clone(), shared.pacing.segment_bytes)?
-            {
-                return transaction.change(id, Part::Incoming, rows.into_iter());
-            }
-            transaction.change(id, Part::Incoming, rows)
-        })
+    /// Runs an operation on the group that bypasses its buffers.
+    pub(crate) fn with_group<T>(&self, operation: impl FnOnce(&Shared, &Arc<Group>) -> T) -> T {
+        operation(&self.engine.shared, &self.group)
     }
 }
 
@@ -274,12 +262,18 @@ impl KvStore for RedbKv {
     }
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
+        self.write_with_copies(batch, Vec::new(), applied)
+    }
+
+    fn write_with_copies(&self, batch: KvBatch, mut copies: Vec<(Bytes, Bytes)>, applied: Index) -> Result<()> {
         for op in &batch {
             if let KvOp::Put(key, value) = op {
                 check_size(key, value)?;
             }
         }
         let mut layers = self.writable()?;
+        // A value that is still in this buffer has not been written anywhere.
+        copies.retain(|(_, origin)| layers.changed.get(origin).is_none());
         for op in &batch {
             match op {
                 KvOp::Put(key, value) => {
@@ -292,6 +286,7 @@ impl KvStore for RedbKv {
                 }
             }
         }
+        copies.into_iter().for_each(|(key, origin)| layers.changed.note_copy(key, origin));
         layers.changed.set_applied(applied);
         layers.written += 1;
         layers.is_staging = false;
@@ -387,23 +382,15 @@ impl KvStore for RedbKv {
     /// Keeps the old rows until the new ones are complete.
     fn replace_begin(&self) -> Result<()> {
         self.engine.shared.discard_changes(&self.group)?;
-        self.engine
-            .shared
-            .transact("delete an incomplete snapshot", |transaction| transaction.clear(self.group.id, Part::Incoming))
+        self.engine.shared.discard_incoming(&self.group)
     }
 
     fn replace_add(&self, page: Page) -> Result<()> {
-        page.iter().try_for_each(|(key, value)| check_size(key, value))?;
         let mut layers = self.layers()?;
         layers.check_replacing(true)?;
-        layers.incoming.extend(page);
-        let bytes: usize = layers.incoming.iter().map(|(key, value)| key.len() + value.len()).sum();
-        if bytes < INCOMING_BYTES {
-            return Ok(());
-        }
-        let rows = std::mem::take(&mut layers.incoming);
+        let full = layers.incoming.add(page)?;
         drop(layers);
-        self.write_incoming(&rows)
+        full.map_or(Ok(()), |rows| self.engine.shared.write_incoming(&self.group, &rows))
     }
 
     fn replace_end(&self, applied: Index) -> Result<()> {
@@ -412,19 +399,8 @@ impl KvStore for RedbKv {
             layers.check_replacing(true)?;
             std::mem::take(&mut layers.incoming)
         };
-        self.write_incoming(&rows)?;
-        let shared = &self.engine.shared;
-        shared.transact("install a snapshot", |transaction| {
-            transaction.swap(self.group.id)?;
-            transaction.set_applied(self.group.id, applied)
-        })?;
-        shared.close_tables();
-        let mut layers = self.group.lock();
-        layers.close_table();
-        layers.changed = Changes::after(applied);
-        layers.gaps.invalidate();
-        (layers.flushed, layers.is_replacing) = (applied, false);
-        Ok(())
+        self.engine.shared.write_incoming(&self.group, &rows)?;
+        self.engine.shared.switch_to_incoming(&self.group, applied, false)
     }
 
     fn is_quick(&self, bytes: usize) -> bool {
@@ -456,7 +432,7 @@ fn find<'a>(frozen: &'a Frozen, key: &[u8]) -> Option<Option<Stored<'a>>> {
     frozen.iter().rev().filter(|(changes, _)| changes.may_contain(hash)).find_map(|(changes, _)| changes.get(key))
 }
 
-fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
+pub(super) fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
     let (bytes, max) = (key.len() + value.len(), Rows::ROW_BYTES_MAX - 1);
     if bytes <= max {
         Ok(())

@@ -116,6 +116,7 @@ impl Shared {
     pub(crate) fn maintain(&self) {
         let (mut rewrites, mut collections) = (Rewrites::default(), Backoff::default());
         let (mut position, mut pass_start) = (Position::default(), Instant::now() + SCRUB_PAUSE_MIN);
+        let mut next_merge = Instant::now();
         while self.check().is_ok() {
             // A node that stops right after the format switch still migrates a small file.
             let is_closing = self.maintenance.is_closing();
@@ -124,6 +125,10 @@ impl Shared {
                 return;
             }
             self.database.close_replaced();
+            if Instant::now() >= next_merge && self.is_low_on_space().unwrap_or(false) {
+                self.merge_deletes();
+                next_merge = Instant::now() + IDLE_INTERVAL;
+            }
             if let Some(error) = collections.run(|| self.collect(false)).filter(|_| self.check_open().is_ok()) {
                 tracing::warn!(%error, "cannot shrink the value log yet; will keep trying");
             }
@@ -157,12 +162,22 @@ impl Shared {
         }
     }
 
-    /// Adds page checksums. All nodes migrate at the same time, so this leaves the default disk reserve free.
+    /// Adds page checksums. All nodes migrate at the same time, so this leaves the disk reserve free.
     fn migrate(&self) -> Result<()> {
         if self.file_bytes() < SMALL_BYTES {
             return self.rewrite();
         }
-        self.rewrite_leaving(self.database.disk.reserve_bytes(&self.path)?)
+        self.rewrite_leaving(self.reserve_bytes()?)
+    }
+
+    /// Migrates or shrinks a nearly empty file now, so that a snapshot's rows are written once, in the current layout.
+    pub(super) fn renew_if_small(&self) -> Result<()> {
+        let is_outdated = self.maintenance.wants_checksums.load(Ordering::SeqCst) && !self.database.has_checksums();
+        let is_small = self.database.writer().usage.live_bytes().is_some_and(|live| live < SMALL_BYTES);
+        match (is_small && (is_outdated || self.is_wasteful())).then(|| self.rewrite()) {
+            None | Some(Err(StorageError::Full { .. })) => Ok(()),
+            Some(result) => result,
+        }
     }
 
     /// Returns whether the file should be shrunk.

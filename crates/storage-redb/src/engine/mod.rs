@@ -5,9 +5,11 @@ mod collect;
 pub(crate) mod commit;
 mod delete;
 pub(crate) mod group;
+mod incoming;
 pub(crate) mod kv;
 mod maintenance;
 pub(crate) mod rewrite;
+mod room;
 mod scan;
 mod warm;
 
@@ -17,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     thread::{self, JoinHandle},
     time::Instant,
@@ -61,6 +63,8 @@ pub(crate) struct Shared {
     /// this is set only for a file that they refuse to open.
     pub(crate) has_journal: AtomicBool,
     pub(crate) space: Arc<Space>,
+    /// The disk space that the node keeps free.
+    reserve: AtomicU64,
     pub(crate) maintenance: Maintenance,
     groups: Mutex<HashMap<GroupId, Arc<Group>>>,
     /// Serializes the opening of groups.
@@ -115,6 +119,7 @@ impl Engine {
         let shared = Arc::new(Shared {
             has_journal: AtomicBool::new(database.has_checksums()),
             space: database.space.clone(),
+            reserve: room::DEFAULT_RESERVE.into(),
             maintenance: Maintenance::default(),
             database,
             path,
@@ -159,9 +164,9 @@ impl Engine {
         let journal = self.shared.read("open a group", || view.table(id, Part::Journal))?;
         let journal = journal.map(|journal| journal::load(database, &journal, applied.unwrap_or_default()));
         let journal = journal.transpose().inspect_err(|error| self.shared.stop(error))?;
-        if incoming.is_some() {
-            // A crash interrupted a snapshot installation.
-            drop((view, incoming));
+        if incoming.map(|table| self.shared.label(&table)).transpose()? == Some(None) {
+            // A crash interrupted a snapshot's transfer or installation.
+            drop(view);
             self.shared
                 .transact("delete an incomplete snapshot", |transaction| transaction.clear(id, Part::Incoming))?;
         }

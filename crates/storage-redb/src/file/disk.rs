@@ -107,7 +107,7 @@ impl Disk for FileSystem {
     }
 
     fn reserve_bytes(&self, path: &Path) -> Result<u64> {
-        Ok((files::disk_space(path)?.size_bytes / 20).clamp(32 << 20, 1 << 30))
+        Ok(files::default_reserve(files::disk_space(path)?.size_bytes))
     }
 
     fn available_bytes(&self, path: &Path) -> Result<u64> {

@@ -48,17 +48,31 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace> {
     Ok(DiskSpace { size_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
 }
 
+/// Returns the disk reserve that a node keeps by default on a volume of this size.
+///
+/// The lower bound covers new log segments, one last large write, and the pages that deletes rewrite. There is an upper
+/// bound because a large volume may be shared, and nearly full for other reasons.
+#[doc(hidden)]
+pub fn default_reserve(volume_bytes: u64) -> u64 {
+    (volume_bytes / 20).clamp(32 << 20, 1 << 30).min(volume_bytes / 3)
+}
+
 /// Returns the total size of the files in a directory, excluding holes in sparse files. Files deleted during the scan
 /// are skipped.
 pub fn directory_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => directory_bytes(&entry.path()),
+    entries.map(|entry| allocated_bytes(&entry.path())).sum()
+}
+
+/// Like [`directory_bytes`], for a file or a directory.
+#[doc(hidden)]
+pub fn allocated_bytes(path: &Path) -> u64 {
+    match fs::symlink_metadata(path) {
+        Ok(metadata) if metadata.is_dir() => directory_bytes(path),
         // Some file systems allocate blocks late, so a small file may have none yet.
         Ok(metadata) => metadata.len().min(metadata.blocks().max(1).saturating_mul(512)),
         Err(_) => 0,
-    });
-    sizes.sum()
+    }
 }
 
 /// Returns Linux's number for the kind of a file system. Other systems have no such numbers: `None`.

@@ -10,6 +10,8 @@ mod snapshot;
 pub use device::{
     DiskSpace, can_reserve, directory_bytes, disk_space, durability, evict_pages, is_full, is_unreadable,
 };
+#[doc(hidden)]
+pub use device::{allocated_bytes, default_reserve};
 pub use private::{ensure_store_dir, make_private, private_file};
 pub use snapshot::{FileSnapshots, SnapshotDirs};
 

@@ -53,12 +53,15 @@ pub(super) struct State {
     pub(super) is_hashed: bool,
     /// Damage that hashing has found, for the state machine to report.
     damage: Option<StorageError>,
+    pub(super) shortage: Option<super::Shortage>,
+    /// Whether this replica may give up its state to end the shortage.
+    pub(super) is_granted: bool,
 }
 
 /// Speed at which a replica hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// An operator is waiting.
+    /// An operator or another replica is waiting.
     Full,
     /// The comparison is periodic, and should leave most of the CPU and the disk to clients.
     Background,
@@ -97,7 +100,7 @@ impl ComparisonFeed {
     pub fn hashing(&self) -> Option<Pace> {
         let state = self.state();
         let round = state.table.open.as_ref().filter(|_| state.is_hashing)?;
-        Some(if let Trigger::Operator { .. } = round.trigger { Pace::Full } else { Pace::Background })
+        Some(if let Trigger::Periodic { .. } = round.trigger { Pace::Background } else { Pace::Full })
     }
 
     /// Hashes the next chunk while the state machine keeps applying entries. May block on disk I/O.
@@ -172,6 +175,28 @@ impl ComparisonFeed {
         }
         state.table = table.clone();
         self.0.changed.send_replace(());
+    }
+
+    /// Returns why this replica cannot receive the snapshot that it needs, if space is the reason.
+    #[doc(hidden)]
+    pub fn shortage(&self) -> Option<super::Shortage> {
+        self.state().shortage
+    }
+
+    /// Records or ends a shortage. A grant ends with it.
+    #[doc(hidden)]
+    pub fn set_shortage(&self, shortage: Option<super::Shortage>) {
+        let mut state = self.state();
+        state.is_granted &= shortage.is_some();
+        if std::mem::replace(&mut state.shortage, shortage).is_some() != shortage.is_some() {
+            self.0.changed.send_replace(());
+        }
+    }
+
+    /// Returns whether this replica has been allowed to give up its state since the last call.
+    #[doc(hidden)]
+    pub fn take_grant(&self) -> bool {
+        std::mem::take(&mut self.state().is_granted)
     }
 
     /// Stops hashing and forgets the current state copy, which is being replaced or closed.

@@ -1,13 +1,15 @@
 //! Replica comparison: every replica hashes its state at the same log index, and the log decides the verdict (C29).
 //!
 //! `protocol` contains the log entries and the replicated table, `feed` is shared between a state machine and its node,
-//! and `comparer` decides what a node proposes. None of them does I/O or reads a clock, so the simulator runs them too.
+//! and `comparer` and `room` decide what a node proposes. None of them does I/O or reads a clock, so the simulator runs
+//! them too.
 
 mod alarm_only;
 mod comparer;
 mod feed;
 #[doc(hidden)]
 mod protocol;
+mod room;
 
 use std::fmt;
 
@@ -20,6 +22,7 @@ pub use self::{
     comparer::{Comparer, ComparerOptions},
     feed::{Hashing, Pace},
     protocol::*,
+    room::{RoomRequest, Shortage},
 };
 use crate::Revision;
 

@@ -16,6 +16,12 @@ use crate::{Revision, encoding};
 const ENVELOPE: u8 = 6;
 /// Consecutive rebuilds after which a replica is left to the operator, because more are unlikely to help.
 pub const REBUILDS_MAX: u8 = 3;
+/// Time after its verdict for which a round allows giving up a state, in milliseconds.
+const GRANT_MILLIS: u64 = 60_000;
+/// The replies to a [`Message::Claim`].
+pub const CLAIM_REFUSED: u64 = 0;
+pub const CLAIM_PENDING: u64 = 1;
+pub const CLAIM_GRANTED: u64 = 2;
 /// Maximum number of reports in a round, far above the size of any cluster.
 const REPORTS_MAX: usize = 4096;
 
@@ -23,8 +29,21 @@ const REPORTS_MAX: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
     Start(Trigger),
-    Report { round: u64, node: u64, report: Report },
-    Finish { round: u64, leader: u64, members: Vec<Member> },
+    Report {
+        round: u64,
+        node: u64,
+        report: Report,
+    },
+    Finish {
+        round: u64,
+        leader: u64,
+        members: Vec<Member>,
+    },
+    /// Asks whether a round has allowed `node` to give up its state (C35). Needs cluster format 12.
+    Claim {
+        round: u64,
+        node: u64,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +52,9 @@ pub enum Trigger {
     Periodic { after: u64 },
     /// Joins an operator's open round, and replaces a periodic one, which hashes slowly.
     Operator { trusts_majority: bool },
+    /// Verifies the other replicas, so that `node` may give up its state. Replaces only a periodic round, and needs
+    /// cluster format 12.
+    Room { node: u64 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +94,7 @@ pub struct Rounds {
     agreed_copies: BTreeMap<u64, u64>,
     /// Members that disagree, with the number of rebuilds since they last agreed.
     suspects: BTreeMap<u64, u8>,
-    /// Member that was told to rebuild and has not reported a hash since.
+    /// Member that was told to rebuild, or allowed to give up its state, and has not reported a hash since.
     pub(super) rebuilding: Option<u64>,
 }
 
@@ -167,9 +189,13 @@ impl Rounds {
             Message::Finish { round, leader, members } => {
                 let round = self.open.take_if(|open| open.index == round)?;
                 self.finished_at = time.as_millis();
-                let node = self.finish(&round, leader, &members, policy)?;
+                let Some(node) = self.finish(&round, leader, &members, policy) else {
+                    self.grant(round.trigger, leader);
+                    return None;
+                };
                 return round.reports.get(&node).map(|report| (node, report.copy));
             }
+            Message::Claim { .. } => {}
         }
         None
     }
@@ -181,7 +207,44 @@ impl Rounds {
             (Trigger::Operator { trusts_majority }, Some(Trigger::Operator { trusts_majority: open })) => {
                 *open |= trusts_majority;
             }
+            (Trigger::Room { .. }, Some(Trigger::Operator { .. } | Trigger::Room { .. })) => {}
+            // That node cannot report, and its own state must not count as verified.
+            (Trigger::Room { node }, _) => {
+                self.open = Some(Round { index, trigger, reports: [(node, Report { hash: None, copy: 0 })].into() });
+            }
             _ => self.open = Some(Round { index, trigger, reports: BTreeMap::new() }),
+        }
+    }
+
+    /// Lets the node that asked for the last round give up its state, unless it is another node's turn (C35). The
+    /// leader must belong to the majority, because it supplies the new state.
+    fn grant(&mut self, trigger: Trigger, leader: u64) {
+        if let Trigger::Room { node } = trigger
+            && self.standing(leader) == Some(Standing::Agrees)
+            && self.is_dispensable(node)
+        {
+            self.rebuilding.get_or_insert(node);
+        }
+    }
+
+    fn standing(&self, node: u64) -> Option<Standing> {
+        self.last.as_ref()?.replicas.iter().find(|replica| replica.id == node).map(|replica| replica.standing)
+    }
+
+    /// Returns whether a majority of the voters agreed in the last round without this member, whose state has not been
+    /// outvoted.
+    fn is_dispensable(&self, node: u64) -> bool {
+        let has_majority = self.last.iter().flat_map(|last| &last.replicas).any(|it| it.standing == Standing::Agrees);
+        has_majority && self.standing(node) == Some(Standing::Missing) && !self.suspects.contains_key(&node)
+    }
+
+    /// Returns the reply to a [`Message::Claim`] at log time `time`.
+    pub fn claim(&self, round: u64, node: u64, time: LogTime) -> u64 {
+        let is_recent = self.last_round() == round && time.as_millis() <= self.finished_at.saturating_add(GRANT_MILLIS);
+        match &self.open {
+            Some(open) if open.index == round => CLAIM_PENDING,
+            _ if is_recent && self.rebuilding == Some(node) && self.is_dispensable(node) => CLAIM_GRANTED,
+            _ => CLAIM_REFUSED,
         }
     }
 

@@ -86,6 +86,7 @@ pub(crate) struct Garbage {
 }
 
 /// Queue rows, which stay in the store until this is dropped.
+#[derive(Clone)]
 pub(crate) struct QueuedRows {
     pub(crate) range: ScanRange,
     _reader: Arc<()>,

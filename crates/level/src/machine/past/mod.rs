@@ -15,9 +15,14 @@ pub(super) mod hidden;
 pub(super) mod history;
 pub(super) mod pins;
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
 use bytes::Bytes;
 use coracle_core::{Index, LogTime};
-use coracle_storage::{KvOp, KvStore, Result};
+use coracle_storage::{KvStore, Result};
 
 use self::{
     changes::ChangeRecorder,
@@ -47,6 +52,8 @@ pub(crate) struct Past {
     pub(super) is_any_pinned: bool,
     pub(super) sweep: Sweep,
     trim: Trim,
+    /// The history's size after the last batch, for the node.
+    pub(super) history_bytes: Arc<AtomicU64>,
     /// The current entry's changes, for watchers.
     watched: Vec<Change>,
 }
@@ -63,9 +70,21 @@ pub(crate) struct KeyChange<'a> {
 impl Past {
     /// Creates an empty record. Watches can start after `revision`.
     pub(super) fn new(revision: u64) -> Past {
-        let (history, blocks, pins, deletions, hidden, sweep, trim, watched) = Default::default();
+        let (history, blocks, pins, deletions, hidden, sweep, trim, history_bytes, watched) = Default::default();
         let changes = ChangeRecorder::new(revision);
-        Past { history, blocks, pins, deletions, hidden, changes, is_any_pinned: false, sweep, trim, watched }
+        Past {
+            history,
+            blocks,
+            pins,
+            deletions,
+            hidden,
+            changes,
+            is_any_pinned: false,
+            sweep,
+            trim,
+            history_bytes,
+            watched,
+        }
     }
 
     /// Restarts garbage collection after the tables were loaded.
@@ -81,7 +100,7 @@ impl Past {
         self.is_any_pinned && self.pins.is_needed(modified.0, index)
     }
 
-    /// Copies the values that the entry at `index` replaces, if a pinned revision or the history needs them.
+    /// Keeps the values that the entry at `index` replaces, if a pinned revision or the history needs them.
     ///
     /// With `split`, the copies are written ahead of the entry's own batch, in chunks of that size and with that
     /// applied index. Readers ignore such a row as long as the current value exists, and an entry that is replayed
@@ -97,7 +116,7 @@ impl Past {
         if !self.is_any_pinned {
             return Ok(());
         }
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Batch::new(false);
         for (row, change) in changes.iter() {
             if !change.before.is_some_and(|before| change.after.is_some() && self.is_needed(before.modified, index)) {
                 continue;
@@ -108,20 +127,19 @@ impl Past {
             if !self.history.is_enabled() {
                 self.sweep.row_added();
             }
-            match (before, split) {
-                (Some(before), Some((bytes_max, applied))) => {
-                    bytes += history.len() + before.len();
-                    part.push((history, before));
-                    if bytes >= bytes_max {
-                        bytes = 0;
-                        let _guard = self.pins.lock_write();
-                        kv.write(part.drain(..).map(|(row, value)| KvOp::Put(row, value)).collect(), applied)?;
-                    }
-                }
-                (before, _) => batch.set(history, before),
+            let Some(before) = before else { continue };
+            // A value that is still in the batch has no origin in the store.
+            let Some((bytes_max, applied)) = split.filter(|_| batch.row(row).is_none()) else {
+                batch.set_copy(history, row, before);
+                continue;
+            };
+            part.set_copy(history, row, before);
+            if part.bytes() >= bytes_max {
+                let _guard = self.pins.lock_write();
+                kv.write_with_copies(part.take(), part.take_copies(), applied)?;
             }
         }
-        part.into_iter().for_each(|(row, value)| batch.set(row, Some(value)));
+        batch.append(part);
         Ok(())
     }
 
@@ -155,13 +173,14 @@ impl Past {
     }
 
     /// Records a hidden value's deletion at its earlier revision, for the readers that still need that revision.
-    fn record_reclaimed(&mut self, at: Position, key: &[u8], (head, bytes): (ValueHead, Bytes), batch: &mut Batch) {
+    fn record_reclaimed(&mut self, at: Position, row: &Bytes, (head, bytes): (ValueHead, Bytes), batch: &mut Batch) {
+        let key = layout::user_key(row);
         let is_in_history = self.history.span().is_some_and(|(floor, _)| floor <= at.revision.0);
         if is_in_history {
             self.append(at, Kind::Deleted, key, Some(head), batch);
         }
         if self.is_needed(head.modified, at.revision.0) {
-            batch.set(layout::history_key(key, at.revision.0), Some(bytes));
+            batch.set_copy(layout::history_key(key, at.revision.0), row, bytes);
             if !is_in_history {
                 self.sweep.unwritten_row_added();
             }
@@ -171,6 +190,7 @@ impl Past {
 
     /// Publishes the changes up to `revision`, which are in the store now.
     pub(super) fn publish(&mut self, revision: u64) {
+        self.history_bytes.store(self.history.status().map_or(0, |status| status.bytes), Ordering::Relaxed);
         let (floor, clears) = (self.history.span().map_or(u64::MAX, |(floor, _)| floor), &self.hidden.clears);
         self.changes.publish(revision, &clears[clears.partition_point(|clear| clear.revision < floor)..]);
     }

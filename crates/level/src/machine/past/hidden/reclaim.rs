@@ -93,7 +93,7 @@ impl LevelMachine {
         // Otherwise a compaction in this batch would leave a history row that no change row or pin leads to.
         past.pins.set_history(past.history.span());
         past.hidden.saved.add(position, key, &bytes, batch);
-        past.record_reclaimed(position, key, (head, bytes), batch);
+        past.record_reclaimed(position, &row, (head, bytes), batch);
         self.record(&row, Some(head), None);
         self.end_collection(key, Some(head), None);
         self.expiry.set_key(key, head.expiry, KeyExpiry::Never, &mut self.batch);

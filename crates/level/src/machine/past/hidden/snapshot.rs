@@ -72,6 +72,7 @@ fn parse_saved(row: &[u8], value: &Bytes) -> Result<(u32, Bytes)> {
 }
 
 /// Reads the rows that were hidden when it was created.
+#[derive(Clone)]
 pub(crate) struct HiddenRows {
     pub(crate) clears: Clears,
     /// The unread ranges with their clears' positions in `clears`, last first.

@@ -53,6 +53,10 @@ const MARKS: &[u8] = &[EXTENT, b'm'];
 
 /// Number of marks per retention window, which is the granularity of automatic compaction.
 const MARKS_PER_RETENTION: u32 = 32;
+/// A revision's changes stay readable at the floor, unless they take this much. The floor then moves past them.
+const FLOOR_BYTES_MAX: u64 = 1 << 20;
+/// A longer retention never expires without writes, so that it does not keep an idle group awake.
+const IDLE_AGE_MAX: Duration = Duration::from_secs(3650 * 86_400);
 /// Approximate row overhead per change, excluding its key and replaced value.
 const CHANGE_BYTES: usize = 48;
 
@@ -161,6 +165,28 @@ impl History {
         }
     }
 
+    /// Compacts all changes, in the entry at `index`. With `drops_last`, also those at the last revision.
+    fn compact_all(&mut self, index: u64, drops_last: bool) {
+        let Some(extent) = &mut self.extent else { return };
+        if drops_last && extent.last < index {
+            (extent.last, self.changes) = (extent.last + 1, 0);
+        }
+        (extent.floor, extent.compacted_bytes) = (extent.last, extent.bytes);
+        self.marks.clear();
+        (self.is_extent_dirty, self.are_marks_dirty) = (true, true);
+    }
+
+    fn bytes(&self) -> u64 {
+        self.status().map_or(0, |status| status.bytes)
+    }
+
+    /// Returns the time at which the oldest changes expire. The last mark also stands for the changes that follow it.
+    fn next_expiry(&self) -> Option<LogTime> {
+        let age = Some(self.extent?.retention.age).filter(|age| *age <= IDLE_AGE_MAX)?;
+        let delay = if self.marks.len() == 1 { age + age / MARKS_PER_RETENTION } else { age };
+        Some(LogTime::from_millis(self.marks.front()?.time).after(delay))
+    }
+
     /// Makes `revision` the last one with changes, and returns how many it has so far.
     pub(super) fn changes_at(&mut self, revision: u64, time: LogTime) -> u32 {
         if self.span().is_some_and(|(_, last)| last != revision) {
@@ -218,6 +244,10 @@ impl Table for History {
         }
     }
 
+    fn next_work(&self, _: LogTime, format: ClusterFormat) -> Option<LogTime> {
+        self.next_expiry().filter(|_| format >= ClusterFormat::V0_1_3)
+    }
+
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
         [self.extent_row(), self.marks_row()].into_iter().filter_map(|(row, value)| Some((row, value?)))
     }
@@ -240,10 +270,24 @@ impl Table for History {
 }
 
 impl Past {
-    /// Executes the command in the entry at `index`.
+    /// Compacts the changes that are older than the retention, at the end of the time entry at `index`. Needs cluster
+    /// format 12.
+    pub(crate) fn expire_history(&mut self, index: u64, time: LogTime, batch: &mut Batch) {
+        let history = &mut self.history;
+        while history.next_expiry().is_some_and(|at| at <= time) {
+            match history.marks.len() {
+                1 => history.compact_all(index, history.bytes() >= FLOOR_BYTES_MAX),
+                _ => history.compact(history.marks[0].revision),
+            }
+            history.write(batch);
+            self.pins.set_history(history.span());
+        }
+    }
+
+    /// Executes the command in the entry at `index`. `time` is the log time from cluster format 12 on.
     pub(crate) fn change_history(
         &mut self,
-        index: u64,
+        (index, time): (u64, Option<LogTime>),
         command: HistoryCommand,
         batch: &mut Batch,
     ) -> crate::api::Result<()> {
@@ -268,6 +312,20 @@ impl Past {
                 }
                 history.check(revision, index)?;
                 history.compact(revision.0);
+                // The remaining changes need a mark in order to expire.
+                if let (Some(time), Some(extent), true) = (time, history.extent, history.marks.is_empty()) {
+                    let (revision, bytes) = (extent.last, extent.compacted_bytes);
+                    history.marks.push_back(Mark { revision, time: time.as_millis(), bytes });
+                    history.are_marks_dirty = true;
+                }
+            }
+            (HistoryCommand::Shrink { bytes_max }, _) => {
+                while let Some(mark) = history.marks.front().filter(|_| history.bytes() > bytes_max) {
+                    history.compact(mark.revision);
+                }
+                if history.marks.is_empty() && history.bytes() > 0 {
+                    history.compact_all(index, true);
+                }
             }
             _ => unknown_variant(),
         }

@@ -1,0 +1,43 @@
+//! The engine's view of the disk reserve, which decides how far each kind of work may fill the disk.
+
+use std::sync::atomic::Ordering;
+
+use coracle_storage::Result;
+
+use super::{Shared, rewrite::MARGIN_BYTES};
+
+/// Stands for the volume's default reserve, until the node sets its own.
+pub(super) const DEFAULT_RESERVE: u64 = u64::MAX;
+
+impl Shared {
+    pub(crate) fn set_reserve(&self, bytes: u64) {
+        self.reserve.store(bytes.min(u64::MAX / 4), Ordering::Relaxed);
+    }
+
+    /// Returns the space that the node keeps free.
+    pub(super) fn reserve_bytes(&self) -> Result<u64> {
+        match self.reserve.load(Ordering::Relaxed) {
+            DEFAULT_RESERVE => self.database.disk.reserve_bytes(&self.path),
+            bytes => Ok(bytes),
+        }
+    }
+
+    /// Returns the space that a received snapshot leaves free. It may use half the reserve, so that a node can catch up
+    /// with a cluster that has filled its disks.
+    pub(super) fn snapshot_margin(&self) -> Result<u64> {
+        Ok((self.reserve_bytes()? / 2).max(2 * MARGIN_BYTES))
+    }
+
+    /// Returns whether the disk is so full that garbage is worth collecting at once.
+    pub(super) fn is_low_on_space(&self) -> Result<bool> {
+        Ok(self.database.disk.available_bytes(&self.path)? < 2 * self.reserve_bytes()?)
+    }
+
+    /// Checks that new rows fit into the free pages and the free space beyond `margin`. Otherwise returns
+    /// [`StorageError::Full`](coracle_storage::StorageError::Full) with the missing size.
+    pub(super) fn check_room(&self, bytes: u64, margin: u64) -> Result<()> {
+        let available = self.database.disk.available_bytes(&self.path)?;
+        let needed = bytes.saturating_sub(self.database.reusable_bytes()).saturating_add(margin);
+        if available >= needed { Ok(()) } else { Err(self.full(needed - available)) }
+    }
+}
