@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn default_reserve_scales_with_the_volume() {
-        let reserves = [48, 96, 600, 10_240, 1 << 20].map(|mib: u64| default_reserve(mib << 20) >> 20);
+        let reserves = [48, 96, 600, 10_240, 1 << 20].map(|mib: u64| files::default_reserve(mib << 20) >> 20);
         assert_eq!(reserves, [16, 32, 32, 512, 1024]);
     }
 }

@@ -22,7 +22,7 @@ pub enum ClusterFormat {
     V0_1_2 = 9,
     /// Adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica comparison
     /// to typed state machines. The key-value store gains unlimited range deletes, and limits the bytes that one entry
-    /// reads.
+    /// reads. It also gains a margin above the quota, history that expires without writes, and given-up states.
     V0_1_3 = 12,
 }
 

@@ -144,7 +144,7 @@ impl Shape {
     }
 
     pub(crate) fn disk_bytes(&self) -> u64 {
-        if self.profile == Profile::TinyDisks { 36 << 20 } else { 128 << 20 }
+        if self.profile == Profile::TinyDisks { 54 << 20 } else { 128 << 20 }
     }
 
     /// Returns whether a write may be refused for lack of space.

@@ -24,6 +24,7 @@ mod reads;
 mod recovery;
 mod released;
 mod slow_state;
+mod streamed_snapshots;
 mod tcp;
 mod test_cluster;
 mod typed;

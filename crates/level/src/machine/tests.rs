@@ -14,6 +14,7 @@ mod owners;
 mod procedures;
 mod rebuild;
 mod size;
+mod space;
 mod support;
 mod updates;
 mod users;
@@ -23,6 +24,7 @@ use std::{ops::Bound, sync::Arc, thread};
 use coracle_storage::KvOp;
 
 use self::support::{Recording, install, key, put, read_all, scan_all, txn};
+use coracle_storage::Page;
 use super::*;
 use crate::{
     api::{

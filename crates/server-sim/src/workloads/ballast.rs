@@ -14,7 +14,7 @@ use crate::{
 
 const PREFIX: &str = "ballast/";
 /// The values that exist during the faults. Together they take over a third of a disk.
-const LOADED: Range<usize> = 0..104;
+const LOADED: Range<usize> = 0..160;
 const VALUE_BYTES: usize = 128 << 10;
 
 pub(super) struct Ballast;

@@ -3,6 +3,7 @@ mod crash;
 mod disk;
 mod flips;
 mod groups;
+mod incoming;
 mod journal;
 mod rewrite;
 mod values;

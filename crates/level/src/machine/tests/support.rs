@@ -1,6 +1,6 @@
 //! Stores and helpers for the state machine tests.
 
-use coracle_storage::{KvBatch, MakeValue, Page, ScanRange};
+use coracle_storage::{KvBatch, MakeValue, ScanRange};
 use parking_lot::Mutex;
 
 use super::*;

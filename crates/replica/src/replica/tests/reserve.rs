@@ -126,3 +126,24 @@ fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
     let replica = cluster.replica(id);
     assert!(replica.status().base_index > Index::ZERO && replica.compaction.newest.is_none());
 }
+
+#[test]
+fn c30_small_additions_end_with_the_margin() {
+    let (mut cluster, [leader, a, b]) = cluster(12);
+    cluster.call(leader, |replica| replica.set_margin_check(|command| command.len() == 5));
+    for (margin, is_admitted) in [(1 << 20, true), (0, false)] {
+        NODES.into_iter().for_each(|id| cluster.call(id, |replica| replica.set_disk_margin(Some(margin))));
+        cluster.set_rooms(&[(leader, AMPLE), (a, 0), (b, 0)]);
+        cluster.call(leader, |replica| replica.set_disk_margin(None));
+        assert_eq!([100, 5, 4].map(|bytes| cluster.write(a, bytes).is_ok()), [false, is_admitted, true]);
+    }
+}
+
+#[test]
+fn c30_one_full_disk_is_no_majority_even_if_another_node_is_silent() {
+    let (mut cluster, [leader, a, b]) = cluster(12);
+    cluster.set_rooms(&[(leader, AMPLE), (a, 0)]);
+    assert_eq!(cluster.replica(leader).majority_room(), Some(AMPLE));
+    cluster.set_rooms(&[(b, 9)]);
+    assert_eq!(cluster.replica(leader).majority_room(), Some(9));
+}

@@ -1,0 +1,104 @@
+//! Snapshots that go from one store to another without a file, and states that are given up for them.
+#![cfg(all(feature = "file", feature = "memory"))]
+
+use std::{path::Path, time::Duration};
+
+use coracle::{MemoryNetwork, Node, open_store};
+use coracle_core::{
+    Entry, EntryBatch, EntryKind, FORMAT_MAX, GroupId, Index, Membership, NodeId, SnapshotMeta, Term, Time,
+};
+use coracle_level::{
+    auth::{UserChange, UserCommand, UserRole},
+    internal::RoomRequest,
+    machine::{LevelMachine, LevelOptions},
+    wire::encode_user_command,
+};
+use coracle_storage::{Rebuild, StateMachine, Store, files::directory_bytes};
+
+use crate::common::get;
+
+fn open(store: &dyn Store) -> LevelMachine {
+    LevelMachine::open(store.kv(GroupId(1)).unwrap(), LevelOptions::default()).unwrap()
+}
+
+fn url(path: &Path) -> String {
+    format!("file:{}", path.display())
+}
+
+/// Applies the format switch, and adds a user. Returns the snapshot of that state.
+fn add_user(machine: &mut LevelMachine) -> (SnapshotMeta, Vec<u8>) {
+    let membership = Membership::of_voters([NodeId(1)]).with_format(FORMAT_MAX);
+    let change = UserChange { roles: Some(vec![UserRole::Admin]), token: Some("hash".into()), ..UserChange::default() };
+    let user = encode_user_command(&UserCommand::Set { name: "ada".to_owned(), change });
+    let entries = [Entry { kind: EntryKind::Membership, data: membership.encode() }, Entry::command(user)];
+    machine.apply(&[EntryBatch::new(Index(1), Term(1), entries)], &mut Vec::new()).unwrap();
+    let mut source = machine.snapshot().unwrap();
+    let bytes: Vec<u8> = std::iter::from_fn(|| source.read(16).unwrap()).flatten().collect();
+    let (size, checksum) = (bytes.len() as u64, coracle_storage::crc32(&[], &bytes));
+    let (last_included_index, last_included_term, membership_index) = (Index(2), Term(1), Index(1));
+    (SnapshotMeta { content: 7, last_included_index, last_included_term, membership_index, membership, size, checksum }, bytes)
+}
+
+#[test]
+fn c08_received_snapshot_is_verified_and_can_be_installed_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let (meta, bytes) = add_user(&mut open(&*open_store(&"memory:".parse().unwrap()).unwrap()));
+    let reopen = || open_store(&url(folder.path()).parse().unwrap()).unwrap();
+    for flipped in (0..bytes.len()).step_by(37).chain([usize::MAX]) {
+        let store = reopen();
+        let machine = open(&*store);
+        let receiver = machine.receiver().unwrap();
+        assert_eq!(receiver.received(), None);
+        let mut writer = receiver.begin(&meta, 0).unwrap();
+        let written = (0..).zip(&bytes).try_for_each(|(at, byte)| writer.write(&[byte ^ u8::from(at == flipped)]));
+        assert_eq!(written.and_then(|()| writer.commit(&meta)).is_ok(), flipped == usize::MAX);
+    }
+    let store = reopen();
+    let mut machine = open(&*store);
+    assert_eq!((machine.applied().applied, machine.receiver().unwrap().received()), (Index::ZERO, Some(meta)));
+    machine.install_received(Index(2)).unwrap();
+    assert!(machine.users().table().contains_key("ada"));
+}
+
+#[test]
+fn c35_given_up_state_keeps_its_users_across_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = open_store(&url(folder.path()).parse().unwrap()).unwrap();
+    let mut machine = open(&*store);
+    let (meta, _) = add_user(&mut machine);
+    machine.comparisons().attach(NodeId(1), 1);
+    store.set_reserve(u64::MAX);
+    assert!(machine.receiver().unwrap().begin(&meta, u64::MAX).is_err());
+    let mut request = RoomRequest::new(machine.comparisons());
+    // The replies name the round, and then grant the request.
+    for (now, reply) in [(Time::ZERO, 9), (Time::ZERO.plus(Duration::from_secs(1)), 2)] {
+        assert!(machine.check_health().is_ok() && request.poll(now).is_some());
+        request.on_reply(now, reply);
+    }
+    assert!(machine.check_health().is_err() && machine.rebuild() == Rebuild::GivenUp);
+    machine.set_aside("a test", Index(2)).unwrap();
+    drop(machine);
+    let machine = open(&*store);
+    assert_eq!((machine.applied().applied, machine.users().table().contains_key("ada")), (Index::ZERO, true));
+    assert!(!folder.path().join("state.diverged.1").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c08_node_joins_without_snapshot_files_and_uses_the_value_log() {
+    let (folders, network) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), MemoryNetwork::new());
+    let builder = |number: usize| {
+        let builder = Node::builder().network(&network).address(format!("/memory/{}", number + 1));
+        builder.storage(url(folders[number].path())).options(|options| options.replica.log_entries_kept = 0)
+    };
+    let (first, value) = (builder(0).build().await.unwrap(), "x".repeat(100_000));
+    for number in 0..30 {
+        first.db().put(format!("key-{number}"), &value).await.unwrap();
+    }
+    first.defragment().await.unwrap();
+    let second = builder(1).join(["/memory/1"]).build().await.unwrap();
+    assert_eq!(get(&second.db(), "key-7").await, Some(value));
+    assert_eq!(folders.each_ref().map(|folder| directory_bytes(&folder.path().join("snapshots"))), [0; 2]);
+    assert!(directory_bytes(&folders[1].path().join("state.redb.values")) >= 3_000_000);
+    second.shutdown().await;
+    first.shutdown().await;
+}
