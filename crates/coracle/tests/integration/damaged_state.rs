@@ -53,24 +53,24 @@ async fn damaged_data_is_set_aside_and_recovered_from_a_snapshot() {
 async fn damage_that_the_state_machine_finds_while_it_opens_is_repaired_in_the_same_start() {
     let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let url = format!("file:{}", folder.path().display());
-    // The store itself reads a database that fits in its cache, before the state machine does.
-    let builder = || Node::builder().store_options(StoreOptions::default().memory_budget(4096));
-    let start = async || builder().network(&network).address("/memory/1").storage(&url).build().await.unwrap();
+    let start = async || Node::builder().network(&network).address("/memory/1").storage(&url).build().await.unwrap();
+    let (node, value) = (start().await, "large".repeat(400));
+    node.db().put("other", "small").await.unwrap();
+    node.shutdown().await;
+    // The state machine reads the first key's value when it opens, but the store itself never reads the value log.
     let node = start().await;
-    node.db().put("zzz", "marker in the only page").await.unwrap();
+    node.db().put("first", &value).await.unwrap();
     node.defragment().await.unwrap();
     node.snapshot().await.unwrap();
     node.shutdown().await;
     // This waits until the node has closed its files.
     drop(StoppedNode::open(&url.parse().unwrap(), &StoreOptions::default()).unwrap());
-    let data = folder.path().join("state.redb");
-    let mut bytes = fs::read(&data).unwrap();
-    let places =
-        Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at] == b'm' && bytes[*at..].starts_with(b"marker")));
-    places.into_iter().for_each(|at| bytes[at] ^= 1);
-    fs::write(&data, bytes).unwrap();
+    let segment = folder.path().join("state.redb.values/00000001.segment");
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[100] ^= 1;
+    fs::write(&segment, bytes).unwrap();
     let node = start().await;
-    assert_eq!(get(&node.db(), "zzz").await.as_deref(), Some("marker in the only page"));
+    assert_eq!(get(&node.db(), "first").await, Some(value));
     assert!(folder.path().join("state.aside").exists(), "the damaged data is kept");
     node.shutdown().await;
 }
