@@ -48,10 +48,13 @@ mod format;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
+#[doc(hidden)]
+pub mod inspect;
 mod layout;
 mod log;
 mod mark;
 mod scan;
+mod scrub;
 mod segment;
 #[cfg(any(test, feature = "fuzzing"))]
 mod sim_disk;
@@ -82,6 +85,7 @@ use crate::{
     disk::OsDisk,
     layout::ENGINE,
     log::{FileLog, LogOptions},
+    scrub::Scrubber,
     volatile_kv::VolatileKv,
 };
 
@@ -116,6 +120,8 @@ pub struct FileStore {
 }
 
 struct Shared {
+    /// Dropped first, so that it never reads a directory that is no longer locked.
+    _scrubber: Scrubber,
     path: PathBuf,
     log: Arc<LockedLog>,
     identity: IdentityFile,
@@ -174,6 +180,7 @@ impl FileStore {
         let options = LogOptions { segment_bytes, has_thread: true, salt: None };
         let log = FileLog::open(Arc::new(OsDisk::new(dir)), options, found.is_some())?;
         let shared = Shared {
+            _scrubber: Scrubber::start(path.to_owned(), scrub::PASS_PAUSE_MIN, scrub::log_damage)?,
             path: path.to_owned(),
             identity: IdentityFile::new(path.to_owned()),
             allows_deletions: AtomicBool::new(false),

@@ -9,7 +9,7 @@ use coracle_storage::{Result, StorageError, files::is_unreadable};
 
 use crate::{
     disk::{Disk, DiskFile, ZeroFill},
-    format::{Fields, SECTOR},
+    format::{Fields, SECTOR, block::is_zero},
 };
 
 #[cfg(feature = "fuzzing")]
@@ -58,7 +58,7 @@ impl Mark {
                 file
             }
         };
-        let durable = slots.chunks_exact(SECTOR).filter_map(decode).max().unwrap_or(0);
+        let durable = durable_in(&slots);
         Ok(Mark { file, place, durable, is_failing: false })
     }
 
@@ -79,6 +79,16 @@ impl Mark {
         }
         self.is_failing = written.is_err();
     }
+}
+
+/// Returns the sequence number in a mark file, or 0 if no slot is valid.
+pub(crate) fn durable_in(file: &[u8]) -> u64 {
+    file.chunks_exact(SECTOR).filter_map(decode).max().unwrap_or(0)
+}
+
+/// Returns whether each slot in a mark file is valid or was never written.
+pub(crate) fn is_intact(file: &[u8]) -> bool {
+    file.len() == SLOTS as usize * SECTOR && file.chunks(SECTOR).all(|slot| is_zero(slot) || decode(slot).is_some())
 }
 
 fn encode(sequence: u64) -> [u8; SECTOR] {

@@ -44,6 +44,11 @@ impl SegmentHeader {
         out
     }
 
+    /// Returns whether both copies in the segment hold this header.
+    pub(crate) fn has_both_copies(&self, segment: &[u8]) -> bool {
+        [0, COPY].iter().all(|at| segment.get(*at..at + SECTOR).is_some_and(|copy| decode_copy(copy) == Ok(*self)))
+    }
+
     /// Decodes the first valid copy. Returns a message if both are invalid.
     pub(crate) fn decode(segment: &[u8]) -> Result<SegmentHeader, String> {
         let copies = [0, COPY]

@@ -11,7 +11,7 @@ pub use device::{
     DiskSpace, can_reserve, directory_bytes, disk_space, durability, evict_pages, is_full, is_unreadable,
 };
 pub use private::{ensure_store_dir, make_private, private_file};
-pub use snapshot::{FileSnapshots, SnapshotDirs};
+pub use snapshot::{FileSnapshots, SnapshotDirs, read_snapshot_meta};
 
 use std::{
     fs::{self, File, TryLockError},

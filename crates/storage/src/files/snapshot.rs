@@ -214,10 +214,19 @@ fn set_aside(path: &Path) -> Result<()> {
     }
 }
 
-fn read_meta(path: &Path) -> Result<SnapshotMeta> {
+/// Reads a snapshot's metadata file, without looking at its data.
+///
+/// # Errors
+/// Fails if the file is missing, damaged or unreadable.
+#[doc(hidden)]
+pub fn read_snapshot_meta(path: &Path) -> Result<SnapshotMeta> {
     let place = || path.display().to_string();
     let content = files::read(path)?.ok_or_else(|| StorageError::damaged(place(), "the file was deleted"))?;
-    let meta: SnapshotMeta = codec::open(META_NAME, &content).map_err(|what| StorageError::damaged(place(), what))?;
+    codec::open(META_NAME, &content).map_err(|what| StorageError::damaged(place(), what))
+}
+
+fn read_meta(path: &Path) -> Result<SnapshotMeta> {
+    let meta = read_snapshot_meta(path)?;
     let data = path.with_extension(DATA);
     let size = match fs::metadata(&data) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -252,9 +261,13 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>> {
-        if !self.dir.file(content, META).exists() {
+        let meta = self.dir.file(content, META);
+        // A restart ignores a snapshot with damaged metadata or a wrong size, so the scrub must not accept it either.
+        let checked = if offset == 0 { read_meta(&meta).map(drop) } else { Ok(()) };
+        if !meta.exists() {
             return Ok(None);
         }
+        checked?;
         let path = self.dir.file(content, DATA);
         let mut data = Vec::new();
         let read = |data: &mut Vec<u8>| {
