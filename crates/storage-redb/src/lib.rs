@@ -43,6 +43,8 @@ mod engine;
 mod file;
 mod handle;
 mod row;
+#[doc(hidden)]
+pub mod salvage;
 #[cfg(test)]
 mod tests;
 mod value_log;

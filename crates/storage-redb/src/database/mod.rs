@@ -37,7 +37,7 @@ use self::{
 };
 use crate::{
     file::{
-        checksums::Checksummed,
+        checksums::{Checksummed, check_plain_len},
         device::{Backing, Device, Space, is_damage},
         disk::{Disk, with_suffix},
     },
@@ -177,6 +177,9 @@ impl Database {
         disk.remove(&with_suffix(found.as_deref().unwrap_or(path), COPY_SUFFIX))?;
         let has_checksums = catch_panic(&place, "open the database", || Ok(Checksummed::is_layout_of(&*file)?))?;
         let len = catch_panic(&place, "open the database", || Ok(file.len()?))?;
+        if !has_checksums {
+            catch_panic(&place, "open the database", || Ok(check_plain_len(&*file)?))?;
+        }
         let restore_len = || Ok(has_checksums && Checksummed::new(file.clone()).restore_len()?);
         let was_truncated = catch_panic(&place, "open the database", restore_len)?;
         if was_truncated {

@@ -37,7 +37,7 @@ pub(crate) const HEADER_BYTES: usize = 320;
 const LAYOUT_AT: usize = 16;
 const SECTOR: usize = 512;
 /// Position of redb's header in the first sector.
-const HEADER: Range<usize> = 128..128 + HEADER_BYTES;
+pub(crate) const HEADER: Range<usize> = 128..128 + HEADER_BYTES;
 /// Identifies the layout. A plain redb file has zeros here.
 const MARK: &[u8; 24] = b"coracle page checksums 1";
 const MARK_AT: usize = 40;
@@ -94,10 +94,7 @@ impl Checksummed {
     pub(crate) fn restore_len(&self) -> io::Result<bool> {
         let mut header = [0; LAYOUT_AT + 16];
         self.read_header(&mut header)?;
-        let mut fields = &header[LAYOUT_AT..];
-        let [head_pages, region_pages, full_regions, last_pages] = [(); 4].map(|()| u64::from(fields.get_u32_le()));
-        let last_region = if last_pages > 0 { head_pages + last_pages } else { 0 };
-        let pages = full_regions.saturating_mul(head_pages + region_pages).saturating_add(1 + last_region);
+        let pages = pages_in_layout(&header);
         let is_short = self.len()? / PAGE_BYTES < pages;
         if is_short {
             self.set_len(pages.saturating_mul(PAGE_BYTES))?;
@@ -196,6 +193,35 @@ impl DataFile for Checksummed {
     fn sync(&self) -> io::Result<()> {
         self.file.sync()
     }
+}
+
+/// Returns the number of pages that redb's header describes.
+fn pages_in_layout(header: &[u8; LAYOUT_AT + 16]) -> u64 {
+    let mut fields = &header[LAYOUT_AT..];
+    let [head_pages, region_pages, full_regions, last_pages] = [(); 4].map(|()| u64::from(fields.get_u32_le()));
+    let last_region = if last_pages > 0 { head_pages + last_pages } else { 0 };
+    full_regions.saturating_mul(head_pages + region_pages).saturating_add(1 + last_region)
+}
+
+/// Refuses a plain redb file that is shorter than its header says, since redb may panic. Unlike in
+/// [`Checksummed::restore_len`], nothing would stop redb from reading the added zeros.
+pub(crate) fn check_plain_len(file: &dyn DataFile) -> io::Result<()> {
+    let (mut header, len) = ([0; LAYOUT_AT + 16], file.len()?);
+    if len < header.len() as u64 {
+        return Ok(());
+    }
+    read_or_damage(file, &mut header, 0)?;
+    let expected = pages_in_layout(&header).saturating_mul(PAGE_BYTES);
+    if header.starts_with(b"redb") && len < expected {
+        let what = format!("the file is truncated: it is {len} bytes long, expected {expected}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    }
+    Ok(())
+}
+
+/// Returns the file offset of a data page, in redb's numbering.
+pub(crate) fn page_offset(page: u64) -> u64 {
+    extent_offset((page - 1) / EXTENT_PAGES) + (1 + (page - 1) % EXTENT_PAGES) * PAGE_BYTES
 }
 
 fn extent_offset(extent: u64) -> u64 {
