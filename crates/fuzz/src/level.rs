@@ -262,7 +262,19 @@ fn machine(write_bytes_max: usize) -> LevelMachine {
 /// Installs a snapshot from a peer. It is either rejected, or results in a usable state.
 pub(crate) fn snapshot(data: &[u8]) {
     install(data);
-    install(&coracle_level::fuzzing::with_checksums(data));
+    let corrected = coracle_level::fuzzing::with_checksums(data);
+    install(&corrected);
+    salvage(data);
+    salvage(&corrected);
+}
+
+/// Saves the intact frames, which may contain any rows.
+fn salvage(data: &[u8]) {
+    let index = Index(data.get(5..13).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes));
+    let kv = MemoryStore::new().kv(coracle_core::GroupId(1)).expect("a store");
+    if let Ok(state) = coracle_level::internal::PartialState::from_snapshot(kv, index, &mut &data[..]) {
+        let _ = state.export(1, &mut |_| Ok(()));
+    }
 }
 
 fn install(data: &[u8]) {

@@ -52,6 +52,11 @@ pub const TARGETS: &[Target] = &[
     Target { name: "level_messages", body: level::messages, seeds: level::messages_seeds },
     Target { name: "level_rows", body: coracle_level::fuzzing::rows, seeds: level::rows_seeds },
     Target { name: "level_snapshot", body: level::snapshot, seeds: level::snapshot_seeds },
+    Target {
+        name: "redb_pages",
+        body: coracle_storage_redb::salvage::fuzzing::pages,
+        seeds: coracle_storage_redb::salvage::fuzzing::pages_seeds,
+    },
     Target { name: "redis_records", body: coracle_storage_redis::fuzzing::records, seeds: stores::redis_records_seeds },
     Target {
         name: "redis_requests",

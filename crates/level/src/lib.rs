@@ -76,7 +76,12 @@ pub mod internal {
     pub use coracle_kv::internal::*;
     pub use coracle_tables::comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace};
 
-    pub use crate::machine::{backup::BackupRequest, deadlines::HoldDeadlines, size::SizeFeed};
+    pub use crate::machine::{
+        backup::BackupRequest,
+        deadlines::HoldDeadlines,
+        salvage::{Losses, PartialState},
+        size::SizeFeed,
+    };
 }
 
 #[cfg(all(doctest, feature = "json"))]

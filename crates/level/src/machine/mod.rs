@@ -32,6 +32,7 @@ mod queries;
 mod read;
 mod rebuild;
 mod recognize;
+pub(crate) mod salvage;
 mod sessions;
 pub(crate) mod size;
 mod snapshot;
