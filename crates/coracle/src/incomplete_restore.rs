@@ -14,9 +14,11 @@ use crate::{BuildError, StorageUrl, StoreOptions, open_store_with};
 
 /// The first snapshot that a store writes. If the directory has no identity, a restore has not finished writing it.
 const SNAPSHOT: &str = "snapshots/1/0000000000000000.new";
+/// An empty directory that marks a restore into an existing directory, until that snapshot exists.
+pub(crate) const PENDING: &str = "restore.part";
 
 /// Returns the path to the leftover data if a [`restore`](crate::restore) into `directory` was interrupted or is still
-/// running. The path is either the adjacent `NAME.part` directory or a file inside `directory`.
+/// running. The path is either the adjacent `NAME.part` directory or a path inside `directory`.
 ///
 /// A node refuses to start on such a directory. Wait for a running restore to finish, or rerun an interrupted one.
 /// To start without the backup's data, make sure that no restore is running and delete the leftovers.
@@ -27,7 +29,7 @@ pub fn incomplete_restore(directory: &Path) -> Option<PathBuf> {
     // The directory may be a link that was created after the restore.
     let target = fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
     let places = [with_suffix(directory, ".part"), with_suffix(&target, ".part"), directory.join(SNAPSHOT)];
-    places.into_iter().find(|remains| remains.exists())
+    places.into_iter().chain([directory.join(PENDING)]).find(|remains| remains.exists())
 }
 
 /// Opens the store to start a node, unless its directory holds an incomplete restore.

@@ -14,6 +14,7 @@ use coracle_storage::{StorageError, files};
 
 use super::{
     RecoveryError, RestoredGroup, StoppedNode,
+    pending::PendingRestore,
     restore::{Accepted, restore_new},
 };
 use crate::{StorageUrl, StoreOptions};
@@ -40,15 +41,15 @@ pub fn open_node(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
 /// # Errors
 /// See [`restore_at`](crate::restore_at). A custom state machine's backup is rejected only if `revision` is given.
 pub fn restore_node(
-    url: &StorageUrl,
+    pending: &PendingRestore,
     cluster_name: &str,
     backup: &mut dyn Read,
     revision: Option<Revision>,
 ) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
+    let PendingRestore { url, existing, .. } = pending;
     let accepted = if revision.is_some() { Accepted::KeyValue(revision) } else { Accepted::AnyMachine };
     let mut restore = || restore_new(url, &StoreOptions::default(), cluster_name, backup, accepted);
     let (StorageUrl::File { path, .. } | StorageUrl::Sled { path }) = url else { return restore() };
-    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let restored = restore()?;
     record_origin(path, None)?;
     give_to_owner(path, existing).map_err(files::io("change the owner of", path))?;

@@ -5,17 +5,26 @@ mod directory;
 mod format;
 mod groups;
 mod new_cluster;
+mod pending;
 mod quorum_loss;
 mod replay;
 mod restore;
+#[cfg(feature = "file-redb")]
+mod salvage;
 mod stopped_node;
 mod swap;
 
 /// Support for the `coracle` binary. Not covered by the compatibility promise.
 pub mod internal {
+    #[cfg(feature = "file-redb")]
+    pub use coracle_storage_file::inspect::damaged_files;
+
+    #[cfg(feature = "file-redb")]
+    pub use super::salvage::Salvage;
     pub use super::{
         directory::{is_recovered_from, is_restored, open_node, restore_node},
         format::{BackupContents, read_backup},
+        pending::PendingRestore,
         swap::{DirectorySwap, is_mount_point},
     };
 }
@@ -153,6 +162,14 @@ pub enum RecoveryError {
         storage: String,
         /// The cause.
         source: io::Error,
+    },
+    /// A salvage cannot combine data from two clusters.
+    #[error("{place} and {other} belong to different clusters")]
+    DifferentClusters {
+        /// One data directory.
+        place: String,
+        /// The other data directory.
+        other: String,
     },
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{BufReader, Read},
+    io::{self, BufReader, Read},
     path::Path,
     sync::Arc,
 };
@@ -17,6 +17,7 @@ use super::{
     format::{Decoder, Header},
     new_cluster::{FirstSnapshot, Target, membership_entry},
     new_id,
+    pending::{self, PendingRestore},
 };
 use crate::{StorageUrl, StoreOptions, incomplete_restore::with_suffix, open_store_with};
 
@@ -104,6 +105,7 @@ pub(super) fn with_new_store<T>(
     options: &StoreOptions,
     fill: impl FnOnce(&mut Target) -> Result<T, RecoveryError>,
 ) -> Result<T, RecoveryError> {
+    let _pending = PendingRestore::begin(url)?;
     let create = |url: &StorageUrl| {
         let store = open_store_with(url, options)?;
         if store.identity()?.is_some() || !store.log().recover(GROUP, 0)?.is_empty() {
@@ -127,7 +129,7 @@ pub(super) fn with_new_store<T>(
         }
         // Another process may still be writing this data, in which case it holds the lock.
         let _lock = files::lock(&part)?;
-        fs::remove_dir_all(&part).map_err(files::io("delete", &part))?;
+        clear(&part).map_err(files::io("delete the contents of", &part))?;
     }
     let created = create(&relocated(url, &part));
     // The lock is free when the store has completed its writes.
@@ -141,6 +143,18 @@ pub(super) fn with_new_store<T>(
         let _ = fs::remove_dir_all(&part);
     }
     restored
+}
+
+/// Deletes an earlier restore's data. The directory stays, because it keeps a node from starting, and so does the lock.
+fn clear(part: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(part)? {
+        match entry? {
+            entry if entry.file_name() == "lock" => {}
+            entry if entry.file_type()?.is_dir() => fs::remove_dir_all(entry.path())?,
+            entry => fs::remove_file(entry.path())?,
+        }
+    }
+    Ok(())
 }
 
 /// Returns the URL for the same storage engine in another directory.
@@ -189,6 +203,7 @@ pub(super) fn restore_group(
     // In a store without an identity, an unfinished snapshot of group 1 marks an interrupted restore, so it must exist
     // before the first read can block.
     let mut marker = target.is_new.then(|| FirstSnapshot::begin(&*store, GROUP)).transpose()?;
+    store.directory().filter(|_| marker.is_some()).map_or(Ok(()), pending::hand_over)?;
     let (mut decoder, header) = Decoder::open(BufReader::with_capacity(PIECE_BYTES, backup))?;
     // A backup without a header may come from a custom wrapper around the key-value store, so it has no known owner.
     let owner = header.as_ref().map(|header| machine_record(group, header.machine.clone()));

@@ -23,6 +23,7 @@ mod pins;
 mod reads;
 mod recovery;
 mod released;
+mod salvage;
 mod slow_state;
 mod tcp;
 mod test_cluster;

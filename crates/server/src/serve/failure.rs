@@ -12,7 +12,7 @@ use super::{
     notify,
 };
 use crate::{
-    commands::recovery::lost_writes,
+    commands::recovery::{lost_writes, salvage},
     common::{
         exit::{Code, Failure, Outcome, start_code},
         quote::{holder, quote},
@@ -23,7 +23,7 @@ use crate::{
 /// Returns the failure for a node that did not start.
 pub(crate) fn from_start_error(error: BuildError, args: &ServeArgs) -> Failure {
     let (text, commands) = next_steps::after_start(&error, args);
-    Failure::new(start_code(&error), message(&error)).steps(&text, commands)
+    salvage::suggest(Failure::new(start_code(&error), message(&error)).steps(&text, commands), args.directory())
 }
 
 /// Returns an error's message, naming command-line options instead of library options.
@@ -135,7 +135,8 @@ pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, node: &No
         && status.damaged_entries == 0
     {
         let (text, commands) = next_steps::after_failed_rebuild(args, status);
-        return Err(Failure::new(Code::Damaged, format!("node stopped: {reason}")).steps(&text, commands));
+        let failure = Failure::new(Code::Damaged, format!("node stopped: {reason}")).steps(&text, commands);
+        return Err(salvage::suggest(failure, args.directory()));
     }
     let outcome = from_stop_reason(reason, fatal, args, || next_steps::replace_restored(args, status));
     if has_lost_writes && let (Err(failure), Some(directory)) = (&outcome, args.directory()) {

@@ -1,6 +1,10 @@
 //! Commands that meet damaged data.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use serde_json::{Value as Json, json};
 
@@ -86,4 +90,96 @@ fn verify_reports_a_damaged_collection_and_repairs_it_on_request() {
     assert_eq!(redis::cmd("SCARD").arg("set").query(&mut redis), Ok(2));
     assert!((3000..3700).contains(&redis::cmd("TTL").arg("set").query::<i64>(&mut redis).unwrap()));
     node.ok(&["verify"]);
+}
+
+fn flip(file: &Path, at: usize) {
+    let mut bytes = fs::read(file).unwrap();
+    bytes[at] ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+#[test]
+fn salvage_lists_a_damaged_value_and_its_backup_can_be_restored() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    let (data, backup, restored) = (path("data"), path("backup"), format!("file:{}", path("restored")));
+    let node = Served::start(&["--storage", &format!("file:{data}"), "--log-entries-kept", "0"]);
+    node.ok(&["put", "kept", "1", "--ttl", "1h"]);
+    node.ok(&["defrag"]);
+    node.ok(&["put", "größe", &"x".repeat(2000)]);
+    node.ok(&["snapshot"]);
+    node.ok(&["defrag"]);
+    node.ok(&["put", "last", "2"]);
+    drop(node);
+    let salvage = ["backup", &backup, "--from", &data, "--salvage", "--json"];
+    assert_eq!(run(&salvage).0, 0);
+    fs::remove_dir_all(path("data/snapshots")).unwrap();
+    flip(Path::new(&path("data/state.redb.values/00000001.segment")), 100);
+    for command in [&salvage[..4], &["recover", &data, "--yes"], &["doctor", &data]] {
+        let (code, _, message) = run(command);
+        assert!(code == 65 && message.contains("--salvage"), "{command:?}: {code} {message}");
+    }
+    let (code, report, message) = run(&salvage);
+    assert_eq!(code, 65, "{report}{message}");
+    let report: Json = serde_json::from_str(&report).unwrap();
+    assert_eq!(report["lost"], json!({ "keys": [{ "key": "größe" }], "tables": [] }));
+    assert_eq!(run(&["restore", &backup, "--storage", &restored]).0, 0);
+    assert_eq!(Served::start(&["--storage", &restored]).ok(&["scan"]), "kept\t1\nlast\t2\n");
+}
+
+#[test]
+fn salvage_of_outdated_values_needs_consent() {
+    let folder = tempfile::tempdir().unwrap();
+    let [data, backup] = ["data", "backup"].map(|name| folder.path().join(name).display().to_string());
+    damage_log(Path::new(&data));
+    let salvage = ["backup", &backup, "--from", &data, "--salvage", "--accept-data-loss"];
+    assert!(run(&salvage[..5]).0 == 77 && !Path::new(&backup).exists());
+    let (code, report, _) = run(&salvage);
+    assert!(code == 65 && report.contains("1 key,") && report.contains("possibly outdated"), "{report}");
+}
+
+#[test]
+fn doctor_finds_damage_in_files_that_a_start_does_not_need() {
+    let folder = tempfile::tempdir().unwrap();
+    let (data, place) = (folder.path(), folder.path().display().to_string());
+    let node = Served::start(&["--storage", &format!("file:{place}")]);
+    for value in ["1", "2"] {
+        node.ok(&["put", "key", value]);
+        node.ok(&["snapshot"]);
+    }
+    drop(node);
+    assert_eq!(run(&["doctor", &place]).0, 0);
+    let snapshots = fs::read_dir(data.join("snapshots/1")).unwrap().map(|file| (file.unwrap().path(), 20));
+    let segment = [10, 3600, 4110].map(|at| (data.join("log/0000000000000001.segment"), at));
+    for (file, at) in snapshots.chain(segment).chain([(data.join("log/mark"), 10)]) {
+        flip(&file, at);
+        let (code, report, _) = run(&["doctor", &place]);
+        assert!(code == 65 && report.contains(file.to_str().unwrap()), "{} at {at}: {report}", file.display());
+        flip(&file, at);
+    }
+}
+
+#[test]
+fn restore_that_is_killed_before_it_has_read_anything_prevents_the_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    let (pipe, backup) = (path("pipe"), path("backup"));
+    Served::start(&["--storage", "memory:"]).ok(&["backup", &backup]);
+    // Opening a pipe blocks until it has a writer.
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    fs::create_dir(path("existing")).unwrap();
+    for data in [path("new"), path("existing")] {
+        let (storage, marked) = (format!("file:{data}"), || coracle::incomplete_restore(Path::new(&data)).is_some());
+        assert!(run(&["restore", &path("missing"), "--storage", &storage]).0 == 74 && !marked());
+        let mut restore = crate::cli::coracle(&["restore", &pipe, "--storage", &storage]).spawn().unwrap();
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while !marked() && Instant::now() < deadline {
+            std::thread::yield_now();
+        }
+        restore.kill().and_then(|()| restore.wait()).unwrap();
+        assert!(marked());
+        assert_eq!(run(&["serve", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--storage", &storage]).0, 78);
+        assert_eq!(run(&["restore", &backup, "--storage", &storage]).0, 0);
+        assert!(!Path::new(&data).join("restore.part").exists());
+    }
 }

@@ -39,10 +39,14 @@ FILE appears only once it is complete and verified. Restore it with `coracle res
 Without a quorum, --stale backs up the most up-to-date node in --endpoints. That backup may lack acknowledged writes.
 --from fails with exit code 65 if the node's data is damaged and writes would be missing, unless you add --accept-data-loss.
 
+--salvage saves the intact keys in a damaged directory without changing it, and lists the lost ones. Each --donor supplies rows that provably match.
+It exits with 0 if nothing was lost, and with 65 if it wrote FILE without some data. Any other exit code means that FILE was not written.
+
 Examples:
   coracle backup monday.backup
   coracle backup --verify monday.backup
   coracle backup node.backup --from ./coracle-data            Back up a stopped node
+  coracle backup saved.backup --salvage --from a --donor b    Salvage two damaged directories
   coracle backup | ssh backup 'umask 077; cat > new.backup'   Verify the copy before it replaces an older one";
 
 #[derive(Debug, Args)]
@@ -57,6 +61,12 @@ pub(crate) struct BackupArgs {
     /// Back up a stopped node's data directory or storage URL instead of a running cluster
     #[arg(long, value_name = "DIRECTORY")]
     pub(crate) from: Option<String>,
+    /// Save what is intact in the damaged directory given with --from, and list what is lost
+    #[arg(long, requires_all = ["file", "from"], conflicts_with_all = ["verify", "stale"])]
+    pub(crate) salvage: bool,
+    /// Another stopped node's data directory from the same cluster, for --salvage; may be repeated
+    #[arg(long, value_name = "DIRECTORY", requires = "salvage")]
+    pub(crate) donor: Vec<String>,
     /// Back up one running node without a quorum; recent writes may be missing
     #[arg(long, conflicts_with_all = ["verify", "from"])]
     pub(crate) stale: bool,
@@ -65,12 +75,12 @@ pub(crate) struct BackupArgs {
 }
 
 /// Mode for a new file, which contains password hashes.
-const MODE: u32 = 0o600;
+pub(super) const MODE: u32 = 0o600;
 /// Number of pieces that may wait for the disk.
 const PIECES_WAITING: usize = 4;
 
 pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
-    let BackupArgs { file, verify, from, stale, loss } = args;
+    let BackupArgs { file, verify, from, salvage, donor, stale, loss } = args;
     if let (true, Some(file)) = (verify, &file) {
         let name = file.display().to_string();
         let place = name.clone();
@@ -82,6 +92,12 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
         return out::result(cluster, json, format_args!("{name} is complete: {text}"));
     }
     let file = file.filter(|file| file != Path::new("-"));
+    if salvage {
+        let file =
+            file.ok_or_else(|| Failure::new(Code::Usage, "--salvage needs a FILE, because it prints a report"))?;
+        check_replaceable(&file)?;
+        return super::salvage::salvage(cluster, &file, &Vec::from_iter(from.into_iter().chain(donor)), loss);
+    }
     if file.is_none() && io::stdout().is_terminal() {
         let failure = Failure::new(Code::Usage, "refusing to write a binary backup to a terminal");
         return Err(failure.hint("Specify a file: coracle backup FILE"));
@@ -184,7 +200,7 @@ impl SnapshotSource for Pieces {
 }
 
 /// Reads a backup of any state machine to its end.
-fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<Summary> {
+pub(super) fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<Summary> {
     let BackupContents { machine, index, format, key_values, .. } =
         read(from, bytes, |_| Ok(())).map_err(|error| unreadable(name, &error))?;
     if let Some(summary) = key_values {

@@ -7,18 +7,14 @@ use clap::Args;
 use coracle::{
     RecoveryError, StoppedNode, StorageUrl,
     core::{GroupId, NodeRecord},
-    internal::open_node,
+    internal::{damaged_files, open_node},
     level::machine::BackupSummary,
-    storage::files::identity,
+    storage::{StorageError, files::identity},
     transport::Address,
 };
 use serde_json::{Value as Json, json};
 
-use super::{
-    as_json, describe, lost_writes,
-    source::{directory, read},
-    warn_of_other_groups,
-};
+use super::{as_json, describe, lost_writes, salvage, source::read, warn_of_other_groups};
 use crate::common::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
@@ -49,6 +45,8 @@ const FREE_BYTES_MIN: u64 = 64 << 20;
 const UNREADABLE: &str = "\
 Do not delete this copy: other nodes may still need it. A single-node cluster must be restored from a backup (`coracle restore`).
 Otherwise, once a majority of the others have a complete copy, remove this node, move its data aside and start it with --join:";
+const REDUNDANT: &str = "\
+The node can start, but has less to repair further damage with, and the disk may be failing. Back up the cluster:";
 const NO_NODE: &str = "\
 Pass the directory given to `coracle serve --storage`. A copy must include every file, and `identity` is missing here.
 To start a new node instead:";
@@ -62,12 +60,16 @@ struct Problem {
 
 pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let path = &args.directory;
-    let url = directory(path).map_err(|failure| with_steps(failure, path))?;
+    let url = StorageUrl::of_directory(path).map_err(|error| with_steps(RecoveryError::from(error).into(), path));
+    let url = url.map_err(|failure| salvage::suggest(failure, Some(path)))?;
+    // This comes first, because opening the data replaces some damaged files.
+    let files = damaged_files(path);
     let node = open_node(&url).map_err(|error| match error {
         // This error already has its next step.
         RecoveryError::Incomplete { .. } => Failure::from(error),
         error => with_steps(Failure::from(error), path),
-    })?;
+    });
+    let node = node.map_err(|failure| salvage::suggest(failure, Some(path)))?;
     warn_of_other_groups(&node);
     // A damaged log is reported below, along with the data that precedes the damage.
     let mut node = node.accept_data_loss();
@@ -75,6 +77,12 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
     let known = Known { node: &node, url: &url, path };
     let mut problems = problems(&known, data.as_ref().err());
+    for error in files.map_err(RecoveryError::from)? {
+        if !matches!(&error, StorageError::Damaged { place, .. } if problems.iter().any(|it| it.text.contains(place))) {
+            let commands = vec!["coracle backup coracle.backup".to_owned()];
+            problems.push(Problem { text: error.to_string(), step: REDUNDANT, commands });
+        }
+    }
     if lost_writes::recorded(path)?.is_some() {
         let text = "this node has lost writes that it acknowledged".to_owned();
         problems.push(Problem { text, step: "Replace the node:", commands: known.replace() });
@@ -157,8 +165,9 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Proble
             error => format!("the data is damaged: {error}"),
         };
         problems.push(if is_alone {
-            let step = "No other node has a copy. If you have a backup, create a new cluster from it:";
-            Problem { text, step, commands: vec!["coracle restore --help".to_owned()] }
+            let step =
+                "No other node has a copy. Save the intact keys, and create a new cluster from them or from a backup:";
+            Problem { text, step, commands: vec![salvage::command(known.path), "coracle restore --help".to_owned()] }
         } else {
             let step = "Replace this node, adding its usual options to the last command:";
             Problem { text, step, commands: known.replace() }

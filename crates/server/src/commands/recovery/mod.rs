@@ -8,6 +8,7 @@ mod load;
 pub(crate) mod lost_writes;
 mod recover;
 mod restore;
+pub(crate) mod salvage;
 mod source;
 
 use std::{

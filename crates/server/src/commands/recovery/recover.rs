@@ -18,7 +18,9 @@ use coracle::{
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{LossArgs, RevisionArgs, as_json, blocking, describe, interrupted::check_not_split, source::directory};
+use super::{
+    LossArgs, RevisionArgs, as_json, blocking, describe, interrupted::check_not_split, salvage, source::directory,
+};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
@@ -83,7 +85,8 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     }
     let url = directory(&swap.path)?;
     let opened = url.clone();
-    let node = blocking(move || Ok(open_node(&opened)?)).await?;
+    let node = blocking(move || Ok(open_node(&opened)?)).await;
+    let node = node.map_err(|failure| salvage::suggest(failure, Some(&swap.path)))?;
     if node.has_other_groups() {
         // Replacing the directory would drop them.
         return Err(RecoveryError::OtherGroups { place: url.to_string() }.into());

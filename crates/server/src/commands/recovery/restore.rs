@@ -3,7 +3,7 @@
 use clap::Args;
 use coracle::{
     RecoveryError, RestoredGroup, StorageUrl,
-    internal::restore_node,
+    internal::{PendingRestore, restore_node},
     level::{Revision, machine::BackupSummary},
 };
 use serde_json::json;
@@ -112,13 +112,15 @@ fn create(
     start: RevisionArgs,
     loss: LossArgs,
 ) -> Outcome<Summary> {
-    let mut source = Source::open(backup, loss)?;
     let storage = match given.clone() {
         Some(storage) => storage,
         None => StorageUrl::found_or_default().map_err(RecoveryError::from)?,
     };
+    // Opening the source can take minutes.
+    let pending = PendingRestore::begin(&storage).map_err(RecoveryError::from)?;
+    let mut source = Source::open(backup, loss)?;
     let bar = progress::of_file(source.input.bytes);
-    let restored = restore_node(&storage, name, &mut bar.wrap_read(&mut source.input.reader), start.requested());
+    let restored = restore_node(&pending, name, &mut bar.wrap_read(&mut source.input.reader), start.requested());
     bar.finish_and_clear();
     match restored {
         Ok((restored, Some(backup))) => {

@@ -9,7 +9,7 @@ use coracle::{
     storage::{Result, StorageError},
 };
 
-use super::{LossArgs, warn_of_other_groups};
+use super::{LossArgs, salvage, warn_of_other_groups};
 use crate::{
     commands::progress,
     common::{
@@ -36,13 +36,14 @@ impl Source {
     }
 
     fn of_node(name: &str, url: &StorageUrl, loss: LossArgs) -> Outcome<Source> {
+        let directory = if let StorageUrl::File { path, .. } = url { Some(path.as_path()) } else { None };
         let node = open_node(url).map_err(|error| match &error {
             RecoveryError::Store(BuildError::Storage(StorageError::Locked { .. })) => {
                 let failure = Failure::new(Code::Configuration, error.to_string());
                 let text = "If this node is running, back up the cluster instead; there is no need to stop it:";
                 failure.steps(text, ["coracle backup coracle.backup".to_owned()])
             }
-            _ => error.into(),
+            _ => salvage::suggest(error.into(), directory),
         })?;
         warn_of_other_groups(&node);
         let mut node = loss.check(node, url)?;
@@ -75,7 +76,7 @@ pub(super) fn read(
 
 /// Returns the storage URL of an existing directory.
 pub(super) fn directory(path: &Path) -> Outcome<StorageUrl> {
-    StorageUrl::of_directory(path).map_err(|error| RecoveryError::from(error).into())
+    StorageUrl::of_directory(path).map_err(|error| salvage::suggest(RecoveryError::from(error).into(), Some(path)))
 }
 
 /// Returns the failure for a backup that cannot be read.
