@@ -41,6 +41,14 @@ def test_backup_and_restore(site: Site) -> None:
     site.run("env -u CORACLE_CLIENT_TLS_CERT -u CORACLE_CLIENT_TLS_KEY coracle get check/1", code=77)
 
 
+def test_salvage(site: Site) -> None:
+    set_up(site)
+    site.run(MANUAL["recovery.md#salvage-damaged-data"].block())
+    site.run("mv salvaged.backup monday.backup")
+    site.run(RESTORE.block())
+    site.check()
+
+
 def test_restore_on_every_node_is_refused(site: Site) -> None:
     set_up(site)
     site.run(BACKUP.block(0))
