@@ -53,11 +53,13 @@ async fn damaged_data_is_set_aside_and_recovered_from_a_snapshot() {
 async fn damage_that_the_state_machine_finds_while_it_opens_is_repaired_in_the_same_start() {
     let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let url = format!("file:{}", folder.path().display());
-    let start = async || Node::builder().network(&network).address("/memory/1").storage(&url).build().await.unwrap();
+    // The store itself reads a database that fits in its cache, before the state machine does.
+    let builder = || Node::builder().store_options(StoreOptions::default().memory_budget(4096));
+    let start = async || builder().network(&network).address("/memory/1").storage(&url).build().await.unwrap();
     let (node, value) = (start().await, "large".repeat(400));
     node.db().put("other", "small").await.unwrap();
     node.shutdown().await;
-    // The state machine reads the first key's value when it opens, but the store itself never reads the value log.
+    // The state machine reads the first key's value when it opens. After a restart, that goes to the value log.
     let node = start().await;
     node.db().put("first", &value).await.unwrap();
     node.defragment().await.unwrap();

@@ -132,6 +132,8 @@ fn any_damaged_page_loses_only_listed_keys_and_a_donor_supplies_them() {
     let (folder, mut entries) = (tempfile::tempdir().unwrap(), first_entries());
     for key in (0..100).step_by(7) {
         entries.push(write([increment(&format!("{key}-count")), increment(&format!("{}-count", 99 - key))]));
+        // This fails because the key holds text, but would succeed if the key were taken to be absent.
+        entries.push(write([increment(&format!("{key}")), put(&format!("never-{key}"), "written", 0)]));
         entries.push(write([put(&format!("{key}"), "new", 0)]));
     }
     let expected = keys(&snapshot(&entries)).0;
