@@ -78,7 +78,12 @@ pub mod internal {
         COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest,
     };
 
-    pub use crate::machine::{backup::BackupRequest, deadlines::HoldDeadlines, size::SizeFeed};
+    pub use crate::machine::{
+        backup::BackupRequest,
+        deadlines::HoldDeadlines,
+        salvage::{Losses, PartialState},
+        size::SizeFeed,
+    };
 }
 
 #[cfg(all(doctest, feature = "json"))]

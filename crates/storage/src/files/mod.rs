@@ -13,7 +13,7 @@ pub use device::{
 #[doc(hidden)]
 pub use device::{allocated_bytes, default_reserve};
 pub use private::{ensure_store_dir, make_private, private_file};
-pub use snapshot::{FileSnapshots, SnapshotDirs};
+pub use snapshot::{FileSnapshots, SnapshotDirs, read_snapshot_meta};
 
 use std::{
     fs::{self, File, TryLockError},
