@@ -455,7 +455,8 @@ mod tests {
     fn job(store: &Arc<MemorySnapshots>, index: u64) -> SnapshotJob {
         let hasher = crc32fast::Hasher::new();
         let (source, store, shared) = (Box::new(Replaced), store.clone(), StateTime::default());
-        SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta: meta(index), shared })
+        let (meta, may_be_replaced) = (meta(index), false);
+        SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta, shared, may_be_replaced })
     }
 
     #[test]

@@ -36,7 +36,18 @@ fn add_user(machine: &mut LevelMachine) -> (SnapshotMeta, Vec<u8>) {
     let bytes: Vec<u8> = std::iter::from_fn(|| source.read(16).unwrap()).flatten().collect();
     let (size, checksum) = (bytes.len() as u64, coracle_storage::crc32(&[], &bytes));
     let (last_included_index, last_included_term, membership_index) = (Index(2), Term(1), Index(1));
-    (SnapshotMeta { content: 7, last_included_index, last_included_term, membership_index, membership, size, checksum }, bytes)
+    (
+        SnapshotMeta {
+            content: 7,
+            last_included_index,
+            last_included_term,
+            membership_index,
+            membership,
+            size,
+            checksum,
+        },
+        bytes,
+    )
 }
 
 #[test]

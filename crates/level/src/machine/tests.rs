@@ -24,7 +24,6 @@ use std::{ops::Bound, sync::Arc, thread};
 use coracle_storage::KvOp;
 
 use self::support::{Recording, install, key, put, read_all, scan_all, txn};
-use coracle_storage::Page;
 use super::*;
 use crate::{
     api::{
@@ -40,6 +39,7 @@ use crate::{
     },
 };
 use coracle_core::{Entry, Membership, NodeId, Term};
+use coracle_storage::Page;
 
 fn machine() -> LevelMachine {
     LevelMachine::open(Arc::new(MapStore::new()), LevelOptions::default()).unwrap()

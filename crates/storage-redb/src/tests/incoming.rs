@@ -38,7 +38,9 @@ fn c30_incoming_rows_leave_half_of_the_configured_reserve() {
     let (kv, free) = (engine.kv(GROUP).unwrap(), files::disk_space(directory.path()).unwrap().free_bytes);
     kv.incoming().unwrap().begin(1 << 20).unwrap();
     engine.set_reserve(4 * free);
-    assert!(matches!(kv.incoming().unwrap().begin(1 << 20), Err(StorageError::Full { needed, .. }) if needed > free / 2));
+    assert!(
+        matches!(kv.incoming().unwrap().begin(1 << 20), Err(StorageError::Full { needed, .. }) if needed > free / 2)
+    );
 }
 
 #[test]
@@ -67,7 +69,8 @@ fn moved_value_is_not_written_again() {
     // This value has not left the buffer, so the stored one must not stand in for it.
     kv.write(vec![KvOp::Put("b".into(), second.clone())], Index(2)).unwrap();
     let moves = [("a", "old a", &first), ("b", "old b", &second)];
-    let batch = moves.iter().flat_map(|&(from, to, value)| [KvOp::Put(to.into(), value.clone()), KvOp::Delete(from.into())]);
+    let batch =
+        moves.iter().flat_map(|&(from, to, value)| [KvOp::Put(to.into(), value.clone()), KvOp::Delete(from.into())]);
     let copies = moves.iter().map(|&(from, to, _)| (to.into(), from.into())).collect();
     kv.write_with_copies(batch.collect(), copies, Index(3)).unwrap();
     kv.flush().unwrap();

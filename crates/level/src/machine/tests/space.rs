@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use coracle_core::{Membership, NodeId};
-use coracle_tables::comparison::{CLAIM_GRANTED, CLAIM_PENDING, CLAIM_REFUSED, Member, Message, Report, Rounds, Trigger};
+use coracle_tables::comparison::{
+    CLAIM_GRANTED, CLAIM_PENDING, CLAIM_REFUSED, Member, Message, Report, Rounds, Trigger,
+};
 
 use super::{
     history::{entry, run, steps},
