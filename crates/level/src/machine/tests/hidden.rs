@@ -48,7 +48,8 @@ fn filled(count: usize) -> LevelMachine {
 }
 
 fn reclaim_all(machine: &mut LevelMachine) {
-    while machine.next_deadline().is_some() {
+    // The history has a much later deadline.
+    while machine.next_deadline().is_some_and(|at| at < LogTime::from_millis(60_000)) {
         pass(machine, 1);
     }
 }
