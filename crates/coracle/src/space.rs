@@ -300,13 +300,11 @@ impl Node {
         ]
         .into_iter()
         .filter_map(|(name, help, value)| Some(Metric::gauge(name, help, value? as f64)))
-        .chain(self.repair_room().map(|bytes| {
-            Metric::gauge(
-                "coracle_repair_room_bytes",
-                "Free space that a repair from a peer would leave.",
-                bytes as f64,
-            )
-        }))
+        .chain(disk.map(|disk| self.repair_room().map_or(disk.free_bytes as f64, |bytes| bytes as f64)).map(
+            |bytes| {
+                Metric::gauge("coracle_repair_room_bytes", "Free space that a repair from a peer would leave.", bytes)
+            },
+        ))
     }
 }
 

@@ -56,7 +56,7 @@ const MARKS_PER_RETENTION: u32 = 32;
 /// A revision's changes stay readable at the floor, unless they take this much. The floor then moves past them.
 const FLOOR_BYTES_MAX: u64 = 1 << 20;
 /// A longer retention never expires without writes, so that it does not keep an idle group awake.
-const IDLE_AGE_MAX: Duration = Duration::from_secs(3650 * 86_400);
+const IDLE_AGE_MAX: Duration = Duration::from_secs(366 * 86_400);
 /// Approximate row overhead per change, excluding its key and replaced value.
 const CHANGE_BYTES: usize = 48;
 
