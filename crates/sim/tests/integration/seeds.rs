@@ -227,12 +227,14 @@ fn state_that_differs_from_the_others_is_found() {
 
 #[test]
 fn bugs_of_conditions_expiry_pins_and_watches_are_found() {
-    for bug in [Bug::ConditionCheckedEarly, Bug::PinsNotInSnapshot, Bug::WatchLosesChanges] {
+    for bug in [Bug::ConditionCheckedEarly, Bug::WatchLosesChanges] {
         assert_eq!(caught(bug, 100), Invariant::Model, "{bug}");
     }
-    // The states of two replicas may differ before a key expires too early.
-    let found = caught(Bug::ExpiryByOwnClock, 30);
-    assert!(matches!(found, Invariant::Model | Invariant::StateMachineSafety), "{found:?}");
+    // The states of two replicas may differ before a key expires too early, or before a lost pin is read.
+    for (bug, seeds) in [(Bug::ExpiryByOwnClock, 30), (Bug::PinsNotInSnapshot, 100)] {
+        let found = caught(bug, seeds);
+        assert!(matches!(found, Invariant::Model | Invariant::StateMachineSafety), "{bug}: {found:?}");
+    }
 }
 
 #[test]
