@@ -221,13 +221,10 @@ impl StateGuard {
         snapshots: &dyn SnapshotStore,
     ) -> Result<ResetOutcome, StorageError> {
         let has_whole_log = *reset.continuable.start() == Index::ZERO;
-        if machine.rebuild() == Rebuild::WithoutOwnSnapshots && (reset.has_peers || has_whole_log) {
-            // This comes first: after a crash, an empty state would be restored from them.
-            while let Some(meta) = snapshots.latest()? {
-                snapshots.discard(meta.content)?;
-            }
-        }
-        if machine.rebuild() == Rebuild::GivenUp {
+        let has_diverged = machine.rebuild() == Rebuild::WithoutOwnSnapshots && (reset.has_peers || has_whole_log);
+        if has_diverged || machine.rebuild() == Rebuild::GivenUp {
+            // This comes first: after a crash, an empty state would be restored from them. They are not set aside like
+            // damaged ones, because a salvage would trust their checksums.
             snapshots.keep_only(0)?;
         }
         let (&first, &last) = (reset.continuable.start(), reset.continuable.end());

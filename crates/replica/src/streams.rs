@@ -38,6 +38,8 @@ fn piece_bytes() -> usize {
 #[derive(Clone, Default)]
 pub struct SnapshotStreams {
     outgoing: Arc<Mutex<BTreeMap<u64, Arc<Mutex<Outgoing>>>>>,
+    /// Content ID of the last snapshot that was taken without a file, even if it is no longer pinned.
+    measured: Arc<Mutex<Option<u64>>>,
     receiver: Option<Arc<dyn SnapshotReceiver>>,
 }
 
@@ -59,7 +61,7 @@ struct Cursor {
 
 impl SnapshotStreams {
     pub(crate) fn new(receiver: Option<Arc<dyn SnapshotReceiver>>) -> SnapshotStreams {
-        SnapshotStreams { outgoing: Arc::default(), receiver }
+        SnapshotStreams { receiver, ..SnapshotStreams::default() }
     }
 
     /// Returns the receiver if it takes this snapshot.
@@ -69,6 +71,11 @@ impl SnapshotStreams {
 
     pub(crate) fn can_receive(&self) -> bool {
         self.receiver.is_some()
+    }
+
+    /// Returns whether the snapshot that was just taken has no file.
+    pub(crate) fn take_measured(&self, content: u64) -> bool {
+        self.measured.lock().take() == Some(content)
     }
 
     pub(crate) fn contains(&self, content: u64) -> bool {
@@ -167,6 +174,7 @@ impl Measuring {
         self.meta.content = content(&self.meta);
         let outgoing = Outgoing { meta: self.meta.clone(), origin: self.origin.take()?, cursors: BTreeMap::new() };
         self.streams.outgoing.lock().insert(self.meta.content, Arc::new(Mutex::new(outgoing)));
+        *self.streams.measured.lock() = Some(self.meta.content);
         Some(Completion::SnapshotTaken { meta: self.meta.clone().into() })
     }
 }

@@ -82,6 +82,8 @@ fn c29_first_comparison_only_raises_an_alarm_until_the_operator_trusts_the_major
     assert_eq!(rebuilt(&cluster), [2]);
     http::wait_for_etcd_health(&cluster.nodes[0], "");
     assert!(!cluster.nodes[2].data.join("state.diverged.2").exists(), "one rebuild is enough");
+    let snapshots = coracle_tests::files::list(&cluster.nodes[2].data.join("snapshots"));
+    assert!(!format!("{snapshots:?}").contains(".damaged"), "a salvage would use the diverged snapshot");
     assert_eq!(cluster.id(2), id, "the node keeps its identity");
     cluster.cli(&["get", "stray"]).expect(1);
 

@@ -41,11 +41,14 @@ impl Replica {
 
     /// Records a snapshot that was taken for peers. Returns `false` if it went to a file instead.
     pub(super) fn pin_snapshot(&mut self, meta: &SnapshotMeta) -> bool {
-        if !self.pinned.streams.as_ref().is_some_and(|streams| streams.contains(meta.content)) {
+        let Some(streams) = self.pinned.streams.as_ref().filter(|streams| streams.take_measured(meta.content)) else {
             return false;
+        };
+        // A leader that has stepped down in the meantime has released it already.
+        if streams.contains(meta.content) {
+            self.pinned.snapshots.push((meta.clone(), Time::ZERO));
+            self.renew_pin(meta.content);
         }
-        self.pinned.snapshots.push((meta.clone(), Time::ZERO));
-        self.renew_pin(meta.content);
         if !self.raft.is_leader() {
             self.pinned.release(|_| true);
         }

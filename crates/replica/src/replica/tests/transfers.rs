@@ -27,6 +27,37 @@ fn c08_follower_that_fell_behind_gets_a_snapshot_in_chunks() {
 }
 
 #[test]
+fn c08_snapshot_that_is_released_before_its_completion_is_not_mistaken_for_a_file() {
+    use coracle_storage::{Result, SnapshotSource};
+
+    use crate::{Effect, StateEffect};
+
+    struct Empty;
+    impl SnapshotSource for Empty {
+        fn read(&mut self, _: usize) -> Result<Option<Bytes>> {
+            Ok(None)
+        }
+        fn duplicate(&self) -> Option<Box<dyn SnapshotSource>> {
+            Some(Box::new(Empty))
+        }
+    }
+    let mut cluster = Cluster::new(3, true, 19, small_log);
+    let (leader, streams) = (cluster.elect(), crate::SnapshotStreams::default());
+    cluster.call(leader, |replica| {
+        replica.set_streams(streams.clone());
+        replica.begin_snapshot(true);
+        let Some(Effect::State(StateEffect::TakeSnapshot { meta })) = replica.effects.late.pop_back() else {
+            panic!("no snapshot was started")
+        };
+        let taken = crate::streams::Measuring::new(&streams, &meta, Box::new(Empty)).ok().unwrap().step();
+        let Some(Completion::SnapshotTaken { meta }) = taken else { panic!("unexpected {taken:?}") };
+        replica.pinned.release(|_| true);
+        replica.on_snapshot_taken(*meta);
+        assert_eq!((&replica.compaction.newest, replica.pinned.newest()), (&None, None));
+    });
+}
+
+#[test]
 fn transfer_without_responses_is_aborted_and_retried() {
     let mut cluster = Cluster::new(3, false, 16, small_log);
     let leader = cluster.elect();
