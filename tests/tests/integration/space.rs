@@ -216,3 +216,53 @@ fn defrag_returns_the_space_of_deleted_data() {
     let partly = coracle_with(["--endpoints", &endpoints, "defrag"], b"").expect(69).stderr_has(&["1 of 2 nodes"]);
     assert!(partly.stdout.contains(" before, "), "{partly:?}");
 }
+
+/// Fills a single node's disk of 160 MiB to more than half.
+#[cfg(target_os = "linux")]
+#[test]
+fn c30_backup_of_more_than_half_a_disk_can_be_restored_and_status_warns_before_a_repair_would_fail() {
+    use coracle_tests::{cli::coracle, skip::skip, small_disk::SmallDisk};
+    let disk = match SmallDisk::new(160 << 20) {
+        Ok(disk) => disk,
+        Err(missing) => return skip("mounts", &missing),
+    };
+    let mut cluster = Cluster::with_nodes(1, &[]);
+    let (value, backup) = (vec![b'v'; 1 << 20], cluster.folder().join("backup").display().to_string());
+    for key in 0..88 {
+        coracle_with(["--endpoints", &cluster.endpoints(), "put", &format!("big/{key}"), "-"], &value).expect(0);
+    }
+    succeeds(&cluster, &["backup", &backup]);
+    cluster.kill_all();
+    let data = disk.folder().join("data");
+    coracle(["restore", &backup, "--storage", &format!("file:{}", data.display())]).expect(0);
+    cluster.nodes[0].store_in_files(data, "");
+    cluster.restart_all();
+    succeeds(&cluster, &["put", "small", "1"]);
+    assert_eq!(succeeds(&cluster, &["get", "big/87"]).stdout.len(), 1 << 20);
+
+    // One of two voters can never give up its state.
+    let first = cluster.nodes[0].address();
+    let second = cluster.add(&["--join", &first]);
+    cluster.nodes[second].start();
+    eventually("status warns about the first disk", || {
+        let status = cluster.cli(&["status"]).stdout;
+        if status.contains("the disk is too full to repair this node") { Ok(()) } else { Err(status) }
+    });
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn c30_leader_compacts_the_history_before_it_refuses_writes() {
+    use coracle_tests::{skip::skip, small_disk::SmallDisk};
+    let disk = match SmallDisk::new(96 << 20) {
+        Ok(disk) => disk,
+        Err(missing) => return skip("mounts", &missing),
+    };
+    let cluster = Cluster::configured(1, &[], |nodes| nodes[0].store_in_files(disk.folder().join("data"), ""));
+    succeeds(&cluster, &["history", "enable"]);
+    let value = vec![b'v'; 500_000];
+    for _ in 0..200 {
+        coracle_with(["--endpoints", &cluster.endpoints(), "put", "key", "-"], &value).expect(0);
+    }
+    cluster.nodes[0].wait_for_log("compacting the history early");
+}

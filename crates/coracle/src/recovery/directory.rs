@@ -13,9 +13,10 @@ use coracle_level::{Revision, machine::BackupSummary};
 use coracle_storage::{StorageError, files};
 
 use super::{
-    RecoveryError, RestoredGroup, StoppedNode,
+    GROUP, RecoveryError, RestoredGroup, StoppedNode,
+    new_cluster::Target,
     pending::PendingRestore,
-    restore::{Accepted, restore_new},
+    restore::{Accepted, restore_group, with_new_store},
 };
 use crate::{StorageUrl, StoreOptions};
 
@@ -48,7 +49,11 @@ pub fn restore_node(
 ) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
     let PendingRestore { url, existing, .. } = pending;
     let accepted = if revision.is_some() { Accepted::KeyValue(revision) } else { Accepted::AnyMachine };
-    let mut restore = || restore_new(url, &StoreOptions::default(), cluster_name, backup, accepted);
+    let fill = |target: &mut Target| {
+        (target.identity.cluster_name, target.holds_state) = (cluster_name.to_owned(), true);
+        restore_group(target, GROUP, backup, accepted)
+    };
+    let restore = || with_new_store(url, &StoreOptions::default(), fill);
     let (StorageUrl::File { path, .. } | StorageUrl::Sled { path }) = url else { return restore() };
     let restored = restore()?;
     record_origin(path, None)?;

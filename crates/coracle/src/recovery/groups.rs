@@ -265,7 +265,7 @@ impl fmt::Debug for Recovery {
 fn target(store: Arc<dyn Store>, place: String) -> Result<Target, RecoveryError> {
     let Some(identity) = store.identity()? else { return new_target(store, place) };
     check_format(identity.format())?;
-    Ok(Target { store, identity, is_new: false, process: None, place })
+    Ok(Target { store, identity, is_new: false, holds_state: false, process: None, place })
 }
 
 /// Rejects the numbers that name side logs.

@@ -1,6 +1,6 @@
 //! The steps that restores and recoveries share: both start a new single-node cluster from a snapshot.
 
-use std::{io::Read, sync::Arc, time::SystemTime};
+use std::{io::Read, mem, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 use coracle_core::{
@@ -9,9 +9,9 @@ use coracle_core::{
 };
 use coracle_level::{
     Revision,
-    machine::{BackupCopy, BackupSummary},
+    machine::{BackupCopy, BackupSummary, LevelMachine, LevelOptions},
 };
-use coracle_storage::{Identity, LogBatch, SnapshotStore, SnapshotWriter, StorageError, Store};
+use coracle_storage::{Identity, KvStore, LogBatch, SnapshotStore, SnapshotWriter, StateMachine, StorageError, Store};
 
 use super::{PIECE_BYTES, RecoveryError, format::snapshot_error, new_id, start_revision};
 
@@ -21,6 +21,8 @@ pub(super) struct Target {
     /// The store's identity, or the one that it will get if `is_new`.
     pub(super) identity: Identity,
     pub(super) is_new: bool,
+    /// Whether the node is known to keep its key-value data in this store. A restore then needs no snapshot file.
+    pub(super) holds_state: bool,
     /// The running process that owns the store, if any.
     pub(super) process: Option<coracle_node::Groups>,
     /// The store's name, for errors.
@@ -71,12 +73,14 @@ pub(super) struct FirstSnapshot {
     snapshots: Arc<dyn SnapshotStore>,
     writer: Box<dyn SnapshotWriter>,
     checksum: crc32fast::Hasher,
+    /// The state that receives the snapshot instead of a file. The empty file stays, and marks an interrupted restore.
+    receiving: Option<(LevelMachine, Box<dyn SnapshotWriter>)>,
 }
 
 impl FirstSnapshot {
     pub(super) fn begin(store: &dyn Store, group: GroupId) -> Result<FirstSnapshot, StorageError> {
         let snapshots = store.snapshots(group)?;
-        Ok(FirstSnapshot { writer: snapshots.begin()?, snapshots, checksum: crc32fast::Hasher::new() })
+        Ok(FirstSnapshot { writer: snapshots.begin()?, snapshots, checksum: crc32fast::Hasher::new(), receiving: None })
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
@@ -85,18 +89,31 @@ impl FirstSnapshot {
     }
 
     /// Copies a key-value snapshot, and moves it past the revisions that the old cluster may have issued. Returns the
-    /// original's summary and the new index.
+    /// original's summary and the new index. With `state`, the rows go straight there, which halves the disk space.
     pub(super) fn copy_key_values(
         &mut self,
         from: &mut dyn Read,
         requested: Option<Revision>,
+        state: Option<Arc<dyn KvStore>>,
     ) -> Result<(BackupSummary, Index), RecoveryError> {
         let copy = BackupCopy::open(from).map_err(snapshot_error)?;
         let revision = start_revision(copy.revision(), requested, SystemTime::now())?;
+        if let Some(kv) = state {
+            self.redirect(LevelMachine::open(kv, LevelOptions::default())?, Index(revision.0))?;
+        }
         Ok((copy.write(revision, |bytes| self.write(bytes)).map_err(snapshot_error)?, Index(revision.0)))
     }
 
-    /// Makes this the group's only snapshot. Returns the write that starts the log after it.
+    /// Sends the data to the state machine, before any has been written.
+    fn redirect(&mut self, machine: LevelMachine, index: Index) -> Result<(), StorageError> {
+        let Some(receiver) = machine.receiver() else { return Ok(()) };
+        // Only the index is known so far.
+        let writer = receiver.begin(&meta(index, Term(1), Membership::of_voters([]), (0, 0))?, 0)?;
+        self.receiving = Some((machine, mem::replace(&mut self.writer, writer)));
+        Ok(())
+    }
+
+    /// Makes this the group's only snapshot, or its state. Returns the write that starts the log after it.
     pub(super) fn commit(
         self,
         group: GroupId,
@@ -104,21 +121,34 @@ impl FirstSnapshot {
         term: Term,
         membership: Membership,
     ) -> Result<LogBatch, StorageError> {
-        let meta = SnapshotMeta {
-            content: new_id()?,
-            last_included_index: index,
-            last_included_term: term,
-            membership_index: index,
-            membership,
-            size: self.writer.offset(),
-            checksum: self.checksum.finalize(),
-        };
+        let meta = meta(index, term, membership, (self.writer.offset(), self.checksum.finalize()))?;
         self.writer.commit(&meta)?;
+        if let Some((mut machine, _marker)) = self.receiving {
+            machine.install_received(index)?;
+        }
         self.snapshots.keep_only(meta.content)?;
         let base = Base { index, term, membership_index: index, membership: Some(meta.membership) };
         let hard_state = HardState { term, commit_index: index, ..HardState::default() };
         Ok(LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) })
     }
+}
+
+fn meta(
+    index: Index,
+    term: Term,
+    membership: Membership,
+    (size, checksum): (u64, u32),
+) -> Result<SnapshotMeta, StorageError> {
+    let (last_included_index, last_included_term, membership_index) = (index, term, index);
+    Ok(SnapshotMeta {
+        content: new_id()?,
+        last_included_index,
+        last_included_term,
+        membership_index,
+        membership,
+        size,
+        checksum,
+    })
 }
 
 /// Returns the log entry from which a state machine learns of its new cluster.

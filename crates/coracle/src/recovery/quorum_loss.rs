@@ -75,7 +75,7 @@ pub(super) fn recover_group(
 
     let (mut snapshot, mut source) = (FirstSnapshot::begin(&*store, group)?, machine.snapshot()?);
     if is_built_in {
-        (_, index) = snapshot.copy_key_values(&mut BackupReader::new(source), None)?;
+        (_, index) = snapshot.copy_key_values(&mut BackupReader::new(source), None, None)?;
     } else {
         while let Some(piece) = source.read(PIECE_BYTES)? {
             snapshot.write(&piece)?;

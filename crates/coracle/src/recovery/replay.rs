@@ -5,7 +5,7 @@ use std::{ops::Bound, sync::Arc};
 use coracle_core::{GroupId, Index, LogRead};
 use coracle_level::machine::{LevelMachine, LevelOptions};
 use coracle_replica::{Start, recover};
-use coracle_storage::{KvStore, LogStore, ScanRange, StateMachine, StorageError, Store};
+use coracle_storage::{IncomingData, KvStore, LogStore, ScanRange, StateMachine, StorageError, Store};
 
 use super::{PIECE_BYTES, RecoveryError};
 use crate::overlay::Overlay;
@@ -66,7 +66,7 @@ pub(super) fn open_key_values(
     store: &dyn Store,
     group: GroupId,
 ) -> Result<(LevelMachine, Option<String>), StorageError> {
-    let mut kv = store.kv(group);
+    let mut kv = store.kv(group).and_then(|kv| finish_installation(store, group, &kv).map(|()| kv));
     let is_rebuilt = store.engine() == "file";
     if is_rebuilt {
         kv = kv.and_then(|kv| read_rows(&*kv).map(|()| kv));
@@ -76,6 +76,15 @@ pub(super) fn open_key_values(
         kv => (Overlay::new(kv?)?, None),
     };
     Ok((LevelMachine::open(Arc::new(data), LevelOptions::default())?, damage))
+}
+
+/// Switches to a received snapshot if a start would. The log may already begin after it, and an overlay cannot see it.
+fn finish_installation(store: &dyn Store, group: GroupId, kv: &Arc<dyn KvStore>) -> Result<(), StorageError> {
+    if kv.incoming().map_or(Ok(None), IncomingData::label)?.is_some() {
+        let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default())?;
+        recover(&*store.log(), &*store.snapshots(group)?, &mut machine, group, 0)?;
+    }
+    Ok(())
 }
 
 /// Reads all rows, because most corruption is only detected on read.

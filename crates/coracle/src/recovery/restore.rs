@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{ClusterId, GroupId, Incarnation, Index, NodeId, Term};
+use coracle_core::{ClusterFormat, ClusterId, GroupId, Incarnation, Index, NodeId, Term};
 use coracle_level::{Revision, machine::BackupSummary};
 use coracle_node::{has_tombstone, machine_record};
 use coracle_storage::{Identity, StorageError, Store, files};
@@ -73,7 +73,11 @@ pub fn restore_at(
     backup: &mut dyn Read,
     revision: Option<Revision>,
 ) -> Result<RestoredCluster, RecoveryError> {
-    match restore_new(url, options, cluster_name, backup, Accepted::KeyValue(revision)) {
+    let restored = with_new_store(url, options, |target| {
+        cluster_name.clone_into(&mut target.identity.cluster_name);
+        restore_group(target, GROUP, backup, Accepted::KeyValue(revision))
+    });
+    match restored {
         Ok((RestoredGroup { cluster, node, index, .. }, Some(backup))) => {
             Ok(RestoredCluster { cluster, node, backup, revision: Revision(index.0) })
         }
@@ -82,20 +86,6 @@ pub fn restore_at(
         Err(RecoveryError::InvalidBackup { reason }) => Err(StorageError::damaged("the snapshot", reason).into()),
         Err(error) => Err(error),
     }
-}
-
-/// Restores a backup as group 1 of a new store.
-pub(super) fn restore_new(
-    url: &StorageUrl,
-    options: &StoreOptions,
-    cluster_name: &str,
-    backup: &mut dyn Read,
-    accepted: Accepted,
-) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
-    with_new_store(url, options, |target| {
-        cluster_name.clone_into(&mut target.identity.cluster_name);
-        restore_group(target, GROUP, backup, accepted)
-    })
 }
 
 /// Creates a store at the empty location `url`, fills it and closes it. A new directory appears only if `fill`
@@ -175,7 +165,7 @@ pub(super) fn new_target(store: Arc<dyn Store>, place: String) -> Result<Target,
         cluster_name: String::new(),
         clusters: [].into(),
     };
-    Ok(Target { store, identity, is_new: true, process: None, place })
+    Ok(Target { store, identity, is_new: true, holds_state: false, process: None, place })
 }
 
 /// The backups that a restore accepts.
@@ -218,12 +208,17 @@ pub(super) fn restore_group(
     let mut snapshot = marker.take_if(|_| group == GROUP).map_or_else(|| FirstSnapshot::begin(&*store, group), Ok)?;
     let (membership, data_index, index, term, summary) = if let Some(origin) = origin {
         let unknown = RecoveryError::Format { found: origin.format, supported: coracle_core::FORMAT_MAX };
-        coracle_core::ClusterFormat::of(origin.format).ok_or(unknown)?;
+        ClusterFormat::of(origin.format).ok_or(unknown)?;
         let membership = target.new_membership(origin.format)?;
         copy_snapshot(&mut decoder, &mut snapshot, origin.cluster, membership.cluster)?;
         (membership, origin.index, origin.index, origin.term, None)
     } else {
-        let (summary, index) = snapshot.copy_key_values(&mut decoder.rest, requested)?;
+        let state = target.holds_state.then(|| store.kv(group)).transpose()?.filter(|kv| kv.incoming().is_some());
+        if state.is_some() {
+            // The rows get page checksums, which locks out older versions even if the backup came from one.
+            target.identity.raise_format(ClusterFormat::V0_1_2.number());
+        }
+        let (summary, index) = snapshot.copy_key_values(&mut decoder.rest, requested, state)?;
         check_format(summary.format)?;
         (target.new_membership(summary.format)?, Index(summary.revision.0), index, Term(1), Some(summary))
     };
