@@ -7,7 +7,7 @@ use coracle_kv::{Error, Result, Step, Transaction, store::WriteRequest};
 use super::{Caller, Invocation, Outcome, portable};
 use crate::{command, data::database_ranges, resp::Reply};
 
-/// Returns `None` if the procedure is not a lone flush, has to run in steps, needs the margin above the quota for its
+/// Returns `None` if the procedure is not a lone flush, has to run in steps, is refused for lack of space for its
 /// event row, or has to run normally to produce the right error.
 pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<Option<Outcome>> {
     let ([request], false) = (&invocation.requests[..], invocation.is_transaction) else { return Ok(None) };
@@ -18,7 +18,9 @@ pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<
     }
     let clear = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
     match Box::pin(caller.writer.update(clear)).await {
-        Err(Error::LimitExceeded { .. } | Error::PermissionDenied(_) | Error::QuotaExceeded { .. }) => Ok(None),
+        Err(
+            Error::LimitExceeded { .. } | Error::PermissionDenied(_) | Error::QuotaExceeded { .. } | Error::LowSpace,
+        ) => Ok(None),
         Err(error) => Err(error),
         Ok(_) => Ok(Some(invocation.outcome(&Reply::OK))),
     }

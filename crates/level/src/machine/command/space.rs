@@ -66,7 +66,11 @@ pub fn uses_margin(command: &[u8]) -> bool {
         Some(Ok((WriteRequest::Transaction(it), _))) => {
             it.then.iter().chain(&it.otherwise).any(|step| matches!(step, Step::Put { .. }))
         }
-        Some(Ok((WriteRequest::Effects(effects), _))) => effects.has_puts(),
+        Some(Ok((WriteRequest::Effects(effects), _))) => match effects.split_margin() {
+            // Shrinking a collection rewrites its head, and must work after other clients have used up the margin.
+            (Margin::Full, writes) => !effects.patches.is_empty() || effects_may_grow(writes),
+            _ => effects.has_puts(),
+        },
         _ => false,
     }
 }
@@ -106,7 +110,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        api::{Expiry, KeyRange, LeaseId, Op, SessionId, SessionLimits, Transaction, Txn, UserId},
+        api::{
+            Expiry, KeyRange, LeaseId, Op, SessionId, SessionLimits, Transaction, Txn, UserId,
+            collection::CollectionHead,
+            procedure::{Effect, Effects},
+        },
         machine::command::{Command, encode_command, encode_command_of, encode_ordered, encode_update},
     };
 
@@ -116,6 +124,17 @@ mod tests {
         assert_eq!(encode_quota(None)[..], *b"\x07\0");
         assert_eq!(decode_quota(&encode_quota(Some(258))), Ok(Some(258)));
         assert!(decode_quota(b"\x07\x01").is_err());
+    }
+
+    #[test]
+    fn c30_shrinking_a_collection_needs_no_margin() {
+        let uses = |margin, removals| {
+            let head = CollectionHead { version: 1, body: &[] }.encode();
+            let mut effects = Effects::put("list".into(), head, Expiry::Never);
+            effects.writes.extend(vec![(Bytes::from("element"), Effect::Delete); removals]);
+            uses_margin(&encode_update(&WriteRequest::Effects(Box::new(effects.within(margin))), None))
+        };
+        assert_eq!([uses(Margin::Full, 1), uses(Margin::Full, 0), uses(Margin::Half, 1)], [false, true, true]);
     }
 
     #[test]
