@@ -1,11 +1,14 @@
 //! Snapshots that go from one store to another without a file, and states that are given up for them.
 #![cfg(all(feature = "file", feature = "memory"))]
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
-use coracle::{MemoryNetwork, Node, open_store};
+use coracle::{MemoryNetwork, Node, StoppedNode, StoreOptions, open_store};
 use coracle_core::{
-    Entry, EntryBatch, EntryKind, FORMAT_MAX, GroupId, Index, Membership, NodeId, SnapshotMeta, Term, Time,
+    Base, Entry, EntryBatch, EntryKind, FORMAT_MAX, GroupId, Index, Membership, NodeId, SnapshotMeta, Term, Time,
 };
 use coracle_level::{
     auth::{UserChange, UserCommand, UserRole},
@@ -13,7 +16,7 @@ use coracle_level::{
     machine::{LevelMachine, LevelOptions},
     wire::encode_user_command,
 };
-use coracle_storage::{Rebuild, StateMachine, Store, files::directory_bytes};
+use coracle_storage::{LogBatch, Rebuild, StateMachine, Store, files::directory_bytes};
 
 use crate::common::get;
 
@@ -25,11 +28,14 @@ fn url(path: &Path) -> String {
     format!("file:{}", path.display())
 }
 
+fn admin(token: &'static str) -> UserChange {
+    UserChange { roles: Some(vec![UserRole::Admin]), token: Some(token.into()), ..UserChange::default() }
+}
+
 /// Applies the format switch, and adds a user. Returns the snapshot of that state.
 fn add_user(machine: &mut LevelMachine) -> (SnapshotMeta, Vec<u8>) {
     let membership = Membership::of_voters([NodeId(1)]).with_format(FORMAT_MAX);
-    let change = UserChange { roles: Some(vec![UserRole::Admin]), token: Some("hash".into()), ..UserChange::default() };
-    let user = encode_user_command(&UserCommand::Set { name: "ada".to_owned(), change });
+    let user = encode_user_command(&UserCommand::Set { name: "ada".to_owned(), change: admin("hash") });
     let entries = [Entry { kind: EntryKind::Membership, data: membership.encode() }, Entry::command(user)];
     machine.apply(&[EntryBatch::new(Index(1), Term(1), entries)], &mut Vec::new()).unwrap();
     let mut source = machine.snapshot().unwrap();
@@ -48,6 +54,37 @@ fn add_user(machine: &mut LevelMachine) -> (SnapshotMeta, Vec<u8>) {
         },
         bytes,
     )
+}
+
+fn receive(machine: &LevelMachine, meta: &SnapshotMeta, bytes: &[u8]) {
+    let mut writer = machine.receiver().unwrap().begin(meta, 0).unwrap();
+    writer.write(bytes).unwrap();
+    writer.commit(meta).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c08_offline_backup_sees_a_snapshot_that_was_acknowledged_but_not_installed() {
+    let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+    let node =
+        Node::builder().network(&network).address("/memory/1").storage(url(folder.path())).build().await.unwrap();
+    node.shutdown().await;
+    drop(node);
+    let (meta, bytes) = add_user(&mut open(&*open_store(&"memory:".parse().unwrap()).unwrap()));
+    let url = url(folder.path()).parse().unwrap();
+    let store = open_store(&url).unwrap();
+    store.kv(GroupId(1)).and_then(|kv| kv.replace_begin()).unwrap();
+    receive(&open(&*store), &meta, &bytes);
+    let base = Base { index: Index(2), term: Term(1), membership_index: Index(1), membership: Some(meta.membership) };
+    store
+        .log()
+        .write(&[LogBatch {
+            truncate_from: Some(Index(1)),
+            base: Some(base),
+            ..LogBatch::append(GroupId(1), Vec::new())
+        }])
+        .unwrap();
+    drop(store);
+    assert_eq!(StoppedNode::open(&url, &StoreOptions::default()).unwrap().log().applied, Index(2));
 }
 
 #[test]
@@ -76,7 +113,10 @@ fn c35_given_up_state_keeps_its_users_across_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let store = open_store(&url(folder.path()).parse().unwrap()).unwrap();
     let mut machine = open(&*store);
-    let (meta, _) = add_user(&mut machine);
+    let (meta, bytes) = add_user(&mut machine);
+    let user = UserCommand::Set { name: "bob".to_owned(), change: admin("other hash") };
+    let entries = EntryBatch::new(Index(3), Term(1), [Entry::command(encode_user_command(&user))]);
+    machine.apply(&[entries], &mut Vec::new()).unwrap();
     machine.comparisons().attach(NodeId(1), 1);
     store.set_reserve(u64::MAX);
     assert!(machine.receiver().unwrap().begin(&meta, u64::MAX).is_err());
@@ -87,10 +127,20 @@ fn c35_given_up_state_keeps_its_users_across_a_restart() {
         request.on_reply(now, reply);
     }
     assert!(machine.check_health().is_err() && machine.rebuild() == Rebuild::GivenUp);
-    machine.set_aside("a test", Index(2)).unwrap();
-    drop(machine);
-    let machine = open(&*store);
-    assert_eq!((machine.applied().applied, machine.users().table().contains_key("ada")), (Index::ZERO, true));
+    machine.set_aside("a test", Index(3)).unwrap();
+    store.set_reserve(0);
+    // The snapshot is older than the state that was given up, and lacks the second user.
+    for applied in [0, 2, 2] {
+        drop(machine);
+        machine = open(&*store);
+        assert_eq!((machine.applied().applied.0, machine.users().table().contains_key("bob")), (applied, true));
+        if applied == 0 {
+            receive(&machine, &meta, &bytes);
+            machine.install_received(Index(2)).unwrap();
+        } else {
+            machine.install(Index(2), &mut &bytes[..]).unwrap();
+        }
+    }
     assert!(!folder.path().join("state.diverged.1").exists());
 }
 
@@ -110,6 +160,17 @@ async fn c08_node_joins_without_snapshot_files_and_uses_the_value_log() {
     assert_eq!(get(&second.db(), "key-7").await, Some(value));
     assert_eq!(folders.each_ref().map(|folder| directory_bytes(&folder.path().join("snapshots"))), [0; 2]);
     assert!(directory_bytes(&folders[1].path().join("state.redb.values")) >= 3_000_000);
+
+    // A requested file stays until the log no longer continues it.
+    first.snapshot().await.unwrap();
+    let stored_bytes = || directory_bytes(&folders[0].path().join("snapshots"));
+    assert!(stored_bytes() >= 3_000_000);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while stored_bytes() > 0 {
+        assert!(Instant::now() < deadline, "the snapshot file was not deleted");
+        first.db().put("later", "1").await.unwrap();
+        first.defragment().await.unwrap();
+    }
     second.shutdown().await;
     first.shutdown().await;
 }

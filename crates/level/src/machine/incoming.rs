@@ -12,7 +12,7 @@ use coracle_tables::comparison::{ComparisonFeed, Shortage};
 use parking_lot::Mutex;
 
 use super::{
-    command, expiry, layout,
+    command, expiry, kept_users, layout,
     past::hidden,
     snapshot::{self, Reader},
 };
@@ -21,23 +21,28 @@ use super::{
 const INDEX_ROWS: usize = 65_536;
 
 /// Turns a snapshot's rows into the store's.
-#[derive(Default)]
 pub(super) struct Converter {
-    expiring: Page,
+    /// Local rows that are not written yet.
+    local: Page,
 }
 
 impl Converter {
+    /// Prepares for the snapshot at `index`, while `kv` still holds the old state.
+    pub(super) fn new(kv: &dyn KvStore, index: Index) -> Result<Converter> {
+        Ok(Converter { local: kept_users::rows_beyond(kv, index)? })
+    }
+
     pub(super) fn convert(&mut self, mut page: Page, add: impl Fn(Page) -> Result<()>) -> Result<()> {
         hidden::snapshot::restore(&mut page)?;
-        expiry::index_rows(&page, &mut self.expiring)?;
+        expiry::index_rows(&page, &mut self.local)?;
         add(page)?;
         // Stores insert fastest in key order, so these rows are written in a few large pages.
-        if self.expiring.len() >= INDEX_ROWS { add(self.finish()) } else { Ok(()) }
+        if self.local.len() >= INDEX_ROWS { add(self.finish()) } else { Ok(()) }
     }
 
     /// Returns the remaining rows.
     pub(super) fn finish(&mut self) -> Page {
-        std::mem::take(&mut self.expiring)
+        std::mem::take(&mut self.local)
     }
 }
 
@@ -159,7 +164,7 @@ impl SnapshotReceiver for Incoming {
             offset: 0,
             checksum: crc32fast::Hasher::new(),
             stage: Stage::Header(BytesMut::new()),
-            converter: Converter::default(),
+            converter: Converter::new(&*self.kv, meta.last_included_index)?,
         }))
     }
 

@@ -40,6 +40,14 @@ pub(super) fn extent(kv: &dyn KvStore) -> Result<Option<(Index, u32)>> {
     Ok(Some((Index(required), format)))
 }
 
+/// Returns the stored rows if the kept table stays in force after a snapshot at `index` has replaced the state.
+pub(super) fn rows_beyond(kv: &dyn KvStore, index: Index) -> Result<Page> {
+    match extent(kv)? {
+        Some((required, _)) if index < required => RowScan::new(kv, layout::all(KEPT)).collect(),
+        _ => Ok(Page::new()),
+    }
+}
+
 pub(super) fn load(kv: &dyn KvStore) -> Result<UserTable> {
     let mut table = UserTable::new();
     for row in RowScan::new(kv, layout::all(KEPT)).skip(1) {

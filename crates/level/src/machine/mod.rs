@@ -393,8 +393,8 @@ impl StateMachine for LevelMachine {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
         let mut reader = snapshot::Reader::open(snapshot)?;
         reader.check_revision(index.0)?;
+        let mut converter = Converter::new(&*self.kv, index)?;
         self.replace(index, |kv| {
-            let mut converter = Converter::default();
             while let Some(page) = reader.rows()? {
                 converter.convert(page, |page| kv.replace_add(page))?;
             }
@@ -411,7 +411,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn size_hint(&self) -> Option<u64> {
-        self.size.total()
+        Some(self.size.total()?.saturating_add(self.past.history.status().map_or(0, |status| status.bytes)))
     }
 
     fn state_hash(&mut self) -> Option<u64> {
