@@ -17,7 +17,7 @@ use tokio::{task::JoinHandle, time};
 /// that do not support it.
 const CUTS: usize = 4;
 const DISK_BYTES: u64 = 4 << 30;
-/// Maximum time from the growth of a file to the cut.
+/// Maximum time from the growth of a file, or the start of a transfer, to the cut.
 const GROWTH_MS: usize = 300;
 /// Names of the key-value data: in the default storage, in that of version 0.1.0, and in sled.
 const DATA: [&str; 4] = ["state.redb", "state.redb.values", "state", "db"];
@@ -53,6 +53,12 @@ const CLUSTER: Load = Load {
 const SINGLE: Load = Load { nodes: 1, writers: 512, keys: 117, log_bytes_max: 16 << 20, pause_ms: 900, ..CLUSTER };
 /// Flushes with this many rows go through the journal, and are merged in several transactions.
 const SMALL_VALUES: Load = Load { keys: 1000, value_bytes: 200, log_entries_max: "20000", ..SINGLE };
+const SMALL_CLUSTER: Load = Load { writers: 128, keys: 1000, value_bytes: 200, ..CLUSTER };
+
+/// Small values need a release build and many cuts to write enough rows.
+fn has_small_values() -> bool {
+    env::var("CORACLE_POWER_VALUES").is_ok_and(|values| values == "small")
+}
 
 /// Number of the last attempted and of the last acknowledged write to a key.
 #[derive(Clone, Copy, Debug, Default)]
@@ -146,8 +152,14 @@ async fn wait_for_growth(node: &Node) -> bool {
     len() > before
 }
 
+/// Returns whether the node has begun to receive a snapshot, and has not installed it yet.
+fn is_receiving(node: &Node) -> bool {
+    let log = node.log_since_start();
+    log.rfind("receiving a snapshot") > log.rfind("installed a snapshot")
+}
+
 /// Waits for the moment of a cut. Meanwhile, kills one of several nodes and starts it again.
-/// Returns whether that node has begun to receive a snapshot, or the data of a single node has grown.
+/// Returns whether that node is receiving a snapshot, or the data of a single node has grown.
 async fn wait_for_moment(cluster: &mut Cluster, pause: Duration, rng: &mut SeededRng) -> bool {
     let restarted = rng.below(cluster.nodes.len());
     if cluster.nodes.len() == 1 {
@@ -160,12 +172,16 @@ async fn wait_for_moment(cluster: &mut Cluster, pause: Duration, rng: &mut Seede
     cluster.nodes[restarted].kill();
     cluster.nodes[restarted].wait();
     time::sleep(Duration::from_millis(500)).await;
-    let snapshots = cluster.nodes[restarted].data.join("snapshots");
-    let before = files::list(&snapshots);
-    cluster.nodes[restarted].start();
-    // The cut may happen during the start, during the transfer of a snapshot, or later.
-    time::sleep(pause / 2).await;
-    files::list(&snapshots) != before
+    let node = &mut cluster.nodes[restarted];
+    node.start();
+    // The cut may happen during the start, or later. In half of the rounds, it interrupts a snapshot if there is one.
+    let (is_aimed, end) = (rng.below(2) == 0, Instant::now() + pause / 2);
+    let end = if is_aimed { end + Duration::from_secs(2) } else { end };
+    while Instant::now() < end && !(is_aimed && is_receiving(node)) {
+        time::sleep(Duration::from_millis(5)).await;
+    }
+    time::sleep(Duration::from_millis(rng.below(GROWTH_MS) as u64)).await;
+    is_receiving(node)
 }
 
 /// Cuts the power again and again, in part at the moments of [`wait_for_moment`], and checks the data after each cut.
@@ -214,7 +230,7 @@ async fn cut_power(load: Load) {
         ledgers.iter().flat_map(|ledger| ledger.lock().unwrap().clone()).map(|key| key.acknowledged).sum();
     let _ = writeln!(
         io::stderr(),
-        "{cuts} power cuts, {at_moment} of them after a node had begun to receive a snapshot, or its data had grown; {written} acknowledged writes"
+        "{cuts} power cuts, {at_moment} of them while a node was receiving a snapshot, or after its data had grown; {written} acknowledged writes"
     );
     assert!(nodes > 1 || at_moment > 0, "the data did not grow");
     assert!(written > 100 * cuts as u64, "the writers made too little progress: {written}");
@@ -222,12 +238,10 @@ async fn cut_power(load: Load) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn p01_cluster_keeps_acknowledged_writes_after_power_cuts_under_load() {
-    cut_power(CLUSTER).await;
+    cut_power(if has_small_values() { SMALL_CLUSTER } else { CLUSTER }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn p01_node_keeps_acknowledged_writes_after_power_cuts_while_its_data_grows() {
-    // Small values need a release build and many cuts to write enough rows.
-    let is_small = env::var("CORACLE_POWER_VALUES").is_ok_and(|values| values == "small");
-    cut_power(if is_small { SMALL_VALUES } else { SINGLE }).await;
+    cut_power(if has_small_values() { SMALL_VALUES } else { SINGLE }).await;
 }

@@ -44,6 +44,8 @@ pub(crate) struct Refresh {
     is_storing: bool,
     /// Time until which snapshots come from the leader only.
     leader_until: Time,
+    /// Content ID of the last snapshot whose transfer was logged.
+    announced: Option<u64>,
 }
 
 impl Refresh {
@@ -62,6 +64,10 @@ impl EventLoop {
         if self.storage.external.is_none() || is_leaders_turn {
             // Do not interrupt a slow transfer.
             refresh.leader_until = now.plus(LEADER_TIME);
+            if refresh.announced.replace(piece.meta.content) != Some(piece.meta.content) {
+                let (index, bytes) = (piece.meta.last_included_index, piece.meta.size);
+                tracing::info!(%from, %index, bytes, "receiving a snapshot");
+            }
             return self.storage.access_snapshot(SnapshotWork::Store { from, term, piece });
         }
         if refresh.waiting.is_none() {
