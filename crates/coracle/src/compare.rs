@@ -15,7 +15,7 @@ use coracle_level::{
 use coracle_node::WeakNode;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Metric, Node};
+use crate::{Metric, Node, space::has_majority_of_others};
 
 /// Poll intervals during a replica comparison, and otherwise.
 const BUSY_TICK: Duration = Duration::from_millis(100);
@@ -46,12 +46,15 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
             log(&comparison, &mut has_warned);
         }
         let Some(node) = node.upgrade().filter(coracle_node::Node::is_running) else { return };
-        if let Some(command) = comparer.poll(Time::ZERO.plus(started.elapsed()), &node.raft_status()) {
+        let status = node.raft_status();
+        if let Some(command) = comparer.poll(Time::ZERO.plus(started.elapsed()), &status) {
             // The comparer proposes the command again unless it takes effect.
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
             continue;
         }
-        if let Some(command) = room.poll(Time::ZERO.plus(started.elapsed())) {
+        if has_majority_of_others(&status)
+            && let Some(command) = room.poll(Time::ZERO.plus(started.elapsed()))
+        {
             if let Ok(Ok(reply)) = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await
                 && let Ok(CommandReply::Committed(committed)) = decode_reply(&reply.data)
             {
@@ -147,7 +150,7 @@ impl Node {
     /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
     ///
     /// # Errors
-    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (12 for a typed one),
+    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (13 for a typed one),
     /// [`Error::Unavailable`] if the request was not committed in time, and [`Error::Closed`] if the node has stopped.
     pub async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision> {
         let format = self.comparison_feed()?.format();

@@ -21,6 +21,8 @@ use crate::space::Space;
 
 /// Time that the replicas get to free the space of one compaction, before the history is halved again.
 const PAUSE: Duration = Duration::from_secs(2);
+/// Room at which a leader starts to publish it. With a larger threshold, the first report would already be urgent.
+const NEAR_BYTES_MAX: u64 = 1 << 30;
 /// Proposal timeout. The task keeps the node alive in the meantime.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -29,7 +31,7 @@ pub(crate) async fn run(node: WeakNode, mut room: watch::Receiver<u64>, space: A
     let mut not_before = Instant::now();
     while room.changed().await.is_ok() {
         let (room_bytes, history_bytes) = (*room.borrow(), bytes.load(Ordering::Relaxed));
-        let near = space.usage().map_or(0, |disk| disk.reserve_bytes);
+        let near = space.usage().map_or(0, |disk| disk.reserve_bytes.min(NEAR_BYTES_MAX));
         let is_urgent = room_bytes < near / 4;
         // Dropping a small history would only cancel watches.
         if room_bytes >= near || history_bytes < limit(1 << 20, 64 << 10) || !is_urgent && Instant::now() < not_before {

@@ -22,8 +22,7 @@ impl Shared {
         }
     }
 
-    /// Returns the space that a received snapshot leaves free. It may use half the reserve, so that a node can catch up
-    /// with a cluster that has filled its disks.
+    /// Returns the space that a received snapshot leaves free. It may use half the reserve.
     pub(super) fn snapshot_margin(&self) -> Result<u64> {
         Ok((self.reserve_bytes()? / 2).max(2 * MARGIN_BYTES))
     }

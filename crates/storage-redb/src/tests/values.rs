@@ -135,6 +135,21 @@ fn scattered_deletes_free_space_on_a_nearly_full_disk() {
 }
 
 #[test]
+fn c30_collection_starts_early_near_the_configured_reserve() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    (0..10).for_each(|batch| fill(&kv, batch * 20..(batch + 1) * 20, 1));
+    delete(&kv, (0..200).step_by(3));
+    engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
+    let used = disk.lock().occupied_pages();
+    disk.lock().capacity = Some(used + (1 << 30) / PAGE);
+    for (reserve, is_collected) in [(100 << 20, false), (900 << 20, true)] {
+        engine.shared.set_reserve(reserve);
+        assert_eq!(engine.shared.collect(false).unwrap(), is_collected);
+    }
+}
+
+#[test]
 fn rewritten_file_keeps_its_references() {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
