@@ -23,7 +23,7 @@ pub enum ClusterFormat {
     /// Adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica comparison
     /// to typed state machines. The key-value store gains unlimited range deletes, and limits the bytes that one entry
     /// reads. It also gains a margin above the quota, history that expires without writes, and given-up states.
-    V0_1_3 = 12,
+    V0_1_3 = 13,
 }
 
 impl ClusterFormat {
@@ -37,7 +37,7 @@ impl ClusterFormat {
             1 => Some(ClusterFormat::V0_1_0),
             3 => Some(ClusterFormat::V0_1_1),
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
-            12 => Some(ClusterFormat::V0_1_3),
+            13 => Some(ClusterFormat::V0_1_3),
             _ => None,
         }
     }

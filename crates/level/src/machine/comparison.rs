@@ -9,9 +9,9 @@
 //! survives a restart with the same data, and has no effect when a rebuilt replica replays it.
 
 use bytes::Bytes;
-use coracle_core::ClusterFormat::{self, V0_1_2};
+use coracle_core::ClusterFormat::{self, V0_1_2, V0_1_3};
 use coracle_storage::{KvStore, Result, StorageError};
-use coracle_tables::comparison::{self, ComparisonFeed, Hashing, Message, Rounds, is_comparison};
+use coracle_tables::comparison::{self, ComparisonFeed, Hashing, Message, Rounds, Trigger, is_comparison};
 
 use super::{
     LevelMachine, hash,
@@ -84,6 +84,9 @@ impl LevelMachine {
             return Err(damage);
         }
         Ok(Some(match Message::decode(data) {
+            Ok(Message::Claim { .. } | Message::Start(Trigger::Room { .. })) if self.format < V0_1_3 => {
+                encode_reply(&Err(Error::Protocol("giving up a state requires cluster format 13".to_owned())))
+            }
             Ok(Message::Claim { round, node }) => {
                 comparison::encode_reply(self.comparisons.table.claim(round, node, self.expiry.time()))
             }

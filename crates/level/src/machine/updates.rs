@@ -111,8 +111,7 @@ impl LevelMachine {
             WriteRequest::Grant(ttl) | WriteRequest::GrantWithId(LeaseId(0), ttl) => self.grant(index, None, *ttl)?,
             WriteRequest::GrantWithId(id, ttl) => self.grant(index, Some(id.0), *ttl)?,
             WriteRequest::History(command) => {
-                let time = (self.format >= coracle_core::ClusterFormat::V0_1_3).then(|| self.expiry.time());
-                self.past.change_history((index, time), *command, &mut self.batch)?;
+                self.past.change_history(index, *command, &mut self.batch)?;
                 WriteResponse::History(self.past.history.status())
             }
             WriteRequest::KeepAlive(leases) => {

@@ -17,7 +17,7 @@ use crate::common::{
 };
 
 const HELP: &str = "\
-With history, reads work at any recent revision, and watches resume across restarts. Writes compact it automatically.
+With history, reads work at any recent revision, and watches resume across restarts. Old revisions are compacted automatically.
 
 Examples:
   coracle history                          Show the oldest and the latest revision

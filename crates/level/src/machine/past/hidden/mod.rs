@@ -1,4 +1,4 @@
-//! Large range deletes, from cluster format 12 on.
+//! Large range deletes, from cluster format 13 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|

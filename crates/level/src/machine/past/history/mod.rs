@@ -176,15 +176,24 @@ impl History {
         (self.is_extent_dirty, self.are_marks_dirty) = (true, true);
     }
 
+    /// Adds one mark for all remaining changes, after a compaction has taken the last mark.
+    fn mark_rest(&mut self, time: LogTime) {
+        let Some(Extent { last, compacted_bytes, .. }) = self.extent else { return };
+        self.marks.push_back(Mark { revision: last, time: time.as_millis(), bytes: compacted_bytes });
+        self.are_marks_dirty = true;
+    }
+
     fn bytes(&self) -> u64 {
         self.status().map_or(0, |status| status.bytes)
     }
 
     /// Returns the time at which the oldest changes expire. The last mark also stands for the changes that follow it.
+    /// Changes without a mark are due at once, and the next time entry gives them one.
     fn next_expiry(&self) -> Option<LogTime> {
         let age = Some(self.extent?.retention.age).filter(|age| *age <= IDLE_AGE_MAX)?;
+        let Some(oldest) = self.marks.front() else { return (self.bytes() > 0).then_some(LogTime::ZERO) };
         let delay = if self.marks.len() == 1 { age + age / MARKS_PER_RETENTION } else { age };
-        Some(LogTime::from_millis(self.marks.front()?.time).after(delay))
+        Some(LogTime::from_millis(oldest.time).after(delay))
     }
 
     /// Makes `revision` the last one with changes, and returns how many it has so far.
@@ -271,11 +280,12 @@ impl Table for History {
 
 impl Past {
     /// Compacts the changes that are older than the retention, at the end of the time entry at `index`. Needs cluster
-    /// format 12.
+    /// format 13.
     pub(crate) fn expire_history(&mut self, index: u64, time: LogTime, batch: &mut Batch) {
         let history = &mut self.history;
         while history.next_expiry().is_some_and(|at| at <= time) {
             match history.marks.len() {
+                0 => history.mark_rest(time),
                 1 => history.compact_all(index, history.bytes() >= FLOOR_BYTES_MAX),
                 _ => history.compact(history.marks[0].revision),
             }
@@ -284,10 +294,10 @@ impl Past {
         }
     }
 
-    /// Executes the command in the entry at `index`. `time` is the log time from cluster format 12 on.
+    /// Executes the command in the entry at `index`.
     pub(crate) fn change_history(
         &mut self,
-        (index, time): (u64, Option<LogTime>),
+        index: u64,
         command: HistoryCommand,
         batch: &mut Batch,
     ) -> crate::api::Result<()> {
@@ -312,12 +322,6 @@ impl Past {
                 }
                 history.check(revision, index)?;
                 history.compact(revision.0);
-                // The remaining changes need a mark in order to expire.
-                if let (Some(time), Some(extent), true) = (time, history.extent, history.marks.is_empty()) {
-                    let (revision, bytes) = (extent.last, extent.compacted_bytes);
-                    history.marks.push_back(Mark { revision, time: time.as_millis(), bytes });
-                    history.are_marks_dirty = true;
-                }
             }
             (HistoryCommand::Shrink { bytes_max }, _) => {
                 while let Some(mark) = history.marks.front().filter(|_| history.bytes() > bytes_max) {
