@@ -21,7 +21,7 @@ use crate::space::Space;
 
 /// Time that the replicas get to free the space of one compaction, before the history is halved again.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Room at which a leader starts to publish it. With a larger threshold, the first report would already be urgent.
+/// Maximum room at which compaction starts, whatever the reserve. The node reports no larger room.
 const NEAR_BYTES_MAX: u64 = 1 << 30;
 /// Proposal timeout. The task keeps the node alive in the meantime.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -73,7 +73,7 @@ impl SnapshotStreams {
         self.receiver.is_some()
     }
 
-    /// Returns whether the snapshot that was just taken has no file.
+    /// Returns whether the snapshot that was just taken has no file, and forgets it.
     pub(crate) fn take_measured(&self, content: u64) -> bool {
         self.measured.lock().take() == Some(content)
     }

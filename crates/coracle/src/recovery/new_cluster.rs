@@ -11,7 +11,9 @@ use coracle_level::{
     Revision,
     machine::{BackupCopy, BackupSummary, LevelMachine, LevelOptions},
 };
-use coracle_storage::{Identity, KvStore, LogBatch, SnapshotStore, SnapshotWriter, StateMachine, StorageError, Store};
+use coracle_storage::{
+    Identity, IncomingData, KvStore, LogBatch, SnapshotStore, SnapshotWriter, StateMachine, StorageError, Store,
+};
 
 use super::{PIECE_BYTES, RecoveryError, format::snapshot_error, new_id, start_revision};
 
@@ -73,8 +75,22 @@ pub(super) struct FirstSnapshot {
     snapshots: Arc<dyn SnapshotStore>,
     writer: Box<dyn SnapshotWriter>,
     checksum: crc32fast::Hasher,
-    /// The state that receives the snapshot instead of a file. The empty file stays, and marks an interrupted restore.
-    receiving: Option<(LevelMachine, Box<dyn SnapshotWriter>)>,
+    receiving: Option<Receiving>,
+}
+
+/// A state that receives the snapshot instead of a file.
+struct Receiving {
+    machine: LevelMachine,
+    kv: Arc<dyn KvStore>,
+    /// The empty snapshot file, which marks an interrupted restore.
+    _marker: Box<dyn SnapshotWriter>,
+}
+
+impl Drop for Receiving {
+    fn drop(&mut self) {
+        // After the switch there is nothing to discard, and before it the caller has a better error.
+        let _ = self.kv.incoming().map(IncomingData::discard);
+    }
 }
 
 impl FirstSnapshot {
@@ -99,17 +115,18 @@ impl FirstSnapshot {
         let copy = BackupCopy::open(from).map_err(snapshot_error)?;
         let revision = start_revision(copy.revision(), requested, SystemTime::now())?;
         if let Some(kv) = state {
-            self.redirect(LevelMachine::open(kv, LevelOptions::default())?, Index(revision.0))?;
+            self.redirect(kv, Index(revision.0))?;
         }
         Ok((copy.write(revision, |bytes| self.write(bytes)).map_err(snapshot_error)?, Index(revision.0)))
     }
 
     /// Sends the data to the state machine, before any has been written.
-    fn redirect(&mut self, machine: LevelMachine, index: Index) -> Result<(), StorageError> {
+    fn redirect(&mut self, kv: Arc<dyn KvStore>, index: Index) -> Result<(), StorageError> {
+        let machine = LevelMachine::open(kv.clone(), LevelOptions::default())?;
         let Some(receiver) = machine.receiver() else { return Ok(()) };
         // Only the index is known so far.
         let writer = receiver.begin(&meta(index, Term(1), Membership::of_voters([]), (0, 0))?, 0)?;
-        self.receiving = Some((machine, mem::replace(&mut self.writer, writer)));
+        self.receiving = Some(Receiving { machine, kv, _marker: mem::replace(&mut self.writer, writer) });
         Ok(())
     }
 
@@ -123,8 +140,8 @@ impl FirstSnapshot {
     ) -> Result<LogBatch, StorageError> {
         let meta = meta(index, term, membership, (self.writer.offset(), self.checksum.finalize()))?;
         self.writer.commit(&meta)?;
-        if let Some((mut machine, _marker)) = self.receiving {
-            machine.install_received(index)?;
+        if let Some(mut receiving) = self.receiving {
+            receiving.machine.install_received(index)?;
         }
         self.snapshots.keep_only(meta.content)?;
         let base = Base { index, term, membership_index: index, membership: Some(meta.membership) };

@@ -78,7 +78,8 @@ pub(super) fn open_key_values(
     Ok((LevelMachine::open(Arc::new(data), LevelOptions::default())?, damage))
 }
 
-/// Switches to a received snapshot if a start would. The log may already begin after it, and an overlay cannot see it.
+/// Runs a start's recovery on the stored data if that holds a received snapshot. The log may already begin after the
+/// snapshot, and an overlay cannot see it.
 fn finish_installation(store: &dyn Store, group: GroupId, kv: &Arc<dyn KvStore>) -> Result<(), StorageError> {
     if kv.incoming().map_or(Ok(None), IncomingData::label)?.is_some() {
         let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default())?;
