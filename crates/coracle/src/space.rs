@@ -16,7 +16,7 @@ use coracle_level::{
     store::Kv,
     wire::{decode_administered, encode_quota, may_grow, uses_margin},
 };
-use coracle_node::{DiskReserve, RequestError, StartOptions};
+use coracle_node::{DiskReserve, DiskRoom, RequestError, StartOptions};
 use coracle_storage::{Store, files};
 use parking_lot::Mutex;
 
@@ -24,6 +24,8 @@ use crate::{Metric, Node, machine::Machine};
 
 /// Time for a store to delete obsolete files in the background, before a directory is measured.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
+/// Upper limit for the floor, the part of the reserve that not even committed writes may use.
+const FLOOR_BYTES_MAX: u64 = 64 << 20;
 
 /// Space on the volume that holds a node's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +40,8 @@ pub struct DiskUsage {
     pub room_bytes: u64,
     /// Free space beyond half the reserve and any unflushed data.
     margin_bytes: u64,
+    /// Free space beyond the floor and any unflushed data, if the state can be given up.
+    above_floor: Option<u64>,
     /// Size of the key-value data of all groups.
     state_bytes: u64,
 }
@@ -92,6 +96,8 @@ pub(crate) struct Space {
     size: Option<SizeFeed>,
     /// Whether the state is only in memory, so that compacting the log needs space for a snapshot.
     needs_snapshot: bool,
+    /// Whether the state can be given up for a snapshot (C35).
+    can_give_up: bool,
     /// The configured reserve, or `None` for the default.
     reserve_bytes: Option<u64>,
     latest: Mutex<Option<DiskUsage>>,
@@ -117,6 +123,7 @@ impl Space {
             group,
             size: machine.size.clone(),
             needs_snapshot: !machine.machine.is_durable(),
+            can_give_up: machine.machine.receiver().is_some(),
             reserve_bytes,
             latest: Mutex::default(),
             defragmenting: Arc::default(),
@@ -125,7 +132,11 @@ impl Space {
             let space = space.clone();
             let measure = move |round| {
                 let disk = space.measure(round).filter(|disk| disk.reserve_bytes > 0)?;
-                Some((disk.room_bytes, Some(disk.margin_bytes)))
+                Some(DiskRoom {
+                    bytes: disk.room_bytes,
+                    margin: Some(disk.margin_bytes),
+                    above_floor: disk.above_floor,
+                })
             };
             start.disk_reserve = Some(DiskReserve::with_margin(measure, may_grow, uses_margin));
         }
@@ -150,7 +161,9 @@ impl Space {
         store.set_reserve(reserve_bytes);
         let [room_bytes, margin_bytes] = [reserve_bytes, reserve_bytes / 2]
             .map(|kept_free| room(free_bytes, kept_free, unflushed.saturating_add(snapshot), reusable));
-        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes, margin_bytes, state_bytes };
+        let floor = (reserve_bytes / 4).min(FLOOR_BYTES_MAX);
+        let above_floor = self.can_give_up.then(|| room(free_bytes, floor, unflushed, reusable));
+        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes, margin_bytes, above_floor, state_bytes };
         let last = self.latest.lock().replace(usage);
         match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
             (false, true) => tracing::warn!(

@@ -42,8 +42,7 @@ pub(crate) enum Item {
     Timeouts(Box<Config>),
     /// Free space beyond the disk reserve, once the entries up to `applied` are stored.
     DiskRoom {
-        bytes: u64,
-        margin: Option<u64>,
+        room: crate::DiskRoom,
         applied: coracle_core::Index,
     },
     /// A peer's process has stopped responding or has come back, or the peer's replica has stopped.

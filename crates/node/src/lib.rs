@@ -94,7 +94,7 @@ pub use handle::{
     SubscriptionError, TransferError, WeakNode, ping::Ping,
 };
 pub use host::Reservation;
-pub use io::disk_reserve::DiskReserve;
+pub use io::disk_reserve::{DiskReserve, DiskRoom};
 #[doc(hidden)]
 pub use io::external::ExternalDriver;
 pub use io::external::{External, ExternalError, ExternalState};

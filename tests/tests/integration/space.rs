@@ -234,7 +234,11 @@ fn c30_backup_of_more_than_half_a_disk_can_be_restored_and_status_warns_before_a
     succeeds(&cluster, &["backup", &backup]);
     cluster.kill_all();
     let data = disk.folder().join("data");
-    coracle(["restore", &backup, "--storage", &format!("file:{}", data.display())]).expect(0);
+    let (storage, whole) = (format!("file:{}", data.display()), std::fs::read(&backup).unwrap());
+    std::fs::create_dir(&data).unwrap();
+    coracle_with(["restore", "-", "--storage", &storage], &whole[..whole.len() - 1]).expect(65);
+    assert!(coracle::storage::files::directory_bytes(&data) < 20 << 20, "the failed restore has kept its space");
+    coracle(["restore", &backup, "--storage", &storage]).expect(0);
     cluster.nodes[0].store_in_files(data, "");
     cluster.restart_all();
     succeeds(&cluster, &["put", "small", "1"]);
@@ -265,4 +269,30 @@ fn c30_leader_compacts_the_history_before_it_refuses_writes() {
         coracle_with(["--endpoints", &cluster.endpoints(), "put", "key", "-"], &value).expect(0);
     }
     cluster.nodes[0].wait_for_log("compacting the history early");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn c30_node_with_a_smaller_disk_catches_up_after_the_data_is_deleted() {
+    use coracle_tests::{skip::skip, small_disk::SmallDisk};
+    let disk = match SmallDisk::new(64 << 20) {
+        Ok(disk) => disk,
+        Err(missing) => return skip("mounts", &missing),
+    };
+    let mut cluster = Cluster::configured(3, &[], |nodes| nodes[2].store_in_files(disk.folder().join("data"), ""));
+    wait_for_all(&cluster, "format", u64::from(coracle_core::FORMAT_MAX));
+    let others = format!("{},{}", cluster.nodes[0].endpoint(), cluster.nodes[1].endpoint());
+    let value = vec![b'v'; 1 << 20];
+    for key in 0..80 {
+        eventually("the other nodes accept a write", || {
+            let output = coracle_with(["--endpoints", &others, "put", &format!("big/{key}"), "-"], &value);
+            if output.code == Some(0) { Ok(()) } else { Err(format!("{output:?}")) }
+        });
+    }
+    cluster.nodes[2].wait_for_log("no space left");
+    succeeds(&cluster, &["clear", "--prefix", "big/"]);
+    succeeds(&cluster, &["defrag", "--all"]);
+    wait_for_all(&cluster, "data_bytes", 0);
+    cluster.nodes[0].kill();
+    succeeds(&cluster, &["put", "small", "1"]);
 }

@@ -89,9 +89,9 @@ async fn measure(groups: Vec<Arc<Watched>>, count: &mut u64) -> Option<bool> {
         let applied: Vec<_> =
             groups.iter().filter_map(|group| Some((group, group.state.status()?.applied_index))).collect();
         let rooms = applied.into_iter().filter_map(|(group, applied)| {
-            let (bytes, margin) = group.span.in_scope(|| (group.reserve.measure)(round))?;
-            group.inbox.push([Item::DiskRoom { bytes, margin, applied }]);
-            Some(bytes)
+            let room = group.span.in_scope(|| (group.reserve.measure)(round))?;
+            group.inbox.push([Item::DiskRoom { room, applied }]);
+            Some(room.bytes)
         });
         rooms.min().is_some_and(|bytes| bytes < TIGHT_BYTES)
     });

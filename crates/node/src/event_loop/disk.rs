@@ -1,19 +1,38 @@
 //! The event loop's part in the disk reserve (C30).
 
-use coracle_core::{Index, Time};
+use coracle_core::{Index, Persist, Time};
+use coracle_replica::{Completion, NoSpace};
 
 use super::EventLoop;
+use crate::DiskRoom;
 
 /// Room above which nobody is told about a majority's disks.
 const AMPLE_BYTES: u64 = 1 << 30;
 
 impl EventLoop {
     /// Passes a measurement to the replica. A leader also publishes the majority's room while that is short.
-    pub(super) fn set_disk_room(&mut self, now: Time, bytes: u64, margin: Option<u64>, applied: Index) {
-        self.replica.set_disk_margin(margin);
-        self.replica.set_disk_room(now, bytes, applied);
+    pub(super) fn set_disk_room(&mut self, now: Time, room: DiskRoom, applied: Index) {
+        self.replica.set_disk_margin(room.margin);
+        self.replica.set_space_above_floor(room.above_floor, applied);
+        self.replica.set_disk_room(now, room.bytes, applied);
         if let Some(room) = self.replica.majority_room().filter(|room| *room < AMPLE_BYTES) {
             self.state.majority_room.send_replace(room);
         }
+        if let Some(completion) = self.held_write.take().and_then(|write| self.write_log(write)) {
+            self.complete(now, completion);
+        }
+    }
+
+    /// Starts a log write, or holds it until the next measurement.
+    pub(super) fn write_log(&mut self, write: Persist) -> Option<Completion> {
+        if let Some(needed) = self.replica.space_needed_above_floor(&write) {
+            self.held_write = Some(write);
+            return Some(Completion::NoSpace(NoSpace { place: "the disk reserve".to_owned(), needed }));
+        }
+        self.stopwatch.start_write(&self.state.meter);
+        if self.storage.log_blocks() {
+            self.replica.delay_commands();
+        }
+        self.storage.write_log(write)
     }
 }

@@ -16,7 +16,7 @@ mod wait;
 use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{CalledOff, Config, Event, Fatal, NodeId, RejectReason, Role, Status, Time};
+use coracle_core::{CalledOff, Config, Event, Fatal, NodeId, Persist, RejectReason, Role, Status, Time};
 use coracle_replica::{Completion, Consistency, Effect, Input, Replica, RequestError, RequestId, RequestMap};
 use coracle_storage::Store;
 use coracle_transport::Transport;
@@ -81,6 +81,8 @@ pub(crate) struct EventLoop {
     pending: RequestMap<PendingRequest>,
     reads: SharedReads,
     refresh: Refresh,
+    /// The log write that waits for space above the disk's floor.
+    held_write: Option<Persist>,
     /// Number of requests completed in the last turn that completed any.
     completed_together: usize,
     stopwatch: Stopwatch,
@@ -141,6 +143,7 @@ impl EventLoop {
             pending: RequestMap::default(),
             reads: SharedReads::new(options.replica.requests_max, options.replica.request_bytes_max),
             refresh: Refresh::default(),
+            held_write: None,
             completed_together: 0,
             stopwatch: Stopwatch::default(),
             to_wake: Vec::new(),
@@ -307,7 +310,7 @@ impl EventLoop {
             Item::Control(Control::Copied) => return self.emit(NodeEvent::Copied),
             Item::Control(Control::StateFailing) => return self.report_state_failure(),
             Item::Control(Control::StateQuestioned) => return self.answer_state_questions(),
-            Item::DiskRoom { bytes, margin, applied } => return self.set_disk_room(now, bytes, margin, applied),
+            Item::DiskRoom { room, applied } => return self.set_disk_room(now, room, applied),
             Item::PeerProcess { peer, is_down } => return self.set_peer_down(now, peer, is_down),
             Item::LeaderPriority(priority) => return self.replica.set_leader_priority(now, priority),
             Item::MayCampaign(permit) => return self.campaign.grant(now, permit),
@@ -429,13 +432,7 @@ impl EventLoop {
     fn carry_out(&mut self, now: Time, effect: Effect) -> Option<Completion> {
         match effect {
             Effect::Send(message) => self.send_paced(now, message),
-            Effect::Write(persist) => {
-                self.stopwatch.start_write(&self.state.meter);
-                if self.storage.log_blocks() {
-                    self.replica.delay_commands();
-                }
-                return self.storage.write_log(persist);
-            }
+            Effect::Write(persist) => return self.write_log(persist),
             Effect::ReadLog { request, from, to, bytes_max } => {
                 return self.storage.read_log(ReadRange { request, from, to, bytes_max });
             }

@@ -6,13 +6,22 @@ use std::{fmt, sync::Arc};
 /// commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
 #[derive(Clone)]
 pub struct DiskReserve {
-    pub(crate) measure: Arc<dyn Fn(u64) -> Option<RoomAndMargin> + Send + Sync>,
+    pub(crate) measure: Arc<dyn Fn(u64) -> Option<DiskRoom> + Send + Sync>,
     pub(crate) may_grow: fn(&[u8]) -> bool,
     pub(crate) uses_margin: fn(&[u8]) -> bool,
 }
 
-/// The free space beyond the reserve and, if it is known, beyond half the reserve.
-type RoomAndMargin = (u64, Option<u64>);
+/// A disk measurement, in bytes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct DiskRoom {
+    /// Free space beyond the reserve.
+    pub bytes: u64,
+    /// Free space beyond half the reserve, if known.
+    pub margin: Option<u64>,
+    /// Free space beyond the floor, if the node can give up its state.
+    pub above_floor: Option<u64>,
+}
 
 impl DiskReserve {
     /// Creates a reserve.
@@ -29,13 +38,14 @@ impl DiskReserve {
         room: impl Fn(u64) -> Option<u64> + Send + Sync + 'static,
         may_grow: fn(&[u8]) -> bool,
     ) -> DiskReserve {
-        DiskReserve::with_margin(move |round| Some((room(round)?, None)), may_grow, |_| false)
+        let measure = move |round| Some(DiskRoom { bytes: room(round)?, margin: None, above_floor: None });
+        DiskReserve::with_margin(measure, may_grow, |_| false)
     }
 
     /// Like [`DiskReserve::in_rounds`], but also limits the commands that may add a little at the reserve.
     #[doc(hidden)]
     pub fn with_margin(
-        measure: impl Fn(u64) -> Option<RoomAndMargin> + Send + Sync + 'static,
+        measure: impl Fn(u64) -> Option<DiskRoom> + Send + Sync + 'static,
         may_grow: fn(&[u8]) -> bool,
         uses_margin: fn(&[u8]) -> bool,
     ) -> DiskReserve {

@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use coracle_core::{Body, ClusterFormat, Index, NodeId, RejectReason, Term, Time};
+use coracle_core::{Body, ClusterFormat, EntryBatch, EntryKind, Index, NodeId, Persist, RejectReason, Term, Time};
 
 use super::Replica;
 use crate::RequestError;
@@ -44,6 +44,8 @@ pub(super) struct Reserve {
     uses_margin: Option<fn(&[u8]) -> bool>,
     /// This node's latest margin.
     own_margin: Option<u64>,
+    /// This node's latest free space above its floor, and the position at which later entries may have used it up.
+    above_floor: Option<(u64, u64)>,
     /// This node's latest room, and the applied index at which it was measured.
     own: Option<(u64, Index)>,
     /// This node's last report to the current leader, and its time.
@@ -97,6 +99,37 @@ impl Replica {
         self.reserve.own_margin = bytes;
     }
 
+    /// Records the free space above the floor, which a node keeps in order to replace its state. All entries up to
+    /// `applied` must be accounted for.
+    #[doc(hidden)]
+    pub fn set_space_above_floor(&mut self, bytes: Option<u64>, applied: Index) {
+        self.reserve.above_floor = bytes.map(|bytes| (bytes, self.position_limit(bytes, applied)));
+    }
+
+    /// Returns the space that a log write needs, if the driver should treat the disk as full instead of starting it.
+    ///
+    /// The leader admits commands for which only the other voters have room. A completely full disk would block this
+    /// node's state, which then could not even be given up (C35).
+    #[doc(hidden)]
+    pub fn space_needed_above_floor(&self, write: &Persist) -> Option<u64> {
+        let ((above, limit), may_grow) = self.reserve.above_floor.zip(self.reserve.may_grow)?;
+        // An election and a snapshot both wait for this write.
+        if above > 0 && self.compaction.log.appended() <= limit
+            || self.raft.leader().is_none()
+            || self.raft.is_installing()
+            || self.is_behind_log()
+        {
+            return None;
+        }
+        let (membership, own) = (self.raft.membership_at(Index::MAX).1, self.options.raft.id);
+        let has_majority_of_others =
+            2 * membership.voters().filter(|id| *id != own).count() > membership.voters().count();
+        let may_give_up = has_majority_of_others && membership.format() >= ClusterFormat::V0_1_3.number();
+        let entries = write.entries.iter().flat_map(EntryBatch::entries);
+        let growing = entries.filter(|entry| may_give_up && entry.kind == EntryKind::Command && may_grow(&entry.data));
+        Some(growing.map(|entry| entry.data.len() as u64 * COST).sum()).filter(|bytes| *bytes > 0)
+    }
+
     /// Returns the room that a majority of all voters does not exceed, if this replica is the leader and knows it.
     #[doc(hidden)]
     pub fn majority_room(&self) -> Option<u64> {
@@ -135,12 +168,18 @@ impl Replica {
         self.reserve.own.is_some_and(|(room, _)| bytes > LOG_BYTES_MIN && bytes / 3 > room)
     }
 
-    fn note_room(&mut self, node: NodeId, bytes: u64, margin: Option<u64>, applied: Index) {
+    /// Returns the position at which the entries after `applied` may have used up `bytes`.
+    fn position_limit(&self, bytes: u64, applied: Index) -> u64 {
         let log = &self.compaction.log;
-        let limit = |bytes: u64| log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST);
+        log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST)
+    }
+
+    fn note_room(&mut self, node: NodeId, bytes: u64, margin: Option<u64>, applied: Index) {
+        let limit = |bytes: u64| self.position_limit(bytes, applied);
         // A report holds only one number, and older versions know no margin.
         let margin = margin.or((bytes > 0).then_some(bytes)).map_or(UNLIMITED.margin, |bytes| (bytes, limit(bytes)));
-        self.reserve.rooms.insert(node, (Room { bytes, limit: limit(bytes), margin }, self.now));
+        let room = Room { bytes, limit: limit(bytes), margin };
+        self.reserve.rooms.insert(node, (room, self.now));
         self.reserve.quorum = None;
     }
 

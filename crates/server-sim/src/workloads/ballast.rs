@@ -4,11 +4,15 @@
 use std::ops::Range;
 
 use anyhow::ensure;
-use coracle::level::{KeyRange, Level};
+use coracle::level::{KeyRange, Level, ReadAt};
+use tokio::time::timeout;
 
 use super::{Client, Workload, padded};
 use crate::{
     clients::{ADMIN, Clients, eventually},
+    node::grpc_address,
+    os,
+    shape::millis,
     trace::{note, violation},
 };
 
@@ -16,6 +20,9 @@ const PREFIX: &str = "ballast/";
 /// The values that exist during the faults. Together they take over a third of a disk.
 const LOADED: Range<usize> = 0..160;
 const VALUE_BYTES: usize = 128 << 10;
+/// The free space on the one small disk, and the values that exceed it together with their log entries.
+const SMALL_FREE_BYTES: u64 = 10 << 20;
+const OUTGROWING: Range<usize> = 16..80;
 
 pub(super) struct Ballast;
 
@@ -63,5 +70,34 @@ impl Workload for Ballast {
                 Ok(client.native(async |db| db.put(&key, &value).await)?)
             });
         }
+        outgrow_one_disk(client);
     }
+}
+
+/// Writes more than one node has room for. That node must catch up once the data is deleted, without more space.
+fn outgrow_one_disk(client: &mut Client) {
+    let nodes = client.shape().nodes;
+    let small = client.rng.u8(1..=nodes);
+    note(format_args!("other programs fill the disk of node {small}"));
+    os::with_disk(small, |disk| disk.taken += disk.free_bytes().saturating_sub(SMALL_FREE_BYTES));
+    let clients = &client.clients;
+    let other = || clients.level(ADMIN, Some(small % nodes + 1));
+    for (key, value) in OUTGROWING.map(row) {
+        eventually("a majority accepts a write", || Ok(clients.block_on(other().put(&key, &value))?));
+    }
+    eventually("a majority accepts deletions", || {
+        Ok(clients.block_on(other().clear(KeyRange::prefix(PREFIX)).into_future())?)
+    });
+    eventually("a majority accepts a write", || Ok(clients.block_on(other().put(PREFIX, "last"))?));
+    eventually("the node with the small disk catches up", || {
+        for host in 1..=nodes {
+            // The others must compact their logs, even if the small node cannot.
+            let (admin, address) = (clients.native(ADMIN, Some(host)), grpc_address(host).to_string());
+            drop(clients.block_on(async { timeout(millis(5000), admin.defragment(&address)).await }));
+        }
+        let found = clients.block_on(clients.level(ADMIN, Some(small)).get_with(ReadAt::Stale, PREFIX))?;
+        ensure!(found.value.is_some(), "it lacks the last write");
+        Ok(())
+    });
+    os::with_disk(small, |disk| disk.taken = 0);
 }

@@ -161,11 +161,14 @@ fn low_disks(views: &[NodeView], details: &[Details]) -> Vec<String> {
     let line = |(view, details): (&NodeView, &Details)| {
         let disk = details.low_disk()?;
         let (free, reserve) = (ByteSize(disk.free_bytes), ByteSize(disk.reserve_bytes));
-        Some(format!("{}: low on disk space: {free} free, with a reserve of {reserve}", view.endpoint))
+        Some(format!(
+            "{}: low on disk space: {free} free, which unflushed data and a reserve of {reserve} need",
+            view.endpoint
+        ))
     };
     let mut lines: Vec<String> = views.iter().zip(details).filter_map(line).collect();
     if !lines.is_empty() {
-        lines.push("Writes that add data are refused until a majority has free space. Delete keys and run `coracle defrag`, or add disk space.".to_owned());
+        lines.push("Writes that add data need a majority with free space. Delete keys and run `coracle defrag`, or add disk space.".to_owned());
     }
     lines
 }
