@@ -73,7 +73,7 @@ enum Condition {
 
 /// Returns the error that sends a watch to another node during a rebuild.
 fn rebuilding() -> Error {
-    Error::Unavailable("the node is rebuilding its damaged data".to_owned())
+    Error::Unavailable("the node is rebuilding its data".to_owned())
 }
 
 impl ChangeFeed {
