@@ -1,6 +1,6 @@
 //! The event loop's part in the disk reserve (C30).
 
-use coracle_core::{Index, Persist, Time};
+use coracle_core::{Body, Index, Message, Persist, Time};
 use coracle_replica::{Completion, NoSpace};
 
 use super::EventLoop;
@@ -21,6 +21,12 @@ impl EventLoop {
         if let Some(completion) = self.held_write.take().and_then(|write| self.write_log(write)) {
             self.complete(now, completion);
         }
+    }
+
+    /// Returns whether a message's entries would only queue up behind a held write. The leader would then believe that
+    /// they have arrived, and never send a snapshot instead.
+    pub(super) fn has_no_room_for(&self, message: &Message) -> bool {
+        self.held_write.is_some() && matches!(&message.body, Body::AppendEntries { entries, .. } if !entries.is_empty())
     }
 
     /// Starts a log write, or holds it until the next measurement.

@@ -298,7 +298,9 @@ impl EventLoop {
                 let from = message.from;
                 self.note_received(now, &message);
                 self.note_alive(now, from);
-                self.replica.handle(now, Input::Message(message));
+                if !self.has_no_room_for(&message) {
+                    self.replica.handle(now, Input::Message(message));
+                }
                 return self.continue_hand_over(now, from);
             }
             Item::Input(input) => input,

@@ -140,6 +140,13 @@ impl Replica {
         rooms.get(rooms.len() / 2).copied().filter(|bytes| *bytes < u64::MAX)
     }
 
+    /// Returns whether this leader admits commands for which another member has no room, and may wait at its floor.
+    pub(super) fn is_any_peer_outgrown(&self) -> bool {
+        self.reserve.rooms.iter().any(|(node, (room, _))| *node != self.options.raft.id && room.bytes == 0)
+            && self.majority_room() != Some(0)
+            && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number()
+    }
+
     /// Returns whether writing this much would take this node into its reserve.
     pub(super) fn exceeds_room(&self, bytes: u64) -> bool {
         self.reserve.own.is_some_and(|(room, _)| bytes > room.saturating_add(OVERDRAFT_BYTES))

@@ -45,6 +45,10 @@ impl Replica {
 
     /// Returns the last index that shrinking deletes, if the state is durable up to `flushed`.
     pub(super) fn shrunk_base(&self, flushed: Index) -> Index {
+        // That member may have no room for the entries, but does for a snapshot.
+        if self.is_any_peer_outgrown() {
+            return flushed;
+        }
         let by_count = Index(flushed.0.saturating_sub(self.options.log_entries_kept));
         by_count.max(self.compaction.log.index_before_last(self.options.log_bytes_max / BYTES_DIVISOR / 2))
     }

@@ -88,8 +88,8 @@ fn outgrow_one_disk(client: &mut Client) {
     eventually("a majority accepts deletions", || {
         Ok(clients.block_on(other().clear(KeyRange::prefix(PREFIX)).into_future())?)
     });
-    eventually("a majority accepts a write", || Ok(clients.block_on(other().put(PREFIX, "last"))?));
     eventually("the node with the small disk catches up", || {
+        clients.block_on(other().put(PREFIX, "last"))?;
         for host in 1..=nodes {
             // The others must compact their logs, even if the small node cannot.
             let (admin, address) = (clients.native(ADMIN, Some(host)), grpc_address(host).to_string());
