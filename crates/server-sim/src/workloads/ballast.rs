@@ -20,8 +20,9 @@ const PREFIX: &str = "ballast/";
 /// The values that exist during the faults. Together they take over a third of a disk.
 const LOADED: Range<usize> = 0..160;
 const VALUE_BYTES: usize = 128 << 10;
-/// The free space on the one small disk, and the values that exceed it together with their log entries.
-const SMALL_FREE_BYTES: u64 = 10 << 20;
+/// The free space on the one small disk, and the values that exceed it together with their log entries. With less,
+/// the log alone can leave that node short of the half reserve that any snapshot needs.
+const SMALL_FREE_BYTES: u64 = 14 << 20;
 const OUTGROWING: Range<usize> = 16..80;
 
 pub(super) struct Ballast;
