@@ -1,5 +1,6 @@
-//! The leader's background work on collections: it purges expired hash fields, converts first-layout collections, and
-//! deletes that layout's dead rows. The state machine garbage-collects versioned-layout rows itself.
+//! The leader's background work on collections: it purges expired hash fields, settles collections after renames and
+//! range removals, converts first-layout collections, and deletes that layout's dead rows. The state machine
+//! garbage-collects the rows of deleted collections itself.
 //!
 //! The sweeper keeps no state, so a new leader simply starts over.
 
@@ -8,6 +9,7 @@ use std::{collections::BTreeSet, ops::Bound, sync::Weak, time::Duration};
 use bytes::Bytes;
 use coracle_kv::{
     Change, Condition, Error, Expiry, KeyRange, ReadAt, Result, Step, StepResult, Transaction,
+    procedure::CLAIMS,
     store::{ScanSpec, WriteRequest},
 };
 use futures_util::StreamExt;
@@ -36,12 +38,14 @@ const TIMER_INTERVAL: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(20);
 /// Rows per page, and the maximum that one transaction deletes.
 const PAGE_LEN: u32 = 1000;
+/// Maximum number of claims in one command.
+const CLAIMS_PER_STEP: u32 = 100;
 
 pub(crate) async fn run(node: Weak<Node>) {
     let Some(node) = node.upgrade() else { return };
     // Each has one command in flight, like a connection.
     let sweeper = || Sweeper(node.for_connection(node.caller.account.clone()));
-    tokio::join!(sweeper().tend_first_layout(), sweeper().tend_timers());
+    tokio::join!(sweeper().tend_first_layout(), sweeper().tend_timers(), sweeper().tend_claims());
 }
 
 struct Sweeper(Node);
@@ -102,13 +106,14 @@ impl Sweeper {
         Ok(has_rows)
     }
 
-    /// Deletes the dead rows of some keys, and then converts their markers.
+    /// Deletes the dead rows of some keys, and then converts the others.
     ///
     /// A failure does not end the pass: a conversion may need the space that later deletions free.
     async fn convert(&self, kind: Kind, owners: &[Bytes]) -> Result<()> {
         let is_in_place = |value: &_| Head::decode(value).is_some_and(|it| it.kind == kind && it.is_in_place);
         let dead = self.select(owners, |value| *value != kind.marker() && !is_in_place(value)).await?;
-        let mut marked = self.select(owners, |value| *value == kind.marker()).await?;
+        let may_move = self.0.caller.has_claims();
+        let mut marked = self.select(owners, |value| *value == kind.marker() || may_move && is_in_place(value)).await?;
         marked.retain(|key| !dead.contains(key));
         for keys in [dead, marked] {
             if let Err(error) = self.finish(&["!sweep", kind.name()], &keys, PAUSE).await {
@@ -153,6 +158,38 @@ impl Sweeper {
                 return Ok(());
             }
             self.pause(PAUSE).await?;
+        }
+    }
+
+    async fn tend_claims(self) {
+        let mut has_claims = false;
+        loop {
+            sleep(if has_claims { PAUSE } else { TICK }).await;
+            has_claims = self.is_leader()
+                && self.settle().await.unwrap_or_else(|error| {
+                    tracing::debug!(%error, "failed to settle Redis collections");
+                    false
+                });
+        }
+    }
+
+    /// Takes one step for each claim, so that a large collection does not hold up the others. Returns whether any step
+    /// succeeded.
+    async fn settle(&self) -> Result<bool> {
+        let (mut rest, mut has_worked) = (KeyRange::prefix(CLAIMS), false);
+        loop {
+            let claims = self.page(&rest, CLAIMS_PER_STEP).await?;
+            let Some(last) = claims.last() else { return Ok(has_worked) };
+            rest.from = Bound::Excluded(last.clone());
+            match self.finish(&["!settle"], &claims, PAUSE).await {
+                // A damaged collection fails the whole command.
+                Err(Error::Rejected(_)) => {
+                    for claim in claims.chunks(1) {
+                        has_worked |= self.finish(&["!settle"], claim, PAUSE).await.is_ok();
+                    }
+                }
+                finished => has_worked |= finished.map(|()| true)?,
+            }
         }
     }
 

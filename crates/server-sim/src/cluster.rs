@@ -78,6 +78,15 @@ impl Cluster {
         }
     }
 
+    /// Restarts all nodes with support for the current cluster format, unless they have it.
+    pub(crate) fn upgrade(&mut self) -> Result<()> {
+        if self.shape.first_format.take().is_some() {
+            (1..=self.shape.nodes).for_each(|host| self.kill(host));
+            count("clusters upgraded");
+        }
+        self.supervise()
+    }
+
     /// Shuts a node down as SIGTERM does, and waits for its end.
     pub(crate) fn terminate(&mut self, host: Host) -> Result<()> {
         let Some((_, control)) = self.machine(host).process.clone() else { return Ok(()) };

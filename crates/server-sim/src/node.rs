@@ -103,6 +103,7 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded }: &Argum
         .storage(format!("file:{}/data", disk.display()))
         .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
         .options(|options| {
+            options.replica.format_max = shape.first_format.unwrap_or(options.replica.format_max);
             options.replica.log_entries_max = shape.log_entries_max;
             options.replica.log_entries_kept =
                 if shape.faults.contains(&Fault::Lag) { 0 } else { shape.log_entries_max / 2 };

@@ -23,7 +23,7 @@ use crate::{
     os,
     shape::{Profile, Shape},
     trace::{self, note, violation},
-    workloads::{self, Client, Pace},
+    workloads::{self, Client, Name, Pace, collections},
 };
 
 /// Virtual time after which a seed counts as stuck.
@@ -51,6 +51,10 @@ pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Bug>, folder: PathBuf
 fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: Rng) -> Result<()> {
     let shape = clients.shape.clone();
     let mut cluster = Cluster::start(shape.clone(), folder, clients.clone(), rng.fork())?;
+    if shape.workloads.contains(&Name::Collections) {
+        collections::fill(&clients);
+        cluster.upgrade()?;
+    }
     set_up(&clients);
     let workloads = shape.workloads.iter().map(|name| workloads::set_up(*name, &clients, &mut rng));
     let workloads = workloads.collect::<Result<Vec<_>>>()?;

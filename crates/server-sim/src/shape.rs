@@ -71,6 +71,8 @@ pub(crate) struct Shape {
     pub(crate) link_delay_max: Duration,
     pub(crate) link_bits_per_second_min: u64,
     pub(crate) sync_time_max: Duration,
+    /// The cluster format until the first data is written, if it is an older one.
+    pub(crate) first_format: Option<u32>,
     pub(crate) faults: Vec<Fault>,
     pub(crate) workloads: Vec<Name>,
 }
@@ -119,13 +121,17 @@ impl Shape {
             sync_time_max: millis(pick(rng, if profile == Profile::SlowDisks { &[500, 3000] } else { &[2, 40] })),
             ends_with_restarts: rng.bool(),
             is_steady: false,
+            first_format: None,
             faults: Vec::new(),
             workloads: Vec::new(),
         };
         let is_steady = matches!(profile, Profile::SlowLinks | Profile::SlowDisks) && rng.u8(..3) == 0;
         let shape = if is_steady { shape.steady() } else { shape };
         let shape = Shape { workloads: workloads::choose(&shape, &mut rng.fork()), ..shape };
-        Shape { faults: faults::choose(&shape, rng), ..shape }
+        let faults = faults::choose(&shape, rng);
+        let may_upgrade = shape.workloads.contains(&Name::Collections);
+        let first_format = may_upgrade.then(|| pick(rng, &[None, Some(3), Some(3), Some(9)])).flatten();
+        Shape { first_format, faults, ..shape }
     }
 
     /// Removes everything that causes elections or snapshots without a fault.
@@ -167,6 +173,7 @@ impl Shape {
             }
             Bug::WatchedKeysIgnored => runs(Name::History),
             Bug::DeadlineFromEstimate => self.ends_with_restarts && self.has_exact_clocks() && runs(Name::Expiry),
+            Bug::ClaimsIgnored => runs(Name::Collections),
             Bug::PopOutlivesClient => runs(Name::Queue),
             Bug::IncompleteUserTable => has(Fault::Replace) && self.think_time <= millis(100) && runs(Name::Access),
             Bug::WatchOmitsStart | Bug::WatchSkipsRevision | Bug::StaleRange => self.has_etcd && runs(Name::Watches),

@@ -16,6 +16,8 @@ pub enum Bug {
     ScanUnchecked,
     /// A deadline is computed from the replica's own estimate of the log's time.
     DeadlineFromEstimate,
+    /// The garbage collector deletes the rows that a renamed collection still has under its old key.
+    ClaimsIgnored,
     /// A queued blocking pop still runs after its client has disconnected.
     PopOutlivesClient,
     /// A transaction commits although a watched key has changed.
@@ -46,11 +48,12 @@ static SWITCHES: OnceLock<(Option<Bug>, bool)> = OnceLock::new();
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Bug; 16] = [
+    pub const ALL: [Bug; 17] = [
         Bug::RowsRetiredOnAnswer,
         Bug::StagedRowsHidden,
         Bug::ScanUnchecked,
         Bug::DeadlineFromEstimate,
+        Bug::ClaimsIgnored,
         Bug::PopOutlivesClient,
         Bug::WatchedKeysIgnored,
         Bug::IncompleteUserTable,

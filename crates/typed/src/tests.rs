@@ -53,7 +53,7 @@ impl<const VERSION: u32> TypedMachine for Diary<VERSION> {
 }
 
 fn members(ids: &[u64]) -> Entry {
-    members_in(13, ids)
+    members_in(14, ids)
 }
 
 fn members_in(format: u32, ids: &[u64]) -> Entry {
@@ -242,7 +242,7 @@ fn store(ledger: &mut Ledger, rows: &mut Rows) {
 #[test]
 fn c27_withdrawing_a_shared_deadline_keeps_the_other_request() {
     let at = LogTime::from_millis(5);
-    for (format, remaining) in [(13, [Some(at), None]), (9, [Some(at); 2])] {
+    for (format, remaining) in [(14, [Some(at), None]), (9, [Some(at); 2])] {
         let mut ledger = Ledger::load(Link::new::<Diary<1>>(1), Rows::new(), false).unwrap();
         ledger.step::<u64>(Index(1), &members_in(format, &[1])).unwrap();
         let mut wake = |change: fn(&mut ApplyContext, LogTime)| {

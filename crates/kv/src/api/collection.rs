@@ -21,6 +21,15 @@ pub const SPACES: &[u8] = b"!redis!d";
 /// the elements until the collection's key takes over.
 pub const GUARDS: &[u8] = b"!redis!g";
 
+/// Prefix for claims, from cluster format 14 on. A claim holds a head, and owns the elements under one key and version,
+/// also after their collection was renamed.
+#[doc(hidden)]
+pub const CLAIMS: &[u8] = b"!redis!tw";
+/// Magic bytes that start the head of a collection that has no rows, because the head holds its elements. To the store,
+/// it is an ordinary value.
+#[doc(hidden)]
+pub const PACKED: &[u8] = b"\0redis\x01\x8d\x27\xe4\x59\xb1\x6c\x03\xfa\x95";
+
 /// Number of key spaces for which the store keeps key counts.
 pub const SPACES_MAX: usize = 256;
 
@@ -52,6 +61,18 @@ impl CollectionHead<'_> {
 /// Returns the common prefix of a collection's element rows.
 pub fn elements_prefix(key: &[u8], version: u64) -> Vec<u8> {
     [ELEMENTS, key.len().to_string().as_bytes(), b":", key, &version.to_be_bytes()].concat()
+}
+
+/// Returns the row for the claim on a key's elements.
+#[doc(hidden)]
+pub fn claim_row(key: &[u8], version: u64) -> Bytes {
+    [CLAIMS, &version.to_be_bytes(), key].concat().into()
+}
+
+/// Reverses [`claim_row`].
+#[doc(hidden)]
+pub fn split_claim(row: &[u8]) -> Option<(&[u8], u64)> {
+    row.strip_prefix(CLAIMS)?.split_first_chunk().map(|(version, key)| (key, u64::from_be_bytes(*version)))
 }
 
 /// Returns whether a row holds a client key, rather than an element or other internal state.

@@ -39,7 +39,7 @@ fn program() -> UserId {
     UserId::PROGRAM
 }
 
-/// The part of the margin above the quota that [`Effects`] may fill, from cluster format 13 on (C30).
+/// The part of the margin above the quota that [`Effects`] may fill, from cluster format 14 on (C30).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Margin {
     /// The quota applies.
@@ -224,8 +224,19 @@ pub trait StateReader: Send + Sync {
     /// Returns whether the replica has applied the switch to cluster format 9.
     fn is_supported(&self) -> bool;
 
-    /// Returns whether the replica has applied the switch to cluster format 13, which adds the [`Margin`].
+    /// Returns whether the replica has applied the switch to cluster format 14, which adds the [`Margin`].
     fn has_margin(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the replica has applied the switch to cluster format 14, which adds claims and packed
+    /// collections.
+    fn has_claims(&self) -> bool {
+        false
+    }
+
+    /// Returns whether each user may do exactly the same with both keys.
+    fn has_same_roles(&self, _one: &[u8], _other: &[u8]) -> bool {
         false
     }
 

@@ -134,7 +134,7 @@ impl LevelMachine {
             (step.written_key().map_or(&[][..], |key| key), value_bytes)
         }))?;
         if self.format >= V0_1_2 {
-            first_layout::check(steps.iter())?;
+            first_layout::check(steps.iter(), self.format)?;
         }
         let (results, _) = self.transact(index, cause, |machine, it| machine.run_steps(index, it, steps))?;
         let integer = |result: &StepResult| if let StepResult::Integer(sum) = result { Some(*sum) } else { None };

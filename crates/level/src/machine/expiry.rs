@@ -54,7 +54,7 @@ const EXPIRED_MAX: usize = 10_000;
 /// Number of keys with a deadline deleted per time entry, from format 9 on. Leases have a separate budget of the same
 /// size.
 pub(super) const EXPIRED_STEP: usize = 1000;
-/// Size of the values with a deadline after which a time entry stops deleting them, from format 13 on.
+/// Size of the values with a deadline after which a time entry stops deleting them, from format 14 on.
 const EXPIRED_BYTES: usize = 16 << 20;
 /// Maximum number of extra keys that a time entry deletes to keep up with writes since the previous time entry.
 const CATCH_UP_MAX: u64 = 100_000;

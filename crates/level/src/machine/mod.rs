@@ -174,7 +174,7 @@ impl LevelMachine {
         }
         let flushed = kv.flush()?;
         layout::check_version(&*kv)?;
-        let (past, comparisons) = (Past::new(flushed.0), Comparisons::default());
+        let (past, comparisons, users) = (Past::new(flushed.0), Comparisons::default(), Users::default());
         let mut machine = LevelMachine {
             options: LevelOptions { limits: options.limits.clamped(), ..options },
             applied: flushed,
@@ -183,7 +183,6 @@ impl LevelMachine {
             format_number: 1,
             sessions: Sessions::default(),
             expiry: Expiry::default(),
-            users: Users::default(),
             size: Size::default(),
             key_counts: KeyCounts::default(),
             garbage: Garbage::default(),
@@ -193,7 +192,8 @@ impl LevelMachine {
             author: UserId::ANYONE,
             meter: Meter::default(),
             size_feed: SizeFeed::default(),
-            procedures: ProcedurePublisher::new(&kv, past.pins.clone()),
+            procedures: ProcedurePublisher::new(&kv, past.pins.clone(), users.feed()),
+            users,
             backups: BackupFeed::default(),
             health: rebuild::Health::default(),
             batch: Batch::new(kv.is_durable()),

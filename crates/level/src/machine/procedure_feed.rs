@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
-    LevelMachine,
+    LevelMachine, UserFeed,
     collections::SPACES_MAX,
     head::ValueHead,
     layout,
@@ -28,7 +28,7 @@ use super::{
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
 };
 use crate::api::{
-    Error, KeyRange, Result, Revision, ScanPage,
+    Error, KeyRange, Result, Revision, ScanPage, User,
     procedure::{KeyCount, Margin, Notice, StateReader, StoredKey},
 };
 use crate::machine::layout::RangeRows;
@@ -43,8 +43,10 @@ pub struct ProcedureFeed {
     /// Weak, because the store must close along with its machine.
     kv: Weak<dyn KvStore>,
     pins: Arc<Pins>,
+    users: UserFeed,
     is_supported: AtomicBool,
-    has_margin: AtomicBool,
+    /// Whether the cluster format is at least 14.
+    is_v0_1_3: AtomicBool,
     /// Odd while the state is incomplete.
     epoch: AtomicU64,
     totals: Mutex<Totals>,
@@ -103,7 +105,16 @@ impl StateReader for ProcedureFeed {
     }
 
     fn has_margin(&self) -> bool {
-        self.has_margin.load(Ordering::Acquire)
+        self.is_v0_1_3.load(Ordering::Acquire)
+    }
+
+    fn has_claims(&self) -> bool {
+        self.is_v0_1_3.load(Ordering::Acquire)
+    }
+
+    fn has_same_roles(&self, one: &[u8], other: &[u8]) -> bool {
+        let rights = |user: &User, key| [false, true].map(|is_write| user.check_key(key, is_write).is_ok());
+        self.users.table().values().all(|user| rights(user, one) == rights(user, other))
     }
 
     fn room(&self, margin: Margin) -> u64 {
@@ -193,7 +204,7 @@ pub(super) struct ProcedurePublisher {
 }
 
 impl ProcedurePublisher {
-    pub(super) fn new(kv: &Arc<dyn KvStore>, pins: Arc<Pins>) -> ProcedurePublisher {
+    pub(super) fn new(kv: &Arc<dyn KvStore>, pins: Arc<Pins>, users: UserFeed) -> ProcedurePublisher {
         let totals = Totals {
             generation: 0,
             applied: Revision(0),
@@ -208,8 +219,9 @@ impl ProcedurePublisher {
         let feed = ProcedureFeed {
             kv: Arc::downgrade(kv),
             pins,
+            users,
             is_supported: AtomicBool::new(false),
-            has_margin: AtomicBool::new(false),
+            is_v0_1_3: AtomicBool::new(false),
             epoch: AtomicU64::new(0),
             totals: Mutex::new(totals),
             notices: OnceLock::new(),
@@ -275,7 +287,7 @@ impl LevelMachine {
         if self.health.is_hidden() {
             return;
         }
-        feed.has_margin.store(self.format >= V0_1_3, Ordering::Release);
+        feed.is_v0_1_3.store(self.format >= V0_1_3, Ordering::Release);
         feed.is_supported.store(self.format >= V0_1_2, Ordering::Release);
         if feed.epoch().is_none() {
             feed.epoch.fetch_add(1, Ordering::SeqCst);

@@ -182,7 +182,7 @@ impl LevelMachine {
 
     fn transact_conditionally(&mut self, index: u64, transaction: &crate::api::Transaction) -> Fallible<Outcome> {
         if self.format >= V0_1_2 {
-            first_layout::check(transaction.then.iter().chain(&transaction.otherwise))?;
+            first_layout::check(transaction.then.iter().chain(&transaction.otherwise), self.format)?;
         }
         let (held, expired) = self.check_conditions(&transaction.conditions)?;
         let steps = if held { &transaction.then } else { &transaction.otherwise };

@@ -5,6 +5,7 @@
 //! any other change to the collection.
 
 mod plan;
+mod rank_index;
 mod repair;
 mod sorted_set;
 mod stream;
@@ -16,7 +17,7 @@ use coracle_kv::{
     Error, KeyRange, Level, Result, Revision, Snapshot,
     collections::ListPositions,
     internal::within,
-    procedure::{SPACES, elements_prefix},
+    procedure::{SPACES, claim_row},
 };
 use futures_util::{TryStreamExt, future::ready};
 
@@ -24,7 +25,11 @@ use self::plan::Plan;
 pub use self::repair::{Repair, repair};
 use crate::{
     copy::without_reserved,
-    data::{Head, Kind, element_prefix, keys},
+    data::{
+        Head, Kind, Placement, claim, keys, long_name_row, new_head,
+        placement::{ELEMENT, INDEX},
+        sorted_set::score_row,
+    },
     number,
 };
 
@@ -118,12 +123,12 @@ impl Located {
         Some(Located { name, kind, key, head: Head::decode(&value), value })
     }
 
-    fn element_prefix(&self) -> Vec<u8> {
-        element_prefix(self.kind, &self.key, self.head.as_ref())
-    }
-
-    fn index_prefix(&self) -> Option<Vec<u8>> {
-        self.head.as_ref().map(|head| [&elements_prefix(&self.key, head.version)[..], b"i"].concat())
+    /// Returns `None` if the head is invalid.
+    fn placement(&self) -> Option<Placement> {
+        match &self.head {
+            Some(head) => Placement::of(&self.key, head),
+            None => Placement::of(&self.key, &new_head(self.kind, true)).filter(|_| self.value == self.kind.marker()),
+        }
     }
 
     /// Returns whether the row with the empty suffix is the first layout's summary, and not an element.
@@ -133,17 +138,35 @@ impl Located {
 
     /// Reads the collection and cross-checks its parts. The values of moved rows are kept only if `for_repair` is set.
     async fn plan(&self, snapshot: &Snapshot, for_repair: bool) -> Result<Plan> {
-        if self.head.is_none() && self.value != self.kind.marker() {
+        let Some(placement) = self.placement() else {
             return Ok(Plan::refusal("the head cannot be decoded".to_owned()));
-        }
-        let (prefix, has_marker) = (self.element_prefix(), self.head.is_none());
-        let has_values = self.kind == Kind::SortedSet || self.kind == Kind::List && (for_repair || has_marker);
-        let mut elements = read_rows(snapshot, &prefix, has_values).await?;
-        let summary = self.has_summary().then(|| elements.remove(&b""[..])).flatten().unwrap_or_default();
-        let index = match self.index_prefix() {
-            Some(prefix) => read_rows(snapshot, &prefix, true).await?,
-            None => RowMap::new(),
         };
+        if let Some(Head { packed: Some(packed), len, extra, .. }) = &self.head {
+            let (size, elements) =
+                (Size { len: *len, extra: extra.clone() }, packed.rows(|_| true).into_iter().collect());
+            let plan = Plan::new(&Stored { kind: self.kind, size, has_index: false, elements, index: RowMap::new() });
+            // Only a raw write can damage a single value, and a repair could only guess.
+            return Ok(plan.problems.into_iter().next().map_or_else(Plan::default, |it| Plan::refusal(it.found)));
+        }
+        let version = self.head.as_ref().map_or(0, |head| head.version);
+        for former in placement.former_keys() {
+            if snapshot.get(claim_row(&former, version)).await? != Some(claim(version, &self.key)) {
+                return Ok(Plan::refusal("the head refers to rows under a key that it has not claimed".to_owned()));
+            }
+        }
+        let has_marker = self.head.is_none();
+        let has_values = self.kind == Kind::SortedSet || self.kind == Kind::List && (for_repair || has_marker);
+        let mut elements = read_rows(snapshot, &placement, ELEMENT, has_values).await?;
+        let summary = self.has_summary().then(|| elements.remove(&b""[..])).flatten().unwrap_or_default();
+        let mut index = if has_marker { RowMap::new() } else { read_rows(snapshot, &placement, INDEX, true).await? };
+        if self.kind == Kind::SortedSet && placement.has_dead_rows() {
+            let is_gone = |entry: Bytes| placement.may_be_dead(ELEMENT, &entry) && !elements.contains_key(&entry);
+            let stale = elements.iter().filter(|(row, value)| score_row(row, value).is_some_and(is_gone));
+            for row in Vec::from_iter(stale.map(|(row, _)| row.clone())) {
+                elements.remove(&row);
+                long_name_row(&row[1..]).and_then(|row| index.remove(&row[..]));
+            }
+        }
         let (len, extra) = match (&self.head, self.kind) {
             (Some(head), _) => (head.len, head.extra.clone()),
             (None, Kind::List) => {
@@ -166,7 +189,7 @@ struct Size {
     extra: Bytes,
 }
 
-/// A collection in either layout.
+/// A collection in any layout.
 #[derive(Debug)]
 struct Stored {
     kind: Kind,
@@ -176,13 +199,16 @@ struct Stored {
     index: RowMap,
 }
 
-async fn read_rows(snapshot: &Snapshot, prefix: &[u8], has_values: bool) -> Result<RowMap> {
-    let (scan, mut rows, mut bytes) = (snapshot.prefix(prefix), RowMap::new(), 0);
-    let mut scan = if has_values { scan } else { scan.keys_only() };
-    while let Some((row, value)) = scan.try_next().await? {
-        bytes += ROW_BYTES + row.len() + value.len();
-        within("collection size in memory", ROWS_BYTES_MAX, bytes)?;
-        rows.insert(row.slice(prefix.len()..), value);
+async fn read_rows(snapshot: &Snapshot, placement: &Placement, tag: u8, has_values: bool) -> Result<RowMap> {
+    let (mut rows, mut bytes) = (RowMap::new(), 0);
+    for stretch in placement.stretches(tag, &KeyRange::all()) {
+        let scan = snapshot.scan(stretch.keys);
+        let mut scan = if has_values { scan } else { scan.keys_only() };
+        while let Some((row, value)) = scan.try_next().await? {
+            bytes += ROW_BYTES + row.len() + value.len();
+            within("collection size in memory", ROWS_BYTES_MAX, bytes)?;
+            rows.insert(row.slice(stretch.prefix_len..), value);
+        }
     }
     Ok(rows)
 }

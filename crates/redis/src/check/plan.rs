@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Problem, RowMap, Size, Stored, sorted_set, stream, under};
+use super::{Problem, RowMap, Size, Stored, rank_index, sorted_set, stream, under};
 use crate::data::{
     Kind, LONG_NAMES,
     hash::{BY_DEADLINE, BY_FIELD, decode_deadline, encode_deadline},
@@ -46,6 +46,7 @@ impl Plan {
         let planned = match stored.kind {
             Kind::Hash => plan.long_names(stored, stored.elements.keys()).and_then(|()| plan.deadlines(stored)),
             Kind::Set => plan.long_names(stored, stored.elements.keys()),
+            Kind::List if list::last_position(&stored.size.extra).is_some() => plan.bounds(stored),
             Kind::List => plan.positions(stored),
             Kind::SortedSet => sorted_set::plan(&mut plan, stored),
             Kind::Stream => stream::plan(&mut plan, stored),
@@ -133,6 +134,23 @@ impl Plan {
             self.size.extra = earliest.map_or_else(Vec::new, |it| encode_deadline(it).to_vec()).into();
             self.needs_timer = true;
             self.report("the recorded earliest field deadline is wrong", "take it from the fields");
+        }
+        Ok(())
+    }
+
+    /// Checks a list that may have gaps.
+    fn bounds(&mut self, stored: &Stored) -> Result<(), String> {
+        let rows = Vec::from_iter(stored.elements.keys());
+        let position = |row: &&Bytes| list::position::number(row, 0).filter(|_| row.len().is_multiple_of(8));
+        let positions: Vec<i64> =
+            rows.iter().map(position).collect::<Option<_>>().ok_or("a row has no valid position")?;
+        let (Some(&first), Some(&last)) = (positions.first(), positions.last()) else { return Ok(()) };
+        if list::first_position(&stored.size.extra) > first || list::last_position(&stored.size.extra) < Some(last) {
+            self.size.extra = list::encode_bounds(first, Some(last)).into();
+            self.report("elements lie outside the recorded positions", format!("record {first} to {last}"));
+        }
+        if rank_index::delete_if_invalid(self, stored, &rows) {
+            rank_index::rebuild(self, &rows);
         }
         Ok(())
     }

@@ -18,9 +18,10 @@ use super::{
 use crate::{
     copy::Destination,
     data::{
-        Head, Kind,
+        Head, Kind, Placement,
         hash::{ALARMS, TIMERS},
         keys, list, new_head,
+        placement::{ELEMENT, INDEX},
     },
 };
 
@@ -76,7 +77,10 @@ pub async fn repair(db: &Level, name: &Name) -> Result<Repair> {
 
 /// Writes a plan that was read from `snapshot`. Returns `false` if the collection has changed since.
 async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, changed: &mut u64) -> Result<bool> {
-    let (key, elements, mut revision) = (&located.key, located.element_prefix(), snapshot.revision());
+    let (key, mut revision) = (&located.key, snapshot.revision());
+    let Some(placement) = located.placement() else { return Ok(false) };
+    // A marker's rows are all in one place.
+    let elements = placement.locate(&[ELEMENT]);
     let (mut read, mut ttls) =
         try_join!(db.kv().get_many(ReadAt::Revision(revision), vec![key.clone()]), snapshot.times_to_live([key]))?;
     let Some(mut modified) = read.value.pop().flatten().map(|found| found.modified) else { return Ok(false) };
@@ -92,7 +96,7 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
         // Every change to a collection rewrites its head, but not its marker.
         let mut conditions = vec![Condition::RevisionIs(key.clone(), modified)];
         conditions.extend(head.is_none().then(|| Condition::Unchanged(KeyRange::prefix(&elements), revision)));
-        let (mut then, count) = steps(located, rest);
+        let (mut then, count) = steps(&placement, rest);
         rest = &rest[count..];
         let size = plan.interim.as_ref().filter(|_| !rest.is_empty()).unwrap_or(&plan.size);
         let value = head.as_ref().map_or_else(
@@ -107,13 +111,16 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
         } else {
             then.push(Step::Put { key: key.clone(), value, expiry });
             if located.head.is_none() && located.has_summary() {
-                then.push(step(&elements, b"", head.is_none().then(|| summary(located.kind, size))));
+                then.push(step(elements.clone(), head.is_none().then(|| summary(located.kind, size))));
             }
         }
         if plan.needs_timer {
             // The leader sets the real alarm when this one expires.
             let (alarm, expiry) = ([ALARMS, key].concat().into(), Expiry::After(TTL_MIN));
-            then.extend([step(TIMERS, key, Some(Bytes::new())), Step::Put { key: alarm, value: Bytes::new(), expiry }]);
+            then.extend([
+                step([TIMERS, key].concat().into(), Some(Bytes::new())),
+                Step::Put { key: alarm, value: Bytes::new(), expiry },
+            ]);
         }
         match db.transact(Transaction { conditions, then, otherwise: Vec::new() }).await {
             Ok(outcome) if outcome.succeeded() => (revision, modified) = (outcome.revision, outcome.revision),
@@ -130,21 +137,21 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
 }
 
 /// Returns the steps for as many changes as fit in a transaction, and the number of those changes.
-fn steps(located: &Located, changes: &[Change]) -> (Vec<Step>, usize) {
-    // A collection with a marker has no index, and its plan adds none.
-    let (elements, index) = (located.element_prefix(), located.index_prefix().unwrap_or_default());
+fn steps(placement: &Placement, changes: &[Change]) -> (Vec<Step>, usize) {
+    let locate = |tag: u8, suffix: &[u8]| placement.locate(&[&[tag], suffix].concat());
     let (mut steps, mut count, mut bytes) = (Vec::new(), 0, 0);
     for change in changes.iter().take(PART_MAX.0) {
-        let (prefix, row, value) = match change {
-            Change::Element(row, value) => (&elements, row, value.clone()),
-            Change::Index(row, value) => (&index, row, value.clone()),
+        let (key, value) = match change {
+            Change::Element(row, value) => (locate(ELEMENT, row), value.clone()),
+            // A collection with a marker has no index, and its plan adds none.
+            Change::Index(row, value) => (locate(INDEX, row), value.clone()),
             Change::Move { from, to, value } => {
-                steps.push(step(&elements, from, None));
-                (&elements, to, Some(value.clone()))
+                steps.push(step(locate(ELEMENT, from), None));
+                (locate(ELEMENT, to), Some(value.clone()))
             }
         };
-        bytes += prefix.len() + row.len() + value.as_ref().map_or(0, Bytes::len);
-        steps.push(step(prefix, row, value));
+        bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+        steps.push(step(key, value));
         count += 1;
         if bytes >= PART_MAX.1 {
             break;
@@ -153,8 +160,7 @@ fn steps(located: &Located, changes: &[Change]) -> (Vec<Step>, usize) {
     (steps, count)
 }
 
-fn step(prefix: &[u8], suffix: &[u8], value: Option<Bytes>) -> Step {
-    let key = [prefix, suffix].concat().into();
+fn step(key: Bytes, value: Option<Bytes>) -> Step {
     match value {
         Some(value) => Step::Put { key, value, expiry: Expiry::Never },
         None => Step::Delete(key),

@@ -71,7 +71,10 @@ impl Groups {
             let Pending { consumer, delivered_at, .. } = Pending::decode(decode_id(id)?, value.clone())?;
             self.pending.insert(row.clone(), value.clone());
             self.owned.insert([&with_len(q.clone(), &consumer), id].concat().into(), Bytes::new());
-            consumers.entry(consumer).or_insert(Consumer { seen_at: delivered_at, pending: 0 }).pending += 1;
+            consumers
+                .entry(consumer)
+                .or_insert(Consumer { seen_at: delivered_at, active_at: delivered_at, pending: 0 })
+                .pending += 1;
             state.pending += 1;
         }
         state.consumers = consumers.len() as u64;

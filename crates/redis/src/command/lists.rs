@@ -245,25 +245,24 @@ struct Search {
 impl Search {
     const FIRST: Search = Search { from: End::Left, skipped: 0, matches_max: 1, compared_max: u64::MAX };
 
-    /// Returns the matching indexes, in search order.
-    fn run(mut self, db: &mut Db<'_>, list: &List, wanted: &Bytes) -> Result<Vec<u64>> {
+    /// Returns the matching indexes with their row suffixes, in search order.
+    fn run(mut self, db: &mut Db<'_>, list: &List, wanted: &Bytes) -> Result<Vec<(u64, Bytes)>> {
         let (len, compared) = (list.len(), self.compared_max.min(list.len()));
-        let mut scan = list.scan(if self.from == End::Left { 0..compared } else { len - compared..len }, self.from);
-        let mut found = Vec::new();
-        for offset in 0..compared {
-            let (_, element) = scan.next(db)?.ok_or_else(Failure::inconsistent)?;
-            if element != wanted {
-                continue;
-            }
+        let indexes = if self.from == End::Left { 0..compared } else { len - compared..len };
+        let (mut scan, mut found, mut offset) = (list.scan(db, indexes, self.from)?, Vec::new(), 0);
+        while (found.len() as u64) < self.matches_max {
+            let (others, row) = scan.find(db, wanted, compared - offset)?;
+            offset += others;
+            let Some(row) = row else {
+                return if offset == compared { Ok(found) } else { Err(Failure::inconsistent()) };
+            };
             if let Some(skipped) = self.skipped.checked_sub(1) {
                 self.skipped = skipped;
-                continue;
+            } else {
+                db.keep(2 * size_of::<Reply>() + row.len())?;
+                found.push((if self.from == End::Left { offset } else { len - 1 - offset }, row));
             }
-            db.keep(size_of::<Reply>())?;
-            found.push(if self.from == End::Left { offset } else { len - 1 - offset });
-            if found.len() as u64 == self.matches_max {
-                break;
-            }
+            offset += 1;
         }
         Ok(found)
     }
@@ -292,7 +291,7 @@ fn lpos(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         }
     }
     let found = List::open(db, key)?.map_or(Ok(Vec::new()), |list| search.run(db, &list, element))?;
-    let mut found = found.into_iter().map(Reply::count);
+    let mut found = found.into_iter().map(|(index, _)| Reply::count(index));
     Ok(if has_count { Reply::Array(found.collect()) } else { found.next().unwrap_or(Reply::Null) })
 }
 
@@ -302,7 +301,7 @@ fn linsert(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         return Err(error::syntax().into());
     }
     let Some(mut list) = List::open(db, key)? else { return Ok(Reply::Integer(0)) };
-    let Some(pivot) = Search::FIRST.run(db, &list, args.word()?)?.pop() else { return Ok(Reply::Integer(-1)) };
+    let Some((pivot, _)) = Search::FIRST.run(db, &list, args.word()?)?.pop() else { return Ok(Reply::Integer(-1)) };
     list.insert(db, pivot + u64::from(is_after), args.word()?.clone())?;
     let len = list.len();
     save(db, list, "linsert")?;
@@ -315,10 +314,11 @@ fn lrem(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let from = if count < 0 { End::Right } else { End::Left };
     let search = Search { from, matches_max: or_unlimited(count.unsigned_abs()), ..Search::FIRST };
     let mut found = search.run(db, &list, element)?;
+    let removed = Reply::count(found.len());
     if !found.is_empty() {
         found.sort_unstable();
-        list.remove(db, &found)?;
+        list.remove(db, found)?;
         save(db, list, "lrem")?;
     }
-    Ok(Reply::count(found.len()))
+    Ok(removed)
 }

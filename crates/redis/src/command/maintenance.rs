@@ -4,23 +4,30 @@
 //! idempotent and check the current state themselves, so a spurious run is harmless.
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, procedure::Effect};
+use coracle_kv::{
+    Expiry,
+    internal::simulation::limit,
+    procedure::{CollectionHead, Effect, split_claim},
+};
 
 use super::{Arguments, Flags, Keys, Outcome, Spec};
 use crate::{
     cpu,
-    data::{Collection, Db, Head, Kind, Result, Rows, hash, keys, sorted_set::SortedSet},
+    data::{Collection, Db, Failure, Head, Kind, Result, Rows, hash, keys, sorted_set::SortedSet},
     error,
     resp::Reply,
 };
 
 pub(super) const COMMANDS: &[Spec] = &[
+    Spec::write("!settle", -2, Keys::None, settle).with(Flags::INTERNAL),
     Spec::write("!sweep", -3, Keys::None, sweep).with(Flags::INTERNAL),
     Spec::write("!wake", -2, Keys::None, wake).with(Flags::INTERNAL),
 ];
 
 /// [Cost](cpu) after which a command returns, so that clients do not wait long and its writes fit in one entry.
 const COST_MAX: usize = cpu::BUDGET / 2;
+/// Number of rows that one step deletes or moves.
+const SETTLED_ROWS: u64 = if cfg!(test) { 10 } else { 1000 };
 
 /// Calls `finish` for each key until it returns `false` or the command reaches its cost limit.
 fn for_each_key(
@@ -71,20 +78,59 @@ fn wake(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     })
 }
 
-/// `!sweep type key...`: converts collections with a marker, and deletes first-layout rows that nothing uses.
+/// `!settle claim...`: takes one step for each claim's collection, and deletes the claims that are no longer needed.
+fn settle(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    for_each_key(db, args.rest(), |db, row| {
+        let (Some(claim), Some((claimed, version))) = (db.read_row(row)?, split_claim(row)) else { return Ok(true) };
+        let (claimed, mut is_needed) = (row.slice_ref(claimed), false);
+        let key = claim.slice_ref(CollectionHead::parse(&claim).map_or(&[], |claim| claim.body));
+        if let Some(head) = db.read_row(&key)?.as_ref().and_then(Head::decode).filter(|it| it.version == version) {
+            mark_swept(db)?;
+            let mut collection = open(db, head.kind, &key)?.ok_or_else(Failure::inconsistent)?;
+            let has_changed = collection.settle(db, limit(SETTLED_ROWS, 2))?;
+            is_needed = collection.needs_claim(&claimed);
+            if has_changed {
+                collection.save(db)?;
+            }
+        }
+        if !is_needed {
+            db.write_row(row.clone(), Effect::Delete)?;
+        }
+        Ok(true)
+    })
+}
+
+/// Tells keyspace subscribers that the procedure changes nothing for clients.
+fn mark_swept(db: &mut Db<'_>) -> Result<()> {
+    db.write_row(Bytes::from_static(keys::SWEPT), Effect::Put(Bytes::new(), Expiry::Never))
+}
+
+/// `!sweep type key...`: converts collections with a marker, starts moving their rows, and deletes first-layout rows that nothing uses.
 fn sweep(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let kind = Kind::FIRST_LAYOUT.into_iter().find(|kind| args.accept(kind.name())).ok_or_else(error::syntax)?;
     for_each_key(db, args.rest(), |db, key| match db.read_row(key)? {
-        Some(value) if value == kind.marker() => complete(db, kind, key).map(|()| true),
-        Some(value) if Head::decode(&value).is_some_and(|head| head.kind == kind && head.is_in_place) => Ok(true),
+        Some(value) if value == kind.marker() => complete(db, kind, key).and_then(|()| begin_moving(db, kind, key)),
+        Some(value) if Head::decode(&value).is_some_and(|head| head.kind == kind && head.is_in_place) => {
+            begin_moving(db, kind, key)
+        }
         _ => delete_rows(db, &Rows::internal(keys::first_layout_prefix(kind, key))),
     })
+}
+
+/// Leaves a converted collection's rows to `!settle`, if the cluster format permits. Returns `true`.
+fn begin_moving(db: &mut Db<'_>, kind: Kind, key: &Bytes) -> Result<bool> {
+    if let Some(mut collection) = open(db, kind, key)?
+        && collection.begin_conversion(db)?
+    {
+        collection.save(db)?;
+    }
+    Ok(true)
 }
 
 /// Deletes some rows. Returns whether none remain.
 fn delete_rows(db: &mut Db<'_>, rows: &Rows) -> Result<bool> {
     let (mut scan, mut cost) = (rows.scan(.., false), 0);
-    db.write_row(Bytes::from_static(keys::SWEPT), Effect::Put(Bytes::new(), Expiry::Never))?;
+    mark_swept(db)?;
     while cost < COST_MAX {
         let Some((suffix, _)) = scan.next(db)? else { return Ok(true) };
         rows.delete(db, &suffix)?;

@@ -1,16 +1,23 @@
-//! `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`, which visit names in order.
+//! `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`, which visit names in order. A small collection is returned at once, in
+//! Redis's order.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_kv::{KeyRange, collections::Score, procedure::fingerprint};
 
-use super::{Arguments, Keys, Outcome, Services, Spec, keys::type_name};
+use super::{Arguments, Keys, Outcome, Services, Spec, keys::type_name, sets::ORDERED_LEN_MAX};
 use crate::{
     cursors::{Cursor, Cursors},
-    data::{Collection, Db, Failure, Kind, Result, Scan, hash::Hash, keys},
+    data::{
+        Collection, Db, Failure, Kind, Result, Scan,
+        hash::Hash,
+        keys, packed,
+        sorted_set::{self, KEYS, SCORES_END, SCORES_START},
+    },
     error,
     glob::Pattern,
+    number,
     resp::Reply,
     score,
 };
@@ -25,7 +32,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// Maximum number and total size of rows visited per call.
 const PAGE_MAX: (usize, usize) = (100_000, 16 << 20);
 /// Size up to which Redis returns a whole collection, whatever the count.
-const SMALL_LEN: usize = 128;
+const SMALL_LEN: usize = packed::LEN_MAX;
 
 type Row = (Bytes, Bytes);
 
@@ -97,6 +104,37 @@ impl Target {
         }
     }
 
+    fn next(&self, db: &mut Db<'_>, scan: &mut Scan) -> Result<Option<Row>> {
+        if let Target::Hash(hash) = self { hash.next(db, scan) } else { scan.next(db) }
+    }
+
+    /// Returns the rows of a collection with `len` elements in Redis's order, unless Redis would not keep one.
+    fn whole(&self, db: &mut Db<'_>, len: u64) -> Result<Option<Vec<Row>>> {
+        let Some(collection) = self.collection().filter(|_| len <= ORDERED_LEN_MAX as u64) else { return Ok(None) };
+        let (kind, mut rows, mut bytes) = (collection.kind(), Vec::new(), 0);
+        let mut scan = match kind {
+            Kind::SortedSet => collection.elements().scan(SCORES_START..SCORES_END, false),
+            _ => collection.scan(),
+        };
+        while let Some((row, value)) = self.next(db, &mut scan)? {
+            bytes += row.len() + value.len();
+            if bytes >= PAGE_MAX.1 || len > SMALL_LEN as u64 && number::integer(&row).is_none() {
+                return Ok(None);
+            }
+            rows.push(match kind {
+                Kind::SortedSet => {
+                    let (name, score) = KEYS.parse_entry(&row).ok_or_else(Failure::inconsistent)?;
+                    (KEYS.member(&name), Bytes::copy_from_slice(&score.encode()))
+                }
+                _ => (row, value),
+            });
+        }
+        if kind == Kind::Set && rows.iter().all(|(member, _)| number::integer(member).is_some()) {
+            rows.sort_by_cached_key(|(member, _)| number::integer(member));
+        }
+        Ok(Some(rows))
+    }
+
     /// Finds the row at which a scan continues. Returns `None` if the row is gone and this node does not remember it.
     fn search(&self, db: &mut Db<'_>, all: &KeyRange, near: Option<Bytes>, cursor: Cursor) -> Result<Option<Bytes>> {
         let ranges = match near.filter(|near| all.contains(near)) {
@@ -137,8 +175,7 @@ impl Target {
         }
         let (mut scan, mut rows, mut bytes) = (self.scan(db, range)?.expecting(options.count + 1), Vec::new(), 0);
         loop {
-            let next = if let Target::Hash(hash) = self { hash.next(db, &mut scan)? } else { scan.next(db)? };
-            let Some((row, value)) = next else { return Ok((0, rows)) };
+            let Some((row, value)) = self.next(db, &mut scan)? else { return Ok((0, rows)) };
             // The cursor names a row that the client has not seen, and so is unlikely to delete.
             if rows.len() == options.count || bytes >= PAGE_MAX.1 {
                 let cursor = Cursor::new(options.cursor, &row);
@@ -177,15 +214,20 @@ fn scan_collection(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>
     };
     let (key, cursor) = (args.word()?, cursor(&mut args)?);
     let Some(mut collection) = Collection::open(db, kind, key)? else { return reply(0, Vec::new()) };
-    let mut options = Options::parse(cursor, args)?;
-    if cursor.is_none() && collection.len(db)? <= SMALL_LEN as u64 {
-        options.count = SMALL_LEN;
-    }
+    let (options, len) = (Options::parse(cursor, args)?, collection.len(db)?);
+    let is_whole = collection.is_packed() || cursor.is_none() && len <= SMALL_LEN as u64;
     let target =
         if kind == Kind::Hash { Target::Hash(Hash::new(db, collection)?) } else { Target::Members(collection) };
-    let (cursor, rows) = target.page(db, &services.cursors, &[start, &options.prefix()].concat(), &options)?;
+    let whole = if is_whole || cursor.is_none() && kind == Kind::Set { target.whole(db, len)? } else { None };
+    let (cursor, rows) = match whole {
+        Some(rows) => (0, rows),
+        None => target.page(db, &services.cursors, &[start, &options.prefix()].concat(), &options)?,
+    };
     let (collection, mut items) = (target.collection().ok_or_else(Failure::inconsistent)?, Vec::new());
     for (row, value) in rows {
+        if sorted_set::is_stale(db, collection, &row, &value)? {
+            continue;
+        }
         let name = collection.decode_name(db, row.slice(start.len()..))?;
         if !options.matches(db, &name)? {
             continue;

@@ -114,8 +114,9 @@ fn select(db: &mut Db<'_>, mut collection: Collection, options: &Options<'_>) ->
             SortedSet::new(db, collection)?.slice(db, read, reverse)?.into_iter().map(|(name, _)| name).collect()
         }
         Kind::Set => {
-            // A set has no order of its own, so Redis reverses it only where the result must be reproducible.
-            let mut scan = collection.elements().scan(.., reverse && (db.is_nested || options.store.is_some()));
+            // A set has no order of its own, so Redis sorts it only where the result must be reproducible.
+            let is_reproducible = db.is_nested || options.store.is_some();
+            let mut scan = if is_reproducible { collection.elements().scan(.., reverse) } else { collection.scan() };
             scan.skip(db, read.start)?;
             let rows = scan.take(db, usize::try_from(read.end - read.start).unwrap_or(usize::MAX))?;
             rows.into_iter().map(|(name, _)| collection.decode_name(db, name)).collect::<Result<_>>()?

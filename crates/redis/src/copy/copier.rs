@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_kv::{
     Condition, Error, Expiry, KeyRange, Level, Result, Revision, Step, Transaction,
-    api::unsupported::FIRST_LAYOUT,
+    api::unsupported::{FIRST_LAYOUT, PACKED_LAYOUT},
     collections::{ListPositions, RankingKeys, Score},
     procedure::{CollectionHead, GUARDS, SPACES},
 };
@@ -15,6 +15,7 @@ use crate::data::{
     self, Head, Kind, LONG_NAMES,
     hash::{self, ALARMS, BY_DEADLINE, BY_FIELD, TIMERS},
     keys,
+    sorted_set::{KEYS, NAMES_START},
 };
 
 /// Time after which the store removes an interrupted copy's rows.
@@ -28,6 +29,8 @@ const UNINDEXED_LEN_MAX: u64 = 128;
 pub struct Destination {
     /// Whether the cluster has format 9, and so requires the versioned layout.
     pub is_versioned: bool,
+    /// Whether the cluster has format 14, and so stores a small collection in its head.
+    pub is_packing: bool,
     /// Whether the user may write only its own keys, and no guards or timers.
     pub is_restricted: bool,
     /// The cluster's log time, which is needed only for a source that [has deadlines](Collection::has_deadlines).
@@ -44,10 +47,12 @@ impl Destination {
         let check = |row: Vec<u8>| {
             db.transact(Transaction { otherwise: vec![Step::Delete(row.into())], ..Transaction::default() })
         };
-        let is_versioned = match check(keys::first_layout_prefix(Kind::Hash, key)).await {
-            Ok(_) => false,
+        let (is_versioned, is_packing) = match check(keys::first_layout_prefix(Kind::Hash, key)).await {
+            Ok(_) => (false, false),
             // Older nodes have no error code for a rejection. Its text never changes.
-            Err(Error::Rejected(why) | Error::Protocol(why)) if why.contains(FIRST_LAYOUT) => true,
+            Err(Error::Rejected(why) | Error::Protocol(why)) if why.contains(FIRST_LAYOUT) => {
+                (true, why.contains(PACKED_LAYOUT))
+            }
             Err(error) => return Err(error),
         };
         let is_restricted = is_versioned
@@ -56,7 +61,7 @@ impl Destination {
                 Err(Error::PermissionDenied(_)) => true,
                 Err(error) => return Err(error),
             };
-        Ok(Destination { is_versioned, is_restricted, log_time: Duration::ZERO })
+        Ok(Destination { is_versioned, is_packing, is_restricted, log_time: Duration::ZERO })
     }
 }
 
@@ -113,8 +118,19 @@ impl Copier {
             steps.push(Step::clear(KeyRange::prefix(self.target.element_prefix())));
         }
         let elements = (self.source.element_prefix(), self.target.element_prefix());
-        let index = self.source.index_prefix().zip(self.target.index_prefix());
+        if let Some((head, expiry)) = self.source.head.clone().zip(last)
+            && let Some(packed) = &head.packed
+        {
+            if self.destination.is_packing {
+                return vec![Step::Put { key: self.key().clone(), value: head.encode(), expiry }];
+            }
+            let mut rows = Vec::from_iter(packed.stored_rows());
+            rows.sort_unstable();
+            rows.iter().for_each(|(suffix, value)| self.copy_element(&elements.1, suffix, value, &mut steps));
+        }
+        let (index, placement) = (self.source.index_prefix().zip(self.target.index_prefix()), self.source.placement());
         for (row, value) in rows {
+            let Some(row) = self.source.at_home(placement.as_ref(), row) else { continue };
             if let Some(suffix) = row.strip_prefix(&elements.0[..]) {
                 self.copy_element(&elements.1, suffix, value, &mut steps);
             } else if let Some((source, target)) = &index
@@ -136,16 +152,23 @@ impl Copier {
     }
 
     fn copy_element(&mut self, prefix: &[u8], suffix: &[u8], value: &Bytes, steps: &mut Vec<Step>) {
+        let mut value = value.clone();
         let key = match self.source.kind {
             Kind::List => ListPositions::key(prefix, self.len.cast_signed()),
             Kind::SortedSet => {
-                let (Some(name), Some(score)) = (suffix.get(1..), Score::decode(value)) else { return };
-                steps.push(put(RankingKeys(prefix).entry(score, name), Bytes::new()));
-                RankingKeys(prefix).member(name)
+                let row = Bytes::copy_from_slice(suffix);
+                let member = match row.strip_prefix(&NAMES_START[..]) {
+                    Some(name) => Score::decode(&value).map(|score| (row.slice_ref(name), score)),
+                    None => KEYS.parse_entry(&row),
+                };
+                let Some((name, score)) = member else { return };
+                steps.push(put(RankingKeys(prefix).entry(score, &name), Bytes::new()));
+                value = Bytes::copy_from_slice(&score.encode());
+                RankingKeys(prefix).member(&name)
             }
             _ => [prefix, suffix].concat().into(),
         };
-        steps.push(put(key, value.clone()));
+        steps.push(put(key, value));
         self.len += 1;
     }
 

@@ -3,6 +3,9 @@
 //! A collection is a head under its own key, plus rows under the reserved prefix `!redis!`. A key range therefore does
 //! not contain its collections' rows, and may contain rows from unrelated collections. Before cluster format 9, the key
 //! holds a marker instead of a head, and the rows have another layout.
+//!
+//! From cluster format 14 on, a small collection has no rows. Shortly after a rename or a large range removal, a
+//! collection's rows lie in [several ranges](Collection::parts).
 
 mod copier;
 
@@ -12,19 +15,21 @@ use bytes::Bytes;
 use coracle_kv::{
     KeyRange,
     collections::{ListPositions, RankingKeys},
-    procedure::{CollectionHead, ELEMENTS, GUARDS, SPACES, elements_prefix},
+    procedure::{CollectionHead, ELEMENTS, GUARDS, SPACES, elements_prefix, split_claim},
 };
 
 pub use self::copier::{Copier, Destination};
 use crate::{
     data::{
-        Head, Kind, element_prefix,
+        Head, Kind, Placement, element_prefix,
         hash::{self, ALARMS, BY_FIELD, TIMERS},
         keys::{self, MESSAGES, RESERVED, SWEPT},
         list,
+        placement::{ELEMENT, INDEX},
+        sorted_set::{SCORES_END, SCORES_START},
     },
     number,
-    pubsub::EVENTS,
+    pubsub::{EVENTS, HINTS},
 };
 
 /// Row prefix for replicated scripts and functions.
@@ -79,10 +84,16 @@ impl Row {
         let is_script =
             matches!(key.strip_prefix(SCRIPTS), Some([b't' | b'v'] | [b'b' | b'c' | b'l' | b'n' | b'q' | b's', _, ..]));
         let is_timer = value.is_empty() && (key.starts_with(TIMERS) || key.starts_with(ALARMS));
-        let is_guard = key.starts_with(GUARDS) && CollectionHead::parse(value).is_some();
+        let is_guard =
+            (key.starts_with(GUARDS) || split_claim(key).is_some()) && CollectionHead::parse(value).is_some();
         if let Some(owner) = owner(key) {
             Row::Element(owner)
-        } else if [MESSAGES, EVENTS].into_iter().any(is_numbered) || is_count || key == SWEPT || is_timer || is_guard {
+        } else if [MESSAGES, EVENTS, HINTS].into_iter().any(is_numbered)
+            || is_count
+            || key == SWEPT
+            || is_timer
+            || is_guard
+        {
             Row::Transient
         } else if is_script || key == EVENT_SETTING {
             Row::Setting
@@ -122,10 +133,56 @@ impl Collection {
         Some([&elements_prefix(&self.key, head.version)[..], b"i"].concat().into())
     }
 
+    /// Returns the placement if some rows are not under the collection's own prefixes.
+    fn placement(&self) -> Option<Placement> {
+        Placement::of(&self.key, self.head.as_ref().filter(|head| !head.placement.is_empty())?)
+    }
+
+    /// Returns the size of the value under the collection's key.
+    pub fn head_bytes(&self) -> usize {
+        self.head.as_ref().map_or_else(|| self.kind.marker(), Head::encode).len()
+    }
+
+    fn is_packed(&self) -> bool {
+        self.head.as_ref().is_some_and(|head| head.packed.is_some())
+    }
+
+    /// Returns whether this is a sorted set whose member rows include removed members.
+    fn has_stale_rows(&self) -> bool {
+        self.kind == Kind::SortedSet && self.placement().is_some_and(|placement| placement.has_dead_rows())
+    }
+
+    /// Returns the ranges that store the rows of [`elements`](Collection::elements) or [`index`](Collection::index), in
+    /// order. That is the range itself, except shortly after a rename or a large range removal.
+    pub fn parts(&self, range: KeyRange) -> Vec<KeyRange> {
+        let Some(placement) = self.placement() else { return vec![range] };
+        let (tag, prefix) = match self.index_prefix().filter(|index| range.has_prefix(index)) {
+            Some(index) => (INDEX, index),
+            None => (ELEMENT, self.element_prefix()),
+        };
+        let suffix = |bound: Bound<Bytes>| match bound {
+            Bound::Included(key) if key.starts_with(&prefix) => Bound::Included(key.slice(prefix.len()..)),
+            Bound::Excluded(key) if key.starts_with(&prefix) => Bound::Excluded(key.slice(prefix.len()..)),
+            _ => Bound::Unbounded,
+        };
+        let suffixes = KeyRange { from: suffix(range.from), to: suffix(range.to) };
+        placement.stretches(tag, &suffixes).into_iter().map(|stretch| stretch.keys).collect()
+    }
+
+    /// Returns the key that a row from [`parts`](Collection::parts) has within the range that was passed to it.
+    fn at_home(&self, placement: Option<&Placement>, row: &[u8]) -> Option<Bytes> {
+        let Some((placement, head)) = placement.zip(self.head.as_ref()) else {
+            return Some(Bytes::copy_from_slice(row));
+        };
+        Some([&elements_prefix(&self.key, head.version)[..], &placement.name(row)?].concat().into())
+    }
+
     /// Returns the ranges of all rows other than the key. The elements come last, because their number reveals a
     /// truncated copy.
     pub fn rows(&self) -> Vec<KeyRange> {
-        self.index_prefix().into_iter().chain([self.element_prefix()]).map(KeyRange::prefix).collect()
+        let elements = if self.has_stale_rows() { self.elements(b"") } else { KeyRange::prefix(self.element_prefix()) };
+        let ranges = self.index().into_iter().chain((!self.is_packed()).then_some(elements));
+        ranges.flat_map(|range| self.parts(range)).collect()
     }
 
     /// Returns whether a row belongs to this collection.
@@ -139,10 +196,10 @@ impl Collection {
     }
 
     /// Returns the number of elements, given the value at [`summary_key`](Collection::summary_key). A hash or set
-    /// with a marker does not record it.
+    /// with a marker does not record it, and neither does a collection that needs no rows.
     pub fn recorded_len(&self, summary: &[u8]) -> Option<u64> {
         match (&self.head, self.kind) {
-            (Some(head), _) => Some(head.len),
+            (Some(head), _) => head.packed.is_none().then_some(head.len),
             (None, Kind::List) => u64::try_from(ListPositions::decode(summary).len()).ok(),
             (None, Kind::SortedSet) => u64::try_from(number::integer(summary)?).ok(),
             (None, _) => None,
@@ -154,11 +211,15 @@ impl Collection {
     pub fn elements(&self, summary: &[u8]) -> KeyRange {
         let prefix = self.element_prefix();
         match (self.kind, &self.head) {
+            _ if self.is_packed() => KeyRange::new(prefix.clone()..prefix),
             (Kind::List, None) => ListPositions::decode(summary).keys(&prefix),
-            (Kind::List, Some(head)) => {
+            (Kind::List, Some(head)) if list::last_position(&head.extra).is_none() => {
                 let first = list::first_position(&head.extra);
                 let key = |position| ListPositions::key(&prefix, position);
                 KeyRange::new(key(first)..key(first.saturating_add_unsigned(head.len)))
+            }
+            (Kind::SortedSet, _) if self.has_stale_rows() => {
+                KeyRange::new([&prefix, &SCORES_START[..]].concat()..[&prefix, &SCORES_END[..]].concat())
             }
             (Kind::SortedSet, _) => KeyRange::prefix(RankingKeys(&prefix).member(b"")),
             _ => KeyRange::prefix(prefix),
@@ -170,9 +231,9 @@ impl Collection {
         self.index_prefix().map(KeyRange::prefix)
     }
 
-    /// Returns whether the collection exists even without elements, as a stream does.
+    /// Returns whether the collection exists even without element rows, as a stream or a small collection does.
     pub fn may_be_empty(&self) -> bool {
-        self.kind == Kind::Stream
+        self.kind == Kind::Stream || self.is_packed()
     }
 
     /// Returns whether this is a hash with expiring fields. Their deadlines refer to its cluster's log time.
@@ -182,9 +243,9 @@ impl Collection {
 
     /// Returns a row's value with its deadline, if it holds one, replaced by the time that remains after `log_time`.
     pub fn with_relative_deadline(&self, row: &[u8], value: Bytes, log_time: Duration) -> Bytes {
-        let index = self.index_prefix().filter(|_| self.has_deadlines());
-        let is_deadline =
-            index.and_then(|index| row.strip_prefix(&index[..])).is_some_and(|it| it.starts_with(BY_FIELD));
+        let Some(index) = self.index_prefix().filter(|_| self.has_deadlines()) else { return value };
+        let row = self.at_home(self.placement().as_ref(), row).unwrap_or_default();
+        let is_deadline = row.strip_prefix(&index[..]).is_some_and(|it| it.starts_with(BY_FIELD));
         match hash::decode_deadline(&value).filter(|_| is_deadline) {
             Some(deadline) => hash::encode_deadline(deadline.saturating_sub(log_time)).to_vec().into(),
             None => value,

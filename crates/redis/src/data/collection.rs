@@ -1,15 +1,25 @@
-//! Code shared by all collection types. Only this module knows the differences between the two layouts.
+//! Code shared by all collection types.
+//!
+//! A small collection is [packed](super::packed) into its head. A larger one has a row per element, at home or wherever
+//! its [placement](super::placement) says. The types see both as [`Rows`].
+
+use std::rc::Rc;
 
 use bytes::Bytes;
 use coracle_kv::{
     Expiry,
-    collections::ListPositions,
     procedure::{Effect, elements_prefix},
 };
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
-use super::{Db, Failure, Head, Kind, Layout, Result, Rows, keys, rows::Proof};
-use crate::{error, number};
+use super::{
+    Db, Failure, Head, Kind, Layout, Packed, Placement, Result, Rows, Scan, keys,
+    placement::{ELEMENT, INDEX},
+    relocation,
+    rows::{Proof, Storage},
+    sorted_set,
+};
+use crate::error;
 
 /// Maximum name length that is stored in full in a row key. The store permits 64 KiB keys.
 pub(super) const NAME_BYTES_MAX: usize = 48 << 10;
@@ -22,18 +32,18 @@ pub(crate) struct Collection {
     /// The client's key.
     name: Bytes,
     /// The store key.
-    key: Bytes,
-    /// The metadata. Its length is not used.
-    head: Head,
+    pub(super) key: Bytes,
+    /// The metadata, with the length that the collection had when it was opened.
+    pub(super) head: Head,
     /// The length, or `None` for a hash or set with a marker that has not been counted.
-    len: Option<u64>,
+    pub(super) len: Option<u64>,
     /// Whether the key has a marker instead of a head.
-    has_marker: bool,
+    pub(super) has_marker: bool,
     /// Whether elements were removed while the length was unknown.
-    may_be_empty: bool,
+    pub(super) may_be_empty: bool,
     /// Whether the collection replaces whatever its key holds.
-    is_created: bool,
-    elements: Rows,
+    pub(super) is_created: bool,
+    pub(super) elements: Rows,
 }
 
 impl Collection {
@@ -62,30 +72,50 @@ impl Collection {
         if has_marker {
             db.discard(&prefix);
         }
-        db.changes.created.push(prefix.clone());
-        let elements = Rows { prefix, is_new: true, proof: Proof::Head };
+        let storage = (db.settings.has_claims && kind != Kind::Stream).then(|| Storage::packed(Packed::new(kind)));
+        db.changes.created.extend(storage.is_none().then(|| prefix.clone()));
+        let elements = Rows { prefix, is_new: true, proof: Proof::Head, storage: storage.map(Rc::new) };
         let name = name.clone();
         Ok(Collection { name, key, head, len: Some(0), has_marker, may_be_empty: false, is_created: true, elements })
     }
 
     pub(super) fn load(db: &mut Db<'_>, kind: Kind, name: &Bytes, value: &Bytes) -> Result<Collection> {
         let (key, head) = (db.locate(name, false)?, Head::decode(value));
-        let (has_marker, mut len) = (head.is_none(), head.as_ref().map(|head| head.len));
+        let (has_marker, len) = (head.is_none(), head.as_ref().map(|head| head.len));
+        if has_marker && *value != kind.marker() {
+            return Err(Failure::inconsistent());
+        }
         let mut head = head.unwrap_or_else(|| new_head(kind, true));
+        let packed = head.packed.take();
+        if packed.is_some() {
+            head.version = new_head(kind, false).version;
+        }
         let prefix = Bytes::from(element_prefix(head.kind, &key, Some(&head)));
         // With a head, the worst case is a store read that finds nothing. With a marker, the store may hold stale rows.
         let recent = if has_marker { usize::MAX } else { 4 };
-        let is_new = db.changes.created.iter().rev().take(recent).any(|created| *created == prefix);
-        let elements = Rows { prefix, is_new, proof: if has_marker { Proof::Marker } else { Proof::Head } };
-        if has_marker && kind == Kind::List {
-            let positions = ListPositions::decode(&elements.get(db, b"")?.unwrap_or_default());
-            head.extra = Bytes::copy_from_slice(&positions.range().start.to_be_bytes());
-            len = Some(positions.len().unsigned_abs());
-        } else if has_marker && kind == Kind::SortedSet {
-            len = Some(elements.get(db, b"")?.and_then(|count| number::integer(&count)).map_or(0, i64::unsigned_abs));
+        let is_new = packed.is_some() || db.changes.created.iter().rev().take(recent).any(|created| *created == prefix);
+        let storage = if head.placement.is_empty() {
+            packed.map(Storage::packed)
+        } else {
+            Some(Storage::placed(relocation::load(db, &key, &head)?, prefix.len(), None))
+        };
+        let proof = if has_marker { Proof::Marker } else { Proof::Head };
+        let (name, elements) = (name.clone(), Rows { prefix, is_new, proof, storage: storage.map(Rc::new) });
+        let mut collection =
+            Collection { name, key, head, len, has_marker, may_be_empty: false, is_created: false, elements };
+        if has_marker {
+            collection.read_summary(db)?;
         }
-        let name = name.clone();
-        Ok(Collection { name, key, head, len, has_marker, may_be_empty: false, is_created: false, elements })
+        Ok(collection)
+    }
+
+    pub(crate) fn is_packed(&self) -> bool {
+        self.elements.with_packed(|_| ()).is_some()
+    }
+
+    /// Returns the placement, unless the collection was settled when it was opened and still is.
+    pub(super) fn placement(&self) -> Option<&Placement> {
+        self.elements.storage.as_ref()?.placement.as_ref().map(|(placement, _)| placement)
     }
 
     pub(crate) fn kind(&self) -> Kind {
@@ -112,8 +142,7 @@ impl Collection {
         self.may_be_empty |= elements < 0;
     }
 
-    /// Returns the type-specific metadata, which is initially empty. For a list, it is the first element's position
-    /// (i64). The first layout stores it only for lists.
+    /// Returns the type-specific metadata, which is initially empty. The first layout stores it only for lists.
     pub(crate) fn extra(&self) -> &Bytes {
         &self.head.extra
     }
@@ -122,19 +151,27 @@ impl Collection {
         self.head.extra = extra.into();
     }
 
-    /// Returns the element rows, which are the same in both layouts. Lists and sorted sets must not use the empty
+    /// Returns the element rows, which are the same in all layouts. Lists and sorted sets must not use the empty
     /// suffix.
     pub(crate) fn elements(&self) -> &Rows {
         &self.elements
     }
 
-    /// Returns the index rows for reading. Suffixes that start with `#` are reserved.
-    pub(crate) fn index(&self) -> Rows {
-        let prefix = [&elements_prefix(&self.key, self.head.version)[..], b"i"].concat().into();
-        Rows { prefix, is_new: self.elements.is_new || !self.head.has_index, proof: Proof::Head }
+    /// Scans all elements of a hash or set, in Redis's order as long as they are packed.
+    pub(crate) fn scan(&self) -> Scan {
+        let packed = self.elements.with_packed(|packed| packed.stored_rows().collect());
+        packed.map_or_else(|| self.elements.scan(.., false).expecting(128), Scan::over)
     }
 
-    /// Returns the index rows for writing, or `None` before cluster format 9.
+    /// Returns the index rows for reading. Suffixes that start with `#` are reserved.
+    pub(crate) fn index(&self) -> Rows {
+        let prefix = Bytes::from([&elements_prefix(&self.key, self.head.version)[..], &[INDEX]].concat());
+        let storage = self.placement().map(|it| Rc::new(Storage::placed(it.clone(), prefix.len(), None)));
+        Rows { prefix, is_new: self.elements.is_new || !self.head.has_index, proof: Proof::Head, storage }
+    }
+
+    /// Returns the index rows for writing, or `None` before cluster format 9. A collection that has them is not packed
+    /// when it is saved.
     pub(crate) fn index_mut(&mut self, db: &Db<'_>) -> Option<Rows> {
         if self.has_marker && db.settings.layout == Layout::First {
             return None;
@@ -179,14 +216,16 @@ impl Collection {
     /// Copies all rows to `target`, a newly created collection with the same type, and saves it.
     pub(crate) fn copy_to(&mut self, db: &mut Db<'_>, mut target: Collection) -> Result<()> {
         (target.len, target.head.extra) = (Some(self.len(db)?), self.head.extra.clone());
-        let has_summary = matches!(self.head.kind, Kind::List | Kind::SortedSet);
-        let index = self.head.has_index.then(|| target.index_mut(db)).flatten().map(|index| (self.index(), index));
-        for (source, copy) in [(self.elements.clone(), target.elements.clone())].into_iter().chain(index) {
-            let mut scan = source.scan(.., false);
+        let mut scan = if self.kind() == Kind::SortedSet { self.elements.scan(.., false) } else { self.scan() };
+        while let Some((suffix, value)) = scan.next(db)? {
+            if !self.is_summary(&suffix) && !sorted_set::is_stale(db, self, &suffix, &value)? {
+                target.elements.put(db, &suffix, value)?;
+            }
+        }
+        if let Some(index) = self.head.has_index.then(|| target.index_mut(db)).flatten() {
+            let mut scan = self.index().scan(.., false);
             while let Some((suffix, value)) = scan.next(db)? {
-                if !(has_summary && suffix.is_empty()) {
-                    copy.put(db, &suffix, value)?;
-                }
+                index.put(db, &suffix, value)?;
             }
         }
         target.save(db)
@@ -196,56 +235,48 @@ impl Collection {
     /// stream is deleted, and emits `del` if its key existed. From cluster format 9 on, this converts a marker.
     pub(crate) fn save(mut self, db: &mut Db<'_>) -> Result<()> {
         db.check_access(&self.key, true)?;
-        let keeps_marker = self.has_marker && db.settings.layout == Layout::First;
-        let is_empty = match self.len {
-            None if keeps_marker => self.may_be_empty && self.elements.scan(.., false).take(db, 1)?.is_empty(),
-            _ => self.len(db)? == 0,
-        };
-        if is_empty && self.head.kind != Kind::Stream {
+        if self.has_marker && db.settings.layout == Layout::First {
+            return self.save_marker(db);
+        }
+        if let Some(is_written) = self.elements.storage.as_ref().and_then(|storage| storage.change.get()) {
+            db.notify_change(self.head.kind, &self.name, is_written);
+        }
+        let len = self.len(db)?;
+        if len == 0 && self.head.kind != Kind::Stream {
             return self.remove(db);
         }
-        let len = self.len.unwrap_or_default();
-        let value = if keeps_marker {
-            self.write_summary(db, len)?;
-            self.head.kind.marker()
+        if self.has_marker {
+            self.delete_summary(db)?;
+        }
+        if self.head.has_index {
+            self.elements.unpack(db)?;
+        }
+        self.repay(db, len.saturating_sub(self.head.len))?;
+        let packed = self.elements.with_packed(|packed| packed.clone());
+        if packed.is_some() && len < self.head.len {
+            db.mark_removal()?;
+        }
+        let value = Head { stamp: fastrand::u64(..), len, packed, ..self.head }.encode();
+        if self.is_created {
+            db.replace(self.key, Effect::Put(value, Expiry::Never))
         } else {
-            if self.has_marker && matches!(self.head.kind, Kind::List | Kind::SortedSet) {
-                self.elements.delete(db, b"")?;
-            }
-            Head { stamp: fastrand::u64(..), len, ..self.head }.encode()
-        };
-        match (self.is_created, keeps_marker) {
-            (true, _) => db.replace(self.key, Effect::Put(value, Expiry::Never)),
-            (false, false) => db.write_row(self.key, Effect::Put(value, Expiry::Keep)),
-            (false, true) => Ok(()),
+            db.write_row(self.key, Effect::Put(value, Expiry::Keep))
         }
     }
 
-    /// Writes the row in which the first layout keeps a list's positions or a sorted set's size.
-    fn write_summary(&self, db: &mut Db<'_>, len: u64) -> Result<()> {
-        match self.head.kind {
-            Kind::List => {
-                let first = self.head.extra.first_chunk().map_or(0, |first| i64::from_be_bytes(*first));
-                let ends = [first, first.saturating_add_unsigned(len)].map(|end| ListPositions::key(b"", end));
-                self.elements.put(db, b"", ends.concat())
-            }
-            Kind::SortedSet => self.elements.put(db, b"", len.to_string()),
-            _ => Ok(()),
-        }
-    }
-
-    fn remove(self, db: &mut Db<'_>) -> Result<()> {
+    pub(super) fn remove(self, db: &mut Db<'_>) -> Result<()> {
         if db.read_row(&self.key)?.is_some() {
             db.notify(b'g', "del", &self.name);
         }
         // Queues are drained all the time, and leave no rows to garbage-collect.
         let stored = db.seen.get(&self.key).and_then(|seen| Head::decode(seen.value.as_ref()?));
-        if !self.head.is_in_place && !self.head.has_index && stored.is_some_and(|it| it.version == self.head.version) {
+        let has_more_rows = self.head.is_in_place || self.head.has_index || self.placement().is_some();
+        if !has_more_rows && stored.is_some_and(|it| it.version == self.head.version) {
             return db.write_row(self.key, Effect::Release);
         }
         db.discard(&elements_prefix(&self.key, self.head.version));
         if self.head.is_in_place {
-            db.discard(&self.elements.prefix);
+            db.discard(&keys::first_layout_prefix(self.head.kind, &self.key));
         }
         if db.read_row(&self.key)?.is_some() { db.replace(self.key, Effect::Delete) } else { Ok(()) }
     }
@@ -254,14 +285,17 @@ impl Collection {
 pub(crate) fn new_head(kind: Kind, is_in_place: bool) -> Head {
     // Keyspace events need an element row's type even after its head is gone.
     let version = fastrand::u64(..) << 8 | u64::from(kind.letter());
-    Head { kind, version, stamp: 0, len: 0, is_in_place, has_index: false, extra: Bytes::new() }
+    Head { is_in_place, ..Head::empty(kind, version) }
 }
 
-/// Returns the prefix of a collection's element rows. A collection without a head uses the first layout.
+/// Returns the prefix of a collection's element rows, which its placement may redirect. A collection without a head
+/// uses the first layout.
 pub(crate) fn element_prefix(kind: Kind, key: &[u8], head: Option<&Head>) -> Vec<u8> {
-    let Some(head) = head.filter(|head| !head.is_in_place) else { return keys::first_layout_prefix(kind, key) };
+    let Some(head) = head.filter(|head| !head.is_in_place || !head.placement.is_empty()) else {
+        return keys::first_layout_prefix(kind, key);
+    };
     let mut prefix = elements_prefix(key, head.version);
-    prefix.push(b'e');
+    prefix.push(ELEMENT);
     prefix
 }
 

@@ -11,7 +11,7 @@ use coracle_kv::{
     Error, Expiry, KeyRange,
     auth::User,
     internal::within,
-    procedure::{Effect, Expected, Margin, Patch, fingerprint},
+    procedure::{CollectionHead, Effect, Expected, Margin, Patch, fingerprint},
     store::ScanPage,
 };
 
@@ -24,6 +24,8 @@ const KEPT_BYTES_MAX: usize = 256 << 20;
 const WRITTEN_BYTES_MAX: usize = 1 << 30;
 /// Approximate memory overhead per row, excluding its key and value.
 pub(super) const ROW_BYTES: usize = 64;
+/// A key that never holds a value.
+const REMOVAL: &[u8] = b"!redis!q3";
 /// [Cost](cpu) of one lookup or seek.
 const READ_COST: usize = 10 * cpu::ITEM;
 
@@ -42,6 +44,10 @@ pub(crate) struct Settings<'a> {
     pub(crate) source: &'a dyn Source,
     pub(crate) clock: &'a Clock,
     pub(crate) layout: Layout,
+    /// Whether the cluster format permits packed collections, gaps in lists and [claims](super::relocation).
+    pub(crate) has_claims: bool,
+    /// Returns whether no user's roles distinguish two store keys.
+    pub(crate) has_same_roles: &'a dyn Fn(&[u8], &[u8]) -> bool,
     /// The client's user, or `None` if access is unrestricted.
     pub(crate) user: Option<&'a User>,
     /// Maximum [cost](cpu), above which the procedure fails with a conflict and runs again on another thread.
@@ -69,6 +75,8 @@ impl<'a> Settings<'a> {
             source,
             clock,
             layout,
+            has_claims: false,
+            has_same_roles: &|_, _| false,
             user: None,
             budget: usize::MAX,
             reserve: &|_| Ok(()),
@@ -112,7 +120,7 @@ pub(crate) struct Changes {
     pub(crate) scanned: Vec<KeyRange>,
     /// The writes, in key order.
     pub(crate) writes: Vec<(Bytes, Effect)>,
-    /// Shorter forms of some writes to strings, in key order.
+    /// Shorter forms of some writes to strings and packed collections, in key order.
     pub(crate) patches: Vec<Patch>,
     /// Row prefixes for the collections that the procedure has created.
     pub(crate) created: Vec<Bytes>,
@@ -192,7 +200,9 @@ impl<'a> Db<'a> {
             expiry: seen.expiry,
         };
         let patch = |(key, seen): (&Bytes, &Seen)| match self.writes.effect(key)? {
-            Effect::Put(new, Expiry::Keep) if Kind::of(new).is_none() => Patch::between(key, seen.value.as_ref()?, new),
+            Effect::Put(new, Expiry::Keep) if CollectionHead::parse(new).is_none() => {
+                Patch::between(key, seen.value.as_ref()?, new)
+            }
             _ => None,
         };
         let patches = self.seen.iter().filter_map(patch).collect();
@@ -276,6 +286,20 @@ impl<'a> Db<'a> {
         if self.settings.has_events {
             self.changes.events.push(Event { class, name, database: self.database, key: key.clone() });
         }
+    }
+
+    /// Records the event that subscribers would [derive](crate::pubsub) from a change to a collection's element rows,
+    /// for a change that those rows do not show.
+    pub(super) fn notify_change(&mut self, kind: Kind, key: &Bytes, is_written: bool) {
+        if !self.settings.has_events {
+            let (class, name) = (kind.letter(), kind.change_event(is_written));
+            self.changes.events.push(Event { class, name, database: self.database, key: key.clone() });
+        }
+    }
+
+    /// Shows that the procedure removes elements without deleting rows, which the leader admits on a full disk (C30).
+    pub(super) fn mark_removal(&mut self) -> Result<()> {
+        if self.settings.has_claims { self.write_row(Bytes::from_static(REMOVAL), Effect::Release) } else { Ok(()) }
     }
 
     /// Publishes a message when the procedure commits.

@@ -96,7 +96,7 @@ impl Hash {
 
     /// Returns all fields with their values.
     pub(crate) fn all(&self, db: &mut Db<'_>) -> Result<Vec<(Bytes, Bytes)>> {
-        let (mut scan, mut fields) = (self.collection.elements().scan(.., false).expecting(128), Vec::new());
+        let (mut scan, mut fields) = (self.collection.scan(), Vec::new());
         while let Some((encoded, value)) = self.next(db, &mut scan)? {
             db.keep(ROW_BYTES + self.collection.elements().prefix.len() + encoded.len() + value.len())?;
             fields.push((self.collection.decode_name(db, encoded)?, value));

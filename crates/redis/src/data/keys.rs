@@ -18,7 +18,7 @@ use crate::number;
 
 /// Row prefix for published messages.
 pub(crate) const MESSAGES: &[u8] = b"!redis!m";
-/// Marks the entries that only remove dead first-layout elements.
+/// Marks the entries that only delete dead rows or move rows.
 pub(crate) const SWEPT: &[u8] = b"!redis!cleaned";
 /// Number of databases, as in Redis's default configuration.
 pub(crate) const DATABASES: u32 = 16;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, KeyRange,
     internal::{simulation::Bug, within},
-    procedure::{CollectionHead, Effect, KeyCount, elements_prefix},
+    procedure::{CollectionHead, Effect, KeyCount, PACKED, elements_prefix},
 };
 
 use super::{
@@ -24,6 +24,7 @@ const KEY_BYTES_MAX: usize = 15 << 10;
 /// Maximum number of keys that a command waits for. Each needs a watch.
 const BLOCKED_KEYS_MAX: usize = 1000;
 
+#[expect(clippy::large_enum_variant, reason = "it lives only on the stack")]
 pub(crate) enum Object {
     String(Bytes),
     Collection(Collection),
@@ -103,6 +104,7 @@ impl Db<'_> {
     /// discards its own pending ones.
     pub(super) fn replace(&mut self, key: Bytes, effect: Effect) -> Result<()> {
         if let Some(Effect::Put(value, _)) = self.writes.effect(&key)
+            && !value.starts_with(PACKED)
             && let Some(head) = Head::decode(value)
         {
             self.discard(&elements_prefix(&key, head.version));
@@ -166,18 +168,14 @@ impl Db<'_> {
 
     /// Scans the keys with a name in `range`, with their [values](Db::value).
     pub(crate) fn keys(&mut self, range: KeyRange, reverse: bool) -> Result<Scan> {
-        let rows = Rows { prefix: keys::stored(self.database, &Bytes::new()), is_new: false, proof: Proof::Ranges };
+        let rows = Rows { proof: Proof::Ranges, ..Rows::internal(keys::stored(self.database, &Bytes::new())) };
         let range = if self.database == 0 { range } else { rows.range(range) };
         self.settings.user.map_or(Ok(()), |user| user.check_range(&range))?;
         self.changes.has_scan = true;
         if !self.settings.may_scan {
             return Err(Error::Conflict.into());
         }
-        let mut ranges = if self.database == 0 { around_reserved(range) } else { vec![range] };
-        if !reverse {
-            ranges.reverse();
-        }
-        Ok(Scan::new(rows, ranges, reverse))
+        Ok(Scan::new(&rows, if self.database == 0 { around_reserved(range) } else { vec![range] }, reverse))
     }
 
     /// Lets the procedure commit even if the keys that it has scanned have changed.

@@ -8,7 +8,12 @@ mod head;
 pub(crate) mod keys;
 mod keyspace;
 pub(crate) mod list;
+mod old_layouts;
 mod overlay;
+pub(crate) mod packed;
+pub(crate) mod placement;
+pub(crate) mod rank_index;
+mod relocation;
 mod rows;
 pub(crate) mod sorted_set;
 mod source;
@@ -28,6 +33,9 @@ pub(crate) use self::{
     head::{Head, Kind},
     keyspace::{Object, database_ranges},
     overlay::{Layered, Overlay},
+    packed::Packed,
+    placement::Placement,
+    relocation::{claim, eager_len_max},
     rows::{Rows, Scan},
     source::{LocalSource, RemoteSource, Source},
     watch::watch,

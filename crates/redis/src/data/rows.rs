@@ -1,11 +1,17 @@
 //! Rows under a common prefix, and scans over them.
 
-use std::{ops::Bound, vec};
+use std::{
+    cell::{Cell, RefCell},
+    ops::Bound,
+    rc::Rc,
+    vec,
+};
 
 use bytes::Bytes;
 use coracle_kv::{Expiry, KeyRange, procedure::Effect};
 
-use super::{Db, Result, db::ROW_BYTES};
+use super::{Db, Packed, Placement, Result, db::ROW_BYTES};
+use crate::cpu;
 
 /// Initial and maximum number of rows per scan page.
 const PAGE_LENS: (usize, usize) = (8, 1024);
@@ -26,6 +32,28 @@ pub(super) enum Proof {
     Ranges,
 }
 
+/// The state of rows that are not simply stored under their prefix.
+#[derive(Debug)]
+pub(super) struct Storage {
+    /// The elements, as long as they fit into the head.
+    pub(super) packed: RefCell<Option<Packed>>,
+    /// An unsettled collection's placement, and the position of the tag in its rows' prefix.
+    pub(super) placement: Option<(Placement, usize)>,
+    /// Whether any row was written rather than deleted, if there was a change.
+    pub(super) change: Cell<Option<bool>>,
+}
+
+impl Storage {
+    pub(super) fn packed(packed: Packed) -> Storage {
+        Storage { packed: RefCell::new(Some(packed)), placement: None, change: Cell::new(None) }
+    }
+
+    /// `prefix_len` is the length of a prefix that ends with the tag.
+    pub(super) fn placed(placement: Placement, prefix_len: usize, change: Option<bool>) -> Storage {
+        Storage { packed: RefCell::new(None), placement: Some((placement, prefix_len - 1)), change: Cell::new(change) }
+    }
+}
+
 /// An ordered map within the store, such as a collection's elements. Its methods take and return key suffixes.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows {
@@ -33,20 +61,58 @@ pub(crate) struct Rows {
     /// Whether the procedure has created the collection, so that the store has none of its rows.
     pub(super) is_new: bool,
     pub(super) proof: Proof,
+    /// Shared between clones.
+    pub(super) storage: Option<Rc<Storage>>,
 }
 
 impl Rows {
     /// Returns internal rows that belong to no collection. Before a scan, read a row that counts them.
     pub(crate) fn internal(prefix: impl Into<Bytes>) -> Rows {
-        Rows { prefix: prefix.into(), is_new: false, proof: Proof::EachRow }
+        Rows { prefix: prefix.into(), is_new: false, proof: Proof::EachRow, storage: None }
+    }
+
+    /// Returns the rows whose suffixes start with `prefix`. They must not be packed.
+    pub(super) fn under(&self, prefix: &[u8]) -> Rows {
+        Rows { prefix: self.key(prefix), ..self.clone() }
     }
 
     fn key(&self, suffix: &[u8]) -> Bytes {
         [&self.prefix[..], suffix].concat().into()
     }
 
-    pub(crate) fn get(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<Option<Bytes>> {
+    fn placement(&self) -> Option<&(Placement, usize)> {
+        self.storage.as_ref()?.placement.as_ref()
+    }
+
+    fn locate(&self, suffix: &[u8]) -> Bytes {
         let key = self.key(suffix);
+        self.placement().map_or(key.clone(), |(placement, tag_at)| placement.locate(&key[*tag_at..]))
+    }
+
+    /// Calls `access` if the rows are packed.
+    pub(super) fn with_packed<T>(&self, access: impl FnOnce(&mut Packed) -> T) -> Option<T> {
+        self.storage.as_ref()?.packed.borrow_mut().as_mut().map(access)
+    }
+
+    pub(super) fn record_change(&self, is_written: bool) {
+        if let Some(Storage { change, .. }) = self.storage.as_deref() {
+            change.set(change.get().max(Some(is_written)));
+        }
+    }
+
+    /// Writes packed elements as rows, which they then stay.
+    pub(super) fn unpack(&self, db: &mut Db<'_>) -> Result<()> {
+        let Some(packed) = self.storage.as_ref().and_then(|storage| storage.packed.take()) else { return Ok(()) };
+        db.changes.created.push(self.prefix.clone());
+        let mut rows = packed.rows(|_| true).into_iter();
+        rows.try_for_each(|(suffix, value)| db.write_row(self.key(&suffix), Effect::Put(value, Expiry::Never)))
+    }
+
+    pub(crate) fn get(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<Option<Bytes>> {
+        if let Some(value) = self.with_packed(|packed| packed.get(suffix)) {
+            return db.spend(cpu::ITEM).map(|()| value);
+        }
+        let key = self.locate(suffix);
         db.spend(key.len())?;
         match db.writes.effect(&key) {
             Some(Effect::Put(value, _)) => return Ok(Some(value.clone())),
@@ -60,16 +126,41 @@ impl Rows {
     }
 
     pub(crate) fn put(&self, db: &mut Db<'_>, suffix: &[u8], value: impl Into<Bytes>) -> Result<()> {
-        db.write_row(self.key(suffix), Effect::Put(value.into(), Expiry::Never))
+        let value = value.into();
+        self.record_change(true);
+        if self.with_packed(|packed| packed.put(suffix, &value)) == Some(true) {
+            return db.spend(cpu::ITEM);
+        }
+        self.unpack(db)?;
+        db.write_row(self.locate(suffix), Effect::Put(value, Expiry::Never))
     }
 
     pub(crate) fn delete(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<()> {
-        db.write_row(self.key(suffix), Effect::Delete)
+        self.record_change(false);
+        match self.with_packed(|packed| packed.delete(suffix)) {
+            Some(()) => db.spend(cpu::ITEM),
+            None => db.write_row(self.locate(suffix), Effect::Delete),
+        }
     }
 
     /// Starts a scan over a suffix range.
     pub(crate) fn scan(&self, range: impl Into<KeyRange>, reverse: bool) -> Scan {
-        Scan::new(self.clone(), vec![self.range(range.into())], reverse)
+        let range = range.into();
+        if let Some(mut rows) = self.with_packed(|packed| packed.rows(|suffix| range.contains(suffix))) {
+            if reverse {
+                rows.reverse();
+            }
+            return Scan::over(rows);
+        }
+        let Some((placement, tag_at)) = self.placement() else {
+            return Scan::new(self, [self.range(range)], reverse);
+        };
+        // The prefix may continue after the tag.
+        let (tag, rest) = (self.prefix[*tag_at], self.prefix.slice(tag_at + 1..));
+        let range = if rest.is_empty() { range } else { Rows::internal(rest.clone()).range(range) };
+        let stretches = placement.stretches(tag, &range).into_iter();
+        let ranges = stretches.map(|stretch| (stretch.keys, stretch.prefix_len + rest.len()));
+        Scan::with_prefixes(self, ranges.collect(), reverse)
     }
 
     /// Converts a suffix range to a store key range.
@@ -89,17 +180,34 @@ impl Rows {
 
 /// A scan, which reads ahead in growing pages. It may miss writes that the procedure makes after it has started.
 pub(crate) struct Scan {
-    rows: Rows,
-    /// The remaining ranges, in reverse order.
-    ranges: Vec<KeyRange>,
+    proof: Proof,
+    is_new: bool,
+    /// The remaining ranges with their prefix lengths, in reverse order.
+    ranges: Vec<(KeyRange, usize)>,
     reverse: bool,
     page: vec::IntoIter<(Bytes, Bytes)>,
+    /// The prefix length in the current page.
+    prefix_len: usize,
     page_len: usize,
 }
 
 impl Scan {
-    pub(super) fn new(rows: Rows, ranges: Vec<KeyRange>, reverse: bool) -> Scan {
-        Scan { rows, ranges, reverse, page: Vec::new().into_iter(), page_len: PAGE_LENS.0 }
+    /// Scans store key ranges, which must be in ascending order.
+    pub(super) fn new(rows: &Rows, ranges: impl IntoIterator<Item = KeyRange>, reverse: bool) -> Scan {
+        Scan::with_prefixes(rows, ranges.into_iter().map(|range| (range, rows.prefix.len())).collect(), reverse)
+    }
+
+    fn with_prefixes(rows: &Rows, mut ranges: Vec<(KeyRange, usize)>, reverse: bool) -> Scan {
+        if !reverse {
+            ranges.reverse();
+        }
+        Scan { proof: rows.proof, is_new: rows.is_new, ranges, reverse, ..Scan::over(Vec::new()) }
+    }
+
+    /// Returns a scan that yields these suffixes and values.
+    pub(super) fn over(rows: Vec<(Bytes, Bytes)>) -> Scan {
+        let (page, ranges, page_len) = (rows.into_iter(), Vec::new(), PAGE_LENS.0);
+        Scan { proof: Proof::Head, is_new: true, ranges, reverse: false, page, prefix_len: 0, page_len }
     }
 
     /// Sets the number of rows that the caller will probably need.
@@ -114,31 +222,32 @@ impl Scan {
                 if db.spent() > SLICED_COST_MAX {
                     key = Bytes::copy_from_slice(&key);
                     // A scan over keys looks at their values only for the type.
-                    if self.rows.proof != Proof::Ranges {
+                    if self.proof != Proof::Ranges {
                         value = Bytes::copy_from_slice(&value);
                     }
                 }
-                if self.rows.proof == Proof::EachRow && db.writes.effect(&key).is_none() {
+                if self.proof == Proof::EachRow && db.writes.effect(&key).is_none() {
                     db.depend_on(&key, Some(value.clone()))?;
                 }
-                return Ok(Some((key.slice(self.rows.prefix.len()..), value)));
+                return Ok(Some((key.slice(self.prefix_len..), value)));
             }
-            let Some(mut range) = self.ranges.pop() else { return Ok(None) };
+            let Some((mut range, prefix_len)) = self.ranges.pop() else { return Ok(None) };
             if range.is_empty() {
                 continue;
             }
-            let page = db.page(&range, self.reverse, self.page_len, self.rows.is_new)?;
+            let page = db.page(&range, self.reverse, self.page_len, self.is_new)?;
             if let Some((last, _)) = page.entries.last().filter(|_| page.more) {
                 let (mut rest, last) = (range.clone(), Bytes::copy_from_slice(last));
                 *(if self.reverse { &mut rest.to } else { &mut rest.from }) = Bound::Excluded(last.clone());
                 *(if self.reverse { &mut range.from } else { &mut range.to }) = Bound::Included(last);
-                self.ranges.push(rest);
+                self.ranges.push((rest, prefix_len));
             }
-            match self.rows.proof {
-                Proof::Marker if !self.rows.is_new => db.changes.ranges.push(range),
+            match self.proof {
+                Proof::Marker if !self.is_new => db.changes.ranges.push(range),
                 Proof::Ranges => db.changes.scanned.push(range),
                 _ => {}
             }
+            self.prefix_len = prefix_len;
             (self.page, self.page_len) = (page.entries.into_iter(), PAGE_LENS.1.min(4 * self.page_len));
         }
     }
@@ -150,17 +259,34 @@ impl Scan {
             // A generous limit says little about the range's size.
             self.page_len = (limit - rows.len()).min(self.page_len.max(128));
             let Some((suffix, value)) = self.next(db)? else { break };
-            db.keep(ROW_BYTES + self.rows.prefix.len() + suffix.len() + value.len())?;
+            db.keep(ROW_BYTES + self.prefix_len + suffix.len() + value.len())?;
             rows.push((suffix, value));
         }
         Ok(rows)
+    }
+
+    /// Skips rows until one has this value, but at most `limit`. Returns their number, and that row's suffix.
+    pub(crate) fn find(&mut self, db: &mut Db<'_>, wanted: &[u8], limit: u64) -> Result<(u64, Option<Bytes>)> {
+        let mut skipped = 0;
+        while skipped < limit
+            && let Some((suffix, value)) = self.next(db)?
+        {
+            if value == wanted {
+                return Ok((skipped, Some(suffix)));
+            }
+            let others = self.page.as_slice().iter().take_while(|(_, value)| value != wanted).count() as u64;
+            skipped += 1 + self.skip(db, others.min(limit - skipped - 1))?;
+        }
+        Ok((skipped, None))
     }
 
     /// Skips up to `limit` rows, and returns their number.
     pub(crate) fn skip(&mut self, db: &mut Db<'_>, limit: u64) -> Result<u64> {
         let mut skipped = 0;
         while skipped < limit && self.next(db)?.is_some() {
-            skipped += 1;
+            let more = usize::try_from(limit - skipped - 1).unwrap_or(usize::MAX);
+            let more = if self.proof == Proof::EachRow { 0 } else { more };
+            skipped += 1 + self.page.by_ref().take(more).count() as u64;
         }
         Ok(skipped)
     }

@@ -11,6 +11,8 @@ mod executor;
 mod flush;
 mod invocation;
 mod job;
+#[cfg(test)]
+mod layout_tests;
 mod link;
 mod message;
 mod notes;
@@ -151,6 +153,10 @@ impl Caller {
 
     pub(crate) fn has_executor(&self) -> bool {
         self.state().is_some()
+    }
+
+    pub(crate) fn has_claims(&self) -> bool {
+        self.state().is_some_and(|state| state.has_claims())
     }
 
     /// Returns whether the client may write an internal row as [`Effects`](coracle_kv::procedure::Effects), which can

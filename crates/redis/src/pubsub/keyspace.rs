@@ -2,7 +2,7 @@
 //!
 //! Once `notify-keyspace-events` is set, a procedure's entry carries the events that its commands have recorded. For
 //! all other entries, the events are derived from the changes. Those show a command's result but not its name, so any
-//! write to a string is `set`.
+//! write to a string is `set`. A procedure adds hints for the collections that are packed or unsettled.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -23,7 +23,7 @@ pub(super) fn events(changes: &[Change]) -> Vec<Notification> {
     let (mut events, mut recorded) = (Vec::new(), None::<Vec<Notification>>);
     for change in changes {
         match change {
-            Change::Put { key, value } if key.starts_with(rows::EVENTS) => {
+            Change::Put { key, value } if key.starts_with(rows::EVENTS) && !key.starts_with(rows::HINTS) => {
                 recorded.get_or_insert_default().extend(rows::decode_events(&value.value));
             }
             _ if !is_client_key(change.key()) => {}
@@ -45,16 +45,9 @@ fn derived(changes: &[Change]) -> Vec<Notification> {
     if changes.iter().any(|change| matches!(change, Change::Put { key, .. } if key == SWEPT)) {
         return Vec::new();
     }
-    let of_collections = changed_collections(changes).into_iter().map(|((kind, key), is_written)| {
-        let (written, removed) = match kind {
-            Kind::Hash => ("hset", "hdel"),
-            Kind::List => ("lpush", "lpop"),
-            Kind::Set => ("sadd", "srem"),
-            Kind::SortedSet => ("zadd", "zrem"),
-            Kind::Stream => ("xadd", "xdel"),
-        };
-        event(kind.letter(), if is_written { written } else { removed }, &key)
-    });
+    let of_collections = changed_collections(changes).into_iter();
+    let of_collections =
+        of_collections.map(|((kind, key), is_written)| event(kind.letter(), kind.change_event(is_written), &key));
     let of_keys = changes.iter().filter(|change| is_client_key(change.key())).filter_map(|change| match change {
         Change::Put { key, value } if Kind::of(&value.value).is_none() => Some(event(b'$', "set", key)),
         Change::Deleted { key } => Some(event(b'g', "del", key)),
@@ -78,6 +71,14 @@ fn changed_collections(changes: &[Change]) -> BTreeMap<(Kind, Bytes), bool> {
         }
     }
     for change in changes {
+        if let Change::Put { key, value } = change
+            && key.starts_with(rows::HINTS)
+        {
+            for Notification { class, name, key } in rows::decode_events(&value.value) {
+                let Some(kind) = Kind::from_letter(class) else { continue };
+                *collections.entry((kind, key)).or_insert(false) |= name == kind.change_event(true);
+            }
+        }
         let (row, is_written) = (change.key(), matches!(change, Change::Put { .. }));
         let found = if let Some((key, version)) = versioned_owner(row) {
             // Every command changes the head along with the elements. Garbage collection does not.
@@ -132,7 +133,7 @@ mod tests {
     }
 
     fn head(kind: Kind, version: u64) -> Bytes {
-        Head { kind, version, stamp: 0, len: 1, is_in_place: false, has_index: false, extra: Bytes::new() }.encode()
+        Head { version, len: 1, ..crate::data::new_head(kind, false) }.encode()
     }
 
     fn row(suffix: &str) -> Vec<u8> {

@@ -48,7 +48,7 @@ use self::{
 };
 pub(crate) use self::{
     mailbox::{Mailbox, TOPIC_COST},
-    rows::EVENTS,
+    rows::{EVENTS, HINTS},
     topics::{Topic, is_sentinel_channel},
 };
 use crate::{
@@ -165,12 +165,13 @@ impl Hub {
 
     /// Returns the writes that mark their entry as having no keyspace events.
     pub(crate) fn no_events(&self) -> Vec<(Bytes, Effect)> {
-        if self.has_events() { rows::event_rows(iter::empty()).collect() } else { Vec::new() }
+        if self.has_events() { rows::event_rows(EVENTS, iter::empty()).collect() } else { Vec::new() }
     }
 
     /// Turns a procedure's messages and events into writes, in order. `has_events` is whether it has recorded events.
     pub(crate) fn attach(&self, changes: &mut Changes, has_events: bool) {
-        if has_events && !changes.writes.is_empty() {
+        let has_hints = !has_events && !changes.events.is_empty() && self.mirror.setting().is_none();
+        if has_hints || has_events && !changes.writes.is_empty() {
             let classes = self.mirror.setting().unwrap_or(Classes::DEFAULT);
             let notification = |Event { class, name, database, key }| Notification {
                 class,
@@ -178,7 +179,7 @@ impl Hub {
                 key: keys::stored(database, &key),
             };
             let events = mem::take(&mut changes.events).into_iter().filter(|event| classes.records(event.class));
-            changes.writes.extend(rows::event_rows(events.map(notification)));
+            changes.writes.extend(rows::event_rows(if has_hints { HINTS } else { EVENTS }, events.map(notification)));
         }
         if !changes.messages.is_empty() {
             let first = self.next_message.fetch_add(changes.messages.len() as u64, Ordering::Relaxed);

@@ -5,6 +5,7 @@
 //! | Message | `!redis!m`, number | Channel length, `:`, channel, payload |
 //! | Sharded message | The same | `s`, then the same |
 //! | A procedure's events | `!redis!e`, number | For each: class, name and store key, the last two with their lengths |
+//! | Changes that element rows do not show | `!redis!ed`, number | The same |
 //! | `notify-keyspace-events` | `!redis!ue` | The letters |
 //! | Subscriber counts | `!redis!un`, node, `:`, page | For each topic: `c`, `p` or `s`, name with its length, count (u32) |
 //!
@@ -23,6 +24,8 @@ use crate::data::{
 
 /// Prefix for the rows that hold a procedure's events. They reveal keys, so they are kept apart from messages.
 pub(crate) const EVENTS: &[u8] = b"!redis!e";
+/// Prefix for the rows that add to the events that receivers derive.
+pub(crate) const HINTS: &[u8] = b"!redis!ed";
 /// Prefix for the rows that every node mirrors.
 pub(super) const MIRRORED: &[u8] = b"!redis!u";
 /// Key of `notify-keyspace-events`.
@@ -64,9 +67,12 @@ pub(super) fn decode_message(value: &Bytes) -> Option<Message> {
     Some(Message { channel, payload, is_sharded: sharded.is_some() })
 }
 
-/// Returns the rows with a procedure's events. There is at least one, which tells the receivers not to derive events
-/// from the entry's changes.
-pub(super) fn event_rows(events: impl Iterator<Item = Notification>) -> impl Iterator<Item = (Bytes, Effect)> {
+/// Returns the rows with a procedure's events. There is at least one. Under [`EVENTS`], it tells the receivers not to
+/// derive events from the entry's changes.
+pub(super) fn event_rows(
+    prefix: &'static [u8],
+    events: impl Iterator<Item = Notification>,
+) -> impl Iterator<Item = (Bytes, Effect)> {
     let (mut values, mut value) = (Vec::new(), Vec::new());
     for Notification { class, name, key } in events {
         if value.len() >= EVENT_ROW_BYTES {
@@ -75,9 +81,9 @@ pub(super) fn event_rows(events: impl Iterator<Item = Notification>) -> impl Ite
         value.push(class);
         value = keys::with_len(keys::with_len(value, &name), &key);
     }
-    values.into_iter().chain([value]).enumerate().map(|(number, value)| {
+    values.into_iter().chain([value]).enumerate().map(move |(number, value)| {
         let expiry = if number == 0 { Expiry::Never } else { TEMPORARY };
-        ([EVENTS, number.to_string().as_bytes()].concat().into(), Effect::Put(value.into(), expiry))
+        ([prefix, number.to_string().as_bytes()].concat().into(), Effect::Put(value.into(), expiry))
     })
 }
 
@@ -146,7 +152,7 @@ mod tests {
     #[test]
     fn events_and_counts_keep_their_encoding() {
         let event = Notification { class: b'g', name: "del".into(), key: "a".into() };
-        let rows: Vec<_> = event_rows([event].into_iter()).collect();
+        let rows: Vec<_> = event_rows(EVENTS, [event].into_iter()).collect();
         assert_eq!(rows, [("!redis!e0".into(), Effect::Put("g3:del1:a".into(), Expiry::Never))]);
         let counts = BTreeMap::from([(Topic::Channel("a".into()), 1), (Topic::Pattern("b*".into()), 258)]);
         assert_eq!(encode_counts(&counts), "c1:a\0\0\0\x01p2:b*\0\0\x01\x02");
@@ -161,7 +167,7 @@ mod tests {
             }
             let counts: Vec<_> = decode_counts(&value).collect();
             prop_assert!(value.starts_with(&encode_counts(counts.iter().map(|(topic, count)| (topic, count)))));
-            for (_, effect) in event_rows(decode_events(&value)) {
+            for (_, effect) in event_rows(EVENTS, decode_events(&value)) {
                 prop_assert!(matches!(effect, Effect::Put(encoded, _) if value.starts_with(&encoded)));
             }
         }

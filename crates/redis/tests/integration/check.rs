@@ -16,6 +16,13 @@ async fn serve(kv: Arc<dyn Kv>) -> (Level, Client) {
     (Level::new(kv.clone()), Client::connect(start(kv).await).await)
 }
 
+/// Serves a cluster in format 9, where even the smallest collection has rows.
+async fn serve_rows() -> (TestCluster, Level, Client) {
+    let cluster = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 9)).await;
+    let (db, client) = serve(cluster.node(0).kv()).await;
+    (cluster, db, client)
+}
+
 async fn run(client: &mut Client, requests: &str) {
     for request in requests.split("; ") {
         assert!(!client.ask(request).await.starts_with('-'), "{request}");
@@ -105,7 +112,7 @@ async fn staged_and_collectable_rows_are_not_damage() {
 
 #[tokio::test]
 async fn damage_from_stale_rows_is_repaired_in_each_type() {
-    let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
+    let (_cluster, db, mut client) = serve_rows().await;
     add_members(&mut client, 300).await;
     run(&mut client, "HSET h a 1 b 2; HEXPIRE h 1000 FIELDS 1 a; SADD s a b c; XADD t 1 f v; XADD t 2 f v").await;
     run(&mut client, "XGROUP CREATE t g 0; RPUSH l a b c d; ZADD y 1 a 2 b; EXPIRE z 1000").await;
@@ -142,7 +149,7 @@ async fn damage_from_stale_rows_is_repaired_in_each_type() {
 
 #[tokio::test]
 async fn key_without_elements_is_removed_and_undecodable_rows_stay() {
-    let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
+    let (_cluster, db, mut client) = serve_rows().await;
     run(&mut client, "ZADD z 1 a; SELECT 2; SADD s a").await;
     let set = db.prefix("!redis!s+11:!redis!d2:s").keys().collect_all().await.unwrap();
     write(&db, [Step::del(set[0].clone()), Step::put(rows(&db, "z").await[0].0.clone(), "bad")]).await;
@@ -205,11 +212,22 @@ async fn repair_in_several_transactions_loses_no_concurrent_write() {
 
 #[tokio::test]
 async fn command_on_a_damaged_collection_names_the_check() {
-    let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
+    let (_cluster, db, mut client) = serve_rows().await;
     run(&mut client, "RPUSH l a b c").await;
     write(&db, [Step::del(rows(&db, "l").await[0].0.clone())]).await;
     let reply = client.ask("RPOPLPUSH l l").await + &client.ask("LPOP l 3").await;
     assert!(reply.contains("-ERR") && reply.contains("coracle verify"), "{reply}");
     assert_eq!(repair_all(&db).await, ["l"]);
     assert_eq!(client.ask("LLEN l").await, ":2");
+}
+
+#[tokio::test]
+async fn list_with_gaps_keeps_them_and_gets_a_new_index() {
+    let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
+    ask_long(&mut client, "RPUSH l", (0..300).map(|number| number.to_string())).await;
+    run(&mut client, "LREM l 1 100; LINSERT l AFTER 200 new").await;
+    assert_eq!(check(&db).await.unwrap().damaged, []);
+    write(&db, [Step::del(rows(&db, "l").await[5].0.clone())]).await;
+    assert_eq!(repair_all(&db).await, ["l"]);
+    expect(&mut client, "LLEN l -> :299\nLINDEX l 199 -> \"new\"").await;
 }

@@ -16,6 +16,7 @@ mod functions;
 mod geo;
 mod hashes;
 mod isolation;
+mod layout;
 mod library;
 mod limits;
 mod lists;

@@ -50,7 +50,9 @@ async fn c26_collections_are_converted_after_the_switch_and_dead_rows_are_delete
         let is_head = |value: Option<Bytes>| value.is_some_and(|value| CollectionHead::parse(&value).is_some());
         cluster.wait_until("the conversion", async || db.get(key).await.is_ok_and(is_head)).await;
     }
-    wait_for_no_rows(&db, "!redis!s4:dead").await;
+    for prefix in ["!redis!s4:dead", "!redis!h1:h", "!redis!l1:l", "!redis!z1:z", "!redis!tw"] {
+        wait_for_no_rows(&db, prefix).await;
+    }
     assert!(!db.prefix("!redis!s+1:z").keys().collect_all().await.unwrap().is_empty(), "no rank index");
     let script = r#"
         HLEN h -> :2

@@ -18,7 +18,7 @@ async fn combinations_check_every_key_and_replace_their_target() {
         SADD b 9 10 11 -> :3
         SET text x -> +OK
         SINTER a b -> ["9", "10"]
-        SUNION a absent b -> ["10", "11", "9", "x"]
+        SUNION a absent b -> ["9", "10", "x", "11"]
         SDIFF a absent b -> ["x"]
         SINTER absent text -> -WRONGTYPE Operation against a key holding the wrong kind of value
         SINTERCARD 2 a b -> :2

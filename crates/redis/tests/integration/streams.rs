@@ -89,6 +89,9 @@ async fn info_shows_deliveries_and_their_times() {
     let pending = client.ask("XPENDING s g - + 9 c").await;
     assert!(pending.starts_with(r#"[["1-0", "c", :"#) && pending.ends_with(", :2]]"), "{pending}");
     client.ask("XCLAIM s g c 0 1 TIME 1000 RETRYCOUNT 7").await;
+    client.ask("XGROUP CREATECONSUMER s g b").await;
+    let consumers = client.ask("XINFO CONSUMERS s g").await;
+    assert!(consumers.contains(r#""inactive", :-1], ["name", "c""#) && !consumers.ends_with(":-1]]"), "{consumers}");
     let full = client.ask("XINFO STREAM s FULL").await;
     assert!(full.contains(r#""lag", :0, "pel-count", :1, "pending", [["1-0", "c", :1000, :7]]"#), "{full}");
     assert!(full.ends_with(r#""pel-count", :1, "pending", [["1-0", :1000, :7]]]]]]]"#), "{full}");

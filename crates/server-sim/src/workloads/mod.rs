@@ -3,6 +3,7 @@
 mod access;
 mod ballast;
 mod bank;
+pub(crate) mod collections;
 mod commands;
 mod counters;
 mod expiry;
@@ -78,6 +79,7 @@ pub(crate) enum Name {
     Space,
     Reads,
     Revocation,
+    Collections,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -87,7 +89,8 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     let is_chosen = |name: &Name| match name {
         Access | Revocation if !shape.has_users => false,
         // Their data would fill the store for good, or their checks need room.
-        Commands | Tables | Ranges | Reads if shape.may_be_full() => false,
+        Commands | Tables | Ranges | Reads | Collections if shape.may_be_full() => false,
+        Collections if !shape.has_small_limits => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
         Ledgers if !shape.has_small_limits || matches!(shape.profile, Profile::FullDisks | Profile::TinyDisks) => false,
@@ -121,6 +124,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Queue => Box::new(queue::Queue),
         Name::Reads => Box::new(reads::Reads),
         Name::Revocation => Box::new(revocation::Revocation),
+        Name::Collections => Box::<collections::Collections>::default(),
         Name::Space => Box::new(space::Space),
     })
 }

@@ -34,6 +34,14 @@ impl Store {
             "SET app:text hello",
             "HSET other f v",
         ]);
+        // A long element turns these into rows for good, while the hash and the set stay in their heads.
+        let long = "x".repeat(5000);
+        store.run(&[
+            &format!("RPUSH app:list {long}"),
+            "RPOP app:list",
+            &format!("ZADD app:zset 9 {long}"),
+            "ZPOPMAX app:zset",
+        ]);
         store
     }
 
@@ -58,7 +66,7 @@ impl Store {
     /// Checks that the keys with this prefix are exactly as [`Store::filled`] wrote them.
     #[track_caller]
     fn expect_filled(&mut self, prefix: &str) {
-        assert_eq!(self.words(&format!("HGETALL {prefix}hash")), "lang en name ada");
+        assert_eq!(self.words(&format!("HGETALL {prefix}hash")), "name ada lang en");
         assert_eq!(self.words(&format!("LRANGE {prefix}list 0 -1")), "a b c");
         assert_eq!(self.words(&format!("SMEMBERS {prefix}set")), "x y");
         assert_eq!(self.words(&format!("ZRANGE {prefix}zset 0 -1 WITHSCORES")), "low -1.5 two 2");
@@ -281,11 +289,38 @@ fn clear_spares_the_elements_of_collections_outside_its_range() {
 #[test]
 fn truncated_dump_does_not_replace_a_collection() {
     let mut store = Store::filled();
-    for key in ["app:hash", "app:list", "app:set", "app:zset"] {
+    store.run(&[&format!("HSET wide a {0} b {0}", "x".repeat(5000))]);
+    for key in ["wide", "app:list", "app:zset"] {
         let dump = String::from_utf8(feed(&store.node, &["dump", "--prefix", key], b"").stdout).unwrap();
         // The head and one element.
         let (code, messages) = store.load(&dump.split_inclusive('\n').take(2).collect::<String>());
         assert!(code == 65 && messages.contains("is truncated"), "{code}: {messages}");
     }
     store.expect_filled("app:");
+}
+
+#[test]
+fn collection_is_copied_whole_right_after_a_rename_and_a_range_removal() {
+    let (mut store, folder) = (Store::start(), tempfile::tempdir().unwrap());
+    let members: String = (0..6000).map(|number| format!(" {number} m{number}")).collect();
+    store.run(&[
+        &format!("ZADD old{members}"),
+        "RENAME old app:new",
+        "ZREMRANGEBYSCORE app:new 1 999",
+        "ZADD app:new 5 back",
+    ]);
+    let (dump, backup) = (path(folder.path(), "dump"), path(folder.path(), "backup"));
+    store.node.ok(&["backup", &backup]);
+    store.node.ok(&["dump", &dump, "--prefix", "app:"]);
+    for command in [&["load", &dump][..], &["restore", &backup, "--prefix", ""]] {
+        let mut target = Store::start();
+        target.node.ok(command);
+        assert_eq!(target.words("ZRANGE app:new 0 2"), "m0 back m1000");
+        assert_eq!(
+            target.query::<(i64, Option<i64>)>(
+                "EVAL return{redis.call('ZCARD',KEYS[1]),redis.call('ZSCORE',KEYS[1],'m7')} 1 app:new"
+            ),
+            (5002, None)
+        );
+    }
 }

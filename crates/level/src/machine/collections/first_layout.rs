@@ -3,15 +3,18 @@
 //! Such a write may still be in flight when the format switches. It would change a collection's elements without its
 //! head, whose size would then be wrong.
 
+use coracle_core::ClusterFormat;
+
 use crate::api::{
     Error, KeyRange, Result, Step,
     collection::{CollectionHead, is_first_layout, split_element},
+    unsupported::{FIRST_LAYOUT, PACKED_LAYOUT},
 };
 use crate::machine::unknown_variant;
 
 /// Checks every step in a transaction.
 #[deny(clippy::wildcard_enum_match_arm)]
-pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>) -> Result<()> {
+pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>, format: ClusterFormat) -> Result<()> {
     let (mut writes_element, mut puts_head) = (false, false);
     for step in steps {
         match step {
@@ -26,7 +29,7 @@ pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>) -> Result<()> {
             Step::Clear { range, .. } => writes_element |= is_within_collection(range),
             Step::Create { key, elements, .. } | Step::DeleteEmpty { key, elements, .. } => {
                 if is_first_layout(key) || is_within_collection(elements) {
-                    return Err(rejected());
+                    return Err(rejected(format));
                 }
             }
             Step::Push { list: prefix, .. }
@@ -34,13 +37,13 @@ pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>) -> Result<()> {
             | Step::Rank { ranking: prefix, .. }
             | Step::Unrank { ranking: prefix, .. } => {
                 if is_first_layout(prefix) {
-                    return Err(rejected());
+                    return Err(rejected(format));
                 }
             }
             _ => unknown_variant(),
         }
     }
-    if writes_element && !puts_head { Err(rejected()) } else { Ok(()) }
+    if writes_element && !puts_head { Err(rejected(format)) } else { Ok(()) }
 }
 
 fn is_within_collection(range: &KeyRange) -> bool {
@@ -48,6 +51,6 @@ fn is_within_collection(range: &KeyRange) -> bool {
     element.is_some_and(|(prefix, _)| range.has_prefix(prefix))
 }
 
-fn rejected() -> Error {
-    Error::Rejected(crate::api::unsupported::FIRST_LAYOUT.to_owned())
+fn rejected(format: ClusterFormat) -> Error {
+    Error::Rejected([FIRST_LAYOUT, if format >= ClusterFormat::V0_1_3 { PACKED_LAYOUT } else { "" }].concat())
 }

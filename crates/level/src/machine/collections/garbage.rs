@@ -15,14 +15,14 @@ use std::{ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
-    ClusterFormat::{self, V0_1_2},
+    ClusterFormat::{self, V0_1_2, V0_1_3},
     LogTime, TIME_RESOLUTION,
 };
-use coracle_storage::{KvStore, Result, ScanRange};
+use coracle_storage::{KvStore, Result, ScanRange, simulation::Bug};
 
 use crate::api::{
     KeyRange,
-    collection::{ELEMENTS, GUARDS, elements_prefix},
+    collection::{ELEMENTS, GUARDS, claim_row, elements_prefix},
 };
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
@@ -232,8 +232,9 @@ impl LevelMachine {
 
     /// Adds deletes for a collection's elements to `changes` while there is room. Returns whether it finished.
     fn take_elements(&self, key: &[u8], version: u64, room: &mut u64, changes: &mut Changes) -> Result<bool> {
-        // The head may have been restored, or moved between the key and its guard. Its next removal requeues it.
-        for holder in [key, &[GUARDS, key].concat()] {
+        // The head may have been restored, or moved to a guard or claim. Its next removal requeues it.
+        let claim = (self.format >= V0_1_3 && !Bug::ClaimsIgnored.is_on()).then(|| claim_row(key, version));
+        for holder in [key, &[GUARDS, key].concat()].into_iter().chain(claim.as_deref()) {
             if self.stored(holder)?.is_some_and(|head| head.collection == Some(version)) {
                 return Ok(true);
             }

@@ -9,7 +9,7 @@ pub(super) mod key_counts;
 mod steps;
 
 use bytes::Bytes;
-use coracle_core::ClusterFormat::V0_1_2;
+use coracle_core::ClusterFormat::{V0_1_2, V0_1_3};
 
 use super::{LevelMachine, head::ValueHead};
 pub(super) use crate::api::collection::{SPACES_MAX, is_client_key};
@@ -29,10 +29,15 @@ impl LevelMachine {
         if let Some(version) = before.and_then(|before| before.collection)
             && self.format >= V0_1_2
             && after.is_none_or(|head| head.collection != Some(version))
-            && let Some(owner) = collection::owner(key)
+            && let Some(owner) = collection::owner(key).or_else(|| self.claimed_key(key, version))
         {
             self.garbage.add(owner, version, &mut self.batch);
         }
+    }
+
+    /// Returns the key whose elements a row claims.
+    fn claimed_key<'a>(&self, row: &'a [u8], version: u64) -> Option<&'a [u8]> {
+        collection::split_claim(row).filter(|claim| claim.1 == version && self.format >= V0_1_3).map(|(key, _)| key)
     }
 
     pub(super) fn is_element(&self, key: &[u8]) -> bool {
@@ -54,7 +59,8 @@ pub(super) fn effects_may_grow(writes: &[(Bytes, Effect)]) -> bool {
             Effect::Expire(_) => {}
             Effect::Delete | Effect::Release => removals += 1,
             Effect::Put(value, _) => {
-                if value.len() > INDEX_BYTES_MAX || (is_client_key(key) && version(value).is_none()) {
+                let is_head = version(value).is_some() || value.starts_with(collection::PACKED);
+                if value.len() > INDEX_BYTES_MAX || (is_client_key(key) && !is_head) {
                     return true;
                 }
                 puts += 1;

@@ -1,4 +1,4 @@
-//! Commands that copy or move a value to another key. A collection's rows embed its key, so they are all rewritten.
+//! Commands that copy or move a value to another key.
 
 use std::collections::BTreeSet;
 
@@ -34,17 +34,20 @@ fn notify(db: &mut Db<'_>, event: &'static str, (database, key): Place<'_>) -> R
     })
 }
 
-/// Overwrites a key with the source key's value and expiry, if the source exists.
-fn duplicate(db: &mut Db<'_>, from: Place<'_>, (database, key): Place<'_>) -> Result<()> {
+/// Overwrites a key with the source key's value and expiry, if the source exists. If the source will be deleted, a
+/// large collection keeps its rows.
+fn duplicate(db: &mut Db<'_>, from: Place<'_>, (database, key): Place<'_>, is_move: bool) -> Result<()> {
     let source = in_database(db, from.0, |db| Ok(db.object(from.1)?.zip(db.expiry(from.1)?)))?;
     in_database(db, database, |db| match source {
         None => Ok(()),
         Some((Object::String(value), expiry)) => db.set_string(key, value, expiry),
         Some((Object::Collection(mut collection), expiry)) => {
-            let target = Collection::create(db, collection.kind(), key)?;
-            collection.copy_to(db, target)?;
-            if expiry != Expiry::Never && db.exists(key)? {
-                db.set_expiry(key, expiry)?;
+            if !(is_move && collection.move_head(db, key, expiry)?) {
+                let target = Collection::create(db, collection.kind(), key)?;
+                collection.copy_to(db, target)?;
+                if expiry != Expiry::Never && db.exists(key)? {
+                    db.set_expiry(key, expiry)?;
+                }
             }
             hash::after_copy(db, key)
         }
@@ -52,7 +55,7 @@ fn duplicate(db: &mut Db<'_>, from: Place<'_>, (database, key): Place<'_>) -> Re
 }
 
 fn relocate(db: &mut Db<'_>, from: Place<'_>, to: Place<'_>) -> Result<()> {
-    duplicate(db, from, to)?;
+    duplicate(db, from, to, true)?;
     in_database(db, from.0, |db| db.delete(from.1)).map(drop)
 }
 
@@ -88,7 +91,7 @@ pub(super) fn copy(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     if !exists(db, from)? || !replaces && exists(db, to)? {
         return Ok(false.into());
     }
-    duplicate(db, from, to)?;
+    duplicate(db, from, to, false)?;
     notify(db, "copy_to", to)?;
     Ok(true.into())
 }

@@ -1,15 +1,16 @@
-//! Set commands. A set has one row per member, with an empty value.
+//! Set commands. Each member is a row suffix, with an empty value.
 
 pub(super) mod random;
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use bytes::Bytes;
+use coracle_kv::Expiry;
 
 use super::{Arguments, Keys, Outcome, Spec, lists::NOT_POSITIVE};
 use crate::{
     cpu,
-    data::{Collection, Db, Kind, Result},
+    data::{Collection, Db, Kind, Layout, Result},
     error, number,
     resp::Reply,
 };
@@ -34,7 +35,10 @@ pub(super) const COMMANDS: &[Spec] = &[
 ];
 
 /// Redis returns integer sets up to this size in numeric order, which applications come to rely on.
-const ORDERED_LEN_MAX: usize = 512;
+pub(super) const ORDERED_LEN_MAX: usize = 512;
+
+/// Size above which popped members do not fit in a log entry, so `SPOP` writes a new set, whose rows can be staged.
+const POPPED_BYTES_MAX: usize = 2 << 20;
 
 fn open(db: &mut Db<'_>, key: &Bytes) -> Result<Option<Collection>> {
     Collection::open(db, Kind::Set, key)
@@ -156,6 +160,16 @@ fn spop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         if count.is_some() && members.len() as u64 == set.len(db)? {
             // An empty replacement deletes the key without a write for each member.
             set = Collection::create(db, Kind::Set, key)?;
+        } else if count.is_some()
+            && db.settings().layout == Layout::Versioned
+            && members.iter().map(|member| 8 + member.len()).sum::<usize>() > POPPED_BYTES_MAX
+        {
+            let (expiry, popped) = (db.expiry(key)?, HashSet::<&Bytes>::from_iter(&members));
+            let (rest, mut set) = (self::members(db, &set, (&[], false))?, Collection::create(db, Kind::Set, key)?);
+            rest.iter().filter(|it| !popped.contains(it)).try_for_each(|it| add(db, &mut set, it).map(drop))?;
+            save(db, set, "spop")?;
+            expiry.filter(|it| *it != Expiry::Never).map_or(Ok(()), |expiry| db.set_expiry(key, expiry))?;
+            return Ok(set_reply(members));
         } else {
             members.iter().try_for_each(|member| remove(db, &mut set, member).map(drop))?;
         }
@@ -184,7 +198,7 @@ fn filter(
     (others, is_common): (&[Collection], bool),
     mut visit: impl FnMut(&mut Db<'_>, Bytes) -> Result<bool>,
 ) -> Result<()> {
-    let mut scan = set.elements().scan(.., false).expecting(64);
+    let mut scan = set.scan();
     'members: while let Some((encoded, _)) = scan.next(db)? {
         for other in others {
             if contains(db, other, &encoded)? != is_common {
@@ -221,11 +235,11 @@ fn members(db: &mut Db<'_>, set: &Collection, test: (&[Collection], bool)) -> Re
 fn combined(db: &mut Db<'_>, mut args: Arguments<'_>) -> Result<Vec<Bytes>> {
     let sets = open_all(db, args.rest())?;
     if args.command.starts_with("sunion") {
-        let mut union = BTreeSet::new();
+        let (mut union, mut seen) = (Vec::new(), HashSet::new());
         for set in sets.iter().flatten() {
-            union.extend(members(db, set, (&[], false))?);
+            union.extend(members(db, set, (&[], false))?.into_iter().filter(|member| seen.insert(member.clone())));
         }
-        return Ok(Vec::from_iter(union));
+        return Ok(union);
     }
     let is_common = args.command.starts_with("sinter");
     let sets = match sets.first() {

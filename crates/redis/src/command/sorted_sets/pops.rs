@@ -16,7 +16,7 @@ use crate::{
 fn pop(db: &mut Db<'_>, mut set: SortedSet, is_max: bool, count: u64) -> Result<Vec<Member>> {
     let members = set.slice(db, 0..count, is_max)?;
     if !members.is_empty() {
-        members.iter().try_for_each(|(name, score)| set.remove(db, name, *score))?;
+        set.remove_consecutive(db, &members)?;
         db.notify(b'z', if is_max { "zpopmax" } else { "zpopmin" }, set.key());
         set.save(db)?;
     }

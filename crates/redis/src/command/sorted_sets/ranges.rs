@@ -16,9 +16,6 @@ use crate::{
     score,
 };
 
-/// When removing at least this many members, it pays to check whether the whole set can be dropped instead.
-const BULK_LEN: u64 = 256;
-
 /// The property by which a command selects members.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum By {
@@ -151,38 +148,13 @@ pub(super) fn zcount(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 pub(super) fn zremrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let (key, selection) = (args.word()?, Selection::parse(By::of(args.command), args.word()?, args.word()?)?);
     let Some(mut set) = SortedSet::open(db, key)? else { return Ok(Reply::Integer(0)) };
-    let removed = match members_unless_all(db, &set, &selection)? {
-        Some(members) => {
-            members.iter().try_for_each(|(name, score)| set.remove(db, name, *score))?;
-            members.len() as u64
-        }
-        None => {
-            set.clear();
-            set.len()
-        }
+    let removed = match selection {
+        Selection::Ranks(first, last) => set.remove_ranks(db, ranks(&set, first, last))?,
+        Selection::Span(span) => set.remove_span(db, &span)?,
     };
     if removed > 0 {
         db.notify(b'z', args.command, key);
         set.save(db)?;
     }
     Ok(Reply::count(removed))
-}
-
-/// Returns the selected members, or `None` if the selection covers an entire large set.
-fn members_unless_all(db: &mut Db<'_>, set: &SortedSet, selection: &Selection) -> Result<Option<Vec<Member>>> {
-    match selection {
-        Selection::Ranks(first, last) => match ranks(set, *first, *last) {
-            ranks if set.len() >= BULK_LEN && ranks == (0..set.len()) => Ok(None),
-            ranks => set.slice(db, ranks, false).map(Some),
-        },
-        Selection::Span(span) => {
-            let mut scan = set.scan(db, span, false, 0, BULK_LEN)?;
-            let mut members = scan.take(db, BULK_LEN)?;
-            if members.len() as u64 == BULK_LEN && set.count(db, span)? == set.len() {
-                return Ok(None);
-            }
-            members.extend(scan.take(db, u64::MAX)?);
-            Ok(Some(members))
-        }
-    }
 }

@@ -94,9 +94,10 @@ fn groups(db: &mut Db<'_>, stream: &Stream) -> Outcome {
 
 fn consumers(db: &mut Db<'_>, stream: &Stream, name: &Bytes) -> Outcome {
     let (group, now) = (stream.group(db, name)?.ok_or_else(|| no_group(stream.key(), name))?, unix_millis());
-    let describe = |(name, Consumer { seen_at, pending })| {
-        let idle = Reply::Integer(now.saturating_sub(seen_at).max(0));
-        Reply::map([("name", Reply::Bulk(name)), ("pending", Reply::count(pending)), ("idle", idle)])
+    let describe = |(name, Consumer { seen_at, active_at, pending })| {
+        let since = |time: i64| Reply::Integer(if time < 0 { -1 } else { now.saturating_sub(time).max(0) });
+        let times = [("idle", since(seen_at)), ("inactive", since(active_at))];
+        Reply::map([("name", Reply::Bulk(name)), ("pending", Reply::count(pending))].into_iter().chain(times))
     };
     Ok(Reply::Array(group.consumers(db)?.into_iter().map(describe).collect()))
 }
@@ -111,6 +112,7 @@ fn full(db: &mut Db<'_>, stream: &Stream, count: u64) -> Outcome {
             consumers.push(Reply::map([
                 ("name", Reply::Bulk(name)),
                 ("seen-time", Reply::Integer(consumer.seen_at)),
+                ("active-time", Reply::Integer(consumer.active_at)),
                 ("pel-count", Reply::count(consumer.pending)),
                 ("pending", pending),
             ]));

@@ -132,6 +132,7 @@ impl<'a> Claim<'a> {
         let (consumer, deliveries) = (self.consumer.clone(), self.deliveries.unwrap_or(deliveries));
         let pending = Pending { id, consumer, delivered_at: self.delivered_at, deliveries };
         group.see(db, stream, self.consumer, self.now)?;
+        group.set_active(self.consumer, self.now);
         group.assign(db, &pending, old.as_ref().map(|old| &old.consumer))?;
         Ok(Claimed::Taken(reply))
     }

@@ -162,6 +162,7 @@ impl<'a> Read<'a> {
         }
         let (now, has_pending) = (unix_millis(), group.state.pending > 0);
         group.see(db, stream, consumer, now)?;
+        group.set_active(consumer, now);
         for id in entries.iter().map(|entry| entry.id) {
             group.advance(db, stream, id)?;
             if !self.no_ack {

@@ -1,11 +1,12 @@
-//! Sorted sets: two element rows for each member, and an [index](index) that finds ranks in large sets.
+//! Sorted sets: two element rows for each member, and an [index](super::rank_index) that finds ranks in large sets.
 //!
 //! | Element row | Value |
 //! |---|---|
 //! | `m`, name | Score |
 //! | `s`, score, name | Empty |
+//!
+//! A large range removal takes only the score rows. Their member rows are stale until the sweeper deletes both.
 
-pub(crate) mod index;
 #[cfg(test)]
 mod tests;
 
@@ -14,8 +15,14 @@ use std::ops::{Bound, Range};
 use bytes::Bytes;
 use coracle_kv::collections::{RankingKeys, Score};
 
-use self::index::{BUCKET_MAX, Index};
-use super::{Collection, Db, Failure, Kind, Result, Scan, collection::NAME_BYTES_MAX, db::ROW_BYTES};
+use super::{
+    Collection, Db, Failure, Kind, Result, Scan,
+    collection::NAME_BYTES_MAX,
+    db::ROW_BYTES,
+    eager_len_max, long_name_row,
+    placement::{ELEMENT, Placement},
+    rank_index::{self, BUCKET_MAX, Change, Index, SKIP_MAX},
+};
 
 pub(crate) const KEYS: RankingKeys<'static> = RankingKeys(b"");
 /// Bounds for the rows ordered by name.
@@ -24,8 +31,8 @@ const NAMES_END: Bytes = Bytes::from_static(b"n");
 /// Bounds for the rows ordered by score.
 pub(crate) const SCORES_START: Bytes = Bytes::from_static(b"s");
 pub(crate) const SCORES_END: Bytes = Bytes::from_static(b"t");
-/// Up to this many rows, skipping is cheaper than an index lookup.
-const SKIP_MAX: u64 = BUCKET_MAX / 2;
+/// Total size of the names up to which a range removal deletes their rows itself.
+const EAGER_BYTES_MAX: usize = 128 << 10;
 
 /// A name and its score.
 pub(crate) type Member = (Bytes, Score);
@@ -55,6 +62,13 @@ impl Span {
         Span(row(rows.from)..row(rows.to))
     }
 
+    /// Returns the span from one member to another, in either order.
+    fn between(one: &Member, other: &Member) -> Span {
+        let mut rows = [one, other].map(|(name, score)| KEYS.entry(*score, &Collection::encode_name(name)));
+        rows.sort_unstable();
+        Span(rows[0].clone()..successor(&rows[1]))
+    }
+
     pub(crate) fn names(start: NameCut, end: NameCut) -> Span {
         let row = |cut| match cut {
             NameCut::Lowest => NAMES_START,
@@ -72,7 +86,7 @@ pub(crate) struct SortedSet {
     /// The number of members when the set was opened.
     len: u64,
     /// The score rows that were added (1) or deleted (-1), which are applied to the index in one batch.
-    changes: Vec<(Bytes, i64)>,
+    changes: Vec<Change>,
     /// Whether all members were removed without deleting their rows.
     is_cleared: bool,
 }
@@ -102,8 +116,13 @@ impl SortedSet {
     }
 
     pub(crate) fn score(&self, db: &mut Db<'_>, name: &Bytes) -> Result<Option<Score>> {
-        let value = self.collection.elements().get(db, &KEYS.member(&Collection::encode_name(name)))?;
-        value.map(|value| Score::decode(&value).ok_or_else(Failure::inconsistent)).transpose()
+        let row = KEYS.member(&Collection::encode_name(name));
+        match self.collection.elements().get(db, &row)? {
+            Some(value) if !is_stale(db, &self.collection, &row, &value)? => {
+                Score::decode(&value).ok_or_else(Failure::inconsistent).map(Some)
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Returns the number of members that come before a member.
@@ -113,27 +132,38 @@ impl SortedSet {
     }
 
     pub(crate) fn count(&self, db: &mut Db<'_>, span: &Span) -> Result<u64> {
-        match self.indexed(db, span)? {
-            Some((index, rows)) => index.count(db, rows),
-            None => self.collection.elements().scan(span.0.clone(), false).expecting(128).skip(db, u64::MAX),
+        match self.plan(db, span, true)? {
+            (Some(index), rows) => index.count(db, rows),
+            (None, rows) => self.members(rows, false, 128).skip(db, u64::MAX),
         }
     }
 
-    /// Returns the index and a span's score rows, unless the span has to be scanned. Name order matches the index only
-    /// if all scores are equal.
-    fn indexed(&self, db: &mut Db<'_>, Span(rows): &Span) -> Result<Option<(Index, Range<Bytes>)>> {
-        let index = if self.len > BUCKET_MAX { Index::open(db, &self.collection)? } else { None };
-        let Some(index) = index else { return Ok(None) };
+    /// Returns the rows to read for a span, and the index if it is wanted and covers them.
+    fn plan(&self, db: &mut Db<'_>, span: &Span, wants_index: bool) -> Result<(Option<Index>, Range<Bytes>)> {
+        let index = if wants_index && self.len > BUCKET_MAX { Index::open(db, &self.collection)? } else { None };
+        let rows =
+            if index.is_some() || may_have_stale_rows(&self.collection) { self.by_score(db, span)? } else { None };
+        Ok(rows.map_or((None, span.0.clone()), |rows| (index, rows)))
+    }
+
+    /// Returns a span's score rows. Name order matches score order only if all scores are equal.
+    fn by_score(&self, db: &mut Db<'_>, Span(rows): &Span) -> Result<Option<Range<Bytes>>> {
         if rows.start >= SCORES_START {
-            return Ok(Some((index, rows.clone())));
+            return Ok(Some(rows.clone()));
         }
         let mut score = |reverse| -> Result<Score> {
-            let member = self.scan(db, &Span::ALL, reverse, 0, 1)?.next(db)?;
-            Ok(member.ok_or_else(Failure::inconsistent)?.1)
+            Ok(self.members(Span::ALL.0, reverse, 1).next(db)?.ok_or_else(Failure::inconsistent)?.1)
         };
         let (min, max) = (score(false)?, score(true)?);
         let entry = |row: &Bytes| row.strip_prefix(&NAMES_START[..]).map_or(SCORES_END, |name| KEYS.entry(min, name));
-        Ok((min == max).then(|| (index, entry(&rows.start)..entry(&rows.end))))
+        Ok((min == max).then(|| entry(&rows.start)..entry(&rows.end)))
+    }
+
+    fn members(&self, rows: Range<Bytes>, reverse: bool, expected: u64) -> Members<'_> {
+        let may_be_stale = rows.start < SCORES_START && may_have_stale_rows(&self.collection);
+        let expected = usize::try_from(expected).unwrap_or(usize::MAX);
+        let scan = self.collection.elements().scan(rows, reverse).expecting(expected);
+        Members { collection: &self.collection, scan, may_be_stale }
     }
 
     /// Scans a span without its first `offset` members. The caller probably needs `expected` members.
@@ -145,17 +175,14 @@ impl SortedSet {
         offset: u64,
         expected: u64,
     ) -> Result<Members<'_>> {
-        let indexed = if offset > SKIP_MAX { self.indexed(db, span)? } else { None };
-        let (rows, offset) = match indexed {
-            Some((index, rows)) => index.advance(db, rows, reverse, offset)?,
-            None => (span.0.clone(), offset),
+        let (rows, offset) = match self.plan(db, span, offset > SKIP_MAX)? {
+            (Some(index), rows) => index.advance(db, rows, reverse, offset)?,
+            (None, rows) => (rows, offset),
         };
         // A generous limit says little about the span's size.
-        let expected = offset.saturating_add(expected.min(128)).min(self.len);
-        let expected = usize::try_from(expected).unwrap_or(usize::MAX);
-        let mut scan = self.collection.elements().scan(rows, reverse).expecting(expected);
-        scan.skip(db, offset)?;
-        Ok(Members { collection: &self.collection, scan })
+        let mut members = self.members(rows, reverse, offset.saturating_add(expected.min(128)).min(self.len));
+        members.skip(db, offset)?;
+        Ok(members)
     }
 
     /// Returns the members with these ranks, which count from the highest score if `reverse`.
@@ -180,7 +207,7 @@ impl SortedSet {
             let mut position = run[0];
             let mut members = self.scan(db, &Span::ALL, false, position, run[run.len() - 1] - position + 1)?;
             for same in run.chunk_by(u64::eq) {
-                members.scan.skip(db, same[0] - position)?;
+                members.skip(db, same[0] - position)?;
                 position = same[0] + 1;
                 let member = members.next(db)?.ok_or_else(Failure::inconsistent)?;
                 db.keep(member.0.len().saturating_mul(same.len()))?;
@@ -218,9 +245,47 @@ impl SortedSet {
         Ok(())
     }
 
-    /// Removes all members in constant time.
-    pub(crate) fn clear(&mut self) {
-        self.is_cleared = true;
+    /// Removes the members with these ranks, and returns their number.
+    pub(crate) fn remove_ranks(&mut self, db: &mut Db<'_>, ranks: Range<u64>) -> Result<u64> {
+        if ranks.end.saturating_sub(ranks.start) <= eager_len_max() {
+            let members = self.slice(db, ranks, false)?;
+            return self.remove_consecutive(db, &members);
+        }
+        let ends = self.select(db, &[ranks.start, ranks.end - 1])?;
+        self.remove_span(db, &Span::between(&ends[0], &ends[1]))
+    }
+
+    /// Removes members that are consecutive in either direction, and returns their number.
+    pub(crate) fn remove_consecutive(&mut self, db: &mut Db<'_>, members: &[Member]) -> Result<u64> {
+        match members {
+            [first, .., last] if !are_few(members) => self.remove_span(db, &Span::between(first, last)),
+            _ => self.remove_each(db, members),
+        }
+    }
+
+    fn remove_each(&mut self, db: &mut Db<'_>, members: &[Member]) -> Result<u64> {
+        members.iter().try_for_each(|(name, score)| self.remove(db, name, *score)).map(|()| members.len() as u64)
+    }
+
+    /// Removes a span's members, and returns their number.
+    pub(crate) fn remove_span(&mut self, db: &mut Db<'_>, span: &Span) -> Result<u64> {
+        let first = self.scan(db, span, false, 0, 8)?.take(db, eager_len_max() + 1)?;
+        if are_few(&first) {
+            return self.remove_each(db, &first);
+        }
+        let count = self.count(db, span)?;
+        if count == self.len {
+            self.is_cleared = true;
+        } else if let Some(rows) = self.by_score(db, span)?
+            && self.collection.remove_range(db, ELEMENT, rows.clone())?
+        {
+            self.collection.grow(-count.cast_signed());
+            Index::open(db, &self.collection)?.map_or(Ok(()), |index| index.prune(db, &rows))?;
+        } else {
+            let members = self.scan(db, span, false, 0, count)?.take(db, u64::MAX)?;
+            self.remove_each(db, &members)?;
+        }
+        Ok(count)
     }
 
     /// Updates the index, or builds it if the set has outgrown scanning, and [saves](Collection::save) the set.
@@ -229,12 +294,7 @@ impl SortedSet {
             db.notify(b'g', "del", self.key());
             return db.delete(self.key()).map(drop);
         }
-        let len = self.collection.len(db)?;
-        match Index::open(db, &self.collection)? {
-            Some(index) if len > 0 => index.update(db, self.changes)?,
-            None if len > BUCKET_MAX => Index::build(db, &mut self.collection, len)?,
-            _ => {}
-        }
+        rank_index::update(db, &mut self.collection, self.changes)?;
         self.collection.save(db)
     }
 }
@@ -243,11 +303,32 @@ impl SortedSet {
 pub(crate) struct Members<'a> {
     collection: &'a Collection,
     scan: Scan,
+    may_be_stale: bool,
 }
 
 impl Members<'_> {
+    fn next_row(&mut self, db: &mut Db<'_>) -> Result<Option<(Bytes, Bytes)>> {
+        while let Some((row, value)) = self.scan.next(db)? {
+            if !self.may_be_stale || !is_stale(db, self.collection, &row, &value)? {
+                return Ok(Some((row, value)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn skip(&mut self, db: &mut Db<'_>, limit: u64) -> Result<u64> {
+        if !self.may_be_stale {
+            return self.scan.skip(db, limit);
+        }
+        let mut skipped = 0;
+        while skipped < limit && self.next_row(db)?.is_some() {
+            skipped += 1;
+        }
+        Ok(skipped)
+    }
+
     pub(crate) fn next(&mut self, db: &mut Db<'_>) -> Result<Option<Member>> {
-        let Some((row, value)) = self.scan.next(db)? else { return Ok(None) };
+        let Some((row, value)) = self.next_row(db)? else { return Ok(None) };
         let member = match row.strip_prefix(&NAMES_START[..]) {
             Some(name) => Score::decode(&value).map(|score| (row.slice_ref(name), score)),
             None => KEYS.parse_entry(&row),
@@ -268,6 +349,41 @@ impl Members<'_> {
         }
         Ok(members)
     }
+}
+
+fn are_few(members: &[Member]) -> bool {
+    members.len() as u64 <= eager_len_max()
+        && members.iter().map(|(name, _)| name.len().min(NAME_BYTES_MAX)).sum::<usize>() <= EAGER_BYTES_MAX
+}
+
+fn may_have_stale_rows(set: &Collection) -> bool {
+    set.kind() == Kind::SortedSet && set.placement().is_some_and(Placement::has_dead_rows)
+}
+
+/// Returns the score row for a member row.
+pub(crate) fn score_row(row: &[u8], value: &[u8]) -> Option<Bytes> {
+    Some(KEYS.entry(Score::decode(value)?, row.strip_prefix(&NAMES_START[..])?))
+}
+
+/// Returns whether an element row of any collection is a stale member row.
+pub(crate) fn is_stale(db: &mut Db<'_>, set: &Collection, row: &[u8], value: &[u8]) -> Result<bool> {
+    let Some(entry) = may_have_stale_rows(set).then(|| score_row(row, value)).flatten() else { return Ok(false) };
+    let may_be_dead = set.placement().is_some_and(|placement| placement.may_be_dead(ELEMENT, &entry));
+    Ok(may_be_dead && set.elements().get(db, &entry)?.is_none())
+}
+
+/// Deletes the member row for a dead score row, unless the member has been added again.
+pub(super) fn forget(db: &mut Db<'_>, set: &Collection, entry: &Bytes) -> Result<()> {
+    let Some((name, score)) = KEYS.parse_entry(entry).filter(|_| entry.starts_with(&SCORES_START)) else {
+        return Ok(());
+    };
+    let (elements, row) = (set.elements(), KEYS.member(&name));
+    let has_score = elements.get(db, &row)?.is_some_and(|value| Score::decode(&value) == Some(score));
+    if has_score && elements.get(db, entry)?.is_none() {
+        elements.delete(db, &row)?;
+        long_name_row(&name).map_or(Ok(()), |row| set.index().delete(db, &row))?;
+    }
+    Ok(())
 }
 
 /// Returns the lowest possible row after a row.

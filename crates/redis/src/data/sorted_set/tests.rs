@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use coracle_level::{MemoryKv, store::Kv};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
-use super::{index::Node, *};
-use crate::data::{Clock, Layout, LocalSource, Settings};
+use super::*;
+use crate::data::{Clock, Layout, LocalSource, Settings, rank_index::Node};
 
 const KEY: Bytes = Bytes::from_static(b"z");
 
@@ -16,20 +16,7 @@ fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
     let kv = MemoryKv::new();
     let (state, clock) = (kv.replica().unwrap().state(), Clock::default());
     let source = LocalSource { state: &*state, at: None, remote: None };
-    let settings = Settings {
-        source: &source,
-        clock: &clock,
-        layout,
-        user: None,
-        budget: usize::MAX,
-        reserve: &|_| Ok(()),
-        is_read_only: false,
-        has_events: false,
-        promised: &|_| 0,
-        may_scan: true,
-        read_clock: &|| Ok(None),
-        room: &|_| u64::MAX,
-    };
+    let settings = Settings::new(&source, &clock, layout);
     test(&mut Db::new(settings, 0));
 }
 

@@ -3,7 +3,7 @@
 //! | Index row | Value |
 //! |---|---|
 //! | `g`, group | Last delivered ID, entries read (u64, all ones if unknown), pending entries (u64), consumers (u64) |
-//! | `c`, group, consumer | Time last seen (i64), pending entries (u64) |
+//! | `c`, group, consumer | Time last seen (i64), pending entries (u64), time last active (i64) if it differs |
 //! | `p`, group, ID | Delivery time (i64), delivery count (u64), consumer |
 //! | `q`, group, consumer, ID | Empty |
 //!
@@ -12,10 +12,11 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::{Buf, Bytes};
+use coracle_kv::KeyRange;
 
 use super::{Id, Stream, next};
 use crate::{
-    data::{Db, Failure, Result, Rows, Scan, keys::with_len},
+    data::{Db, Failure, Result, Rows, Scan, eager_len_max, keys::with_len, placement::INDEX},
     error,
 };
 
@@ -52,16 +53,20 @@ impl State {
 #[derive(Clone, Copy)]
 pub(crate) struct Consumer {
     pub(crate) seen_at: i64,
+    /// The time at which the consumer last received or claimed an entry, or -1 if it never has.
+    pub(crate) active_at: i64,
     pub(crate) pending: u64,
 }
 
 impl Consumer {
     pub(crate) fn decode(mut value: Bytes) -> Option<Consumer> {
-        Some(Consumer { seen_at: value.try_get_i64().ok()?, pending: value.try_get_u64().ok()? })
+        let (seen_at, pending) = (value.try_get_i64().ok()?, value.try_get_u64().ok()?);
+        Some(Consumer { seen_at, active_at: value.try_get_i64().unwrap_or(seen_at), pending })
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        [self.seen_at.to_be_bytes(), self.pending.to_be_bytes()].concat()
+        let fields = [self.seen_at.to_be_bytes(), self.pending.to_be_bytes(), self.active_at.to_be_bytes()];
+        fields[..if self.active_at == self.seen_at { 2 } else { 3 }].concat()
     }
 }
 
@@ -109,7 +114,7 @@ impl Stream {
 
     /// Returns all groups, sorted by name.
     pub(crate) fn groups(&self, db: &mut Db<'_>) -> Result<Vec<Group>> {
-        let rows = under(&self.collection.index(), b"g").scan(.., false).take(db, usize::MAX)?;
+        let rows = self.collection.index().under(b"g").scan(.., false).take(db, usize::MAX)?;
         rows.into_iter().map(|(name, value)| self.decode_group(name, value)).collect()
     }
 
@@ -129,12 +134,12 @@ impl Stream {
 impl Group {
     /// Returns the group's rows of one type.
     fn rows(&self, letter: u8) -> Rows {
-        under(&self.index, &with_len(vec![letter], &self.name))
+        self.index.under(&with_len(vec![letter], &self.name))
     }
 
     /// Returns the rows that list a consumer's pending IDs.
     fn owned_rows(&self, consumer: &[u8]) -> Rows {
-        under(&self.rows(b'q'), &with_len(Vec::new(), consumer))
+        self.rows(b'q').under(&with_len(Vec::new(), consumer))
     }
 
     /// Moves past the stream's next entry.
@@ -182,8 +187,14 @@ impl Group {
             self.state.consumers += 1;
             db.notify(b't', "xgroup-createconsumer", stream.key());
         }
-        self.changed.insert(name.clone(), Consumer { seen_at: now, pending: known.map_or(0, |it| it.pending) });
+        let known = known.unwrap_or(Consumer { seen_at: now, active_at: -1, pending: 0 });
+        self.changed.insert(name.clone(), Consumer { seen_at: now, ..known });
         Ok(())
+    }
+
+    /// Records that a consumer, which was just [seen](Group::see), has received or claimed an entry.
+    pub(crate) fn set_active(&mut self, name: &Bytes, at: i64) {
+        self.changed.get_mut(name).into_iter().for_each(|consumer| consumer.active_at = at);
     }
 
     /// Removes an existing consumer, and its pending entries.
@@ -269,7 +280,12 @@ impl Group {
 
     /// Deletes all the group's rows, and saves its stream.
     pub(crate) fn destroy(self, db: &mut Db<'_>, mut stream: Stream) -> Result<()> {
-        for rows in b"cpq".map(|letter| self.rows(letter)) {
+        let is_large = self.state.pending.max(self.state.consumers) > eager_len_max();
+        for prefix in b"cpq".map(|letter| with_len(vec![letter], &self.name)) {
+            if is_large && stream.collection.remove_range(db, INDEX, KeyRange::prefix(&prefix))? {
+                continue;
+            }
+            let rows = self.index.under(&prefix);
             let mut scan = rows.scan(.., false);
             while let Some((suffix, _)) = scan.next(db)? {
                 rows.delete(db, &suffix)?;
@@ -298,9 +314,4 @@ impl PendingScan {
 
 fn group_row(name: &[u8]) -> Vec<u8> {
     [b"g", name].concat()
-}
-
-/// Returns the rows whose suffixes start with `prefix`.
-fn under(rows: &Rows, prefix: &[u8]) -> Rows {
-    Rows { prefix: [&rows.prefix, prefix].concat().into(), ..*rows }
 }

@@ -14,7 +14,7 @@ pub(crate) use self::{
     group::{Consumer, Group, Pending},
     id::Id,
 };
-use super::{Collection, Db, Failure, Kind, Result, Scan, db::ROW_BYTES};
+use super::{Collection, Db, Failure, Kind, Result, Scan, db::ROW_BYTES, eager_len_max, placement::ELEMENT};
 use crate::cpu;
 
 /// Number of entries that approximate trimming removes at once, which is the size of Redis's nodes.
@@ -176,22 +176,44 @@ impl Stream {
             Retention::MinId(min_id) if batch_limit.is_some() && min_id <= self.meta.batch_end => return Ok(0),
             Retention::MinId(min_id) => (0, Some(min_id), step),
         };
-        let (mut scan, mut batch, mut removed) = (self.scan(Id::MIN..=Id::MAX, false, expected), Vec::new(), 0);
-        loop {
-            let len = step.min(self.len);
-            if len == 0 || self.len - len < max_len || removed + len > limit {
-                return Ok(removed);
+        // The entries that stay are quicker to count.
+        if batch_limit.is_none() && min_id.is_none() && expected > max_len.max(eager_len_max()) {
+            let mut scan = self.scan(Id::MIN..=Id::MAX, true, max_len + 1);
+            scan.skip(db, max_len)?;
+            let (last, _) = next(db, &mut scan)?.ok_or_else(Failure::inconsistent)?;
+            if self.remove_until(db, last, expected)? {
+                return Ok(expected);
             }
-            for _ in 0..len {
-                batch.push(next(db, &mut scan)?.ok_or_else(Failure::inconsistent)?.0);
-            }
-            if let Some(end) = batch.last().filter(|end| min_id.is_some_and(|min_id| **end >= min_id)) {
-                self.meta.batch_end = *end;
-                return Ok(removed);
-            }
-            batch.drain(..).try_for_each(|id| self.remove(db, id))?;
-            removed += len;
         }
+        let (mut scan, mut ids) = (self.scan(Id::MIN..=Id::MAX, false, expected), Vec::new());
+        loop {
+            let (removed, rest) = (ids.len(), self.len - ids.len() as u64);
+            let len = step.min(rest);
+            if len == 0 || rest - len < max_len || removed as u64 + len > limit {
+                break;
+            }
+            db.keep(len as usize * size_of::<Id>())?;
+            for _ in 0..len {
+                ids.push(next(db, &mut scan)?.ok_or_else(Failure::inconsistent)?.0);
+            }
+            if let Some(end) = ids.last().filter(|end| min_id.is_some_and(|min_id| **end >= min_id)) {
+                self.meta.batch_end = *end;
+                ids.truncate(removed);
+                break;
+            }
+        }
+        let count = ids.len() as u64;
+        if count <= eager_len_max() || !self.remove_until(db, ids[ids.len() - 1], count)? {
+            ids.into_iter().try_for_each(|id| self.remove(db, id))?;
+        }
+        Ok(count)
+    }
+
+    /// Removes the first `count` entries, which end at `last`, as a [range](Collection::remove_range).
+    fn remove_until(&mut self, db: &mut Db<'_>, last: Id, count: u64) -> Result<bool> {
+        let is_removed = self.collection.remove_range(db, ELEMENT, ..=last.encode())?;
+        self.grow(if is_removed { -count.cast_signed() } else { 0 });
+        Ok(is_removed)
     }
 
     /// Wakes the blocked clients once the stream is saved.

@@ -147,7 +147,7 @@ impl<'a> CollectionWriter<'a> {
                 self.empty.get_or_insert((0, key)).0 += 1;
                 continue;
             };
-            bytes += self.read_part(&mut transfer)?;
+            bytes += self.read_part(&mut transfer)? + transfer.source.head_bytes();
             rows += 1 + transfer.rows.len();
             let is_alone = !transfer.rest.is_empty() || transfer.failure.is_some();
             let is_full = is_alone || rows > BATCH_ROWS || bytes >= PART_BYTES;
@@ -176,8 +176,8 @@ impl<'a> CollectionWriter<'a> {
     fn open(&self, Marker { collection, ttl, line }: Marker, destination: Destination) -> Outcome<Option<Transfer>> {
         let summary = collection.summary_key().map(|key| self.spool.rows(&KeyRange::key(key), 1, 0)).transpose()?;
         let (_, summary) = summary.and_then(|mut rows| rows.pop()).unwrap_or_default();
-        let elements = collection.elements(&summary);
-        let count = self.spool.count(&elements)?;
+        let elements = collection.parts(collection.elements(&summary));
+        let count = elements.iter().map(|range| self.spool.count(range)).sum::<Outcome<u64>>()?;
         let missing = collection.recorded_len(&summary).map_or(0, |len| len.saturating_sub(count));
         if count == 0 && missing == 0 && !collection.may_be_empty() {
             return Ok(None);
@@ -195,7 +195,8 @@ impl<'a> CollectionWriter<'a> {
             })
         };
         let mut rest = Vec::new();
-        for range in collection.index().into_iter().chain([elements]) {
+        let index = collection.index().map_or_else(Vec::new, |index| collection.parts(index));
+        for range in elements.into_iter().chain(index).rev() {
             self.add_unless_empty(&mut rest, range)?;
         }
         let expiry = ttl.map_or(Expiry::Never, Expiry::After);

@@ -1,0 +1,208 @@
+//! Compares the current collection layout with the second one, while the sweeper's steps run at random times.
+//!
+//! In this build, a few elements are enough for a deep rank index and for a range removal.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_kv::{
+    Expiry, Level, Transaction,
+    procedure::{CLAIMS, ELEMENTS, Effect, Effects},
+    store::{WriteRequest, WriteResponse},
+};
+use coracle_level::MemoryKv;
+use fastrand::Rng;
+
+use super::{Invocation, Outcome};
+use crate::{
+    check::check,
+    command::Services,
+    copy::{Copier, Destination, Row},
+    cursors::Cursors,
+    data::{Clock, Layout, LocalSource, Settings},
+    pubsub::Hub,
+    script::Scripts,
+};
+
+struct Store {
+    db: Level,
+    services: Services,
+    has_claims: bool,
+}
+
+impl Store {
+    fn new(has_claims: bool) -> Store {
+        let db = Level::new(Arc::new(MemoryKv::new()));
+        let hub = Arc::new(Hub::new(db.clone(), Arc::default()));
+        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(false));
+        Store { db, services: Services { clock, cursors, hub, scripts }, has_claims }
+    }
+
+    /// Runs and commits a transaction. Returns its replies and its writes.
+    async fn commit(&self, requests: Vec<Vec<Bytes>>) -> (Vec<Bytes>, Vec<(Bytes, Effect)>) {
+        let state = self.db.kv().replica().unwrap().state();
+        let source = LocalSource { state: &*state, at: None, remote: None };
+        let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
+        let settings = Settings { has_claims: self.has_claims, has_same_roles: &|_, _| true, ..settings };
+        let invocation = Invocation { requests, is_transaction: true, ..Invocation::default() };
+        let execution = invocation.execute(&self.services, settings);
+        let Ok(Outcome::Replies { replies, .. }) = execution.outcome else {
+            panic!("{:?} has failed: {:?}", invocation.requests, execution.outcome)
+        };
+        let (writes, expected) = (execution.changes.writes, execution.changes.expected);
+        let effects =
+            Effects { writes: writes.clone(), expected, ..Effects::put("".into(), "".into(), Default::default()) };
+        let response = self.db.kv().update(WriteRequest::Effects(Box::new(effects)), None).await;
+        assert!(matches!(response, Ok(WriteResponse::Completed(..))), "{response:?}");
+        (replies, writes)
+    }
+
+    async fn run(&self, commands: &[String]) -> Vec<Bytes> {
+        self.commit(commands.iter().map(|command| words(command)).collect()).await.0
+    }
+
+    async fn rows(&self, prefix: &[u8]) -> Vec<Bytes> {
+        self.db.prefix(prefix).keys().collect_all().await.unwrap()
+    }
+
+    /// Takes one of the sweeper's steps. Returns whether there was a claim.
+    async fn settle(&self, rng: &mut Rng) -> bool {
+        let Some(claim) = rng.choice(self.rows(CLAIMS).await) else { return false };
+        self.commit(vec![vec!["!settle".into(), claim]]).await;
+        true
+    }
+
+    /// Copies the collections as `coracle dump` and `coracle load` do.
+    async fn copy(&self, has_claims: bool) -> Store {
+        let (copy, mut destination) = (Store::new(has_claims), Destination::probe(&self.db, b"a").await.unwrap());
+        assert!(destination.is_packing);
+        destination.is_packing = has_claims;
+        for (key, value) in self.db.scan("a"..="c").collect_all().await.unwrap() {
+            let Row::Head(collection) = Row::of(&key, &value) else { panic!("{key:?} holds no collection") };
+            let mut rows = Vec::new();
+            for range in [collection.elements(b"")].into_iter().chain(collection.index()) {
+                for part in collection.parts(range) {
+                    rows.extend(self.db.scan(part).collect_all().await.unwrap());
+                }
+            }
+            assert!(rows.iter().all(|(row, _)| collection.owns(row)));
+            let then = Copier::new(collection, b"", destination).next_part(&rows, Some(Expiry::Never));
+            copy.db.transact(Transaction { then, ..Transaction::default() }).await.unwrap();
+        }
+        copy
+    }
+
+    /// Lets the store collect all garbage.
+    async fn collect(&self) {
+        for _ in 0..20 {
+            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+            self.db.put("tick", "").await.unwrap();
+        }
+    }
+}
+
+fn words(command: &str) -> Vec<Bytes> {
+    command.split(' ').map(|word| word.to_owned().into()).collect()
+}
+
+/// `@` is a key, `#` a number, `~` a signed number, `$` an element, `^` a growing ID, and `[…]` repeats.
+const LISTS: &str = "RPUSH @ [$]; LPUSH @ [$]; RPUSH @ $; LPUSH @ $; LPOP @; RPOP @; LPOP @ #; RPOP @ #; LREM @ 1 $; \
+    LREM @ -2 $; LREM @ 0 $; LINSERT @ BEFORE $ $; LINSERT @ AFTER $ $; LTRIM @ # -1; LTRIM @ ~ ~; LSET @ ~ $; \
+    LINDEX @ ~; LRANGE @ ~ ~; LPOS @ $ RANK -2 COUNT 2 MAXLEN #; LMOVE @ @ LEFT RIGHT; RPOPLPUSH @ @; LRANGE @ 0 -1";
+const SORTED_SETS: &str = "ZADD @ [# $]; ZADD @ [# $]; ZADD @ # $; ZREM @ $ $; ZREMRANGEBYSCORE @ # #; ZPOPMIN @ #; \
+    ZREMRANGEBYRANK @ ~ ~; ZPOPMAX @ #; ZMSCORE @ [$]; ZRANK @ $; ZCOUNT @ # (#; ZRANGE @ ~ ~ REV; ZLEXCOUNT @ - +; \
+    ZRANGEBYLEX @ ($ + LIMIT # 5; ZINTERSTORE @ 2 @ @; ZRANGE @ 0 -1 WITHSCORES";
+const NAMES: &str = "ZADD @ [0 $]; ZADD @ 0 $; ZREMRANGEBYLEX @ ($ ($; ZREMRANGEBYRANK @ ~ ~; ZLEXCOUNT @ ($ +; \
+    ZREVRANGEBYLEX @ ($ - LIMIT # 5; ZSCORE @ $; ZRANGE @ 0 -1";
+const HASHES: &str = "HSET @ [$ $]; HSET @ $ $; HDEL @ [$]; HMGET @ [$]; HLEN @; HINCRBY @ n 1";
+const SETS: &str = "SADD @ [$]; SADD @ $; SREM @ [$]; SMOVE @ @ $; SUNIONSTORE @ @ @; SCARD @; SORT @ BY nosort ALPHA";
+const STREAMS: &str = "XADD @ ^ a $; XADD @ ^ a $; XADD @ ^ a $; XADD @ ^ a $; XADD @ MAXLEN # ^ a b; XTRIM @ MAXLEN #; \
+    XTRIM @ MINID #0; XGROUP CREATE @ g 0; XGROUP DESTROY @ g; XREADGROUP GROUP g c COUNT # STREAMS @ >; XPENDING @ g; \
+    XACK @ g #; XRANGE @ - +; XREVRANGE @ + - COUNT 3; XLEN @";
+const KEYS: &str = "RENAME @ @; RENAME @ @; RENAME @ @; RENAME @ @; RENAMENX @ @; COPY @ @ REPLACE; DEL @";
+const READS: &str = "LRANGE @ 0 -1; ZRANGE @ 0 -1 WITHSCORES; ZLEXCOUNT @ - +; ZRANK @ e7; HLEN @; HMGET @ e1 e2 n; \
+    SORT @ BY nosort; XRANGE @ - +; XPENDING @ g";
+
+fn command(rng: &mut Rng, family: &str, id: &mut u32) -> String {
+    let family = if rng.u8(..6) == 0 { KEYS } else { family };
+    let mut pattern = rng.choice(Vec::from_iter(family.split("; "))).unwrap().to_owned();
+    if let Some((start, repeated)) = pattern.strip_suffix(']').and_then(|it| it.split_once('[')) {
+        let count = if rng.bool() { rng.usize(1..8) } else { rng.usize(1..300) };
+        pattern = format!("{start}{}", vec![repeated; count].join(" "));
+    }
+    let fill = |letter| match letter {
+        '@' => ["a", "a", "a", "b", "c"][rng.usize(..5)].to_owned(),
+        '#' => rng.u32(1..60).to_string(),
+        '~' => rng.i32(-150..150).to_string(),
+        '$' if rng.u16(..3000) == 0 => "long".repeat(rng.usize(1..3) * 12_500),
+        '$' => format!("e{}", rng.u32(..250)),
+        '^' => {
+            *id += 1;
+            id.to_string()
+        }
+        letter => letter.to_string(),
+    };
+    pattern.chars().map(fill).collect()
+}
+
+async fn compare(family: &str, seed: u64) {
+    let (old, new, mut rng, mut id) = (Store::new(false), Store::new(true), Rng::with_seed(seed), 0);
+    let settled_percent = [0, 20, 70][seed as usize % 3];
+    for _ in 0..150 {
+        let len = if family == STREAMS { 8 } else { [1, 1, 4][rng.usize(..3)] };
+        let commands: Vec<String> = (0..len).map(|_| command(&mut rng, family, &mut id)).collect();
+        let (found, expected) = (new.run(&commands).await, old.run(&commands).await);
+        assert!(found == expected, "seed {seed}: {:.500}", format!("{commands:?}"));
+        while rng.u8(..100) < settled_percent && new.settle(&mut rng).await {}
+        if rng.u8(..15) == 0 {
+            new.collect().await;
+            assert_eq!(check(&new.db).await.unwrap().damaged, [], "seed {seed}");
+            let reads = ["a", "b", "c"].map(|key| READS.split("; ").map(move |read| read.replace('@', key)));
+            let (reads, copy) = (Vec::from_iter(reads.into_iter().flatten()), new.copy(rng.bool()).await);
+            assert!(copy.run(&reads).await == old.run(&reads).await, "seed {seed}: the copy differs");
+        }
+    }
+    while new.settle(&mut rng).await {}
+    new.collect().await;
+    assert_eq!(check(&new.db).await.unwrap().damaged, [], "seed {seed}");
+    new.run(&["DEL a b c".to_owned()]).await;
+    new.collect().await;
+    assert_eq!(new.rows(ELEMENTS).await.len(), 0, "seed {seed}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn c33_unsettled_and_packed_collections_give_the_same_replies_and_leave_no_rows() {
+    let seeds = std::env::var("PROPTEST_CASES").map_or(3, |cases| cases.parse().unwrap());
+    for seed in 0..seeds {
+        for family in [LISTS, SORTED_SETS, NAMES, HASHES, SETS, STREAMS] {
+            compare(family, seed).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn entry_size_does_not_depend_on_the_number_of_elements() {
+    let writes = async |len: usize| {
+        let (store, mut counts, half) = (Store::new(true), Vec::new(), len / 2);
+        let numbers = |count| Vec::from_iter((0..len).map(|it| vec![it.to_string(); count].join(" "))).join(" ");
+        store.run(&[format!("RPUSH l {}", numbers(1)), format!("HSET h {}", numbers(2))]).await;
+        store.run(&Vec::from_iter((1..len).map(|id| format!("XADD x {id} a b")))).await;
+        store.run(&["XGROUP CREATE x g 0".to_owned(), "XREADGROUP GROUP g c STREAMS x >".to_owned()]).await;
+        for command in [
+            "RENAME h other".to_owned(),
+            format!("XTRIM x MINID {half}"),
+            "XTRIM x MAXLEN 1".to_owned(),
+            "XGROUP DESTROY x g".to_owned(),
+            "LTRIM l 20 -20".to_owned(),
+            format!("LREM l 1 {half}"),
+            format!("LINSERT l AFTER {} new", half + 1),
+            format!("LPOP l {}", half / 2),
+        ] {
+            counts.push(store.commit(vec![words(&command)]).await.1.len());
+        }
+        counts
+    };
+    // The rank index has two children per node in this build, so its path grows by two nodes.
+    let (small, large) = (writes(500).await, writes(2000).await);
+    assert!(small.iter().zip(&large).all(|(small, large)| *large <= small + 4 && *large < 30), "{small:?} {large:?}");
+}

@@ -1,0 +1,148 @@
+//! Packed collections, and large ones whose rows wait for the sweeper.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_level::{
+    Level, MemoryKv,
+    auth::{UserChange, UserCommand, UserRole},
+    store::Kv,
+};
+
+use crate::{
+    common::{Client, RedisServer, new_client, start},
+    hashes::{start_follower, wait_for_no_rows},
+    lists::{ask_long, expect},
+};
+
+const LEN: usize = 1500;
+
+/// Returns a store whose sweeper does not run, and a client that has added a large sorted set under `old`.
+async fn with_large_set() -> (Arc<MemoryKv>, Level, Client) {
+    let kv = Arc::new(MemoryKv::new());
+    let mut client = Client::connect(start_follower(kv.clone()).await).await;
+    ask_long(&mut client, "ZADD old", (0..LEN).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
+    (kv.clone(), Level::new(kv), client)
+}
+
+async fn count_rows(db: &Level, key: &str) -> usize {
+    db.prefix(format!("!redis!s+{}:{key}", key.len())).keys().collect_all().await.unwrap().len()
+}
+
+#[tokio::test]
+async fn small_collections_have_the_order_of_redis() {
+    let server = RedisServer::start();
+    let (mut redis, mut ours) = (server.connect().await, new_client().await);
+    let requests = "HSET h z 1 a 2 m 3; HSET h a 4; HDEL h z; HSET h z 5; HGETALL h; HKEYS h; HVALS h; HSCAN h 0 COUNT 1; \
+        COPY h c; RENAME c d; HSCAN d 0 MATCH [az]; ZADD z 2 a 1 c 3 b; ZSCAN z 0 COUNT 1; SADD s 10 9 -1; SSCAN s 0";
+    for request in requests.split("; ") {
+        assert_eq!(ours.ask(request).await, redis.ask(request).await, "{request}");
+    }
+    for client in [&mut ours, &mut redis] {
+        ask_long(client, "SADD s", (11..400).map(|number| number.to_string())).await;
+    }
+    assert_eq!(ours.ask("SSCAN s 0").await, redis.ask("SSCAN s 0").await);
+}
+
+#[tokio::test]
+async fn small_collection_has_no_rows() {
+    let (_, db, mut client) = with_large_set().await;
+    for request in ["HSET a f v", "RPUSH b x y", "SADD c m", "ZADD d 1 m"] {
+        client.ask(request).await;
+    }
+    assert_eq!(db.prefix("!redis!s+1:").keys().collect_all().await.unwrap().len(), 0);
+}
+
+#[tokio::test]
+async fn range_that_exceeds_a_log_entry_is_removed() {
+    let mut client = new_client().await;
+    for first in (0..8000).step_by(1000) {
+        ask_long(
+            &mut client,
+            "ZADD z",
+            (first..first + 1000).flat_map(|it| [it.to_string(), format!("{:0<1000}", format!("{it}:"))]),
+        )
+        .await;
+    }
+    expect(&mut client, "ZREMRANGEBYSCORE z 1 7000 -> :7000\nZCOUNT z -inf +inf -> :1000").await;
+}
+
+#[tokio::test]
+async fn renamed_collection_survives_a_new_value_under_its_old_key_and_moves_home() {
+    let (kv, db, mut client) = with_large_set().await;
+    let rows = count_rows(&db, "old").await;
+    expect(&mut client, "EXPIRE old 1000 -> :1\nRENAME old new -> +OK\nSET old text -> +OK").await;
+    // The store collects garbage in order, so it has passed the old key once these rows are gone.
+    ask_long(&mut client, "SADD later", (0..200).map(|number| number.to_string())).await;
+    client.ask("DEL later").await;
+    wait_for_no_rows(&db, "!redis!s+5:later").await;
+    assert_eq!((count_rows(&db, "old").await, count_rows(&db, "new").await), (rows, 0));
+
+    start(kv).await;
+    wait_for_no_rows(&db, "!redis!tw").await;
+    assert_eq!((count_rows(&db, "old").await, count_rows(&db, "new").await), (0, rows));
+    expect(&mut client, "ZRANK new m1000 -> :1000\nPERSIST new -> :1").await;
+}
+
+#[tokio::test]
+async fn collection_that_is_deleted_before_it_has_moved_leaves_no_rows() {
+    let (kv, db, mut client) = with_large_set().await;
+    expect(&mut client, "RENAME old new -> +OK\nZREMRANGEBYRANK new 0 999 -> :1000\nZADD new 1 a -> :1\nDEL new -> :1")
+        .await;
+    start(kv).await;
+    wait_for_no_rows(&db, "!redis!tw").await;
+    wait_for_no_rows(&db, "!redis!s+").await;
+}
+
+#[tokio::test]
+async fn clients_that_add_and_trim_cannot_outrun_the_sweeper() {
+    let (_, db, mut client) = with_large_set().await;
+    for _ in 0..10 {
+        ask_long(&mut client, "RPUSH l", (0..1000).map(|number| number.to_string())).await;
+        expect(&mut client, "LTRIM l -200 -1 -> +OK").await;
+    }
+    assert_eq!(count_rows(&db, "l").await, 1200);
+}
+
+#[tokio::test]
+async fn rows_do_not_stay_under_a_key_with_other_roles() {
+    let (kv, db, mut client) = with_large_set().await;
+    for (name, role) in [("admin", UserRole::Admin), ("reader", UserRole::Read(Bytes::from("old")))] {
+        let change = UserChange { roles: Some(vec![role]), has_certificate: Some(true), ..UserChange::default() };
+        kv.users().unwrap().administer(UserCommand::Set { name: name.to_owned(), change }).await.unwrap();
+    }
+    expect(&mut client, "RENAME old older -> +OK").await;
+    assert_eq!(count_rows(&db, "older").await, 0);
+    expect(&mut client, "RENAME older secret -> +OK").await;
+    assert!(count_rows(&db, "secret").await > 2 * LEN);
+}
+
+#[tokio::test]
+async fn copied_head_gives_no_access_to_the_rows_of_a_renamed_collection() {
+    let (_, db, mut client) = with_large_set().await;
+    client.ask("RENAME old new").await;
+    db.put("forged", db.get("new").await.unwrap().unwrap()).await.unwrap();
+    for request in ["ZRANGE forged 0 1", "ZADD forged 1 m2", "RENAME forged other"] {
+        assert!(client.ask(request).await.starts_with('-'), "{request}");
+    }
+    expect(&mut client, "DEL forged -> :1\nZSCORE new m2 -> \"2\"").await;
+}
+
+#[tokio::test]
+async fn changes_without_rows_at_home_have_events_and_the_sweeper_has_none() {
+    let (kv, db, mut client) = with_large_set().await;
+    let mut subscriber = Client::connect(start_follower(kv.clone()).await).await;
+    subscriber.ask("PSUBSCRIBE __keyspace@0__:*").await;
+    for request in ["ZREMRANGEBYRANK old 0 499", "RENAME old new", "ZADD new 1 a", "HSET h a 1", "EXPIRE h 1000"] {
+        client.ask(request).await;
+    }
+    start(kv).await;
+    wait_for_no_rows(&db, "!redis!tw").await;
+    client.ask("SET end 1").await;
+    for (key, event) in
+        [("old", "zrem"), ("new", "zadd"), ("old", "del"), ("new", "zadd"), ("h", "hset"), ("end", "set")]
+    {
+        let message = subscriber.reply().await;
+        assert!(message.ends_with(&format!(r#":{key}", "{event}"]"#)), "{key} {event}: {message}");
+    }
+}
