@@ -5,6 +5,7 @@
 //! same time and are measured in turn.
 
 mod jobs;
+mod large;
 
 use std::{
     cell::Cell,
@@ -41,8 +42,8 @@ pub struct Options {
     /// Run one short round, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only this row: set-1, set-64, set-pipeline, get-64, incr, eval, zincrby, lmove, xadd or bullmq; can be
-    /// repeated.
+    /// Measure only this row: set-1, set-64, set-pipeline, get-64, incr, eval, zincrby, lmove, xadd, bullmq or large;
+    /// can be repeated.
     #[arg(long, value_name = "ROW", value_parser = named)]
     only: Vec<Row>,
     /// Number of rounds [default: 5, or 1 with --quick].
@@ -76,6 +77,8 @@ enum Workload {
     BusyKey(&'static [&'static str]),
     /// BullMQ jobs. The row's clients are the worker's concurrency.
     Jobs,
+    /// Single commands on large collections, which have a table of their own.
+    Large,
 }
 
 /// A rate limiter.
@@ -88,7 +91,7 @@ const fn busy_key(name: &'static str, title: &'static str, command: &'static [&'
     Row { name, title, clients: 32, workload: Workload::BusyKey(command) }
 }
 
-const ROWS: [Row; 10] = [
+const ROWS: [Row; 11] = [
     Row { name: "set-1", title: "SET, 1 client", clients: 1, workload: Workload::Set(1) },
     Row { name: "set-64", title: "SET, 64 clients", clients: 64, workload: Workload::Set(1) },
     Row { name: "set-pipeline", title: "SET, 64 clients, pipeline of 16", clients: 64, workload: Workload::Set(16) },
@@ -99,6 +102,7 @@ const ROWS: [Row; 10] = [
     busy_key("lmove", "LMOVE, 32 clients on one key", &["LMOVE", RING, RING, "LEFT", "RIGHT"]),
     busy_key("xadd", "XADD, 32 clients on one key", &["XADD", "events", "*", "user", "ada"]),
     Row { name: "bullmq", title: "BullMQ jobs, concurrency 32", clients: 32, workload: Workload::Jobs },
+    Row { name: "large", title: "Large collections", clients: 2, workload: Workload::Large },
 ];
 
 /// Returns the row with a name.
@@ -161,7 +165,7 @@ async fn measure(options: Options) -> Result<(), Failure> {
          {machine}, {file_system}; load average {load}. {rounds} alternating rounds of {:?} each; medians over rounds.\n\n{HEAD}",
         timing.window
     )?;
-    for row in rows {
+    for row in rows.iter().copied().filter(|row| row.workload != Workload::Large) {
         if row.workload == Workload::Jobs && !jobs::is_available() {
             eprintln!("warning: skipping the BullMQ row; it needs `node` and `npm` on the PATH");
             continue;
@@ -173,6 +177,9 @@ async fn measure(options: Options) -> Result<(), Failure> {
         }
         progress.clear()?;
         write!(out, "{}", measured.render(row))?;
+    }
+    if rows.iter().any(|row| row.workload == Workload::Large) {
+        large::run([&systems.coracle, &systems.redis], quick).await?;
     }
     Ok(())
 }

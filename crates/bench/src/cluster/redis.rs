@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -14,14 +14,14 @@ use super::Failure;
 #[derive(Debug)]
 pub(crate) struct Client {
     stream: TcpStream,
-    buffer: Vec<u8>,
+    buffer: BytesMut,
 }
 
 impl Client {
     pub(crate) async fn connect(endpoint: &str) -> Result<Client, Failure> {
         let stream = TcpStream::connect(endpoint).await?;
         stream.set_nodelay(true)?;
-        Ok(Client { stream, buffer: Vec::with_capacity(256) })
+        Ok(Client { stream, buffer: BytesMut::new() })
     }
 
     pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
@@ -91,10 +91,11 @@ impl Client {
         while self.buffer.len() < length {
             self.read().await?;
         }
-        Ok(self.buffer.drain(..length).collect())
+        Ok(self.buffer.split_to(length).to_vec())
     }
 
     async fn read(&mut self) -> Result<(), Failure> {
+        self.buffer.reserve(16 << 10);
         match self.stream.read_buf(&mut self.buffer).await? {
             0 => Err("the server closed the connection".into()),
             _ => Ok(()),
