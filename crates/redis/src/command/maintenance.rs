@@ -105,7 +105,7 @@ fn mark_swept(db: &mut Db<'_>) -> Result<()> {
     db.write_row(Bytes::from_static(keys::SWEPT), Effect::Put(Bytes::new(), Expiry::Never))
 }
 
-/// `!sweep type key...`: converts collections with a marker, starts moving their rows, and deletes first-layout rows that nothing uses.
+/// `!sweep type key...`: converts first-layout collections, and deletes the rows that nothing uses.
 fn sweep(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let kind = Kind::FIRST_LAYOUT.into_iter().find(|kind| args.accept(kind.name())).ok_or_else(error::syntax)?;
     for_each_key(db, args.rest(), |db, key| match db.read_row(key)? {
