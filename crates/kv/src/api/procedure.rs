@@ -278,6 +278,11 @@ pub trait StateReader: Send + Sync {
     /// until it is deleted.
     fn key_count(&self, space: u32) -> Option<KeyCount>;
 
+    /// Returns `true` only if it is certain that the cluster has deleted no key at or before a revision.
+    fn has_no_deletions_through(&self, _revision: Revision) -> bool {
+        false
+    }
+
     /// Returns the log time as of the last time entry. Only this clock decides whether a deadline has passed (C27).
     fn log_time(&self) -> Duration;
 

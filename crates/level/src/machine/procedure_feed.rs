@@ -70,6 +70,8 @@ struct Totals {
     /// Key counts by space, if `is_counted`.
     key_counts: Vec<KeyCount>,
     is_counted: bool,
+    /// No key was deleted before this revision.
+    first_deletion: Revision,
     /// The room within each [`Margin`].
     rooms: [u64; 3],
 }
@@ -160,6 +162,11 @@ impl StateReader for ProcedureFeed {
         (totals.is_counted && space < SPACES_MAX).then(|| totals.key_counts.get(space).copied().unwrap_or_default())
     }
 
+    fn has_no_deletions_through(&self, revision: Revision) -> bool {
+        let totals = self.totals.lock();
+        revision <= totals.applied && revision < totals.first_deletion
+    }
+
     fn log_time(&self) -> Duration {
         self.totals.lock().time.since(LogTime::ZERO)
     }
@@ -214,6 +221,7 @@ impl ProcedurePublisher {
             reading: (LogTime::ZERO, Instant::now()),
             key_counts: Vec::new(),
             is_counted: false,
+            first_deletion: Revision(0),
             rooms: [u64::MAX; 3],
         };
         let feed = ProcedureFeed {
@@ -269,6 +277,7 @@ impl LevelMachine {
         (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
         (totals.generation, totals.applied) = (totals.generation + 1, Revision(self.applied.0));
         totals.rooms = [Margin::None, Margin::Half, Margin::Full].map(|margin| self.size.room(margin));
+        totals.first_deletion = Revision(self.past.deletions.none_before());
         totals.hidden.clone_from(&self.past.hidden.clears);
         counts.unwrap_or_default().clone_into(&mut totals.key_counts);
     }

@@ -25,6 +25,9 @@ pub(crate) const DELETION: u8 = b'g';
 /// Number of deletions kept: the 10,000 that users can rely on, and the one before, whose revision shows that nothing
 /// after it is missing.
 const KEPT: usize = 10_001;
+/// The entry at which a new cluster leaves format 1, after its first membership and its first leader's no-op. A record
+/// that starts no later has missed no deletion.
+const FOUNDING_END: u64 = 3;
 
 /// The most recent key deletions, in order.
 #[derive(Clone, Debug, Default)]
@@ -59,6 +62,12 @@ impl Deletions {
     /// Returns the number of recorded deletions after `revision`.
     pub(crate) fn count_after(&self, revision: u64) -> usize {
         self.last.len() - self.last.partition_point(|(deleted, _)| *deleted <= revision)
+    }
+
+    /// Returns a revision before which the cluster has certainly deleted no key.
+    pub(crate) fn none_before(&self) -> u64 {
+        let is_complete = self.since <= FOUNDING_END && self.forgotten == 0;
+        if is_complete { self.last.front().map_or(u64::MAX, |(first, _)| *first) } else { 0 }
     }
 
     /// Returns `true` only if it is certain that no key in `range` was deleted after `revision`.
@@ -188,6 +197,19 @@ mod tests {
         let rows: Page = deletions.rows(ClusterFormat::V0_1_1).collect();
         assert_eq!((&rows[0].0[..], &rows[0].1[..]), (&b"g"[..], &b"\x02\0\0\0\0\0\0\0\x02"[..]));
         assert_eq!((&rows[1].0[..], &rows[1].1[..]), (&b"g\0\0"[..], &b"\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03k"[..]));
+    }
+
+    #[test]
+    fn first_deletion_is_known_only_from_a_complete_record() {
+        let (mut deletions, mut batch) = (Deletions::default(), Batch::new(true));
+        deletions.begin(FOUNDING_END + 1, &mut batch);
+        assert_eq!(deletions.none_before(), 0);
+        deletions.begin(FOUNDING_END, &mut batch);
+        assert_eq!(deletions.none_before(), u64::MAX);
+        (7..).take(KEPT).for_each(|revision| deletions.add(revision, Bytes::new()));
+        assert_eq!(deletions.none_before(), 7);
+        deletions.add(20_000, Bytes::new());
+        assert_eq!(deletions.none_before(), 0);
     }
 
     #[test]
