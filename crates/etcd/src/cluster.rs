@@ -3,10 +3,10 @@
 use async_trait::async_trait;
 pub use coracle_listener::LeaderStatus;
 use tokio::sync::watch;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::{
-    error::Result,
+    error::{Result, etcd},
     method,
     pb::{self, AlarmType, alarm_request::AlarmAction},
     store::Store,
@@ -14,6 +14,8 @@ use crate::{
 
 /// The etcd version whose behavior clients may assume.
 pub(crate) const VERSION: &str = "3.6.0";
+/// Smallest reported database size. etcd's is never 0, and tools divide by it.
+const DATABASE_BYTES_MIN: u64 = 4096;
 
 /// The node details in each response header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,6 +60,12 @@ pub struct NodeState {
     pub members: Vec<Member>,
 }
 
+impl NodeState {
+    pub(crate) fn is_learner(&self, id: u64) -> bool {
+        self.members.iter().any(|member| member.id == id && member.is_learner)
+    }
+}
+
 /// Describes the cluster behind a store.
 #[async_trait]
 pub trait Cluster: Send + Sync {
@@ -75,6 +83,16 @@ pub trait Cluster: Send + Sync {
     /// Returns all members' active alarms, even without a leader. The default reports none.
     async fn alarms(&self) -> Vec<pb::AlarmMember> {
         Vec::new()
+    }
+
+    /// Returns the node's unused space to the file system. The default refuses.
+    async fn defragment(&self) -> std::result::Result<(), Status> {
+        Err(Status::unimplemented("this store does not support defragmentation"))
+    }
+
+    /// Transfers this node's leadership to another voter, and waits until that voter leads. The default refuses.
+    async fn move_leader(&self, _target: u64) -> std::result::Result<(), Status> {
+        Err(Status::unimplemented("this store does not support leadership transfers"))
     }
 }
 
@@ -107,7 +125,7 @@ pub(crate) async fn member_list(store: &Store, _: pb::MemberListRequest) -> Resu
 
 pub(crate) async fn status(store: &Store, _: pb::StatusRequest) -> Result<pb::StatusResponse> {
     let (state, Identity { member, term, .. }) = (store.cluster.state().await, store.cluster.identity());
-    let bytes = i64::try_from(state.bytes).unwrap_or(i64::MAX);
+    let bytes = i64::try_from(state.bytes.max(DATABASE_BYTES_MIN)).unwrap_or(i64::MAX);
     let no_leader = state.leader.is_none().then(|| "etcdserver: no leader".to_owned());
     let describe = |it: &pb::AlarmMember| format!("memberID:{} alarm:{}", it.member_id, it.alarm().as_str_name());
     let errors = no_leader.into_iter().chain(store.cluster.alarms().await.iter().map(describe)).collect();
@@ -121,8 +139,27 @@ pub(crate) async fn status(store: &Store, _: pb::StatusRequest) -> Result<pb::St
         raft_term: term,
         raft_applied_index: state.applied_index,
         errors,
-        is_learner: state.members.iter().any(|it| it.id == member && it.is_learner),
+        is_learner: state.is_learner(member),
     })
+}
+
+pub(crate) async fn defragment(store: &Store, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse> {
+    store.cluster.defragment().await?;
+    Ok(pb::DefragmentResponse { header: store.header(Default::default()) })
+}
+
+pub(crate) async fn move_leader(store: &Store, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse> {
+    let (Identity { member, is_leader, .. }, target) = (store.cluster.identity(), request.target_id);
+    if !is_leader {
+        return Err(etcd(Code::FailedPrecondition, "not leader"));
+    }
+    if !store.cluster.state().await.members.iter().any(|it| it.id == target && !it.is_learner) {
+        return Err(etcd(Code::FailedPrecondition, "bad leader transferee"));
+    }
+    if target != member {
+        store.cluster.move_leader(target).await?;
+    }
+    Ok(pb::MoveLeaderResponse { header: store.header(Default::default()) })
 }
 
 /// Lists the alarms. They follow their causes, so a client can neither raise nor clear one.

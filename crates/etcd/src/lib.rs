@@ -27,11 +27,13 @@ mod cluster;
 mod convert;
 mod error;
 mod grpc;
+mod health;
 mod json;
 mod kv;
 mod lease;
 mod lock;
 mod method;
+mod origin;
 mod range;
 mod read_txn;
 mod server;
@@ -41,8 +43,9 @@ mod watch;
 
 pub use self::{
     cluster::{Cluster, Identity, LeaderStatus, Member, NodeState, SingleNode},
+    health::is_probe,
     method::{has_request_stream, is_etcd_path, is_stream},
-    server::{Login, Server, refuse},
+    server::{Login, Operation, Server, refuse},
 };
 #[doc(hidden)]
 pub use {

@@ -2,6 +2,8 @@
 
 use tonic::Status;
 
+use crate::is_probe;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {
     Range,
@@ -18,6 +20,8 @@ pub(crate) enum Method {
     MemberList,
     Alarm,
     Status,
+    Defragment,
+    MoveLeader,
     Authenticate,
     AuthStatus,
     Lock,
@@ -30,7 +34,7 @@ pub(crate) enum Method {
 }
 
 /// Each method, its gRPC path, and its path below `/v3/`.
-const METHODS: [(Method, &str, &str); 23] = [
+const METHODS: [(Method, &str, &str); 25] = [
     (Method::Range, "/etcdserverpb.KV/Range", "kv/range"),
     (Method::Txn, "/etcdserverpb.KV/Txn", "kv/txn"),
     (Method::Put, "/etcdserverpb.KV/Put", "kv/put"),
@@ -45,6 +49,8 @@ const METHODS: [(Method, &str, &str); 23] = [
     (Method::MemberList, "/etcdserverpb.Cluster/MemberList", "cluster/member/list"),
     (Method::Alarm, "/etcdserverpb.Maintenance/Alarm", "maintenance/alarm"),
     (Method::Status, "/etcdserverpb.Maintenance/Status", "maintenance/status"),
+    (Method::Defragment, "/etcdserverpb.Maintenance/Defragment", "maintenance/defragment"),
+    (Method::MoveLeader, "/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership"),
     (Method::Authenticate, "/etcdserverpb.Auth/Authenticate", "auth/authenticate"),
     (Method::AuthStatus, "/etcdserverpb.Auth/AuthStatus", "auth/status"),
     (Method::Lock, "/v3lockpb.Lock/Lock", "lock/lock"),
@@ -60,23 +66,19 @@ const GRPC_PREFIXES: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
 /// Commands to suggest for unsupported calls, keyed by a substring of the lowercase path.
-const COMMANDS: [(&str, &str); 9] = [
+const COMMANDS: [(&str, &str); 7] = [
     ("remove", "leave"),
     ("member", "join"),
     ("auth", "user"),
-    ("defragment", "defrag"),
     ("snapshot", "backup"),
     ("hash", "verify"),
-    ("leader", "transfer"),
     ("downgrade", "status"),
     ("alarm", "quota"),
 ];
 
 /// Returns whether a request path belongs to etcd's API.
 pub fn is_etcd_path(path: &str) -> bool {
-    is_grpc(path)
-        || JSON_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
-        || matches!(path, "/health" | "/version")
+    is_grpc(path) || JSON_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) || is_probe(path) || path == "/version"
 }
 
 /// Returns whether a request path names a server-streaming method.

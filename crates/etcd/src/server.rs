@@ -24,7 +24,7 @@ use prost::Message;
 use serde_json::json;
 use tokio::{
     sync::{OnceCell, watch},
-    time::{sleep, timeout},
+    time::sleep,
 };
 use tonic::{
     Code, Status,
@@ -39,8 +39,9 @@ use crate::{
     Cluster, LeaderStatus, cluster,
     error::{self, Result, status},
     grpc::{self, Messages},
-    json, kv, lease, lock,
+    health, json, kv, lease, lock,
     method::{self, Method},
+    origin::Origin,
     pb,
     range::{self, Listing, Pages},
     store::Store,
@@ -56,13 +57,21 @@ const STREAM_REQUEST_BYTES_MAX: usize = 132 << 10;
 const OPEN_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of in-flight lease renewals per stream.
 const RENEWALS_MAX: usize = 256;
-/// Timeout for the health check's linearizable read.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between checks that history is enabled.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The headers with which gRPC and JSON clients ask for an error if the node has no leader.
 const LEADER_HEADERS: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
+
+/// A call that only administrators may make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Operation {
+    /// [`Cluster::defragment`].
+    Defragment,
+    /// [`Cluster::move_leader`].
+    MoveLeader,
+}
 
 /// Authenticates a connection's client.
 #[async_trait]
@@ -80,12 +89,17 @@ pub trait Login: Send + Sync {
 
     /// Checks a password. Returns a token that all nodes accept, or `None` if the store has no users.
     async fn authenticate(&self, name: &str, password: &str) -> coracle_kv::Result<Option<String>>;
+
+    /// Checks that a request's user may perform an operation. The default denies all of them.
+    async fn authorize(&self, _token: Option<&str>, _operation: Operation) -> coracle_kv::Result<()> {
+        Err(Error::PermissionDenied("this server has no administrators".to_owned()))
+    }
 }
 
 /// Serves etcd requests. Enables the store's [history](coracle_kv::history) if necessary.
 pub struct Server {
     /// The store, without permission checks.
-    root: Store,
+    pub(crate) root: Store,
     sessions: Mutex<HashMap<UserId, Sessions>>,
     has_history: OnceCell<()>,
     hub: Arc<Hub>,
@@ -142,7 +156,8 @@ impl Server {
     fn create(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>, budget: &Budget, is_local: bool) -> Server {
         let (leader, sessions, account) =
             (cluster.leader_status(), Sessions::new(kv.clone()), budget.account("etcd", None));
-        let root = Store { root: Some(kv.clone()), kv, account, sessions, cluster };
+        let origin = Arc::new(Origin::new(kv.clone()));
+        let root = Store { root: Some(kv.clone()), kv, account, sessions, cluster, origin };
         Server {
             leader,
             hub: Hub::new(root.kv.clone(), root.account.clone(), is_local),
@@ -181,7 +196,7 @@ impl Server {
         Ok(())
     }
 
-    async fn require_history(&self) -> coracle_kv::Result<()> {
+    pub(crate) async fn require_history(&self) -> coracle_kv::Result<()> {
         self.has_history.get_or_try_init(|| self.enable_history()).await.copied()
     }
 
@@ -213,7 +228,7 @@ impl Server {
                 }));
             }
             let method = match uri.path() {
-                "/health" => return Ok(self.health(uri.query().unwrap_or_default()).await),
+                path if health::is_probe(path) => return Ok(health::respond(self, &verb, &uri).await),
                 "/version" => {
                     let versions = json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
                     return Ok(json::response(StatusCode::OK, versions.to_string()));
@@ -233,28 +248,10 @@ impl Server {
         respond.await.unwrap_or_else(|status| refuse(uri.path(), status))
     }
 
-    async fn health(&self, query: &str) -> Response<Body> {
-        let has = |name, value| query.split('&').any(|pair| pair.split_once('=') == Some((name, value)));
-        let at = if has("serializable", "true") { ReadAt::Stale } else { ReadAt::Linearizable };
-        let read = async { self.require_history().await.and(self.root.kv.contains_many(at, Vec::new()).await) };
-        let alarms = self.root.cluster.alarms().await;
-        let reason = match alarms.iter().map(|it| it.alarm().as_str_name()).find(|name| !has("exclude", name)) {
-            Some(name) => format!("ALARM {name}"),
-            None => match timeout(HEALTH_TIMEOUT, read).await {
-                Ok(Ok(_)) => String::new(),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "RAFT NO LEADER".to_owned(),
-            },
-        };
-        let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        json::response(status, json!({ "health": reason.is_empty().to_string(), "reason": reason }).to_string())
-    }
-
     /// Returns a store that enforces the requesting user's permissions.
     async fn store(&self, headers: &HeaderMap, login: Option<&dyn Login>) -> Result<Store> {
         let Some(login) = login else { return Ok(self.root.clone()) };
-        let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).and_then(|token| token.to_str().ok());
-        let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token)).filter(|token| !token.is_empty());
+        let token = token(headers);
         let (user, kv) = login.log_in(token).await.map_err(|error| match error {
             Error::Unauthenticated(_) if token.is_none() => error::invalid("user name is empty"),
             error => status(error),
@@ -269,7 +266,7 @@ impl Server {
         let account = login.account();
         let root = account.as_ref().map(|_| self.root.kv.clone());
         let account = account.unwrap_or_else(|| self.root.account.clone());
-        Ok(Store { kv, root, account, sessions, cluster: self.root.cluster.clone() })
+        Ok(Store { kv, root, account, sessions, cluster: self.root.cluster.clone(), origin: self.root.origin.clone() })
     }
 
     async fn call(
@@ -282,6 +279,7 @@ impl Server {
         let requires_leader = self.check_leader(headers).await?;
         self.require_history().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let store = self.store(headers, login.filter(|_| !method.is_open())).await?;
+        authorize(method, headers, login).await?;
         match method {
             Method::Watch => return Ok(self.watch(store, requests, requires_leader)),
             Method::KeepAlive => {
@@ -320,6 +318,8 @@ impl Server {
             Method::MemberList => unary!(cluster::member_list),
             Method::Alarm => unary!(cluster::alarm),
             Method::Status => unary!(cluster::status),
+            Method::Defragment => unary!(cluster::defragment),
+            Method::MoveLeader => unary!(cluster::move_leader),
             Method::Authenticate => unary!(|store, request| authenticate(store, request, login)),
             Method::AuthStatus => unary!(auth_status),
             Method::Lock => self.until_stopped(async { unary!(lock::lock) }).await,
@@ -392,6 +392,21 @@ impl Server {
         };
         stream::unfold(Some((responses.boxed(), interrupted.boxed())), next).boxed()
     }
+}
+
+fn token(headers: &HeaderMap) -> Option<&str> {
+    let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION))?.to_str().ok()?;
+    Some(token.strip_prefix("Bearer ").unwrap_or(token)).filter(|token| !token.is_empty())
+}
+
+/// Checks the permission for a method that administers the cluster. The store checks all others.
+async fn authorize(method: Method, headers: &HeaderMap, login: Option<&dyn Login>) -> Result<()> {
+    let (login, operation) = match (login, method) {
+        (Some(login), Method::Defragment) => (login, Operation::Defragment),
+        (Some(login), Method::MoveLeader) => (login, Operation::MoveLeader),
+        _ => return Ok(()),
+    };
+    login.authorize(token(headers), operation).await.map_err(status)
 }
 
 /// Encodes a response, and keeps any memory that was reserved for it until the result is dropped.

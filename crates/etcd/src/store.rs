@@ -14,6 +14,7 @@ use crate::{
     Cluster, Identity,
     convert::signed,
     error::{Result, status},
+    origin::Origin,
     pb,
 };
 
@@ -27,6 +28,7 @@ pub(crate) struct Store {
     /// The user's session pool.
     pub(crate) sessions: Sessions,
     pub(crate) cluster: Arc<dyn Cluster>,
+    pub(crate) origin: Arc<Origin>,
 }
 
 /// Returns a query that reads only the latest change's revision.
@@ -62,7 +64,14 @@ impl Store {
     }
 
     pub(crate) async fn range(&self, at: ReadAt, query: RangeQuery) -> coracle_kv::Result<RangePage> {
-        self.read(at, ReadRequest::Range(Box::new(query))).await
+        let past = query.revision.map(|revision| (revision, query.clone()));
+        let page = self.read(at, ReadRequest::Range(Box::new(query))).await;
+        if let (Err(Error::Compacted { .. }), Some((revision, query))) = (&page, past)
+            && let revision @ Some(_) = Box::pin(self.origin.replacement(revision)).await
+        {
+            return self.read(at, ReadRequest::Range(Box::new(RangeQuery { revision, ..query }))).await;
+        }
+        page
     }
 
     /// Checks that the client may read a range. Returns the latest revision at which this node applied a change.

@@ -47,6 +47,13 @@ pub(crate) async fn txn(store: &Store, request: pb::TxnRequest) -> Result<(pb::T
     if is_read && let Some((response, memory)) = Box::pin(read_txn::evaluate(store, &request)).await? {
         return Ok((response, Some(memory)));
     }
+    for step in transaction.then.iter_mut().chain(&mut transaction.otherwise) {
+        if let Step::Range(query) = step
+            && let Some(revision) = query.revision
+        {
+            query.revision = Box::pin(store.origin.replacement(revision)).await.or(query.revision);
+        }
+    }
     let run = async |transaction| -> Result<Outcome> {
         let update = WriteRequest::Transaction(transaction);
         if is_read { store.retry(update).await } else { store.write(update).await }

@@ -37,7 +37,15 @@ def check(members: int, *options: str) -> None:
     assert ctl("compaction", str(first + 1))[0] == "compacted"
     assert len(run(*base, "member", "list").splitlines()) == members
     ctl("endpoint", "health")
-    ctl("endpoint", "status")
+    assert run(*base, "defrag", "--command-timeout=60s").count("Finished defragmenting") == members
+
+    def statuses() -> list[dict]:
+        return [it["Status"] for it in json.loads(run(*base, "endpoint", "status", "-w", "json"))]
+
+    followers = [it["header"]["member_id"] for it in statuses() if it["header"]["member_id"] != it["leader"]]
+    if followers:
+        ctl("move-leader", f"{followers[0]:x}")
+        until("the leader has moved", lambda: all(it["leader"] == followers[0] for it in statuses()))
 
 
 require("etcdctl")

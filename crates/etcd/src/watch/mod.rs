@@ -57,6 +57,8 @@ const BATCH_MAX: usize = 4096;
 const LARGE_REVISION_BYTES: usize = 8 << 20;
 /// Time for which a progress request may hold back the other watchers, and the time until it is then tried again.
 const PROGRESS_ATTEMPT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
+/// Minimum time between two searches for watchers that are due a progress notification.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a response's events. Most gRPC libraries accept no more.
 const RESPONSE_BYTES_MAX: usize = (2 << 30) - SMALL_BYTES;
 
@@ -83,6 +85,8 @@ struct Watchers {
     progress: Option<(Revision, BTreeSet<i64>)>,
     /// The time at which that request is suspended, or at which a suspended one is tried again.
     progress_timer: Option<Instant>,
+    /// The time of the next search for watchers that are due a progress notification. An idle store sends no signals.
+    idle_timer: Option<Instant>,
     output: Output,
     /// The memory for large responses, until the output is sent.
     memory: Reservation,
@@ -112,6 +116,7 @@ pub(crate) fn watch(
         queue: VecDeque::new(),
         progress: None,
         progress_timer: None,
+        idle_timer: None,
         output: Output::default(),
     });
     stream::try_unfold(watchers, async |mut watchers| Ok(watchers.next().await?.map(|output| (output, watchers))))
@@ -129,6 +134,7 @@ impl Watchers {
             }
             consume_budget().await;
             let (is_free, timer) = (self.progress.is_none(), self.progress_timer);
+            let idle_timer = self.idle_timer.filter(|_| is_free && !self.watchers.is_empty());
             tokio::select! {
                 Some(request) = self.requests.next(), if is_free => match request?.request_union {
                     Some(RequestUnion::CreateRequest(request)) => self.create(request).await?,
@@ -149,6 +155,9 @@ impl Watchers {
                     true => self.begin_progress().await?,
                     false => self.suspend_progress(),
                 },
+                () = async { sleep_until(idle_timer.unwrap_or_else(Instant::now)).await }, if idle_timer.is_some() => {
+                    self.check_idle();
+                }
                 () = &mut self.users_changed, if !self.watchers.is_empty() => self.check_permissions().await?,
                 else => return Ok(None),
             }
@@ -214,6 +223,7 @@ impl Watchers {
         let (reported, is_queued, read) = (None, false, None);
         let watcher =
             Watcher { interest, from, request, reported, is_queued, responded, signals, read, _memory: memory };
+        self.idle_timer = self.idle_timer.or(watcher.progress_time());
         self.watchers.insert(id, watcher);
         self.output.push(&pb::WatchResponse { created: true, ..self.response(id, latest) }, &[]);
         // The hub may still have events from before a compaction.
@@ -221,7 +231,10 @@ impl Watchers {
             && let Ok(Some(HistoryStatus { oldest, .. })) = self.store.read(ReadAt::Stale, ReadRequest::History).await
             && from < oldest
         {
-            return self.cancel(id, Some(Error::Compacted { after: from, oldest: Revision(oldest.0 - 1) })).await;
+            let Some(start) = self.store.origin.replacement(from).await else {
+                return self.cancel(id, Some(Error::Compacted { after: from, oldest: Revision(oldest.0 - 1) })).await;
+            };
+            self.watchers.entry(id).and_modify(|watcher| watcher.from = start);
         }
         Ok(())
     }
@@ -411,16 +424,22 @@ impl Watchers {
         Ok(())
     }
 
-    /// Tells a watcher that has sent all its events how far the store has advanced since its last response.
+    /// Tells a watcher that has sent all its events how far the store has advanced.
     async fn notify_progress(&mut self, id: i64) -> Result<()> {
         let latest = self.store.latest().await?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let revision = latest.min(Revision(watcher.from.0 - 1));
-        if revision > watcher.responded.1 && !watcher.starts_after(revision) {
+        if revision >= watcher.responded.1 && !watcher.starts_after(revision) {
             watcher.responded = (Instant::now(), revision);
             self.output.push(&self.response(id, revision), &[]);
         }
         Ok(())
+    }
+
+    fn check_idle(&mut self) {
+        self.enqueue(Watcher::is_progress_due);
+        let next = self.watchers.values().filter_map(Watcher::progress_time).min();
+        self.idle_timer = next.map(|next| next.max(Instant::now() + IDLE_CHECK_INTERVAL));
     }
 
     /// Starts to bring all watchers to the latest revision, and no further, until that is reported.

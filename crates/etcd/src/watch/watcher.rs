@@ -13,7 +13,7 @@ use crate::{
     pb::{self, watch_create_request::FilterType},
 };
 
-/// Minimum time between a watcher's progress notifications.
+/// Time without a response after which a watcher is sent a progress notification.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Size above which a response ends at the next revision.
 const RESPONSE_BYTES: usize = 1 << 20;
@@ -49,8 +49,13 @@ impl Watcher {
         self.reported.is_some_and(|reported| self.from > reported)
     }
 
+    /// Returns the time of the next progress notification, if the client has asked for them.
+    pub(super) fn progress_time(&self) -> Option<Instant> {
+        self.request.progress_notify.then(|| self.responded.0 + PROGRESS_INTERVAL)
+    }
+
     pub(super) fn is_progress_due(&self) -> bool {
-        self.request.progress_notify && self.responded.0.elapsed() >= PROGRESS_INTERVAL
+        self.progress_time().is_some_and(|time| time <= Instant::now())
     }
 
     /// Returns whether a failed store watch can be reopened. A leaderless node accepts each watch and closes it seconds

@@ -18,12 +18,21 @@ use crate::common::{DEADLINE, Etcd, Watch, put, watch_all};
 
 /// Returns the status and the body of the response.
 pub(crate) async fn post(etcd: &Etcd, path: &str, headers: &str, body: &str) -> (u16, Value) {
+    let (status, text) = send(etcd, &format!("POST {path}"), headers, body).await;
+    (status, serde_json::from_str(&text).unwrap())
+}
+
+pub(crate) async fn get(etcd: &Etcd, path: &str) -> (u16, String) {
+    send(etcd, &format!("GET {path}"), "", "").await
+}
+
+pub(crate) async fn send(etcd: &Etcd, request: &str, headers: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(etcd.address).await.unwrap();
-    let head = format!("POST {path} HTTP/1.0\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
+    let head = format!("{request} HTTP/1.0\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
     stream.write_all([head.as_bytes(), body.as_bytes()].concat().as_slice()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
-    (response[9..12].parse().unwrap(), serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap())
+    (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
 
 #[tokio::test]

@@ -9,5 +9,7 @@ mod faults;
 mod gateway;
 mod isolation;
 mod locks;
+mod maintenance;
+mod origin;
 mod users;
 mod watch;

@@ -10,7 +10,10 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::common::{Etcd, Watch, all, bytes, compact, put, range, watch_all};
+use crate::{
+    common::{Etcd, Watch, all, bytes, compact, put, range, watch_all},
+    gateway::get,
+};
 
 const PASSWORD: &str = "password";
 /// The stored form of a token that equals [`PASSWORD`], which is quicker to check than a real password.
@@ -38,7 +41,10 @@ async fn token_has_its_users_roles_until_the_password_changes() {
     let compare = vec![pb::Compare { key: bytes("secret"), ..Default::default() }];
     let nested = pb::RequestOp { request: Some(Request::RequestTxn(pb::TxnRequest { compare, ..Default::default() })) };
     let probe = pb::TxnRequest { failure: vec![nested], ..Default::default() };
+    let transfer = pb::MoveLeaderRequest { target_id: cluster.node(0).id().0 };
     for denied in [
+        client.call::<pb::DefragmentResponse>("maintenance/defragment", pb::DefragmentRequest {}).await.unwrap_err(),
+        client.call::<pb::MoveLeaderResponse>("maintenance/transfer-leadership", transfer).await.unwrap_err(),
         put(&client, "other", "").await.unwrap_err(),
         range(&client, all()).await.unwrap_err(),
         compact(&client, revision).await.unwrap_err(),
@@ -51,6 +57,19 @@ async fn token_has_its_users_roles_until_the_password_changes() {
 
     set_user(&cluster, "web", UserRole::Write(bytes("web/")), "sha256:01").await;
     assert_eq!(put(&client, "web/a", "").await.unwrap_err().message(), "etcdserver: invalid auth token");
+}
+
+#[tokio::test]
+async fn admin_may_defragment_and_move_the_leader_while_probes_need_no_login() {
+    let (cluster, etcd) = Etcd::start().await;
+    set_user(&cluster, "root", UserRole::Admin, HASH).await;
+    let (mut client, transfer) = (etcd.client.clone(), pb::MoveLeaderRequest { target_id: cluster.node(0).id().0 });
+    let anonymous = client.call::<pb::DefragmentResponse>("maintenance/defragment", pb::DefragmentRequest {}).await;
+    assert_eq!(anonymous.unwrap_err().message(), "etcdserver: user name is empty");
+    assert_eq!(get(&etcd, "/readyz").await.0, 200);
+    client.authenticate("root".to_owned(), PASSWORD.to_owned()).await.unwrap();
+    client.call::<pb::DefragmentResponse>("maintenance/defragment", pb::DefragmentRequest {}).await.unwrap();
+    client.call::<pb::MoveLeaderResponse>("maintenance/transfer-leadership", transfer).await.unwrap();
 }
 
 /// A token that version 0.1.2 issued to `root` with the secret `secret`, and the stored hash of its credential.

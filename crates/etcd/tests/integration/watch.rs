@@ -28,6 +28,17 @@ async fn progress_follows_the_events_of_every_watcher() {
 }
 
 #[tokio::test]
+async fn idle_watcher_is_sent_progress_only_on_request() {
+    let (_cluster, etcd) = Etcd::start().await;
+    let last = put(&etcd.client, "a", "1").await.unwrap();
+    let mut watch = Watch::open(&etcd.client, watch_all(0)).await.unwrap();
+    watch.send(RequestUnion::CreateRequest(pb::WatchCreateRequest { progress_notify: true, ..watch_all(0) }));
+    assert!(watch.next().await.unwrap().created && watch.next().await.unwrap().created);
+    let progress = watch.next().await.unwrap();
+    assert_eq!((progress.watch_id, progress.events.len(), revision(progress.header)), (1, 0, last));
+}
+
+#[tokio::test]
 async fn watcher_behind_the_compaction_is_created_and_then_canceled() {
     let (_cluster, etcd) = Etcd::start().await;
     let client = &etcd.client;

@@ -3,10 +3,10 @@
 use std::{pin::Pin, sync::Arc};
 
 use coracle::{
-    core::MemberRole,
+    core::{MemberRole, NodeId},
     level::{Error, Result, auth::UserId, store::Kv},
 };
-use coracle_etcd::{Cluster, Identity, LeaderStatus, Login, Member, NodeState, Server, pb, refuse};
+use coracle_etcd::{Cluster, Identity, LeaderStatus, Login, Member, NodeState, Operation, Server, pb, refuse};
 use coracle_listener::Account;
 use futures_util::stream;
 use http_body::Body as _;
@@ -16,12 +16,14 @@ use tokio::sync::watch;
 use tonic::{Status, body::Body, codegen::http::Request};
 
 use super::{
+    gate::Right,
+    kv,
     quota::{Activity, BodyKind, Meter, MeteredBody},
     service::{Api, HttpResponse, ResponseBody},
     spool::RequestBody,
 };
 use crate::{
-    admin::{LocalNode, alarms::Alarms},
+    admin::{self, LocalNode, NodeControl, alarms::Alarms},
     auth::{Caller, Tickets},
     listener::Peer,
 };
@@ -70,6 +72,14 @@ impl Cluster for Members {
         self.alarms.list(&self.local).await
     }
 
+    async fn defragment(&self) -> std::result::Result<(), Status> {
+        self.local.defragment().await.map(drop).map_err(kv::to_status)
+    }
+
+    async fn move_leader(&self, target: u64) -> std::result::Result<(), Status> {
+        self.local.transfer(Some(NodeId(target))).await.map(drop).map_err(admin::to_status)
+    }
+
     async fn state(&self) -> NodeState {
         let status = self.local.node.status();
         let member = |member: coracle::MemberStatus| Member {
@@ -108,13 +118,27 @@ impl EtcdClient {
         EtcdClient { etcd, peer, latest: Mutex::default() }
     }
 
+    /// Returns the client behind a request, and a store that checks its roles.
+    async fn caller(&self, token: Option<&str>) -> Result<(Caller, Arc<dyn Kv>)> {
+        if let Some(LoggedIn { caller, kv, .. }) = self.latest.lock().as_ref().filter(|it| it.token.as_deref() == token)
+            && caller.user().is_ok()
+        {
+            return Ok((caller.clone(), kv.clone()));
+        }
+        let caller = self.etcd.tickets.log_in(&self.peer, token).await?;
+        let kv = caller.kv();
+        *self.latest.lock() =
+            Some(LoggedIn { token: token.map(str::to_owned), caller: caller.clone(), kv: kv.clone() });
+        Ok((caller, kv))
+    }
+
     /// Responds to a request within the port's limits.
     pub(super) async fn respond(&self, api: &Api, request: Request<RequestBody>, activity: Activity) -> HttpResponse {
         let (uri, limits) = (request.uri().clone(), &api.kv.limits);
         let is_stream = coracle_etcd::is_stream(uri.path());
         let meter = Meter::new(&activity);
         let response = async {
-            if uri.path() != "/health" {
+            if !coracle_etcd::is_probe(uri.path()) {
                 // This includes unauthenticated calls: `AuthStatus` would report that there are no users.
                 api.access.admit(&self.peer).await.map_err(|error| match error {
                     Error::Unauthenticated(_) => Status::unauthenticated(error.to_string()),
@@ -153,15 +177,17 @@ fn in_pieces(mut body: Body, meter: Arc<Meter>) -> Body {
 #[tonic::async_trait]
 impl Login for EtcdClient {
     async fn log_in(&self, token: Option<&str>) -> Result<(UserId, Arc<dyn Kv>)> {
-        if let Some(LoggedIn { caller, kv, .. }) = self.latest.lock().as_ref().filter(|it| it.token.as_deref() == token)
-            && let Ok(user) = caller.user()
-        {
-            return Ok((user.id, kv.clone()));
-        }
-        let caller = self.etcd.tickets.log_in(&self.peer, token).await?;
-        let (user, kv) = (caller.user()?.id, caller.kv());
-        *self.latest.lock() = Some(LoggedIn { token: token.map(str::to_owned), caller, kv: kv.clone() });
-        Ok((user, kv))
+        let (caller, kv) = self.caller(token).await?;
+        Ok((caller.user()?.id, kv))
+    }
+
+    async fn authorize(&self, token: Option<&str>, operation: Operation) -> Result<()> {
+        let (equivalent, request) = match operation {
+            Operation::Defragment => ("/coracle.v1.Space/Defragment", "/etcdserverpb.Maintenance/Defragment"),
+            Operation::MoveLeader => ("/coracle.v1.Cluster/Transfer", "/etcdserverpb.Maintenance/MoveLeader"),
+            _ => return Err(Error::PermissionDenied("unknown operation".to_owned())),
+        };
+        Right::of(equivalent).check(&self.caller(token).await?.0, request).await
     }
 
     fn account(&self) -> Option<Account> {

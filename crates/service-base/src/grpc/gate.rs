@@ -51,12 +51,27 @@ pub(super) enum Right {
 }
 
 impl Right {
-    fn of(path: &str) -> Right {
+    pub(super) fn of(path: &str) -> Right {
         match Route::find(path) {
             Some((route, method)) => route.right(method),
             None if path.starts_with(OWN_SERVICES) => Right::User,
             None => Right::Anyone,
         }
+    }
+
+    /// Checks that a client has the permission, and otherwise records `request` in the audit log.
+    pub(super) async fn check(self, caller: &Caller, request: &str) -> Result<()> {
+        let checked = match self {
+            Right::Anyone | Right::User => Ok(()),
+            Right::Password => caller.password().map(drop),
+            Right::Backup => caller.check_latest(&UserRole::Backup).await,
+            Right::StaleBackup => caller.check_role(&UserRole::Backup),
+            Right::Node => caller.check_admin_of_node().await,
+            Right::Cluster => caller.check_admin().await,
+            Right::Users => caller.check_admin_of_users().await,
+        };
+        caller.audit().check(request, &checked);
+        checked
     }
 }
 
@@ -122,17 +137,7 @@ impl Gate {
             return Ok(Arc::clone(&self.open));
         }
         let client = self.log_in(claim.authorization).await?;
-        let checked = match claim.right {
-            Right::Anyone | Right::User => Ok(()),
-            Right::Password => client.caller.password().map(drop),
-            Right::Backup => client.caller.check_latest(&UserRole::Backup).await,
-            Right::StaleBackup => client.caller.check_role(&UserRole::Backup),
-            Right::Node => client.caller.check_admin_of_node().await,
-            Right::Cluster => client.caller.check_admin().await,
-            Right::Users => client.caller.check_admin_of_users().await,
-        };
-        client.caller.audit().check(request.uri().path(), &checked);
-        checked.map_err(after_login)?;
+        claim.right.check(&client.caller, request.uri().path()).await.map_err(after_login)?;
         request.extensions_mut().insert(client.caller.clone());
         Ok(Arc::clone(&client.api))
     }
