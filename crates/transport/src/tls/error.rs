@@ -131,10 +131,15 @@ fn from_certificate_error(error: &CertificateError) -> TlsError {
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             TlsError::Certificate { reason: WRONG_PURPOSE.to_owned() }
         }
+        CertificateError::Other(other) if other.0.downcast_ref() == Some(&webpki::Error::UnsupportedCertVersion) => {
+            TlsError::Certificate { reason: OLD_VERSION.to_owned() }
+        }
         other => TlsError::Certificate { reason: other.to_string() },
     }
 }
 
+const OLD_VERSION: &str =
+    "it is not an X.509 version 3 certificate; issue it again with an extension, such as extendedKeyUsage";
 const WRONG_PURPOSE: &str = "its extended key usage does not allow this use";
 
 /// Explains an alert that the peer sent about this node's certificate.
