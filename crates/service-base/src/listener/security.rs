@@ -11,7 +11,10 @@ use std::{
 };
 
 #[cfg(feature = "tls")]
-use coracle::transport::tls::{Tls, TlsError};
+use coracle::transport::{
+    LogLimit,
+    tls::{Tls, TlsError},
+};
 use coracle::{
     level::{Error, Result},
     transport::links::Io,
@@ -27,12 +30,19 @@ use tokio::{
 #[cfg(feature = "tls")]
 const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
+/// Maximum number of rejected certificates that all ports together log, and the interval for that limit.
+#[cfg(feature = "tls")]
+const REJECTIONS_MAX: (u32, std::time::Duration) = (60, std::time::Duration::from_secs(60));
+
 /// The client ports' security settings.
 #[derive(Clone)]
 pub(crate) struct PortSecurity {
     /// The node's certificates. If set, clients must use TLS.
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<Tls>,
+    /// Limits the log lines about rejected certificates.
+    #[cfg(feature = "tls")]
+    pub(crate) rejections: Arc<LogLimit>,
     /// Whether clients on other machines need no certificate while the cluster has no users.
     pub(crate) trusts_network: bool,
     /// Whether every client needs a certificate, regardless of its address and other credentials.
@@ -47,6 +57,8 @@ impl PortSecurity {
         PortSecurity {
             #[cfg(feature = "tls")]
             tls: None,
+            #[cfg(feature = "tls")]
+            rejections: Arc::new(LogLimit::new(REJECTIONS_MAX.0, REJECTIONS_MAX.1)),
             trusts_network,
             requires_certificate: false,
             budget: Budget::default(),
@@ -92,7 +104,7 @@ impl PortSecurity {
         let peer = Peer { address, port, account, is_trusted, requires_certificate, handshake: Arc::default() };
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            let securing = secure(tls.clone(), stream, peer.clone());
+            let securing = secure(tls.clone(), stream, peer.clone(), Arc::clone(&self.rejections));
             return (ClientSocket(Socket::Opening(Box::pin(securing))), peer);
         }
         peer.set(Handshake::Plaintext);
@@ -103,27 +115,44 @@ impl PortSecurity {
 /// Performs the TLS handshake. A client that does not use TLS gets a plaintext connection, on which its requests are
 /// rejected with the reason.
 #[cfg(feature = "tls")]
-async fn secure(tls: Tls, stream: TcpStream, peer: Peer) -> io::Result<Box<dyn Io>> {
+async fn secure(tls: Tls, stream: TcpStream, peer: Peer, rejections: Arc<LogLimit>) -> io::Result<Box<dyn Io>> {
     /// The first byte in a TLS handshake. No client protocol starts with it.
     const TLS_HANDSHAKE: u8 = 0x16;
+    let log = |reason: &str| {
+        let Some(suppressed) = rejections.permit() else { return };
+        let (client, suppressed) = (peer.address.map(tracing::field::display), (suppressed > 0).then_some(suppressed));
+        tracing::warn!(target: "coracle::audit", client, port = peer.port, suppressed, reason, "certificate rejected");
+    };
     let handshake = async {
         let mut first = [0];
         if stream.peek(&mut first).await? > 0 && first[0] != TLS_HANDSHAKE {
             peer.set(Handshake::MissingTls);
             return Ok(Box::new(stream) as Box<dyn Io>);
         }
-        let secured = tls.accept_client(stream).await.map_err(io::Error::other)?;
+        let secured = tls.accept_client(stream).await.map_err(|error| {
+            match &error {
+                // The handshake checks only the client's own signature. The CA's is checked afterwards.
+                TlsError::Issuer => log("the client's private key does not match its certificate"),
+                TlsError::Certificate { .. } => log(&describe(&error)),
+                _ => {}
+            }
+            io::Error::other(error)
+        })?;
         peer.set(match &secured.certificate {
             Ok(None) => Handshake::Anonymous,
             Ok(Some(certificate)) => Handshake::Certified(certificate.common_name()),
-            Err(fault) => Handshake::Invalid(describe(fault)),
+            Err(fault) => {
+                let reason = describe(fault);
+                log(&reason);
+                Handshake::Invalid(reason)
+            }
         });
         Ok::<_, io::Error>(Box::new(tls.revalidate_client(secured)) as Box<dyn Io>)
     };
     tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
 }
 
-/// Explains to a client why its certificate was rejected.
+/// Explains why a client's certificate was rejected.
 #[cfg(feature = "tls")]
 fn describe(fault: &TlsError) -> String {
     match fault {
