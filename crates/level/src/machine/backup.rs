@@ -17,7 +17,7 @@ use super::{
     past::{deletions, history},
     snapshot, users,
 };
-use crate::api::{LeaseId, Revision};
+use crate::api::{LeaseId, Revision, collection::is_client_key};
 
 /// Tag byte for a backup query, followed by the request number. Such a query never leaves the process.
 const BACKUP: u8 = 0xff;
@@ -81,8 +81,10 @@ pub struct BackupSummary {
     pub format: u32,
     /// The log time at that revision. Deadlines use the same clock.
     pub time: LogTime,
-    /// Number of keys.
+    /// Number of keys, including the Redis port's internal rows.
     pub keys: u64,
+    /// Number of keys without those rows, so that a Redis collection counts as one.
+    pub client_keys: u64,
     /// Number of users.
     pub users: u64,
     /// Leases, by ID.
@@ -148,7 +150,8 @@ pub fn read_backup(
 
 impl BackupSummary {
     fn empty(revision: Revision) -> BackupSummary {
-        BackupSummary { revision, format: 1, time: LogTime::ZERO, keys: 0, users: 0, leases: BTreeMap::new() }
+        let (time, leases) = (LogTime::ZERO, BTreeMap::new());
+        BackupSummary { revision, format: 1, time, keys: 0, client_keys: 0, users: 0, leases }
     }
 
     /// Adds one frame's rows to the summary, and calls `visit` for each key.
@@ -158,6 +161,7 @@ impl BackupSummary {
                 Some(&layout::DATA) => {
                     let StoredValue { head, value } = StoredValue::decode(row, value.clone())?;
                     self.keys += 1;
+                    self.client_keys += u64::from(is_client_key(&row[1..]));
                     visit(BackupKey { key: row.slice(1..), value, expiry: head.expiry.into() })?;
                 }
                 Some(&users::USER) => self.users += 1,
