@@ -3,6 +3,7 @@
 //! Each command defines its options next to its code.
 
 mod config;
+mod groups;
 mod habits;
 mod manual;
 mod run;
@@ -109,6 +110,7 @@ pub(crate) enum Command {
     ///
     /// When the output is a file or a pipe, the value is written byte for byte. On a terminal it is printed as one
     /// line, with unprintable bytes escaped as \xNN. `coracle put --escaped` accepts the same escapes.
+    /// If the key holds a Redis collection, the command names its type and exits with 77.
     Get(GetArgs),
     /// Delete a key
     Del(DelArgs),

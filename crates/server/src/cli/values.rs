@@ -11,7 +11,7 @@ use std::{
 
 use clap::{Arg, ArgMatches, Command, CommandFactory, Error, error::ErrorKind};
 
-use super::Cli;
+use super::{Cli, groups::group_commands};
 
 /// Commands whose arguments are keys and values.
 const KEY_COMMANDS: [&str; 6] = ["put", "get", "del", "incr", "ttl", "watch"];
@@ -24,6 +24,7 @@ pub(super) fn parse(args: &[OsString]) -> Result<ArgMatches, Error> {
     let mut command = ignore_empty_variables(Cli::command());
     // Adds the global options to the subcommands.
     command.build();
+    let command = group_commands(command);
     let parsed = command.clone().try_get_matches_from(args).map_err(|error| match error.kind() {
         ErrorKind::InvalidUtf8 => not_utf8(command.clone()),
         _ => error,
