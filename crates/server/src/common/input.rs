@@ -1,17 +1,22 @@
 //! Reads files and standard input.
 
 use std::{
+    collections::BTreeSet,
     fmt::Display,
     fs::{self, File},
     io::{self, Read},
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
 };
 
 use bytes::Bytes;
 use encoding_rs::{Encoding, UTF_8};
+use parking_lot::Mutex;
 
-use super::exit::{Code, Failure, Outcome};
+use super::{
+    exit::{Code, Failure, Outcome},
+    out, text,
+};
 
 /// Read limit for a key or a value: one byte more than the largest value. The cluster rejects such a value, so reading
 /// further would only waste memory.
@@ -83,16 +88,46 @@ impl Input {
     }
 }
 
-/// Reads a file that contains one line, such as a password, without its trailing newline.
+/// Reads a file that contains a password or a token, without its line ending. Warns about characters that are easily
+/// overlooked, but keeps them.
 pub(crate) fn line(path: &Path) -> Outcome<String> {
+    /// The files that have caused a warning. A command reads its credentials for each client that it creates.
+    static WARNED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
     let bytes = if path == Path::new("-") { standard_input(LINE_BYTES_MAX) } else { file(path, LINE_BYTES_MAX) }?;
     // Windows programs add a byte-order mark, which does not belong to the password.
     let (text, _, is_damaged) = UTF_8.decode(&bytes);
-    let text = text.trim_end_matches(['\r', '\n']);
+    let text = match text.split_once('\n') {
+        Some((first, rest)) if rest.trim().is_empty() => first,
+        _ => &text,
+    };
+    let text = text.trim_end_matches('\r');
     if is_damaged || text.is_empty() || text.contains('\n') {
         return Err(Failure::new(Code::Usage, format!("{} must contain exactly one line of text", path.display())));
     }
+    if let Some(doubt) = doubt(text).filter(|_| WARNED.lock().insert(path.to_owned())) {
+        let name = if path == Path::new("-") { "standard input".into() } else { path.to_string_lossy() };
+        out::message(format_args!("warning: {name} has {doubt}, which counts as part of the credentials"));
+    }
     Ok(text.to_owned())
+}
+
+/// Describes a character that someone who types the same secret would probably omit, or enter as another.
+fn doubt(secret: &str) -> Option<&'static str> {
+    let has = |is_meant: fn(char) -> bool| secret.contains(is_meant);
+    [
+        (has(|it| it.is_whitespace() && !it.is_ascii()), "a no-break or other special space"),
+        (secret.ends_with([' ', '\t']), "a space at the end of its line"),
+        (secret.starts_with([' ', '\t']), "a space at the start of its line"),
+        (
+            secret.split_once(':').is_some_and(|(user, rest)| user.ends_with(' ') || rest.starts_with(' ')),
+            "a space next to the colon",
+        ),
+        (text::printable(secret) != secret, "a control or invisible character"),
+        (has(|it| matches!(it, '\u{300}'..='\u{36f}' | '\u{3099}' | '\u{309a}')), "an accent as a separate character"),
+    ]
+    .into_iter()
+    .find_map(|(applies, doubt)| applies.then_some(doubt))
 }
 
 fn read(input: impl Read, bytes_max: u64, name: impl Display) -> Outcome<Bytes> {
@@ -100,4 +135,39 @@ fn read(input: impl Read, bytes_max: u64, name: impl Display) -> Outcome<Bytes> 
     let read = input.take(bytes_max).read_to_end(&mut bytes);
     read.map_err(|error| Failure::io(format_args!("could not read {name}"), &error))?;
     Ok(bytes.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_loses_only_its_line_ending_and_blank_lines() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |content: &str| fs::write(&file, content).map(|()| line(file.path()).ok()).unwrap();
+        for content in ["a b ", "a b \r", "a b \r\n", "\u{feff}a b \n\n", "a b \r\n \t\r\n"] {
+            assert_eq!(read(content).as_deref(), Some("a b "), "{content:?}");
+        }
+        for content in ["", "\n", "a\nb", "\na"] {
+            assert_eq!(read(content), None, "{content:?}");
+        }
+    }
+
+    #[test]
+    fn overlooked_characters_are_named() {
+        for (secret, part) in [
+            ("secret ", "at the end"),
+            ("\tsecret", "at the start"),
+            ("bob: secret", "colon"),
+            ("two\u{a0}words", "no-break"),
+            ("secret\u{200b}", "invisible"),
+            ("\x1b[0msecret", "control"),
+            ("Mu\u{308}ller", "accent"),
+        ] {
+            assert!(doubt(secret).is_some_and(|doubt| doubt.contains(part)), "{secret:?}");
+        }
+        for secret in ["bob:correct horse", "Müller", "पासवर्ड", r"a\x20b"] {
+            assert_eq!(doubt(secret), None, "{secret}");
+        }
+    }
 }

@@ -436,3 +436,20 @@ fn operator_commands_work_on_a_single_node() {
     }
     fails(&["weaken", &id, "--for", "5"], 2, "--for");
 }
+
+#[test]
+fn password_with_a_trailing_space_is_kept_with_one_warning() {
+    let (node, folder) = (Served::start(&["--storage", "memory:"]), tempfile::tempdir().unwrap());
+    let [password, credentials] =
+        [("password", "long secret \n"), ("credentials", "ada:long secret \n")].map(|(name, text)| {
+            std::fs::write(folder.path().join(name), text).unwrap();
+            folder.path().join(name).display().to_string()
+        });
+    let add = ["user", "add", "ada", "--role", "admin", "--password-file", &password];
+    for args in [&add[..], &["count", "--credentials", &credentials]] {
+        // Hashing a password can take seconds on a busy machine.
+        let (code, _, err) = node.run(&[args, &["--timeout", "60s"]].concat());
+        assert_eq!((code, err.matches("a space at the end").count()), (0, 1), "{err}");
+        assert!(!err.contains("secret"), "{err}");
+    }
+}

@@ -103,6 +103,27 @@ const WARNINGS_MAX: usize = 10;
 const IGNORED_TTL: &str = "is ignored, so these keys never expire; to set a TTL, use \"ttl_ms\", in milliseconds";
 const SKIPPED_ROW: &str = "a row above the header was skipped; if it is data, move the header to the top";
 const REPEATED_HEADER: &str = "a row that repeats the header was stored as a key; delete that key if it is not data";
+const TOTAL_ROW: &str =
+    "a row that looks like a spreadsheet's total was stored as a key; delete that key if it is not data";
+/// The labels that spreadsheets give their total rows, in lower case.
+const TOTALS: [&str; 16] = [
+    "total",
+    "totals",
+    "subtotal",
+    "sum",
+    "summe",
+    "gesamt",
+    "gesamtergebnis",
+    "ergebnis",
+    "totale",
+    "totaal",
+    "итого",
+    "итог",
+    "合計",
+    "合计",
+    "总计",
+    "합계",
+];
 const DECODED_ESCAPE: &str = "\\xNN was decoded as a byte; pass --literal if it is text, such as a Windows path";
 
 enum Source<R> {
@@ -183,6 +204,9 @@ impl<R: Read> Records<R> {
             {
                 self.warnings.entry(REPEATED_HEADER.to_owned()).or_insert(*number);
             }
+            if matches!(self.source, Source::Csv { .. }) && is_total(&fields.key) {
+                self.warnings.entry(TOTAL_ROW.to_owned()).or_insert(*number);
+            }
             if let Some(name) = &fields.ignored_ttl
                 && self.warnings.len() < WARNINGS_MAX
             {
@@ -191,6 +215,16 @@ impl<R: Read> Records<R> {
         }
         Ok(line.map(|(number, fields)| Line { number, record: fields.map(|fields| fields.into_record(is_literal)) }))
     }
+}
+
+/// Returns whether a key is a label such as `Total:`, `Total (EUR)` or `Grand Total`.
+fn is_total(key: &str) -> bool {
+    let is_label = |word: &str| {
+        let lower = || word.trim_end_matches(':').chars().flat_map(char::to_lowercase);
+        TOTALS.iter().any(|label| lower().eq(label.chars()))
+    };
+    let mut words = key.split_whitespace();
+    words.next().is_some_and(is_label) || words.next_back().is_some_and(is_label)
 }
 
 /// Returns whether a line begins like an object, perhaps below a comment. CSV files double such quotes.
@@ -319,6 +353,12 @@ fn next_object(text: &mut impl BufRead, number: &mut u64) -> io::Result<Parsed> 
         }
         if !line.trim_ascii().is_empty() {
             let fields = parse_object(&line).map_err(|error| {
+                if !line.trim_ascii().starts_with(b"{") {
+                    return "not a JSON object; expected one object per line".to_owned();
+                }
+                if line.windows(3).any(|bytes| bytes == b"}\r{") {
+                    return r"lines end with a carriage return alone; convert them with `tr '\r' '\n'`".to_owned();
+                }
                 let text = error.to_string();
                 let reason = text.rsplit_once(" at line ").map_or(&text[..], |(reason, _)| reason);
                 format!("{reason} (at character {})", error.column())

@@ -226,6 +226,25 @@ fn misplaced_header_causes_a_warning() {
 }
 
 #[test]
+fn total_row_is_stored_with_a_warning() {
+    for label in ["Total", "TOTAL:", "Grand Total", "Total (EUR)", "Summe", "Итого"] {
+        let file = format!("key,value\na,1\n{label},1\n");
+        assert!(warnings(&file).contains("spreadsheet's total"), "{label}");
+        assert_eq!(pairs(file.as_bytes(), "")[1].0, label);
+    }
+    for file in ["key,value\norders:total,1\ntotal/a,2\nsummer,3\na,Total\n", r#"{"key":"Total","value":"1"}"#] {
+        assert_eq!(warnings(file), "", "{file}");
+    }
+}
+
+#[test]
+fn rejected_json_line_names_the_cause() {
+    let object = r#"{"key":"a","value":"1"}"#;
+    assert!(rejections(&format!("{object}\r{object}\r"), "").1.contains("carriage return"));
+    assert!(rejections(&format!("# exported today\n{object}\n"), "").1.contains("not a JSON object"));
+}
+
+#[test]
 fn ttl_is_accepted_in_any_unambiguous_number_format() {
     let file = |ttl: &str| format!("key;value;ttl_ms\na;1;{ttl}\n");
     for ttl in ["3600000.0", "3600000,00", "3.6E+06", "3,6E+06", "3,600,000", "3.600.000", "3\u{a0}600\u{a0}000"] {
