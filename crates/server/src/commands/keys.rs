@@ -11,11 +11,14 @@ use coracle::level::{
     Condition, Error, Expiry, KeyRange, LeaseId, Level, ReadAt, Revision, Step, StepResult, Transaction, Value,
     store::{Kv, ReadRequest, ReadResponse},
 };
-use coracle_redis::copy::{reserved, without_reserved};
+use coracle_redis::copy::{Row, reserved, without_reserved};
 use serde_json::{Value as Json, json};
 
 use crate::{
-    commands::options::{KEY_HELP, Notation, RangeArgs, ReadArgs},
+    commands::{
+        options::{KEY_HELP, Notation, RangeArgs, ReadArgs},
+        user_keys::{self, UserKeysArgs},
+    },
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -124,6 +127,9 @@ pub(crate) async fn get(cluster: &ClusterArgs, args: GetArgs) -> Outcome {
     if cluster.json {
         out::line(as_json(&key, found.as_ref(), read.revision))?;
     } else if let Some(found) = &found {
+        if let Row::Head(collection) = Row::of(&key, &found.value) {
+            return Err(not_a_string(&key, collection.type_name()));
+        }
         print(&found.value)?;
     }
     match found {
@@ -151,6 +157,18 @@ fn as_json(key: &Bytes, found: Option<&Value>, revision: Revision) -> Json {
             "revision": revision.0,
         }),
     }
+}
+
+fn not_a_string(key: &[u8], type_name: &str) -> Failure {
+    let command = match type_name {
+        "hash" => "HGETALL",
+        "list" => "LRANGE",
+        "set" => "SMEMBERS",
+        "zset" => "ZRANGE",
+        _ => "XRANGE",
+    };
+    Failure::new(Code::Refused, format!("key \"{}\" holds a Redis {type_name}, not a string", text::line(key)))
+        .hint(format!("Read it with {command} on the Redis port. --json prints its internal value."))
 }
 
 fn missing(key: &[u8]) -> Failure {
@@ -229,15 +247,28 @@ pub(crate) struct CountArgs {
     pub(crate) range: RangeArgs,
     #[command(flatten)]
     pub(crate) reads: ReadArgs,
+    #[command(flatten)]
+    pub(crate) rows: UserKeysArgs,
 }
 
 /// `coracle count`: counts the keys in a range.
 pub(crate) async fn count(cluster: &ClusterArgs, args: CountArgs) -> Outcome {
-    let lookup = ReadRequest::Count(args.range.range()?);
-    match connect::client(cluster)?.lookup(args.reads.at(), lookup).await?.value {
-        ReadResponse::Count(keys) => out::result(cluster, json!({ "count": keys }), keys),
-        _ => Err(connect::mismatched().into()),
+    let (range, at, level) = (args.range.range()?, args.reads.at(), connect::level(cluster)?);
+    let (kv, parts) = (&**level.kv(), args.rows.select(&range));
+    let keys = if parts.len() > 1 && at == ReadAt::Linearizable {
+        let snapshot = level.snapshot().await?;
+        let keys = user_keys::count(kv, ReadAt::Revision(snapshot.revision()), parts).await;
+        // After an error, the snapshot expires.
+        let _ = snapshot.release().await;
+        keys?
+    } else {
+        user_keys::count(kv, at, parts).await?
+    };
+    out::result(cluster, json!({ "count": keys }), keys)?;
+    if args.rows.is_worth_mentioning(cluster, &range) && user_keys::has_internal_rows(kv, at, &range).await {
+        user_keys::mention_option();
     }
+    Ok(())
 }
 
 #[derive(Debug, Args)]

@@ -1,16 +1,20 @@
 //! `coracle scan`: prints a range of keys and values.
 
-use std::ops::Bound;
-
+use bytes::Bytes;
 use clap::Args;
 use coracle::level::{
     KeyRange, ReadAt, Versioned,
+    procedure::is_client_key,
     store::{Kv, ScanSpec},
 };
+use coracle_redis::copy::Row;
 use serde_json::json;
 
 use crate::{
-    commands::options::{RangeArgs, ReadArgs},
+    commands::{
+        options::{RangeArgs, ReadArgs},
+        user_keys::{self, UserKeysArgs},
+    },
     common::{
         connect::{self, ClusterArgs},
         exit::Outcome,
@@ -33,6 +37,8 @@ pub(crate) struct ScanArgs {
     pub(crate) limit: Option<u64>,
     #[command(flatten)]
     pub(crate) reads: ReadArgs,
+    #[command(flatten)]
+    pub(crate) rows: UserKeysArgs,
     /// Print keys only, without values
     #[arg(long)]
     pub(crate) keys: bool,
@@ -42,47 +48,57 @@ pub(crate) struct ScanArgs {
 }
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: ScanArgs) -> Outcome {
-    let KeyRange { from, to } = args.range.range()?;
-    let spec = ScanSpec { from, to, reverse: args.reverse, limit: PAGE_KEYS, values: !args.keys };
-    let level = connect::level(cluster)?;
-    let at = args.reads.at();
+    let (range, at, level) = (args.range.range()?, args.reads.at(), connect::level(cluster)?);
     if at != ReadAt::Linearizable {
         // Weaker reads use no snapshot: each page has the requested consistency, and may be newer than the page before.
-        return print_pages(cluster, &args, &**level.kv(), at, spec).await;
+        return print_pages(cluster, &args, &**level.kv(), at, &range).await;
     }
     // The snapshot is renewed while the output is blocked, for example by a pager.
     let snapshot = level.snapshot().await?;
-    let printed = print_pages(cluster, &args, &**level.kv(), ReadAt::Revision(snapshot.revision()), spec).await;
+    let printed = print_pages(cluster, &args, &**level.kv(), ReadAt::Revision(snapshot.revision()), &range).await;
     // After an error, the snapshot expires.
     let _ = snapshot.release().await;
     printed
 }
 
-async fn print_pages(cluster: &ClusterArgs, args: &ScanArgs, kv: &dyn Kv, at: ReadAt, mut spec: ScanSpec) -> Outcome {
+async fn print_pages(cluster: &ClusterArgs, args: &ScanArgs, kv: &dyn Kv, at: ReadAt, range: &KeyRange) -> Outcome {
     let (mut left, mut prints_revision) = (args.limit.unwrap_or(u64::MAX), args.print_revision);
-    while left > 0 || prints_revision {
-        spec.limit = u32::try_from(left).unwrap_or(PAGE_KEYS).min(PAGE_KEYS);
-        let Versioned { value: page, revision } = kv.page(at, spec.clone()).await?;
+    let (mut unread, mut has_internal_rows) = (args.rows.select(range), false);
+    if !args.reverse {
+        unread.reverse();
+    }
+    while (left > 0 || prints_revision)
+        && let Some(part) = unread.pop()
+    {
+        let (KeyRange { from, to }, limit) = (part.clone(), u32::try_from(left).unwrap_or(PAGE_KEYS).min(PAGE_KEYS));
+        let spec = ScanSpec { from, to, reverse: args.reverse, limit, values: !args.keys };
+        let Versioned { value: page, revision } = kv.page(at, spec).await?;
         if std::mem::take(&mut prints_revision) {
             out::result(cluster, json!({ "revision": revision.0 }), revision)?;
         }
         for (key, value) in &page.entries {
-            print(cluster.json, args.keys, key, value)?;
+            print(cluster.json, args, key, value)?;
+            has_internal_rows |= !is_client_key(key);
         }
         left = left.saturating_sub(page.entries.len() as u64);
-        match page.entries.into_iter().next_back() {
-            Some((last, _)) if page.more => {
-                let start = if spec.reverse { &mut spec.to } else { &mut spec.from };
-                *start = Bound::Excluded(last);
-            }
-            _ => break,
-        }
+        unread.extend(page.entries.last().filter(|_| page.more).map(|(last, _)| part.split(last, args.reverse).1));
+    }
+    if has_internal_rows && args.rows.is_worth_mentioning(cluster, range) {
+        user_keys::mention_option();
     }
     Ok(())
 }
 
-fn print(is_json: bool, is_keys: bool, key: &[u8], value: &[u8]) -> Outcome {
-    match (is_json, is_keys) {
+fn print(is_json: bool, args: &ScanArgs, key: &Bytes, value: &Bytes) -> Outcome {
+    if args.rows.is_set()
+        && let Row::Head(collection) = Row::of(key, value)
+    {
+        return match is_json {
+            true => out::line(json!({ "key": text::json(key), "type": collection.type_name() })),
+            false => out::line(format_args!("{}\t(Redis {})", text::line(key), collection.type_name())),
+        };
+    }
+    match (is_json, args.keys) {
         (true, true) => out::line(json!({ "key": text::json(key) })),
         (true, false) => out::line(json!({ "key": text::json(key), "value": text::json(value) })),
         (false, true) => out::line(text::line(key)),

@@ -12,3 +12,4 @@ mod open_files;
 mod privacy;
 mod scripts;
 mod terminal;
+mod user_keys;

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::level::{
     Error, KeyRange, Level, ReadAt, Revision, Scan, Snapshot,
-    store::{Kv, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
+    procedure::{client_ranges, is_client_key},
+    store::{Kv, WriteRequest, WriteResponse},
 };
 use coracle_redis::copy::{Collection, Row};
 use futures_util::{StreamExt, stream};
@@ -23,7 +24,7 @@ use tokio::{task::JoinHandle, time::sleep};
 
 use super::{Format, Record, collections::log_time, resume::StateFile};
 use crate::{
-    commands::{options::RangeArgs, output::Output, progress},
+    commands::{options::RangeArgs, output::Output, progress, user_keys},
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -83,6 +84,9 @@ struct Progress {
     /// Last key in the file.
     last_key: Option<String>,
     keys: u64,
+    /// The part of `keys` that is internal rows, such as Redis scripts.
+    #[serde(default)]
+    internal: u64,
     /// File size up to and including the last key.
     bytes: u64,
 }
@@ -133,9 +137,9 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     dump.output.publish()?;
     dump.state.remove()?;
     let Some(file) = file else { return Ok(()) };
-    let (file, Progress { revision, keys, .. }) = (file.display(), dump.progress);
+    let (file, Progress { revision, keys, internal, .. }) = (file.display(), dump.progress);
     let summary = json!({ "file": file.to_string(), "keys": keys, "revision": revision });
-    let keys = text::count(keys, "key", "keys");
+    let keys = text::count(keys.saturating_sub(internal), "key", "keys");
     out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))
 }
 
@@ -224,7 +228,7 @@ impl Dump {
         if self.progress.bytes == 0 && self.format == Format::Csv {
             self.write(CSV_HEAD.as_bytes())?;
         }
-        bar.set_position(self.progress.keys);
+        bar.set_position(self.progress.keys.saturating_sub(self.progress.internal));
         let mut scan = snapshot.scan(range);
         if let Some(last) = &self.progress.last_key {
             scan = scan.after(text::bytes(last));
@@ -239,11 +243,12 @@ impl Dump {
             }
             let Some((last, _)) = entries.last() else { break };
             let last = text::json(last);
-            bar.inc(entries.len() as u64);
+            bar.inc(entries.iter().filter(|(key, _)| is_client_key(key)).count() as u64);
             // Elements follow their own collection, whether or not the range covers the reserved prefix.
             entries.retain(|(key, value)| matches!(Row::of(key, value), Row::Plain | Row::Head(_) | Row::Setting));
             let records = with_ttls(snapshot, entries).await?;
             self.progress.keys += records.len() as u64;
+            self.progress.internal += records.iter().filter(|record| !is_client_key(&record.key)).count() as u64;
             self.write_records(level, snapshot, records).await?;
             self.progress.last_key = Some(last);
             self.state.write(&self.progress)?;
@@ -300,8 +305,7 @@ async fn open_rows(snapshot: &Snapshot, record: Record) -> (Record, Option<(Coll
 /// Switches to a progress bar if the cluster can count the keys, which it refuses for very large ranges.
 async fn show_total(bar: &ProgressBar, level: &Level, snapshot: &Snapshot, range: &KeyRange) {
     let at = ReadAt::Revision(snapshot.revision());
-    if let Ok(read) = level.kv().lookup(at, ReadRequest::Count(range.clone())).await
-        && let ReadResponse::Count(keys) = read.value
+    if let Ok(keys) = user_keys::count(&**level.kv(), at, user_keys::within(range, client_ranges())).await
         && let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} keys, {eta} left")
     {
         bar.set_length(keys);

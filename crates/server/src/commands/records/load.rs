@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use coracle::level::{Error, Level, WriteBatch};
+use coracle::level::{Error, Level, WriteBatch, procedure::is_client_key};
 use encoding_rs::Encoding;
 use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
@@ -86,13 +86,16 @@ struct Repeats {
 }
 
 impl Repeats {
-    fn add(&mut self, line: u64, key: &[u8]) {
+    /// Returns whether the key is new.
+    fn add(&mut self, line: u64, key: &[u8]) -> bool {
         let hash = self.hasher.hash_one(key);
-        if self.seen.contains(&hash) {
+        let is_repeated = self.seen.contains(&hash);
+        if is_repeated {
             (self.count, self.first_line) = (self.count + 1, self.first_line.or(Some(line)));
         } else if self.seen.len() < REMEMBERED_KEYS_MAX {
             self.seen.insert(hash);
         }
+        !is_repeated
     }
 }
 
@@ -105,6 +108,9 @@ struct Progress {
     /// The last stored Redis collection's key.
     collection: Option<String>,
     stored: u64,
+    /// Number of different internal rows, such as Redis scripts, among the stored lines.
+    #[serde(default)]
+    internal: u64,
     rejected: u64,
 }
 
@@ -124,7 +130,8 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
         bar: progress::of_file(bytes),
     };
     let loaded = load.store_all(&mut records, &name).await;
-    let Load { level, state, progress: Progress { stored, rejected, .. }, spool, repeats, rejections, bar } = load;
+    let Load { level, state, progress, spool, repeats, rejections, bar } = load;
+    let Progress { stored, internal, rejected, .. } = progress;
     bar.finish_and_clear();
     connect::close(level).await;
     for (warning, line) in &records.warnings {
@@ -135,7 +142,7 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
         out::message(format_args!("warning: {lines} an earlier key, first at line {line}; the last value wins"));
     }
     let stored = stored.saturating_sub(repeats.count);
-    let stored_keys = text::count(stored, "key", "keys");
+    let stored_keys = text::count(stored.saturating_sub(internal), "key", "keys");
     if let Err(failure) = loaded {
         let next = match &state.0 {
             Some(_) => "Run the command again to resume.",
@@ -144,6 +151,9 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
         return Err(failure.hint(format!("{stored_keys} stored so far. {next}")));
     }
     state.remove()?;
+    if stored == 0 && rejected == 0 && spool.is_empty() {
+        out::message(format_args!("warning: {name} contains no keys"));
+    }
     let summary = json!({ "stored": stored, "rejected": rejected, "rejections": rejections });
     out::result(cluster, summary, format_args!("{stored_keys} stored"))?;
     if rejected == 0 {
@@ -265,7 +275,9 @@ impl Load {
             match self.level.write(batch(&records)).await {
                 Ok(_) => {
                     self.progress.stored += records.len() as u64;
-                    records.iter().for_each(|(line, record)| self.repeats.add(*line, &record.key));
+                    for (line, Record { key, .. }) in &records {
+                        self.progress.internal += u64::from(self.repeats.add(*line, key) && !is_client_key(key));
+                    }
                 }
                 Err(error @ Error::LimitExceeded { .. }) if records.len() == 1 => {
                     self.reject(records[0].0, &Failure::from(error).to_string());

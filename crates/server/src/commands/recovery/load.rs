@@ -6,6 +6,7 @@ use coracle::{
     level::{
         Level, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},
+        procedure::is_client_key,
     },
     storage::{Result, StorageError},
 };
@@ -48,27 +49,34 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String, 
         (Err(failure), _) | (_, Err(failure)) => Err(failure),
     };
     connect::close(level).await;
-    let stored = stored?;
-    let text = format!("{} stored from {backup} under the prefix \"{prefix}\"", count(stored, "key", "keys"));
-    out::result(cluster, json!({ "stored": stored, "prefix": prefix }), text)
+    let Stored { keys, internal } = stored?;
+    let text = format!("{} stored from {backup} under the prefix \"{prefix}\"", count(keys, "key", "keys"));
+    out::result(cluster, json!({ "stored": keys + internal, "prefix": prefix }), text)
 }
 
-/// Stores all batches. Returns the number of keys.
-async fn store(level: &Level, mut batches: mpsc::Receiver<Batch>) -> Outcome<u64> {
-    let mut stored = 0;
-    while let Some(Batch { writes, keys, .. }) = batches.recv().await {
+#[derive(Clone, Copy, Default)]
+struct Stored {
+    keys: u64,
+    /// Number of internal rows, such as Redis scripts.
+    internal: u64,
+}
+
+/// Stores all batches.
+async fn store(level: &Level, mut batches: mpsc::Receiver<Batch>) -> Outcome<Stored> {
+    let mut stored = Stored::default();
+    while let Some(Batch { writes, keys, internal, .. }) = batches.recv().await {
         level.write(writes).await.map_err(|error| interrupted(error.into(), stored))?;
-        stored += keys;
+        stored = Stored { keys: stored.keys + keys - internal, internal: stored.internal + internal };
     }
     Ok(stored)
 }
 
-/// Stores the Redis collections. Returns their number plus `stored`.
-async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: u64) -> Outcome<u64> {
+/// Stores the Redis collections. Returns `stored` with their number added.
+async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: Stored) -> Outcome<Stored> {
     while let Some(Written { stored: more, mut rejected, .. }) =
         writer.write_batch().await.map_err(|failure| interrupted(failure, stored))?
     {
-        stored += more;
+        stored.keys += more;
         if let Some((_, failure)) = rejected.pop() {
             return Err(interrupted(failure, stored));
         }
@@ -76,8 +84,8 @@ async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: u64) ->
     Ok(stored)
 }
 
-fn interrupted(failure: Failure, stored: u64) -> Failure {
-    let stored = count(stored, "key", "keys");
+fn interrupted(failure: Failure, stored: Stored) -> Failure {
+    let stored = count(stored.keys, "key", "keys");
     failure.hint(format!("{stored} stored so far. Run the command again to store the rest."))
 }
 
@@ -86,6 +94,8 @@ fn interrupted(failure: Failure, stored: u64) -> Failure {
 struct Batch {
     writes: WriteBatch,
     keys: u64,
+    /// The part of `keys` that is internal rows.
+    internal: u64,
     bytes: usize,
 }
 
@@ -118,6 +128,7 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
             Some(left) => batch.writes.put_with(&name, &value, left),
         };
         batch.keys += 1;
+        batch.internal += u64::from(!is_client_key(&name));
         batch.bytes += name.len() + value.len();
         if batch.keys < BATCH_KEYS && batch.bytes < BATCH_BYTES {
             return Ok(());

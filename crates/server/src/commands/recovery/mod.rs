@@ -117,13 +117,13 @@ fn warn_of_other_groups(node: &StoppedNode) {
 }
 
 fn describe(backup: &BackupSummary) -> String {
-    let keys = count(backup.keys, "key", "keys");
+    let keys = count(backup.client_keys, "key", "keys");
     let leases = count(backup.leases.len() as u64, "lease", "leases");
     let users = count(backup.users, "user", "users");
     format!("{keys}, {leases} and {users} at revision {}", backup.revision)
 }
 
-/// Returns the contents of [`describe`] as JSON.
+/// Returns the contents of [`describe`] as JSON. Its `keys` have always included internal rows.
 fn as_json(backup: &BackupSummary) -> Json {
     json!({
         "keys": backup.keys,

@@ -63,11 +63,18 @@ function path() {
   return ["", ...[...separators].filter(({ index }) => index > 0).map(({ index }) => prefix.slice(0, index + 1))];
 }
 
+/** Returns a readable name for the folders that hold Redis databases other than 0. */
+function databaseName(folder) {
+  if (folder === "!redis!") return "Other Redis databases";
+  const number = /^!redis!d(\d+):$/.exec(folder)?.[1];
+  return number && `Database ${number}`;
+}
+
 function show() {
   const { entries, next, error } = shown;
   const folders = path();
   const createCrumb = (folder) => {
-    const name = folder ? folder.slice(folders[folders.indexOf(folder) - 1].length) : "All keys";
+    const name = folder ? (databaseName(folder) ?? folder.slice(folders[folders.indexOf(folder) - 1].length)) : "All keys";
     return element("button", { type: "button", click: () => open(folder) }, name);
   };
   keepChildren(byId("key-path"), folders, (folder) => folder, createCrumb, () => {});
@@ -97,8 +104,9 @@ const ttlOf = ({ ttl_seconds: ttl }) => (ttl == null ? "" : formatDuration(ttl))
 function updateRow(row, entry, folder) {
   const [name, , content, ttl, lease] = row.children;
   // A typed prefix may spell the folder with other escapes than the node does.
-  setText(name.firstChild, (entry.key.startsWith(folder) && entry.key.slice(folder.length)) || entry.key || "(empty)");
-  const value = entry.key === "!redis!" ? "Redis databases other than 0" : (entry.value ?? lengthOf(entry));
+  const relative = entry.key.startsWith(folder) && entry.key.slice(folder.length);
+  setText(name.firstChild, (entry.type === "folder" && databaseName(entry.key)) || relative || entry.key || "(empty)");
+  const value = entry.value ?? lengthOf(entry);
   row.classList.toggle("changed", content.textContent !== value && content.textContent !== "");
   setText(content, value);
   setText(ttl, ttlOf(entry));
