@@ -28,5 +28,6 @@ pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod txn;
 pub(crate) mod user;
+mod user_keys;
 pub(crate) mod verify;
 pub(crate) mod watch;
