@@ -68,6 +68,11 @@ fn read_password(path: &Path) -> io::Result<String> {
     // Windows editors add a byte order mark.
     let line = text.map(|text| text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']));
     let password = line.filter(|line| !line.is_empty() && !line.contains(['\r', '\n', '\0']));
+    let is_doubtful = |it: &str| it.trim() != it || it.contains(|it: char| it.is_whitespace() && !it.is_ascii());
+    if password.is_some_and(is_doubtful) {
+        let file = path.display();
+        tracing::warn!(%file, "a leading, trailing or no-break space in the password file is part of the password");
+    }
     password.map(str::to_owned).ok_or_else(|| {
         let expected = format!("expected one line of UTF-8 text, at most {PASSWORD_BYTES_MAX} bytes");
         io::Error::new(io::ErrorKind::InvalidData, expected)
