@@ -10,7 +10,7 @@ use std::{
 
 use coracle_core::ClusterFormat;
 use coracle_level::{UserId, history::HistoryCommand, store::WriteRequest, wire::encode_update_of};
-use coracle_node::WeakNode;
+use coracle_node::{DiskRoom, WeakNode};
 use coracle_storage::simulation::limit;
 use tokio::{
     sync::watch,
@@ -21,8 +21,6 @@ use crate::space::Space;
 
 /// Time that the replicas get to free the space of one compaction, before the history is halved again.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Maximum room at which compaction starts, whatever the reserve. The node reports no larger room.
-const NEAR_BYTES_MAX: u64 = 1 << 30;
 /// Proposal timeout. The task keeps the node alive in the meantime.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,7 +29,7 @@ pub(crate) async fn run(node: WeakNode, mut room: watch::Receiver<u64>, space: A
     let mut not_before = Instant::now();
     while room.changed().await.is_ok() {
         let (room_bytes, history_bytes) = (*room.borrow(), bytes.load(Ordering::Relaxed));
-        let near = space.usage().map_or(0, |disk| disk.reserve_bytes.min(NEAR_BYTES_MAX));
+        let near = space.usage().map_or(0, |disk| disk.reserve_bytes.min(DiskRoom::AMPLE_BYTES));
         let is_urgent = room_bytes < near / 4;
         // Dropping a small history would only cancel watches.
         if room_bytes >= near || history_bytes < limit(1 << 20, 64 << 10) || !is_urgent && Instant::now() < not_before {

@@ -6,16 +6,13 @@ use coracle_replica::{Completion, NoSpace};
 use super::EventLoop;
 use crate::DiskRoom;
 
-/// Room above which nobody is told about a majority's disks.
-const AMPLE_BYTES: u64 = 1 << 30;
-
 impl EventLoop {
     /// Passes a measurement to the replica. A leader also publishes the majority's room while that is short.
     pub(super) fn set_disk_room(&mut self, now: Time, room: DiskRoom, applied: Index) {
         self.replica.set_disk_margin(room.margin);
         self.replica.set_space_above_floor(room.above_floor, applied);
         self.replica.set_disk_room(now, room.bytes, applied);
-        if let Some(room) = self.replica.majority_room().filter(|room| *room < AMPLE_BYTES) {
+        if let Some(room) = self.replica.majority_room().filter(|room| *room < DiskRoom::AMPLE_BYTES) {
             self.state.majority_room.send_replace(room);
         }
         if let Some(completion) = self.held_write.take().and_then(|write| self.write_log(write)) {

@@ -23,6 +23,11 @@ pub struct DiskRoom {
     pub above_floor: Option<u64>,
 }
 
+impl DiskRoom {
+    /// Room from which a leader no longer reports a majority's disks.
+    pub const AMPLE_BYTES: u64 = 1 << 30;
+}
+
 impl DiskReserve {
     /// Creates a reserve.
     ///
