@@ -15,7 +15,7 @@ use coracle_level::{
 use coracle_node::WeakNode;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Metric, Node, space::has_majority_of_others};
+use crate::{Metric, Node};
 
 /// Poll intervals during a replica comparison, and otherwise.
 const BUSY_TICK: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
             continue;
         }
-        if has_majority_of_others(&status)
+        if status.membership.has_majority_without(status.id)
             && let Some(command) = room.poll(Time::ZERO.plus(started.elapsed()))
         {
             if let Ok(Ok(reply)) = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{GroupId, RejectReason, Status};
+use coracle_core::{GroupId, RejectReason};
 use coracle_level::{
     Error, ReadAt, Result,
     internal::SizeFeed,
@@ -203,11 +203,6 @@ fn room(free: u64, reserve: u64, owed: u64, reusable: u64) -> u64 {
     free.saturating_add(credit).saturating_sub(reserve.saturating_add(owed))
 }
 
-/// Returns whether the other voters form a majority. Otherwise a node is never allowed to give up its state (C35).
-pub(crate) fn has_majority_of_others(status: &Status) -> bool {
-    2 * status.membership.voters().filter(|id| *id != status.id).count() > status.membership.voters().count()
-}
-
 impl DiskUsage {
     /// Returns whether the node is down to its reserve.
     pub fn is_low(&self) -> bool {
@@ -240,7 +235,8 @@ impl Node {
             self.disk_usage().filter(|it| it.state_bytes > 0)?;
         let status = self.raft_status();
         let others = status.membership.voters().filter(|id| *id != status.id).count();
-        let may_give_up = has_majority_of_others(&status) && self.parts.space.volume.groups.lock().len() == 1;
+        let may_give_up =
+            status.membership.has_majority_without(status.id) && self.parts.space.volume.groups.lock().len() == 1;
         let needed = reserve_bytes / 2 + state_bytes / 16 + if may_give_up { 0 } else { state_bytes };
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         (others > 0).then(|| signed(free_bytes) - signed(needed))

@@ -134,6 +134,12 @@ impl Membership {
         self.voters().any(|voter| voter == id) || self.outgoing.contains(&id)
     }
 
+    /// Returns whether the voters other than `id` form a majority. Otherwise that node must keep its state.
+    #[doc(hidden)]
+    pub fn has_majority_without(&self, id: NodeId) -> bool {
+        2 * self.voters().filter(|voter| *voter != id).count() > self.voters().count()
+    }
+
     /// Returns whether the group is in joint consensus.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()

@@ -122,9 +122,7 @@ impl Replica {
             return None;
         }
         let (membership, own) = (self.raft.membership_at(Index::MAX).1, self.options.raft.id);
-        let has_majority_of_others =
-            2 * membership.voters().filter(|id| *id != own).count() > membership.voters().count();
-        let may_give_up = has_majority_of_others && membership.format() >= ClusterFormat::V0_1_3.number();
+        let may_give_up = membership.has_majority_without(own) && membership.format() >= ClusterFormat::V0_1_3.number();
         let entries = write.entries.iter().flat_map(EntryBatch::entries);
         let growing = entries.filter(|entry| may_give_up && entry.kind == EntryKind::Command && may_grow(&entry.data));
         Some(growing.map(|entry| entry.data.len() as u64 * COST).sum()).filter(|bytes| *bytes > 0)
