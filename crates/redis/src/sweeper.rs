@@ -112,7 +112,7 @@ impl Sweeper {
     async fn convert(&self, kind: Kind, owners: &[Bytes]) -> Result<()> {
         let is_in_place = |value: &_| Head::decode(value).is_some_and(|it| it.kind == kind && it.is_in_place);
         let dead = self.select(owners, |value| *value != kind.marker() && !is_in_place(value)).await?;
-        let may_move = self.0.caller.has_claims();
+        let may_move = self.0.caller.has_third_layout();
         let mut marked = self.select(owners, |value| *value == kind.marker() || may_move && is_in_place(value)).await?;
         marked.retain(|key| !dead.contains(key));
         for keys in [dead, marked] {
@@ -162,10 +162,10 @@ impl Sweeper {
     }
 
     async fn tend_claims(self) {
-        let mut has_claims = false;
+        let mut has_third_layout = false;
         loop {
-            sleep(if has_claims { PAUSE } else { TICK }).await;
-            has_claims = self.is_leader()
+            sleep(if has_third_layout { PAUSE } else { TICK }).await;
+            has_third_layout = self.is_leader()
                 && self.settle().await.unwrap_or_else(|error| {
                     tracing::debug!(%error, "failed to settle Redis collections");
                     false
@@ -181,14 +181,14 @@ impl Sweeper {
             let claims = self.page(&rest, CLAIMS_PER_STEP).await?;
             let Some(last) = claims.last() else { return Ok(has_worked) };
             rest.from = Bound::Excluded(last.clone());
-            match self.finish(&["!settle"], &claims, PAUSE).await {
-                // A damaged collection fails the whole command.
-                Err(Error::Rejected(_)) => {
-                    for claim in claims.chunks(1) {
-                        has_worked |= self.finish(&["!settle"], claim, PAUSE).await.is_ok();
-                    }
-                }
-                finished => has_worked |= finished.map(|()| true)?,
+            if self.finish(&["!settle"], &claims, PAUSE).await.is_ok() {
+                has_worked = true;
+                continue;
+            }
+            // One collection may be damaged, or need the space that the others will free.
+            for claim in claims.chunks(1) {
+                self.pause(Duration::ZERO).await?;
+                has_worked |= self.finish(&["!settle"], claim, PAUSE).await.is_ok();
             }
         }
     }

@@ -229,9 +229,9 @@ pub trait StateReader: Send + Sync {
         false
     }
 
-    /// Returns whether the replica has applied the switch to cluster format 14, which adds claims and packed
-    /// collections.
-    fn has_claims(&self) -> bool {
+    /// Returns whether the replica has applied the switch to cluster format 14, which adds the third collection
+    /// layout.
+    fn has_third_layout(&self) -> bool {
         false
     }
 

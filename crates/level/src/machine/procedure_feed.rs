@@ -110,7 +110,7 @@ impl StateReader for ProcedureFeed {
         self.is_v0_1_3.load(Ordering::Acquire)
     }
 
-    fn has_claims(&self) -> bool {
+    fn has_third_layout(&self) -> bool {
         self.is_v0_1_3.load(Ordering::Acquire)
     }
 

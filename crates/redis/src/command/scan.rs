@@ -118,7 +118,7 @@ impl Target {
         };
         while let Some((row, value)) = self.next(db, &mut scan)? {
             bytes += row.len() + value.len();
-            if bytes >= PAGE_MAX.1 || len > SMALL_LEN as u64 && number::integer(&row).is_none() {
+            if bytes >= PAGE_MAX.1 || kind == Kind::Set && len > SMALL_LEN as u64 && number::integer(&row).is_none() {
                 return Ok(None);
             }
             rows.push(match kind {

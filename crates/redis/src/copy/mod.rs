@@ -15,13 +15,13 @@ use bytes::Bytes;
 use coracle_kv::{
     KeyRange,
     collections::{ListPositions, RankingKeys},
-    procedure::{CollectionHead, ELEMENTS, GUARDS, SPACES, elements_prefix, split_claim},
+    procedure::{CollectionHead, ELEMENTS, GUARDS, SPACES, claim_row, elements_prefix, split_claim},
 };
 
 pub use self::copier::{Copier, Destination};
 use crate::{
     data::{
-        Head, Kind, Placement, element_prefix,
+        Head, Kind, Placement, claim, element_prefix,
         hash::{self, ALARMS, BY_FIELD, TIMERS},
         keys::{self, MESSAGES, RESERVED, SWEPT},
         list,
@@ -136,6 +136,19 @@ impl Collection {
     /// Returns the placement if some rows are not under the collection's own prefixes.
     fn placement(&self) -> Option<Placement> {
         Placement::of(&self.key, self.head.as_ref().filter(|head| !head.placement.is_empty())?)
+    }
+
+    /// Returns the number of elements, unless the key holds a marker.
+    pub fn length(&self) -> Option<u64> {
+        self.head.as_ref().map(|head| head.len)
+    }
+
+    /// Returns the keys and values that entitle a renamed collection to its rows under former keys. If the store lacks
+    /// one, a client has written the head itself, and copying those rows would give it another key's data.
+    pub fn claims(&self) -> Vec<(Bytes, Bytes)> {
+        let Some((placement, head)) = self.placement().zip(self.head.as_ref()) else { return Vec::new() };
+        let row = |key: Bytes| (claim_row(&key, head.version), claim(head.version, &self.key));
+        placement.former_keys().into_iter().map(row).collect()
     }
 
     /// Returns the size of the value under the collection's key.

@@ -72,7 +72,8 @@ impl Collection {
         if has_marker {
             db.discard(&prefix);
         }
-        let storage = (db.settings.has_claims && kind != Kind::Stream).then(|| Storage::packed(Packed::new(kind)));
+        let storage =
+            (db.settings.has_third_layout && kind != Kind::Stream).then(|| Storage::packed(Packed::new(kind)));
         db.changes.created.extend(storage.is_none().then(|| prefix.clone()));
         let elements = Rows { prefix, is_new: true, proof: Proof::Head, storage: storage.map(Rc::new) };
         let name = name.clone();

@@ -45,7 +45,7 @@ pub(crate) struct Settings<'a> {
     pub(crate) clock: &'a Clock,
     pub(crate) layout: Layout,
     /// Whether the cluster format permits packed collections, gaps in lists and [claims](super::relocation).
-    pub(crate) has_claims: bool,
+    pub(crate) has_third_layout: bool,
     /// Returns whether no user's roles distinguish two store keys.
     pub(crate) has_same_roles: &'a dyn Fn(&[u8], &[u8]) -> bool,
     /// The client's user, or `None` if access is unrestricted.
@@ -75,7 +75,7 @@ impl<'a> Settings<'a> {
             source,
             clock,
             layout,
-            has_claims: false,
+            has_third_layout: false,
             has_same_roles: &|_, _| false,
             user: None,
             budget: usize::MAX,
@@ -299,7 +299,11 @@ impl<'a> Db<'a> {
 
     /// Shows that the procedure removes elements without deleting rows, which the leader admits on a full disk (C30).
     pub(super) fn mark_removal(&mut self) -> Result<()> {
-        if self.settings.has_claims { self.write_row(Bytes::from_static(REMOVAL), Effect::Release) } else { Ok(()) }
+        if self.settings.has_third_layout {
+            self.write_row(Bytes::from_static(REMOVAL), Effect::Release)
+        } else {
+            Ok(())
+        }
     }
 
     /// Publishes a message when the procedure commits.

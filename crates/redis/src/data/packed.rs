@@ -13,11 +13,13 @@ use super::{
     Kind,
     sorted_set::{KEYS, NAMES_START, SCORES_START},
 };
-use crate::number;
+use crate::{cpu, number};
 
-/// Redis's default `hash-max-listpack-entries`, and the same for sets and sorted sets.
+/// Redis's default `set-max-listpack-entries` and `zset-max-listpack-entries`.
 pub(crate) const LEN_MAX: usize = 128;
-/// Redis's default `hash-max-listpack-value`. Up to these two limits, clients rely on the order, whatever the total.
+/// Redis's default `hash-max-listpack-entries`.
+const HASH_LEN_MAX: usize = 512;
+/// Redis's default `hash-max-listpack-value`. Within these limits, clients rely on the order, whatever the total.
 const PART_BYTES_MAX: usize = 64;
 /// Maximum total size with longer elements. Each change rewrites the head.
 const BYTES_MAX: usize = 4 << 10;
@@ -46,8 +48,17 @@ impl Packed {
     pub(super) fn decode(kind: Kind, bytes: Bytes) -> Option<(Packed, u64)> {
         let packed = Packed { kind, bytes };
         let (len, end) = packed.elements().fold((0, 0), |(len, _), element| (len + 1, element.span.end));
-        (kind != Kind::Stream && end == packed.bytes.len() && (1..=LEN_MAX).contains(&len))
+        (kind != Kind::Stream && end == packed.bytes.len() && (1..=packed.len_max()).contains(&len))
             .then_some((packed, len as u64))
+    }
+
+    fn len_max(&self) -> usize {
+        if self.kind == Kind::Hash { HASH_LEN_MAX } else { LEN_MAX }
+    }
+
+    /// Returns the [cost](cpu) of one lookup or change.
+    pub(super) fn cost(&self) -> usize {
+        cpu::ITEM + self.bytes.len() / 8
     }
 
     pub(super) fn as_bytes(&self) -> &[u8] {
@@ -110,7 +121,7 @@ impl Packed {
         }
         let span = match self.find(suffix) {
             Some(old) => old.span,
-            None if self.elements().count() >= limit(LEN_MAX, 3) => return false,
+            None if self.elements().count() >= limit(self.len_max(), 3) => return false,
             None => {
                 let at = self.insertion_point(suffix);
                 at..at
@@ -186,7 +197,7 @@ mod tests {
     #[test]
     fn everything_that_redis_keeps_in_order_fits() {
         let (mut hash, value) = (Packed::new(Kind::Hash), [b'v'; PART_BYTES_MAX]);
-        assert!((0..LEN_MAX).all(|field| hash.put(format!("{field:064}").as_bytes(), &value)));
+        assert!((0..HASH_LEN_MAX).all(|field| hash.put(format!("{field:064}").as_bytes(), &value)));
         let full = hash.clone();
         assert!(!hash.put(b"another", b"") && !hash.put(format!("{:064}", 0).as_bytes(), &[0; PART_BYTES_MAX + 1]));
         assert_eq!(hash, full);

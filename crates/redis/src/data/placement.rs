@@ -27,7 +27,7 @@ const ALL: Range<Bytes> = Bytes::from_static(&[ELEMENT])..Bytes::from_static(&[I
 const ELEMENTS_END: Bytes = Bytes::from_static(&[ELEMENT + 1]);
 
 /// Number of extents, and encoded size, above which a map cannot grow. Each change to the collection rewrites it.
-const GROWTH_MAX: (usize, usize) = (64, 256 << 10);
+const GROWTH_MAX: (usize, usize) = (64, 512 << 10);
 const CONFIG: Configuration<LittleEndian, Varint, Limit<{ 16 << 20 }>> = config::standard().with_limit();
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +85,8 @@ impl Placement {
         };
         let is_complete = (live.first()?.rows.start.clone()..live.last()?.rows.end.clone()) == ALL
             && live.windows(2).all(|pair| pair[0].rows.end == pair[1].rows.start);
+        // The sweeper may split an extent in a map that cannot grow.
+        let is_complete = is_complete && live.len() + dead.len() <= 2 * GROWTH_MAX.0;
         (is_complete && live.iter().chain(dead).all(is_valid)).then_some(placement)
     }
 

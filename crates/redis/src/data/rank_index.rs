@@ -293,7 +293,11 @@ impl Index {
     fn pruned(&self, db: &mut Db<'_>, node: &Node, rows: &Range<Bytes>, removed: &Range<Bytes>) -> Result<Node> {
         let mut children = Vec::with_capacity(node.children.len());
         for (at, child) in node.children.iter().enumerate() {
-            let rows = node.rows_of(at, rows);
+            let (all, rows) = (rows, node.rows_of(at, rows));
+            // With bounds out of order, any number of children could overlap the range's ends.
+            if !(all.start <= rows.start && rows.start < rows.end && rows.end <= all.end) {
+                return Err(Failure::inconsistent());
+            }
             if rows.end <= removed.start || removed.end <= rows.start {
                 children.push(child.clone());
             } else if removed.start <= rows.start && rows.end <= removed.end {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Expiry, KeyRange,
     internal::simulation::limit,
-    procedure::{CollectionHead, Effect, claim_row, elements_prefix},
+    procedure::{CollectionHead, Effect, Margin, claim_row, elements_prefix},
 };
 
 use super::{
@@ -50,7 +50,7 @@ impl Collection {
     fn movable_placement(&self, db: &Db<'_>) -> Option<Placement> {
         match self.placement() {
             Some(placement) => Some(placement.clone()),
-            None if !db.settings.has_claims || self.has_marker || self.is_packed() => None,
+            None if !db.settings.has_third_layout || self.has_marker || self.is_packed() => None,
             None => Placement::of(&self.key, &self.head),
         }
     }
@@ -126,17 +126,22 @@ impl Collection {
         self.placement().is_some_and(|it| !it.is_settled() && (*key == self.key || it.former_keys().contains(key)))
     }
 
-    /// Deletes up to `rows` dead rows, and once none are left, moves rows home. Returns whether there was any work.
+    /// Deletes up to `rows` dead rows, or if none are left, moves rows home. Returns whether there was any work.
     pub(crate) fn settle(&mut self, db: &mut Db<'_>, rows: u64) -> Result<bool> {
         let Some(mut placement) = self.placement().filter(|it| !it.is_settled()).cloned() else { return Ok(false) };
-        let mut room = Room { rows, bytes: STEP_BYTES };
+        // The rows may get a much longer key.
+        let mut room = Room { rows: rows.min((STEP_BYTES / self.key.len().max(1)) as u64), bytes: STEP_BYTES };
+        // Deletions get a step of their own, because a move may be refused for lack of space.
+        let may_move = !placement.has_dead_rows();
         self.reclaim(db, &mut placement, &mut room)?;
         let home = elements_prefix(&self.key, self.head.version);
-        while !placement.has_dead_rows()
+        while may_move
             && !room.is_empty()
             && let Some(extent) = placement.next_away().cloned()
         {
             let rest = drain(db, &placement, &extent, &mut room, |db, name, value| {
+                // A row may grow with its key, and must not crowd out the clients that consume data (C30).
+                db.limit_margin(Margin::Half);
                 db.write_row([&home, &name[..]].concat().into(), Effect::Put(value, Expiry::Never))
             })?;
             placement.moved(extent, rest);

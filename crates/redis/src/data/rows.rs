@@ -11,7 +11,6 @@ use bytes::Bytes;
 use coracle_kv::{Expiry, KeyRange, procedure::Effect};
 
 use super::{Db, Packed, Placement, Result, db::ROW_BYTES};
-use crate::cpu;
 
 /// Initial and maximum number of rows per scan page.
 const PAGE_LENS: (usize, usize) = (8, 1024);
@@ -109,8 +108,8 @@ impl Rows {
     }
 
     pub(crate) fn get(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<Option<Bytes>> {
-        if let Some(value) = self.with_packed(|packed| packed.get(suffix)) {
-            return db.spend(cpu::ITEM).map(|()| value);
+        if let Some((value, cost)) = self.with_packed(|packed| (packed.get(suffix), packed.cost())) {
+            return db.spend(cost).map(|()| value);
         }
         let key = self.locate(suffix);
         db.spend(key.len())?;
@@ -128,8 +127,8 @@ impl Rows {
     pub(crate) fn put(&self, db: &mut Db<'_>, suffix: &[u8], value: impl Into<Bytes>) -> Result<()> {
         let value = value.into();
         self.record_change(true);
-        if self.with_packed(|packed| packed.put(suffix, &value)) == Some(true) {
-            return db.spend(cpu::ITEM);
+        if let Some((true, cost)) = self.with_packed(|packed| (packed.put(suffix, &value), packed.cost())) {
+            return db.spend(cost);
         }
         self.unpack(db)?;
         db.write_row(self.locate(suffix), Effect::Put(value, Expiry::Never))
@@ -137,8 +136,8 @@ impl Rows {
 
     pub(crate) fn delete(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<()> {
         self.record_change(false);
-        match self.with_packed(|packed| packed.delete(suffix)) {
-            Some(()) => db.spend(cpu::ITEM),
+        match self.with_packed(|packed| (packed.delete(suffix), packed.cost())) {
+            Some(((), cost)) => db.spend(cost),
             None => db.write_row(self.locate(suffix), Effect::Delete),
         }
     }

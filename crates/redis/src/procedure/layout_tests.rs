@@ -19,7 +19,10 @@ use crate::{
     command::Services,
     copy::{Copier, Destination, Row},
     cursors::Cursors,
-    data::{Clock, Layout, LocalSource, Settings},
+    data::{
+        Clock, Layout, LocalSource, Settings,
+        rank_index::{Child, Link, Node},
+    },
     pubsub::Hub,
     script::Scripts,
 };
@@ -27,15 +30,15 @@ use crate::{
 struct Store {
     db: Level,
     services: Services,
-    has_claims: bool,
+    has_third_layout: bool,
 }
 
 impl Store {
-    fn new(has_claims: bool) -> Store {
+    fn new(has_third_layout: bool) -> Store {
         let db = Level::new(Arc::new(MemoryKv::new()));
         let hub = Arc::new(Hub::new(db.clone(), Arc::default()));
         let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(false));
-        Store { db, services: Services { clock, cursors, hub, scripts }, has_claims }
+        Store { db, services: Services { clock, cursors, hub, scripts }, has_third_layout }
     }
 
     /// Runs and commits a transaction. Returns its replies and its writes.
@@ -43,7 +46,7 @@ impl Store {
         let state = self.db.kv().replica().unwrap().state();
         let source = LocalSource { state: &*state, at: None, remote: None };
         let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
-        let settings = Settings { has_claims: self.has_claims, has_same_roles: &|_, _| true, ..settings };
+        let settings = Settings { has_third_layout: self.has_third_layout, has_same_roles: &|_, _| true, ..settings };
         let invocation = Invocation { requests, is_transaction: true, ..Invocation::default() };
         let execution = invocation.execute(&self.services, settings);
         let Ok(Outcome::Replies { replies, .. }) = execution.outcome else {
@@ -73,10 +76,10 @@ impl Store {
     }
 
     /// Copies the collections as `coracle dump` and `coracle load` do.
-    async fn copy(&self, has_claims: bool) -> Store {
-        let (copy, mut destination) = (Store::new(has_claims), Destination::probe(&self.db, b"a").await.unwrap());
+    async fn copy(&self, has_third_layout: bool) -> Store {
+        let (copy, mut destination) = (Store::new(has_third_layout), Destination::probe(&self.db, b"a").await.unwrap());
         assert!(destination.is_packing);
-        destination.is_packing = has_claims;
+        destination.is_packing = has_third_layout;
         for (key, value) in self.db.scan("a"..="c").collect_all().await.unwrap() {
             let Row::Head(collection) = Row::of(&key, &value) else { panic!("{key:?} holds no collection") };
             let mut rows = Vec::new();
@@ -90,6 +93,12 @@ impl Store {
             copy.db.transact(Transaction { then, ..Transaction::default() }).await.unwrap();
         }
         copy
+    }
+
+    async fn expect_no_leftovers(&self) {
+        self.run(&["DEL a b c".to_owned()]).await;
+        self.collect().await;
+        assert_eq!(self.rows(ELEMENTS).await.len(), 0);
     }
 
     /// Lets the store collect all garbage.
@@ -165,9 +174,36 @@ async fn compare(family: &str, seed: u64) {
     while new.settle(&mut rng).await {}
     new.collect().await;
     assert_eq!(check(&new.db).await.unwrap().damaged, [], "seed {seed}");
-    new.run(&["DEL a b c".to_owned()]).await;
-    new.collect().await;
-    assert_eq!(new.rows(ELEMENTS).await.len(), 0, "seed {seed}");
+    new.expect_no_leftovers().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn trimming_both_ends_in_the_second_layout_leaves_no_rows() {
+    let store = Store::new(false);
+    store.run(&[format!("RPUSH a{}", " x".repeat(5000))]).await;
+    store.run(&["LTRIM a 1500 1509".to_owned()]).await;
+    store.expect_no_leftovers().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_forged_rank_index_fails_quickly() {
+    let store = Store::new(true);
+    store.run(&[format!("RPUSH a{}", " x".repeat(300)), "LINSERT a AFTER x y".to_owned()]).await;
+    let root = store.rows(ELEMENTS).await.into_iter().find(|row| row.ends_with(b"in")).unwrap();
+    for height in 0..60 {
+        let link = if height == 0 { Link::Bucket } else { Link::Node(u64::from(height) - 1) };
+        let child = |start: &[u8]| Child { start: start.to_vec().into(), count: 75, link };
+        let node = Node { height, children: [&b""[..], b"\xf0", b"\x01", b"\xf0"].map(child).into() };
+        let id = u64::from(height).to_be_bytes();
+        store.db.put([&root[..], if height == 59 { &[][..] } else { &id }].concat(), node.encode()).await.unwrap();
+    }
+    let (state, clock) = (store.db.kv().replica().unwrap().state(), Clock::default());
+    let source = LocalSource { state: &*state, at: None, remote: None };
+    let settings =
+        Settings { has_third_layout: true, budget: 1 << 26, ..Settings::new(&source, &clock, Layout::Versioned) };
+    let invocation = Invocation { requests: vec![words("LTRIM a 0 -9")], ..Invocation::default() };
+    let execution = invocation.execute(&store.services, settings);
+    assert!(execution.outcome.is_err() && execution.cost < 1 << 20, "{}", execution.cost);
 }
 
 #[tokio::test(start_paused = true)]

@@ -155,8 +155,8 @@ impl Caller {
         self.state().is_some()
     }
 
-    pub(crate) fn has_claims(&self) -> bool {
-        self.state().is_some_and(|state| state.has_claims())
+    pub(crate) fn has_third_layout(&self) -> bool {
+        self.state().is_some_and(|state| state.has_third_layout())
     }
 
     /// Returns whether the client may write an internal row as [`Effects`](coracle_kv::procedure::Effects), which can

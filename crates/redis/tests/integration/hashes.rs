@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Serves a store as a follower, whose sweeper does nothing.
-pub(crate) async fn start_follower(kv: Arc<MemoryKv>) -> SocketAddr {
+pub(crate) async fn start_follower(kv: Arc<dyn coracle_level::store::Kv>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, options) =
         (listener.local_addr().unwrap(), Options { status: Arc::new(Status::default), ..Options::default() });

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle::testing::TestCluster;
 use coracle_level::{
     Level, MemoryKv,
     auth::{UserChange, UserCommand, UserRole},
@@ -40,8 +41,11 @@ async fn small_collections_have_the_order_of_redis() {
     }
     for client in [&mut ours, &mut redis] {
         ask_long(client, "SADD s", (11..400).map(|number| number.to_string())).await;
+        ask_long(client, "HSET h", (0..1000).rev().map(|number| format!("f{number}"))).await;
     }
-    assert_eq!(ours.ask("SSCAN s 0").await, redis.ask("SSCAN s 0").await);
+    for request in ["SSCAN s 0", "HKEYS h", "HSCAN h 0"] {
+        assert_eq!(ours.ask(request).await, redis.ask(request).await, "{request}");
+    }
 }
 
 #[tokio::test]
@@ -145,4 +149,26 @@ async fn changes_without_rows_at_home_have_events_and_the_sweeper_has_none() {
         let message = subscriber.reply().await;
         assert!(message.ends_with(&format!(r#":{key}", "{event}"]"#)), "{key} {event}: {message}");
     }
+}
+
+#[tokio::test]
+async fn c30_move_that_finds_no_room_does_not_hold_up_deletions() {
+    let cluster = TestCluster::start(1).await;
+    let (kv, long) = (cluster.node(0).kv(), "k".repeat(3000));
+    let (db, mut client) = (Level::new(kv.clone()), Client::connect(start_follower(kv.clone()).await).await);
+    for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+        ask_long(&mut client, &format!("RPUSH {key}"), (0..LEN).map(|number| number.to_string())).await;
+    }
+    for key in ["a", "b", "c", "d"] {
+        expect(&mut client, &format!("RENAME {key} {key}{long} -> +OK")).await;
+    }
+    cluster.node(0).set_quota(cluster.node(0).data_size().map(|size| size.bytes)).await.unwrap();
+    for key in ["e", "f", "g", "h"] {
+        expect(&mut client, &format!("LTRIM {key} -1 -1 -> +OK")).await;
+    }
+    start(kv).await;
+    for key in ["e", "f", "g", "h"] {
+        cluster.wait_until("the trimmed rows are deleted", async || count_rows(&db, key).await == 1).await;
+    }
+    assert!(count_rows(&db, "a").await > 0);
 }

@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path};
 
+use coracle::level::procedure::CollectionHead;
 use redis::{Connection, FromRedisValue};
 use serde_json::{Value as Json, json};
 
@@ -314,7 +315,8 @@ fn collection_is_copied_whole_right_after_a_rename_and_a_range_removal() {
     store.node.ok(&["dump", &dump, "--prefix", "app:"]);
     for command in [&["load", &dump][..], &["restore", &backup, "--prefix", ""]] {
         let mut target = Store::start();
-        target.node.ok(command);
+        let output = feed(&target.node, command, b"");
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
         assert_eq!(target.words("ZRANGE app:new 0 2"), "m0 back m1000");
         assert_eq!(
             target.query::<(i64, Option<i64>)>(
@@ -323,4 +325,23 @@ fn collection_is_copied_whole_right_after_a_rename_and_a_range_removal() {
             (5002, None)
         );
     }
+}
+
+#[test]
+fn head_that_refers_to_the_rows_of_another_key_is_not_copied() {
+    let (mut store, folder) = (Store::start(), tempfile::tempdir().unwrap());
+    store.run(&["SET secret text"]);
+    // A set with one member, whose placement has all rows under `secret`.
+    let body = b"s\x04stamp...\0\0\0\0\0\0\0\x01\0\x01\x01e\x01j\0\x06secret\0\0";
+    let forged = CollectionHead { version: 1, body }.encode();
+    let forged: String = forged.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+    let backup = path(folder.path(), "backup");
+    store.node.ok(&["put", "--escaped", "mine", &forged]);
+    store.node.ok(&["backup", &backup]);
+    for command in [&["dump", "--prefix", "mine"][..], &["restore", &backup, "--prefix", "old/"]] {
+        let output = feed(&store.node, command, b"");
+        let [out, messages] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+        assert!(!out.contains("secret") && messages.contains("skipped \"mine\""), "{out}{messages}");
+    }
+    assert_eq!(store.query::<i64>("EXISTS old/mine old/secret"), 1);
 }

@@ -106,10 +106,7 @@ fn describe(Record { key, value, lease }: &Record, ttl: Option<Duration>) -> Jso
     let mut entry = string();
     #[cfg(feature = "redis")]
     let mut entry = match Row::of(key, &value.value) {
-        Row::Head(collection) => {
-            let len = collection.recorded_len(&[]).filter(|_| collection.summary_key().is_none());
-            json!({ "type": collection.type_name(), "length": len })
-        }
+        Row::Head(collection) => json!({ "type": collection.type_name(), "length": collection.length() }),
         _ => string(),
     };
     entry["key"] = text::line(key).into();

@@ -16,6 +16,7 @@ pub(super) use crate::api::collection::{SPACES_MAX, is_client_key};
 use crate::api::{
     Effect,
     collection::{self, CollectionHead},
+    procedure::Margin,
 };
 
 /// Maximum length for a head or index row that a procedure rewrites when it removes elements.
@@ -52,7 +53,7 @@ pub(super) fn version(value: &[u8]) -> Option<u64> {
 
 /// A procedure that removes elements also rewrites their collection's head and some index rows. Storing a string, or
 /// writing without removing anything, is growth.
-pub(super) fn effects_may_grow(writes: &[(Bytes, Effect)]) -> bool {
+pub(super) fn effects_may_grow(margin: Margin, writes: &[(Bytes, Effect)]) -> bool {
     let (mut removals, mut puts) = (0, 0);
     for (key, effect) in writes {
         match effect {
@@ -60,7 +61,9 @@ pub(super) fn effects_may_grow(writes: &[(Bytes, Effect)]) -> bool {
             Effect::Delete | Effect::Release => removals += 1,
             Effect::Put(value, _) => {
                 let is_head = version(value).is_some() || value.starts_with(collection::PACKED);
-                if value.len() > INDEX_BYTES_MAX || (is_client_key(key) && !is_head) {
+                // Commands with the full margin never add to a head's elements.
+                let may_be_large = is_head && margin == Margin::Full;
+                if value.len() > INDEX_BYTES_MAX && !may_be_large || (is_client_key(key) && !is_head) {
                     return true;
                 }
                 puts += 1;

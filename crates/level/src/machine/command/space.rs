@@ -48,7 +48,7 @@ pub fn may_grow(command: &[u8]) -> bool {
             Ok((WriteRequest::Transaction(it), _)) => steps_may_grow(&it.then) || steps_may_grow(&it.otherwise),
             Ok((WriteRequest::Effects(effects), _)) => {
                 effects.split_margin().0 == Margin::None
-                    && (!effects.patches.is_empty() || effects_may_grow(&effects.writes))
+                    && (!effects.patches.is_empty() || effects_may_grow(Margin::None, &effects.writes))
             }
             _ => false,
         };
@@ -68,7 +68,7 @@ pub fn uses_margin(command: &[u8]) -> bool {
         }
         Some(Ok((WriteRequest::Effects(effects), _))) => match effects.split_margin() {
             // Shrinking a collection rewrites its head, and must work after other clients have used up the margin.
-            (Margin::Full, writes) => !effects.patches.is_empty() || effects_may_grow(writes),
+            (Margin::Full, writes) => !effects.patches.is_empty() || effects_may_grow(Margin::Full, writes),
             _ => effects.has_puts(),
         },
         _ => false,
@@ -112,7 +112,7 @@ mod tests {
     use crate::{
         api::{
             Expiry, KeyRange, LeaseId, Op, SessionId, SessionLimits, Transaction, Txn, UserId,
-            collection::CollectionHead,
+            collection::{CollectionHead, PACKED},
             procedure::{Effect, Effects},
         },
         machine::command::{Command, encode_command, encode_command_of, encode_ordered, encode_update},
@@ -134,6 +134,9 @@ mod tests {
             effects.writes.extend(vec![(Bytes::from("element"), Effect::Delete); removals]);
             uses_margin(&encode_update(&WriteRequest::Effects(Box::new(effects.within(margin))), None))
         };
+        let mut packed = Effects::put("hash".into(), [PACKED, &[0; 20_000]].concat().into(), Expiry::Never);
+        packed.writes.push((Bytes::from("mark"), Effect::Release));
+        assert!(!uses_margin(&encode_update(&WriteRequest::Effects(Box::new(packed.within(Margin::Full))), None)));
         assert_eq!([uses(Margin::Full, 1), uses(Margin::Full, 0), uses(Margin::Half, 1)], [false, true, true]);
     }
 

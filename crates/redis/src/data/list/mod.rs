@@ -224,16 +224,19 @@ impl List {
         if kept.is_empty() && self.len > eager_len_max() && db.settings().layout == Layout::Versioned {
             return self.rebuild(db, &[]);
         }
-        self.remove_end(db, End::Right, self.len - kept.end)?;
-        self.remove_end(db, End::Left, kept.start)
+        // Removing the right end leaves the indexes as they are.
+        for (end, count) in [(End::Right, self.len - kept.end), (End::Left, kept.start)] {
+            if count > 0 && !self.remove_end(db, end, count, kept.end - kept.start)? {
+                return self.rebuild(db, &[Piece::Kept(kept)]);
+            }
+        }
+        Ok(())
     }
 
-    fn remove_end(&mut self, db: &mut Db<'_>, end: End, count: u64) -> Result<()> {
-        if count == 0 {
-            return Ok(());
-        }
-        let (len, rest) = (self.len, self.len - count);
-        let (removed, kept) = if end == End::Left { (0..count, count..len) } else { (rest..len, 0..rest) };
+    /// Returns `false`, and removes nothing, if it is better to write a new list with the `kept` elements.
+    fn remove_end(&mut self, db: &mut Db<'_>, end: End, count: u64, kept: u64) -> Result<bool> {
+        let rest = self.len - count;
+        let removed = if end == End::Left { 0..count } else { rest..self.len };
         let innermost = self.suffix(db, if end == End::Left { count - 1 } else { rest })?;
         let rows = match end {
             End::Left => bound(self.first)..[&innermost[..], &[0]].concat().into(),
@@ -242,8 +245,8 @@ impl List {
         if count > eager_len_max() && self.collection.remove_range(db, ELEMENT, KeyRange::new(rows.clone()))? {
             self.resize(self.first, rest);
             Index::open(db, &self.collection)?.map_or(Ok(()), |index| index.prune(db, &rows))?;
-        } else if List::should_rebuild(db, count, rest) {
-            return self.rebuild(db, &[Piece::Kept(kept)]);
+        } else if List::should_rebuild(db, count, kept) {
+            return Ok(false);
         } else if self.last.is_some() {
             let mut scan = self.scan(db, removed, end)?;
             for _ in 0..count {
@@ -254,12 +257,12 @@ impl List {
         } else {
             removed.into_iter().try_for_each(|index| self.delete_row(db, bound(self.position(index))))?;
         }
-        self.narrow(end, &innermost)
+        self.narrow(end, &innermost).map(|()| true)
     }
 
     /// Lets the list have gaps from now on. Returns `false` if the cluster format does not permit that.
     fn allow_gaps(&mut self, db: &mut Db<'_>) -> Result<bool> {
-        if self.last.is_none() && db.settings().has_claims && !self.collection.has_marker {
+        if self.last.is_none() && db.settings().has_third_layout && !self.collection.has_marker {
             self.last = Some(self.end().saturating_sub(1));
             Index::cover_run(db, &mut self.collection, self.first, self.len)?;
         }

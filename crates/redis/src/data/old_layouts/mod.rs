@@ -6,6 +6,9 @@
 //! | 9 | The key holds a head, all elements are rows at home, and lists have [no gaps](dense_list) |
 //!
 //! The second layout is a special case of the current one, so its collections need no conversion.
+//!
+//! Outside the data layer, `command/first_layout.rs` has the blind writes for format 3, and the sweeper's `!sweep`
+//! converts its collections.
 
 pub(super) mod dense_list;
 pub(super) mod marker;

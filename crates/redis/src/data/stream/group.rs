@@ -188,7 +188,9 @@ impl Group {
             db.notify(b't', "xgroup-createconsumer", stream.key());
         }
         let known = known.unwrap_or(Consumer { seen_at: now, active_at: -1, pending: 0 });
-        self.changed.insert(name.clone(), Consumer { seen_at: now, ..known });
+        // Older formats have one time for both (C26).
+        let active_at = if db.settings().has_third_layout { known.active_at } else { now };
+        self.changed.insert(name.clone(), Consumer { seen_at: now, active_at, ..known });
         Ok(())
     }
 

@@ -70,6 +70,12 @@ struct Transfer {
     failure: Option<Failure>,
 }
 
+/// Reports a head that lacks its [claims](Collection::claims).
+pub(crate) fn warn_of_forged_head(key: &[u8]) {
+    let key = text::line(key);
+    out::message(format_args!("warning: skipped \"{key}\": its value refers to another Redis collection's elements"));
+}
+
 /// Returns the cluster's log time.
 pub(super) async fn log_time(level: &Level) -> Outcome<Duration> {
     match level.kv().lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {

@@ -22,7 +22,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::{task::JoinHandle, time::sleep};
 
-use super::{Format, Record, collections::log_time, resume::StateFile};
+use super::{
+    Format, Record,
+    collections::{log_time, warn_of_forged_head},
+    resume::StateFile,
+};
 use crate::{
     commands::{options::RangeArgs, output::Output, progress, user_keys},
     common::{
@@ -262,6 +266,12 @@ impl Dump {
         let opened = stream::iter(records).map(|record| open_rows(snapshot, record));
         let (mut opened, mut lines, mut now) = (opened.buffered(COLLECTIONS_AHEAD), String::new(), None);
         while let Some((record, rows)) = opened.next().await {
+            if let Some((collection, _)) = &rows
+                && !has_claims(snapshot, collection).await?
+            {
+                warn_of_forged_head(&record.key);
+                continue;
+            }
             lines.push_str(&line(self.format, &record));
             let Some((collection, scans)) = rows else { continue };
             if now.is_none() && collection.has_deadlines() {
@@ -300,6 +310,19 @@ async fn open_rows(snapshot: &Snapshot, record: Record) -> (Record, Option<(Coll
         scans.push((Scan::next(&mut scan).await, scan));
     }
     (record, Some((collection, scans)))
+}
+
+/// Returns whether a collection is entitled to its rows.
+async fn has_claims(snapshot: &Snapshot, collection: &Collection) -> Outcome<bool> {
+    for (row, claim) in collection.claims() {
+        match snapshot.get(row).await {
+            Ok(found) if found.as_ref() != Some(&claim) => return Ok(false),
+            // The user's roles then also decide about each row.
+            Ok(_) | Err(Error::PermissionDenied(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(true)
 }
 
 /// Switches to a progress bar if the cluster can count the keys, which it refuses for very large ranges.

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use clap::ValueEnum;
 
 pub(crate) use self::{
-    collections::{CollectionWriter, Written},
+    collections::{CollectionWriter, Written, warn_of_forged_head},
     dump::{DumpArgs, dump},
     load::{LoadArgs, load},
     spool::Spool,

@@ -125,6 +125,19 @@ impl Spool {
 
     /// Counts the collections that have elements in the input, but no key.
     pub(super) fn orphans(&self) -> Outcome<u64> {
+        // A renamed collection's rows may be under its former keys.
+        let renamed: Vec<Collection> = self.with(|txn| {
+            let mut renamed = Vec::new();
+            for entry in txn.open_table(MARKERS)?.iter()? {
+                let (key, head) = entry?;
+                if let Row::Head(it) =
+                    Row::of(&Bytes::copy_from_slice(key.value()), &Bytes::copy_from_slice(head.value().0))
+                {
+                    renamed.extend(Some(it).filter(|it| !it.claims().is_empty()));
+                }
+            }
+            Ok(renamed)
+        })?;
         let (mut count, mut rest) = (0, KeyRange::all());
         while let Some((key, value)) = self.rows(&rest, 1, 0)?.pop()
             && let Row::Element(owner) = Row::of(&key, &value)
@@ -133,7 +146,8 @@ impl Spool {
                 Ok(txn.open_table(MARKERS)?.get(&owner.key[..])?.map(|head| Bytes::copy_from_slice(head.value().0)))
             })?;
             let head = head.map(|head| Row::of(&owner.key, &head));
-            count += u64::from(!matches!(head, Some(Row::Head(collection)) if collection.owns(&key)));
+            let is_owned = matches!(head, Some(Row::Head(collection)) if collection.owns(&key));
+            count += u64::from(!is_owned && !renamed.iter().any(|collection| collection.owns(&key)));
             let Bound::Excluded(end) = owner.rows.to else { break };
             rest.from = Bound::Included(end);
         }

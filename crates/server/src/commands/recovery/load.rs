@@ -1,12 +1,12 @@
 //! `coracle restore --prefix`: loads a backup's keys into a running cluster.
 
-use std::{fs, mem, time::Duration};
+use std::{collections::HashSet, fs, mem, time::Duration};
 
 use coracle::{
     level::{
         Level, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},
-        procedure::is_client_key,
+        procedure::{is_client_key, split_claim},
     },
     storage::{Result, StorageError},
 };
@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::{LossArgs, blocking, source::Source};
 use crate::{
-    commands::records::{CollectionWriter, Record, Spool, Written},
+    commands::records::{CollectionWriter, Record, Spool, Written, warn_of_forged_head},
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -102,8 +102,12 @@ struct Batch {
 /// Reads a backup's keys, and sends them in batches. Returns the Redis collections and the backup's log time.
 fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<Batch>) -> Outcome<(Spool, Duration)> {
     // The first pass verifies the whole backup before anything is stored. It also finds the log time that the deadlines
-    // are relative to.
-    let summary = Source::open(backup, loss)?.read_keys(|_| Ok(()))?;
+    // are relative to, and the claims of renamed collections.
+    let mut claims = HashSet::new();
+    let summary = Source::open(backup, loss)?.read_keys(|key| {
+        claims.extend(split_claim(&key.key).map(|_| [key.key.to_vec(), key.value.to_vec()]));
+        Ok(())
+    })?;
     let send = |batch: Batch| -> Result<()> {
         batches
             .blocking_send(batch)
@@ -113,6 +117,12 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
     let read = Source::open(backup, loss)?.read_keys(|key| {
         let ttl = time_to_live(&key, &summary);
         if ttl == Some(Duration::ZERO) {
+            return Ok(());
+        }
+        if let Row::Head(collection) = Row::of(&key.key, &key.value)
+            && !collection.claims().into_iter().all(|(row, claim)| claims.contains(&[row.into(), claim.into()]))
+        {
+            warn_of_forged_head(&key.key);
             return Ok(());
         }
         let added = spool.add(0, Record { key: key.key, value: key.value, ttl });
