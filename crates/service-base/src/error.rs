@@ -12,6 +12,8 @@ pub enum Port {
     Redis,
     /// Prometheus metrics, health checks and the dashboard.
     Http,
+    /// The Redis Sentinel protocol.
+    Sentinel,
 }
 
 impl fmt::Display for Port {
@@ -20,6 +22,7 @@ impl fmt::Display for Port {
             Port::Grpc => "gRPC",
             Port::Redis => "Redis",
             Port::Http => "HTTP",
+            Port::Sentinel => "Sentinel",
         })
     }
 }
@@ -55,6 +58,9 @@ pub enum Error {
     /// Client certificates are required, but the ports have no TLS.
     #[error("client_cert_auth(true) requires TLS; call tls() on the builder")]
     CertificatesWithoutTls,
+    /// A Sentinel port was configured without a Redis port.
+    #[error("redis_sentinel() requires a Redis port; call redis() on the builder")]
+    SentinelWithoutRedis,
     /// A port could not be bound.
     #[error("cannot listen for {port} clients on {address}: {source}")]
     Bind {

@@ -30,6 +30,9 @@ mod redis;
 mod server;
 mod text;
 
+#[cfg(feature = "redis")]
+pub use coracle_redis::Mode as RedisMode;
+
 pub use self::{
     error::{Error, Port},
     server::{Builder, Listeners, Server},

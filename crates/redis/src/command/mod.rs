@@ -131,10 +131,15 @@ pub(crate) fn not_in_script() -> Reply {
 }
 
 fn unknown(name: &[u8], words: &[Bytes]) -> Reply {
-    let shown = |bytes: &[u8], max: usize| String::from_utf8_lossy(&bytes[..bytes.len().min(max)]).into_owned();
     if table::is_unsupported(name) {
-        return Reply::refusal(format!("ERR the command '{}' is not supported by Coracle", shown(name, SHOWN_BYTES)));
+        return Reply::refusal(format!("ERR the command '{}' is not supported by Coracle", name.escape_ascii()));
     }
+    no_such_command(name, words)
+}
+
+/// Returns Redis's reply for a command that it does not know.
+pub(crate) fn no_such_command(name: &[u8], words: &[Bytes]) -> Reply {
+    let shown = |bytes: &[u8], max: usize| String::from_utf8_lossy(&bytes[..bytes.len().min(max)]).into_owned();
     let mut arguments = String::new();
     for word in words {
         if arguments.len() >= SHOWN_BYTES {

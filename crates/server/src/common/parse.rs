@@ -16,6 +16,8 @@ use encoding_rs::Encoding;
 const DAY: Duration = Duration::from_secs(86_400);
 /// Default port for Redis clients.
 const REDIS_PORT: u16 = 9690;
+/// Default port for Sentinel clients.
+const SENTINEL_PORT: u16 = 9890;
 /// Default port for metrics and the dashboard.
 const HTTP_PORT: u16 = 9790;
 /// Maximum duration. No timer needs a longer one, and sums of such durations stay within the clock's range.
@@ -193,6 +195,11 @@ pub(crate) fn encoding(text: &str) -> Result<&'static Encoding, String> {
 /// Parses the Redis listen address, such as `127.0.0.1` or `127.0.0.1:9690`.
 pub(crate) fn redis_socket(text: &str) -> Result<SocketAddr, String> {
     socket_or_ip(text, REDIS_PORT)
+}
+
+/// Parses the Sentinel listen address, such as `127.0.0.1` or `127.0.0.1:9890`.
+pub(crate) fn sentinel_socket(text: &str) -> Result<SocketAddr, String> {
+    socket_or_ip(text, SENTINEL_PORT)
 }
 
 /// Parses the HTTP listen address, such as `127.0.0.1` or `127.0.0.1:9790`.

@@ -75,6 +75,11 @@ pub(crate) struct Description {
     /// Whether it is repairing its log or rebuilding its state.
     #[prost(bool, tag = "8")]
     pub(crate) is_damaged: bool,
+    /// The address to give to Sentinel clients. The port is 0 if the member has none.
+    #[prost(string, tag = "9")]
+    pub(crate) sentinel_host: String,
+    #[prost(uint32, tag = "10")]
+    pub(crate) sentinel_port: u32,
 }
 
 /// A member's latest known [`Appointment`]. It is also the request for a [`Description`].
@@ -97,6 +102,7 @@ impl LocalNode {
             leader_status: watch::Sender::new(LeaderStatus::Electing),
             settings,
             redis: Mutex::default(),
+            sentinel: Mutex::default(),
             redis_master: watch::Sender::new(None),
             redis_notes: broadcast::Sender::new(REDIS_NOTES_MAX),
         });
@@ -198,9 +204,12 @@ impl LocalNode {
         let has_leader = status.leader.is_some() && self.node.is_running();
         let (applied_index, appointed) = (status.applied_index.0, Some(self.appointed()));
         let is_impaired = status.is_full || status.is_state_behind || !self.settings.completeness.is_complete();
+        let (sentinel_host, sentinel_port) = self.sentinel.lock().clone().unwrap_or_default();
         Description {
             redis_host,
             redis_port: port.into(),
+            sentinel_host,
+            sentinel_port: sentinel_port.into(),
             has_leader,
             applied_index,
             appointed,

@@ -75,6 +75,8 @@ pub(crate) struct LocalNode {
     settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
     pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
+    /// Likewise for Sentinel clients.
+    pub(crate) sentinel: parking_lot::Mutex<Option<(String, u16)>>,
     /// Notes from other members' Redis ports for this node's executor.
     pub(crate) redis_notes: tokio::sync::broadcast::Sender<bytes::Bytes>,
     /// The node that Sentinel and Cluster clients should use. Nodes without a Redis port also propagate it.
