@@ -2,8 +2,8 @@
 //!
 //! [`serve`] speaks RESP2 and RESP3 on top of any [`Kv`](coracle_kv::store::Kv), such as an embedded node or an
 //! in-memory store. Strings are ordinary keys, so Redis clients and other clients see the same data. [`Server`] has
-//! further settings, such as the [`Topology`] for Sentinel and Cluster clients. For TLS, users and failover as in
-//! `coracle serve`, use `coracle-service`, which builds on this crate.
+//! further settings, such as the [`Mode`], a Sentinel port and the cluster's [`Topology`]. For TLS, users and failover
+//! as in `coracle serve`, use `coracle-service`, which builds on this crate.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -59,5 +59,5 @@ use coracle_listener::cpu;
 
 pub use access::{Credentials, Gate, Login, Rights, Stream};
 pub use discovery::{Appointment, Member, Topology};
-pub use options::{Options, Resources, Status};
+pub use options::{Mode, Options, Resources, Status};
 pub use server::{Server, reject, serve};

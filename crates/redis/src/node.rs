@@ -3,6 +3,7 @@
 use std::{
     collections::HashMap,
     fmt,
+    net::SocketAddr,
     ops::Deref,
     sync::{
         Arc,
@@ -28,8 +29,8 @@ use crate::{
     data::Clock,
     discovery::Discovery,
     error,
-    monitor::{Clients, Config, SlowLog, Stats},
-    options::{Options, Resources, Setup},
+    monitor::{Clients, Config, Feed, SlowLog, Stats},
+    options::{Options, PortKind, Resources, Setup},
     procedure::{Caller, Procedures},
     pubsub::Hub,
     resp::Reply,
@@ -52,8 +53,11 @@ pub(crate) struct Node {
     shared: Arc<Shared>,
 }
 
-/// State that all connections share.
+/// State that all of a port's connections share.
 pub(crate) struct Shared {
+    pub(crate) kind: PortKind,
+    /// Whether nodes other than the master report the replica role. Otherwise, every node is a master to its clients.
+    pub(crate) has_replicas: bool,
     pub(crate) options: Options,
     pub(crate) config: Config,
     pub(crate) budget: Budget,
@@ -66,9 +70,13 @@ pub(crate) struct Shared {
     pub(crate) discovery: Arc<Discovery>,
     pub(crate) stats: Stats,
     pub(crate) slow_log: SlowLog,
-    pub(crate) resources: Box<dyn Fn() -> Resources + Send + Sync>,
-    /// The listener's port.
-    pub(crate) port: u16,
+    /// Lines for the connections that have sent `MONITOR`.
+    pub(crate) monitors: Arc<Feed>,
+    pub(crate) resources: Arc<dyn Fn() -> Resources + Send + Sync>,
+    /// Resident memory when the port opened.
+    pub(crate) startup_bytes: u64,
+    /// The listen address.
+    pub(crate) address: SocketAddr,
     /// Identifies this run of the server.
     pub(crate) run_id: String,
     /// Total buffer size across all connections.
@@ -95,35 +103,59 @@ impl Deref for Node {
 }
 
 impl Node {
-    /// Returns the node for unrestricted clients.
+    /// Returns the node for the Redis port's unrestricted clients.
     pub(crate) fn new(kv: Arc<dyn Kv>, setup: impl Into<Setup>) -> Node {
-        let Setup { options, has_scripting, master_name, topology, resources, budget, port } = setup.into();
-        let account = budget.account("Redis", None);
-        let hub = Arc::new(Hub::new(Level::new(kv.clone()), budget.scheduler().clone()));
-        let clients = Arc::new(Clients::default());
-        let discovery = Arc::new(Discovery::new(master_name, topology.clone(), hub.clone(), clients.clone(), port));
-        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(has_scripting));
+        let setup = setup.into();
+        let hub = Arc::new(Hub::new(Level::new(kv.clone()), setup.budget.scheduler().clone()));
+        let discovery = Arc::new(Discovery::new(&setup, &hub));
+        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(setup.has_scripting));
         let services = Arc::new(Services { clock, cursors, hub, scripts });
+        let procedures = Arc::new(Procedures::new(kv.clone(), services.clone(), setup.topology.clone(), &setup.budget));
+        Node::of_port(kv, &setup, setup.kind(), services, procedures, discovery)
+    }
+
+    /// Returns the node for the Sentinel port, which has its own clients and statistics.
+    pub(crate) fn for_sentinel(&self, setup: &Setup) -> Node {
+        let (services, procedures) = (self.services.clone(), self.procedures.clone());
+        Node::of_port(self.kv.clone(), setup, PortKind::Sentinel, services, procedures, self.discovery.clone())
+    }
+
+    fn of_port(
+        kv: Arc<dyn Kv>,
+        setup: &Setup,
+        kind: PortKind,
+        services: Arc<Services>,
+        procedures: Arc<Procedures>,
+        discovery: Arc<Discovery>,
+    ) -> Node {
+        let (name, address, clients) = match setup.sentinel_address.filter(|_| kind == PortKind::Sentinel) {
+            Some(address) => ("Sentinel", address, discovery.sentinel_clients.clone()),
+            None => ("Redis", setup.address, discovery.clients.clone()),
+        };
         let shared = Shared {
-            procedures: Arc::new(Procedures::new(kv.clone(), services.clone(), topology, &budget)),
+            kind,
+            has_replicas: kind == PortKind::Cluster || setup.sentinel_address.is_some(),
+            procedures,
             services,
-            budget,
-            slots: Slots::new("Redis", options.connections_max, IDLE_TIME_MIN),
-            config: Config::new(port, options.connections_max),
-            options,
+            budget: setup.budget.clone(),
+            slots: Slots::new(name, setup.options.connections_max, IDLE_TIME_MIN),
+            config: Config::new(kind, address, setup.options.connections_max),
+            options: setup.options.clone(),
             started: Instant::now(),
             clients,
             discovery,
             stats: Stats::new(),
             slow_log: SlowLog::default(),
-            resources,
-            port,
+            monitors: Arc::default(),
+            resources: setup.resources.clone(),
+            startup_bytes: (setup.resources)().memory_bytes,
+            address,
             run_id: format!("{:032x}{:08x}", fastrand::u128(..), fastrand::u32(..)),
             buffer_bytes: AtomicUsize::new(0),
             kv,
             pools: Mutex::default(),
         };
-        Node::of_client(Arc::new(shared), account, None, None)
+        Node::of_client(Arc::new(shared), setup.budget.account("Redis", None), None, None)
     }
 
     /// Returns the store's users by name.

@@ -4,9 +4,11 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use coracle_kv::store::Kv;
 use coracle_listener::{Activity, Budget, cpu::Scheduler};
+use futures_util::FutureExt;
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpListener, TcpStream},
+    sync::oneshot,
     task::JoinSet,
     time::timeout,
 };
@@ -17,7 +19,7 @@ use crate::{
     discovery::Topology,
     monitor::Details,
     node::Node,
-    options::{Options, Resources, Setup},
+    options::{Mode, Options, Resources, Setup},
     sweeper,
 };
 
@@ -36,12 +38,13 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Server {
     kv: Arc<dyn Kv>,
     setup: Setup,
+    sentinel: Option<TcpListener>,
 }
 
 impl Server {
     /// Creates a server for a store, with the default settings.
     pub fn new(kv: Arc<dyn Kv>) -> Server {
-        Server { kv, setup: Options::default().into() }
+        Server { kv, setup: Options::default().into(), sentinel: None }
     }
 
     /// Sets the connection limit, the node's status, and the hooks for TLS and authentication.
@@ -56,6 +59,20 @@ impl Server {
     pub fn scripting(mut self, is_enabled: bool) -> Server {
         self.setup.has_scripting = is_enabled;
         self
+    }
+
+    /// Sets the kind of server that the Redis port presents. Defaults to [`Mode::Standalone`] with a
+    /// [Sentinel port](Self::sentinel), and to [`Mode::Combined`] without one.
+    pub fn mode(mut self, mode: Mode) -> Server {
+        self.setup.mode = Some(mode);
+        self
+    }
+
+    /// Serves Sentinel clients on `listener`, with the Redis port's [options](Self::options).
+    ///
+    /// The Redis port then reports the replica role unless this node is the master, but still accepts writes.
+    pub fn sentinel(self, listener: TcpListener) -> Server {
+        Server { sentinel: Some(listener), ..self }
     }
 
     /// Sets the master name that Sentinel clients ask for, which must not contain spaces. Defaults to `mymaster`.
@@ -75,7 +92,7 @@ impl Server {
 
     /// Provides the memory and CPU figures in `INFO`, which are 0 by default. `measure` must not block.
     pub fn resources(mut self, measure: impl Fn() -> Resources + Send + Sync + 'static) -> Server {
-        self.setup.resources = Box::new(measure);
+        self.setup.resources = Arc::new(measure);
         self
     }
 
@@ -94,37 +111,26 @@ impl Server {
     /// A connection pipelines its writes only if the store [supports
     /// ordering](coracle_kv::store::Pipeline::supports_order), as a node's store does.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        let port = listener.local_addr().map_or(0, |address| address.port());
-        let node = Arc::new(Node::new(self.kv, Setup { port, ..self.setup }));
+        let address = |listener: &TcpListener| listener.local_addr().unwrap_or(self.setup.address);
+        let (address, sentinel_address) = (address(&listener), self.sentinel.as_ref().map(address));
+        let setup = Setup { address, sentinel_address, ..self.setup };
+        let node = Arc::new(Node::new(self.kv, setup.clone()));
         let mut background = JoinSet::new();
         background.spawn(node.procedures.run());
         background.spawn(node.services.hub.clone().run());
         background.spawn(node.discovery.clone().run());
         background.spawn(sweeper::run(Arc::downgrade(&node)));
-        let secure = |stream| -> (Box<dyn Stream>, Option<Box<dyn Login>>) {
-            let Some(gate) = &node.options.gate else { return (Box::new(stream), None) };
-            let (stream, login) = gate.accept(stream);
-            (stream, Some(login))
+        let (running, stopped) = oneshot::channel::<()>();
+        let redis = async {
+            serve_port(listener, &node, stop.map(|()| drop(running))).await;
+            node.discovery.hand_over().await;
         };
-        let admit = |stream: TcpStream| -> (Arc<dyn Activity>, _) {
-            let (address, local_address) = (stream.peer_addr().ok(), stream.local_addr().ok());
-            let (stream, login) = secure(stream);
-            let connection = Connection::new(stream, login, &node);
-            *connection.client.details.lock() = Details { address, local_address, ..Details::default() };
-            let usage = connection.client.usage.clone();
-            let task = Box::pin(async move {
-                if let Err(error) = connection.run().await {
-                    tracing::debug!(%error, "Redis connection failed");
-                }
-            });
-            (usage.clone(), Scheduler::run_for(usage.account.clone(), task))
+        let sentinel = async {
+            if let Some(listener) = self.sentinel {
+                serve_port(listener, &node.for_sentinel(&setup), stopped.map(drop)).await;
+            }
         };
-        let reject = |stream| {
-            node.stats.rejected_connections.add(1);
-            send_error(secure(stream).0, "ERR max number of clients reached".to_owned())
-        };
-        coracle_listener::serve(listener, &node.slots, admit, reject, stop).await;
-        node.discovery.hand_over().await;
+        tokio::join!(redis, sentinel);
     }
 
     /// Executes commands for other nodes' Redis clients whenever this node is the leader, without opening a port.
@@ -147,6 +153,33 @@ impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Server").field("options", &self.setup.options).finish_non_exhaustive()
     }
+}
+
+/// Serves one port's clients until `stop` completes and they have received their last replies.
+async fn serve_port(listener: TcpListener, node: &Node, stop: impl Future<Output = ()>) {
+    let secure = |stream| -> (Box<dyn Stream>, Option<Box<dyn Login>>) {
+        let Some(gate) = &node.options.gate else { return (Box::new(stream), None) };
+        let (stream, login) = gate.accept(stream);
+        (stream, Some(login))
+    };
+    let admit = |stream: TcpStream| -> (Arc<dyn Activity>, _) {
+        let (address, local_address) = (stream.peer_addr().ok(), stream.local_addr().ok());
+        let (stream, login) = secure(stream);
+        let connection = Connection::new(stream, login, node);
+        *connection.client.details.lock() = Details { address, local_address, ..Details::default() };
+        let usage = connection.client.usage.clone();
+        let task = Box::pin(async move {
+            if let Err(error) = connection.run().await {
+                tracing::debug!(%error, "Redis connection failed");
+            }
+        });
+        (usage.clone(), Scheduler::run_for(usage.account.clone(), task))
+    };
+    let reject = |stream| {
+        node.stats.rejected_connections.add(1);
+        send_error(secure(stream).0, "ERR max number of clients reached".to_owned())
+    };
+    coracle_listener::serve(listener, &node.slots, admit, reject, stop).await;
 }
 
 /// Serves Redis clients on `listener` until `stop` completes. Shorthand for [`Server::options`] and [`Server::serve`].

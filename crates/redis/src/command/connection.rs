@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{Arguments, Flags, Group, Keys, Outcome, Spec};
+use super::{Arguments, Group, Keys, Outcome, Spec};
 use crate::{
     data::Db,
     error,
@@ -38,7 +38,9 @@ pub(super) const SERVER_COMMANDS: &[Spec] = &[
     Spec::constant("lastsave", 1, |_| Ok(Reply::count(unix_time().as_secs()))),
     Spec::connection("latency", -2, Group::Server),
     Spec::constant("lolwut", -1, lolwut),
-    Spec::constant("role", 1, role).with(Flags::NO_SCRIPT),
+    Spec::connection("module", -2, Group::Server),
+    Spec::connection("monitor", 1, Group::Session),
+    Spec::connection("role", 1, Group::Server),
     Spec::connection("sentinel", -2, Group::Server),
     Spec::connection("slowlog", -2, Group::Server),
     Spec::constant("time", 1, time),
@@ -50,7 +52,12 @@ impl Spec {
     /// Returns the variant of this command for clients, as opposed to scripts. It has no [index](Spec::index).
     pub(crate) fn for_client(&'static self) -> &'static Spec {
         const INFO: &Spec = &Spec::connection("info", -1, Group::Server);
-        if self.name == "info" { INFO } else { self }
+        const ASKING: &Spec = &Spec::connection("asking", 1, Group::Session);
+        match self.name {
+            "info" => INFO,
+            "asking" => ASKING,
+            _ => self,
+        }
     }
 }
 
@@ -74,11 +81,6 @@ fn lolwut(mut args: Arguments<'_>) -> Result<Reply, Reply> {
         args.integer()?;
     }
     Ok(Reply::Text(format!("\\___/ Coracle {}, Redis ver. {}\n", env!("CARGO_PKG_VERSION"), resp::REDIS_VERSION)))
-}
-
-/// Every node accepts writes, and none has Redis replicas.
-fn role(_: Arguments<'_>) -> Result<Reply, Reply> {
-    Ok(Reply::Array(vec![Reply::copy("master"), Reply::Integer(0), Reply::Array(Vec::new())]))
 }
 
 fn unix_time() -> Duration {

@@ -15,7 +15,7 @@ pub(crate) struct Spec {
     pub(crate) keys: Keys,
     pub(crate) run: Run,
     /// Checked before the command runs, so that `MULTI` does not queue an invalid subcommand.
-    pub(super) subcommands: &'static [Subcommand],
+    pub(crate) subcommands: &'static [Subcommand],
 }
 
 /// Command flags.

@@ -11,7 +11,7 @@ use super::{
 const NAME_BYTES_MAX: usize = 24;
 
 /// Redis commands that Coracle does not support.
-const UNSUPPORTED: [&str; 19] = [
+const UNSUPPORTED: &[&str] = &[
     "bgrewriteaof",
     "bgsave",
     "debug",
@@ -19,8 +19,6 @@ const UNSUPPORTED: [&str; 19] = [
     "restore",
     "failover",
     "migrate",
-    "module",
-    "monitor",
     "pfdebug",
     "pfselftest",
     "psync",

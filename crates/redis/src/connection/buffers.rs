@@ -39,6 +39,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.input.is_empty() && self.input.capacity() > KEPT_BYTES {
             self.input = BytesMut::new();
         }
+        let sizes = &self.client.buffers;
+        for (size, bytes) in [
+            (&sizes.input, self.input.len()),
+            (&sizes.input_capacity, self.input.capacity()),
+            (&sizes.requests, self.calls.request_bytes),
+            (&sizes.transaction, self.transaction.bytes()),
+            (&sizes.output, self.output.len()),
+            (&sizes.output_capacity, self.output.capacity()),
+        ] {
+            size.store(bytes, Ordering::Relaxed);
+        }
         let topics = self.mailbox.as_ref().map_or(0, Mailbox::topic_bytes);
         // A request in flight is also kept in encoded form, for retries.
         let held = self.transaction.bytes() + self.flow.held_bytes() + 2 * self.calls.request_bytes + topics;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::{
     command::{Flags, Spec},
-    monitor::{Client, LOGGED_WORDS_MAX},
+    monitor::{Client, CommandStats, LOGGED_WORDS_MAX},
     node::Shared,
     resp::{Reply, Request},
 };
@@ -32,6 +32,8 @@ pub(super) enum Muted {
 struct Call {
     /// `None` for a rejected request.
     spec: Option<&'static Spec>,
+    /// Counts the call instead of the command's own statistics.
+    subcommand: Option<Arc<CommandStats>>,
     arrived: Instant,
     request_bytes: usize,
     /// The leading words and the total word count, if the command is timed.
@@ -74,6 +76,7 @@ impl Calls {
         self.request_bytes += request_bytes;
         self.calls.push_back(Call {
             spec,
+            subcommand: None,
             arrived,
             request_bytes,
             request: None,
@@ -81,6 +84,13 @@ impl Calls {
             is_muted,
             is_write: false,
         });
+    }
+
+    pub(super) fn set_subcommand(&mut self, name: &'static str, stats: Arc<CommandStats>) {
+        self.client.details.lock().subcommand = name;
+        if let Some(call) = self.calls.back_mut() {
+            call.subcommand = Some(stats);
+        }
     }
 
     /// Times the command, and keeps its request for the slow log.
@@ -170,10 +180,11 @@ impl Calls {
             .usage
             .account
             .record_request(spec.name, if call.request.is_some() { duration } else { Duration::ZERO });
-        let stats = node.stats.command(spec);
+        let stats = call.subcommand.as_deref().unwrap_or_else(|| node.stats.command(spec));
         stats.calls.add(1);
-        if error.is_some() {
+        if let Some(error) = error {
             stats.failed.add(1);
+            node.stats.record_denial(spec, error);
         }
         let Some((words, len)) = call.request else { return is_sent };
         if error.is_none() && matches!(spec.name, "get" | "mget") {

@@ -1,6 +1,10 @@
 //! `CLIENT`. Users other than admins see and affect only their own connections.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use coracle_kv::auth::{UserId, UserTable};
@@ -10,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{
     Connection,
     calls::Muted,
+    catalog,
     login::DEFAULT_USER,
     session::{checked_name, consistency},
 };
@@ -20,14 +25,14 @@ use crate::{
     },
     cpu,
     error::{self, shown},
-    monitor::{Client, Details, Unblock},
+    monitor::{BufferSizes, Client, Details, Unblock},
     resp::{Protocol, Reply},
 };
 
 /// [Cost](cpu) of describing a client.
 const LINE_COST: usize = 10 * cpu::ITEM;
 
-const SUBCOMMANDS: &[Subcommand] = &[
+pub(super) const SUBCOMMANDS: &[Subcommand] = &[
     ("CONSISTENCY", -3, "(LINEARIZABLE|LEASE|BOUNDED <milliseconds>|STALE)", "Choose the consistency of reads."),
     ("GETNAME", 2, "", "Return this connection's name."),
     ("GETREDIR", 2, "", "Return -1, because client-side caching is not supported."),
@@ -40,6 +45,7 @@ const SUBCOMMANDS: &[Subcommand] = &[
     ("REPLY", 3, "(ON|OFF|SKIP)", "Enable or suppress replies."),
     ("SETINFO", 4, "(LIB-NAME|LIB-VER) <value>", "Record the client library's name or version."),
     ("SETNAME", 3, "<name>", "Name this connection."),
+    ("TRACKINGINFO", 2, "", "Report that client-side caching is off."),
     ("UNBLOCK", -3, "<id> [TIMEOUT|ERROR]", "End a connection's blocking command."),
 ];
 
@@ -57,7 +63,7 @@ struct Filter<'a> {
 
 impl Filter<'_> {
     fn matches(&self, client: &Client, details: &Details, users: &UserTable) -> bool {
-        let is_at = |wanted: Option<&Bytes>, address| wanted.is_none_or(|wanted| *wanted == text(address));
+        let is_at = |wanted: Option<&Bytes>, address| wanted.is_none_or(|wanted| *wanted == address_text(address));
         self.id.is_none_or(|id| id == client.id)
             && self.kind.as_ref().is_none_or(|it| it == if details.is_subscribed() { "PUBSUB" } else { "NORMAL" })
             && self.user.is_none_or(|user| user == user_name(users, details.user))
@@ -70,12 +76,16 @@ impl Filter<'_> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) async fn client_command(&mut self, mut args: Arguments<'_>) -> Result<Reply, Reply> {
-        subcommand::refuse(args, &["CACHING", "PAUSE", "TRACKING", "TRACKINGINFO", "UNPAUSE"])?;
+        subcommand::refuse(args, &["CACHING", "PAUSE", "TRACKING", "UNPAUSE"])?;
         self.publish_details();
         match subcommand::parse(&mut args, SUBCOMMANDS)? {
             "ID" => return Ok(Reply::count(self.client.id)),
             "GETNAME" => return Ok(Reply::value(Some(self.details().name).filter(|name| !name.is_empty()))),
             "GETREDIR" => return Ok(Reply::Integer(-1)),
+            "TRACKINGINFO" => {
+                let (flags, none) = (Reply::Set(vec![Reply::copy("off")]), Reply::Array(Vec::new()));
+                return Ok(Reply::map([("flags", flags), ("redirect", Reply::Integer(-1)), ("prefixes", none)]));
+            }
             "INFO" => return Ok(Reply::Text(describe(&self.client, &self.details(), &self.node.users()))),
             "LIST" => return self.list_clients(args).await,
             "KILL" => return self.kill_clients(args).await,
@@ -116,7 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let mut details = self.client.details.lock();
         (details.protocol, details.database) = (self.session.protocol, self.session.database);
         (details.subscriptions, details.queued) = (self.subscription_counts(), self.transaction.len());
-        details.is_stale = self.is_stale();
+        (details.is_stale, details.is_monitor) = (self.is_stale(), self.monitor.is_some());
     }
 
     /// Returns the clients that match a filter and that the user may see.
@@ -225,31 +235,46 @@ fn kind(word: &[u8]) -> Result<String, Reply> {
     kind.map(str::to_owned).ok_or_else(|| Reply::error(format!("ERR Unknown client type '{}'", shown(word))))
 }
 
-fn text(address: Option<SocketAddr>) -> String {
+pub(super) fn address_text(address: Option<SocketAddr>) -> String {
     address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()).unwrap_or_default()
 }
 
-/// Returns a client's line in `CLIENT LIST`. Libraries parse it strictly, so it includes the fields for Redis's
-/// internal buffers, which are 0.
+/// Returns a client's line in `CLIENT LIST`. Libraries parse it strictly, so it includes `oll` and `omem` for Redis's list
+/// of further reply buffers, which does not exist here.
 fn describe(client: &Client, details: &Details, users: &UserTable) -> String {
     let Details { name, library, database, subscriptions: [channels, patterns, shards], queued, .. } = details;
-    let flags =
-        [('P', details.is_subscribed()), ('x', queued.is_some()), ('b', client.is_blocked()), ('r', details.is_stale)];
+    let BufferSizes { input, input_capacity, requests, transaction, output, output_capacity } = &client.buffers;
+    let [input, input_capacity, requests, transaction, output, output_capacity] =
+        [input, input_capacity, requests, transaction, output, output_capacity].map(|it| it.load(Ordering::Relaxed));
+    let command = match client.last_command() {
+        Some(spec) if catalog::subcommands(spec).iter().any(|(name, ..)| *name == details.subcommand) => {
+            format!("{}|{}", spec.name, details.subcommand.to_ascii_lowercase())
+        }
+        spec => spec.map_or("NULL", |spec| spec.name).to_owned(),
+    };
+    let flags = [
+        ('O', details.is_monitor),
+        ('P', details.is_subscribed()),
+        ('x', queued.is_some()),
+        ('b', client.is_blocked()),
+        ('r', details.is_stale),
+    ];
     let flags: String = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).collect();
     format!(
         "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} \
-         ssub={shards} multi={} qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={} \
-         events=r cmd={} user={} redir=-1 resp={} lib-name={} lib-ver={}\n",
+         ssub={shards} multi={} qbuf={input} qbuf-free={} argv-mem={requests} multi-mem={transaction} \
+         rbs={output_capacity} rbp={output_capacity} obl={output} oll=0 omem=0 tot-mem={} events=r cmd={command} \
+         user={} redir=-1 resp={} lib-name={} lib-ver={}\n",
         client.id,
-        text(details.address),
-        text(details.local_address),
+        address_text(details.address),
+        address_text(details.local_address),
         String::from_utf8_lossy(name),
         client.age().as_secs(),
         client.idle_time().as_secs(),
         if flags.is_empty() { "N" } else { &flags },
         queued.map_or(-1, usize::cast_signed),
+        input_capacity.saturating_sub(input),
         client.usage.bytes(),
-        client.last_command().map_or("NULL", |spec| spec.name),
         user_name(users, details.user),
         if details.protocol == Protocol::Two { 2 } else { 3 },
         String::from_utf8_lossy(&library.0),

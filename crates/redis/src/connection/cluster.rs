@@ -1,26 +1,29 @@
 //! `CLUSTER`. The nodes appear as a Redis Cluster with one shard, and never redirect a client.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::SystemTime};
 
-use crc::{CRC_16_XMODEM, Crc};
-
-use super::sentinel::{no_majority, node_id};
+use super::{
+    modes::{SLOTS, slot},
+    sentinel::no_majority,
+};
 use crate::{
     command::{
         Arguments,
         subcommand::{self, Subcommand},
     },
     cpu,
-    discovery::{Discovery, Endpoint, View},
+    discovery::{Endpoint, View, node_id},
+    error,
+    node::Node,
     resp::Reply,
 };
 
-const SLOTS: u16 = 16_384;
-
-const SUBCOMMANDS: &[Subcommand] = &[
+pub(super) const SUBCOMMANDS: &[Subcommand] = &[
     ("INFO", 2, "", "Return the state of the cluster."),
     ("KEYSLOT", 3, "<key>", "Return a key's hash slot."),
+    ("LINKS", 2, "", "Return an empty list, because there is no cluster bus."),
     ("MYID", 2, "", "Return this node's ID."),
+    ("MYSHARDID", 2, "", "Return the only shard's ID."),
     ("NODES", 2, "", "Describe each node in a line of text."),
     ("REPLICAS", 3, "<node-id>", "Describe the master's replicas in the same way."),
     ("SHARDS", 2, "", "Describe the only shard and its nodes."),
@@ -32,6 +35,7 @@ const UNSUPPORTED: &[&str] = &[
     "ADDSLOTS",
     "ADDSLOTSRANGE",
     "BUMPEPOCH",
+    "COUNT-FAILURE-REPORTS",
     "COUNTKEYSINSLOT",
     "DELSLOTS",
     "DELSLOTSRANGE",
@@ -39,27 +43,31 @@ const UNSUPPORTED: &[&str] = &[
     "FLUSHSLOTS",
     "FORGET",
     "GETKEYSINSLOT",
-    "LINKS",
     "MEET",
     "REPLICATE",
     "RESET",
     "SAVECONFIG",
+    "SET-CONFIG-EPOCH",
     "SETSLOT",
 ];
 
-pub(super) async fn cluster(
-    discovery: &Discovery,
-    local: Option<SocketAddr>,
-    mut args: Arguments<'_>,
-) -> Result<Reply, Reply> {
-    subcommand::refuse(args, UNSUPPORTED)?;
-    let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
-    if subcommand == "KEYSLOT" {
-        let key = args.word()?;
-        cpu::spend(8 * key.len()).await;
-        return Ok(Reply::count(slot(key)));
+pub(super) async fn cluster(node: &Node, local: Option<SocketAddr>, mut args: Arguments<'_>) -> Result<Reply, Reply> {
+    let subcommand = subcommand::refuse(args, UNSUPPORTED).and_then(|()| subcommand::parse(&mut args, SUBCOMMANDS));
+    // Redis checks a subcommand's name and arity first.
+    if !matches!(subcommand, Err(Reply::Error(_))) {
+        node.kind.check_has_cluster()?;
     }
-    let view = discovery.view(local).await;
+    let subcommand = match subcommand? {
+        "KEYSLOT" => {
+            let key = args.word()?;
+            cpu::spend(8 * key.len()).await;
+            return Ok(Reply::count(slot(key)));
+        }
+        "LINKS" => return Ok(Reply::Array(Vec::new())),
+        "MYSHARDID" => return Ok(Reply::copy(node.discovery.cluster_id())),
+        subcommand => subcommand,
+    };
+    let view = node.discovery.view(local).await;
     let range = || vec![Reply::Integer(0), Reply::count(SLOTS - 1)];
     Ok(match (subcommand, &view.master) {
         ("INFO", _) => info(&view),
@@ -77,30 +85,30 @@ pub(super) async fn cluster(
             let nodes = [master].into_iter().chain(view.replicas()).map(|it| shard_node(it, view.is_master(it)));
             Reply::Array(vec![Reply::map([("slots", Reply::Array(range())), ("nodes", Reply::Array(nodes.collect()))])])
         }
-        ("NODES", Some(master)) => Reply::Text(view.endpoints.iter().map(|it| line(it, master) + "\n").collect()),
-        (_, Some(master)) if *args.word()? == node_id(master.id) => {
-            Reply::Array(view.replicas().map(|replica| Reply::copy(line(replica, master))).collect())
+        ("NODES", Some(master)) => {
+            Reply::Text(view.endpoints.iter().map(|it| line(it, master, view.epoch) + "\n").collect())
         }
-        _ => return Err(Reply::error("ERR The specified node is not a master")),
+        (_, Some(master)) => {
+            let id = args.word()?;
+            match view.endpoints.iter().find(|endpoint| *id == node_id(endpoint.id)) {
+                None => return Err(Reply::error(format!("ERR Unknown node {}", error::shown(id)))),
+                Some(it) if it.id != master.id => return Err(Reply::error("ERR The specified node is not a master")),
+                Some(_) => Reply::Array(view.replicas().map(|it| Reply::copy(line(it, master, view.epoch))).collect()),
+            }
+        }
     })
-}
-
-/// Returns a key's hash slot. If the key contains a non-empty `{...}` hash tag, only the tag is hashed.
-fn slot(key: &[u8]) -> u16 {
-    const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
-    let after = key.iter().position(|byte| *byte == b'{').map(|open| &key[open + 1..]);
-    let tag = after.and_then(|after| Some(&after[..after.iter().position(|byte| *byte == b'}')?]));
-    CRC.checksum(tag.filter(|tag| !tag.is_empty()).unwrap_or(key)) % SLOTS
 }
 
 fn info(view: &View) -> Reply {
     let (state, ok) = if view.master.is_some() { ("ok", SLOTS) } else { ("fail", 0) };
     Reply::Text(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{ok}\r\ncluster_slots_pfail:0\r\n\
-         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:1\r\ncluster_current_epoch:0\r\n\
-         cluster_my_epoch:0\r\n",
+         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:1\r\ncluster_current_epoch:{epoch}\r\n\
+         cluster_my_epoch:{epoch}\r\ncluster_stats_messages_sent:0\r\ncluster_stats_messages_received:0\r\n\
+         total_cluster_links_buffer_limit_exceeded:0\r\n",
         SLOTS - ok,
         view.endpoints.len(),
+        epoch = view.epoch,
     ))
 }
 
@@ -116,15 +124,17 @@ fn shard_node(endpoint: &Endpoint, is_master: bool) -> Reply {
     ])
 }
 
-/// Returns a node's line in `CLUSTER NODES`. There is no cluster bus, so its port and its times are 0.
-fn line(endpoint: &Endpoint, master: &Endpoint) -> String {
-    let Endpoint { id, host, port, is_self, is_up, .. } = endpoint;
+/// Returns a node's line in `CLUSTER NODES`. There is no cluster bus, so its port is 0.
+fn line(endpoint: &Endpoint, master: &Endpoint, epoch: u64) -> String {
+    let Endpoint { id, host, port, is_self, is_up, silence, .. } = endpoint;
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let pong = if *is_self { 0 } else { now.saturating_sub(*silence).as_millis() };
     let myself = if *is_self { "myself," } else { "" };
     let (failure, link) = if *is_up { ("", "connected") } else { (",fail", "disconnected") };
     let start = format!("{} {host}:{port}@0 {myself}", node_id(*id));
     if *id == master.id {
-        format!("{start}master - 0 0 0 {link} 0-{}", SLOTS - 1)
+        format!("{start}master - 0 {pong} {epoch} {link} 0-{}", SLOTS - 1)
     } else {
-        format!("{start}slave{failure} {} 0 0 0 {link}", node_id(master.id))
+        format!("{start}slave{failure} {} 0 {pong} {epoch} {link}", node_id(master.id))
     }
 }

@@ -8,7 +8,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Connection, flow::Work};
+use super::{Connection, catalog::Entry, flow::Work};
 use crate::{
     command::{self, Arguments, Flags, Group, Run, Spec, direct},
     error,
@@ -30,14 +30,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Turns a request into the next command. After `MULTI`, most requests are only queued.
     pub(super) fn prepare(&mut self, request: Request, arrived: Instant) -> Next {
         let reply = |reply| Next::Work(Work::Reply(reply));
-        let found = command::find(&request).and_then(|spec| self.check(spec));
+        let found = self.node.kind.find(&request).and_then(|spec| self.check(spec));
         self.calls.add(found.as_ref().ok().copied(), arrived, command::size(&request));
         if command::is_http(&request) {
             self.is_closing = true;
             return reply(Reply::error("ERR HTTP request sent to the Redis port"));
         }
         let spec = match found {
-            Ok(spec) => spec.for_client(),
+            Ok(spec) => spec,
             Err(error) => {
                 if let Some(spec) = request.first().and_then(|name| Spec::named(name)) {
                     self.node.stats.command(spec).rejected.add(1);
@@ -45,6 +45,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return reply(self.transaction.reject(&request, error));
             }
         };
+        if let Some(name) = Entry::of(spec, &request).subcommand_name() {
+            self.calls.set_subcommand(name, self.node.stats.subcommand(spec, name));
+        }
+        // `EXEC` shows the queued commands, and then itself.
+        if self.node.monitors.is_active() && !self.transaction.queues(spec) && spec.name != "exec" {
+            self.show(spec, &request);
+        }
+        self.route(spec.for_client(), request)
+    }
+
+    fn route(&mut self, spec: &'static Spec, request: Request) -> Next {
+        let reply = |reply| Next::Work(Work::Reply(reply));
         let mut args = Arguments::of(spec, &request);
         match spec.run {
             _ if self.transaction.queues(spec) => {
@@ -54,7 +66,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             Run::Connection(group) => {
                 // The slow log must show neither passwords nor the time that a client asked to wait.
-                if !matches!(spec.name, "auth" | "hello" | "wait" | "waitaof") {
+                if !matches!(spec.name, "acl" | "auth" | "hello" | "wait" | "waitaof") {
                     self.calls.time_copy(&request);
                 }
                 Next::Connection(group, spec, request)
@@ -98,6 +110,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
                 spec.name
             )));
+        }
+        if self.monitor.is_some() && Entry::of(spec, &[]).uses_keyspace() {
+            return Err(Reply::error("ERR Replica can't interact with the keyspace"));
         }
         if spec.has(Flags::SCRIPTING) {
             self.node.services.scripts.check_enabled()?;
@@ -154,7 +169,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.encode_replies(usize::MAX);
                 self.calls.sending();
                 let replies = match spec.name {
-                    "exec" => vec![Box::pin(self.exec()).await],
+                    "exec" => {
+                        let reply = Box::pin(self.exec()).await;
+                        self.show(spec, &request);
+                        vec![reply]
+                    }
                     _ => Box::pin(self.execute(group, Arguments::of(spec, &request))).await,
                 };
                 replies.into_iter().for_each(|reply| self.flow.reply(reply));

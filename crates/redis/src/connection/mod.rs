@@ -9,7 +9,11 @@ mod dispatch;
 mod flow;
 mod info;
 mod login;
+mod modes;
+mod monitor;
+mod replication;
 mod sentinel;
+mod sentinel_events;
 mod server;
 mod session;
 mod subscriptions;
@@ -39,7 +43,7 @@ use crate::{
     access::Login,
     command::{self, Flags},
     cpu, error,
-    monitor::{Client, Unblock, Usage},
+    monitor::{Client, Receiver, Unblock, Usage},
     node::Node,
     pubsub::Mailbox,
     resp::{DecodeError, Decoder, Reply, RequestLimits},
@@ -99,6 +103,10 @@ pub(crate) struct Connection<S> {
     waiting: Option<Next>,
     /// Pub/sub messages for this connection, once it has subscribed.
     mailbox: Option<Mailbox>,
+    /// Replaces the mailbox on the Sentinel port.
+    sentinel_subscriptions: Option<sentinel_events::Subscriptions>,
+    /// All clients' commands, after `MONITOR`.
+    monitor: Option<Receiver>,
     /// Time at which the client closed its side of the connection.
     input_closed: Option<Instant>,
     /// Whether the connection has stopped executing new commands.
@@ -112,7 +120,10 @@ pub(crate) struct Connection<S> {
 
 impl<S> Drop for Connection<S> {
     fn drop(&mut self) {
-        self.node.clients.remove(self.client.id);
+        // `CLIENT KILL` has already removed its victims.
+        if self.node.clients.remove(self.client.id) && self.client.usage.is_evicted() {
+            self.node.stats.evicted_clients.add(1);
+        }
         self.node.buffer_bytes.fetch_sub(self.buffers.bytes(), Ordering::Relaxed);
     }
 }
@@ -140,6 +151,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             output: Vec::new(),
             waiting: None,
             mailbox: None,
+            sentinel_subscriptions: None,
+            monitor: None,
             input_closed: None,
             is_closing: false,
             drain_start: None,
@@ -224,7 +237,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.client.usage.record_progress(false);
                 continue;
             }
-            self.client.usage.record_progress(self.flow.is_idle() && !self.is_subscribed());
+            self.client.usage.record_progress(self.flow.is_idle() && !self.is_subscribed() && self.monitor.is_none());
             self.count_buffers();
             if self.flow.is_empty() {
                 cpu::settle();
@@ -389,6 +402,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.client.usage.set_stalled(false);
             self.client.usage.account.record_bytes(self.output.len());
             self.node.stats.output_bytes.add(self.output.len());
+            self.node.stats.writes.add(1);
             self.output.clear();
             if self.output.capacity() > KEPT_BYTES {
                 self.output = Vec::new();
@@ -419,6 +433,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 is_ready = true;
             }
         }
+        if self.flow.is_empty() {
+            is_ready |= self.take_monitor_lines()? | self.take_sentinel_events()?;
+        }
         if !self.is_closing && self.client.usage.poll_end(cx).is_ready() {
             self.is_closing = !self.client.usage.is_draining();
             is_ready |= self.is_closing || self.drain_start.is_none();
@@ -437,6 +454,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             cpu::charge(4 * bytes);
             self.client.usage.account.record_bytes(bytes);
             self.node.stats.input_bytes.add(bytes);
+            self.node.stats.reads.add(1);
             self.input_closed = (bytes == 0).then(Instant::now);
         })
     }

@@ -8,7 +8,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Connection, catalog, clients::user_name, cluster, info, sentinel};
+use super::{Connection, catalog, clients::user_name, cluster, info, replication, sentinel};
 use crate::{
     command::{
         Arguments,
@@ -23,9 +23,10 @@ use crate::{
 /// Maximum timeout for `WAIT` and `WAITAOF`, which do not notice a client disconnect.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-const ACL: &[Subcommand] = &[("WHOAMI", 2, "", "Return this connection's user. Manage users with `coracle user`.")];
+pub(super) const ACL: &[Subcommand] =
+    &[("WHOAMI", 2, "", "Return this connection's user. Manage users with `coracle user`.")];
 
-const LATENCY: &[Subcommand] = &[
+pub(super) const LATENCY: &[Subcommand] = &[
     ("DOCTOR", 2, "", "Say where to find latency figures."),
     ("GRAPH", 3, "<event>", "Fail, because no events are recorded."),
     ("HISTOGRAM", -2, "[<command> ...]", "Return an empty map."),
@@ -34,13 +35,15 @@ const LATENCY: &[Subcommand] = &[
     ("RESET", -2, "[<event> ...]", "Return 0."),
 ];
 
-const SLOWLOG: &[Subcommand] = &[
+pub(super) const MODULE: &[Subcommand] = &[("LIST", 2, "", "Return an empty list, because modules are not supported.")];
+
+pub(super) const SLOWLOG: &[Subcommand] = &[
     ("GET", -2, "[<count>]", "Return the newest entries: 10 by default, or all for -1."),
     ("LEN", 2, "", "Return the number of entries."),
     ("RESET", 2, "", "Delete all entries."),
 ];
 
-const CONFIG: &[Subcommand] = &[
+pub(super) const CONFIG: &[Subcommand] = &[
     ("GET", -3, "<pattern> [<pattern> ...]", "Return the options whose names match a pattern."),
     ("SET", -4, "<option> <value> [<option> <value> ...]", "Change options."),
     ("RESETSTAT", 2, "", "Reset the statistics that INFO reports."),
@@ -58,14 +61,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 subcommand::parse(&mut args, ACL)?;
                 Ok(Reply::copy(user_name(&self.node.users(), details.user)))
             }
-            "cluster" => cluster::cluster(&self.node.discovery, details.local_address, args).await,
-            "sentinel" => sentinel::sentinel(&self.node.discovery, details.local_address, args).await,
+            "cluster" => cluster::cluster(&self.node, details.local_address, args).await,
+            "sentinel" => sentinel::sentinel(&self.node, details.local_address, args).await,
+            "role" => Ok(replication::role(&self.node, details.local_address).await),
+            "module" => {
+                subcommand::refuse(args, &["LOAD", "LOADEX", "UNLOAD"])?;
+                subcommand::parse(&mut args, MODULE).map(|_| Reply::Array(Vec::new()))
+            }
             "latency" => latency(args),
             "slowlog" => self.slow_log(args).await,
             "wait" | "waitaof" => self.wait(args).await,
-            "command" => catalog::command(args).await,
+            "command" => catalog::command(self.node.kind, args).await,
             "config" => self.config(args).await,
-            _ => Ok(info::info(&self.node, args)),
+            _ => Ok(info::info(&self.node, details.local_address, args).await),
         }
     }
 
@@ -74,7 +82,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(self.node.caller.access.user().map_err(|error| error::from_store(&error))?.is_admin())
     }
 
-    fn check_admin(&self, command: &str) -> Result<(), Reply> {
+    pub(super) fn check_admin(&self, command: &str) -> Result<(), Reply> {
         if self.is_admin()? {
             return Ok(());
         }

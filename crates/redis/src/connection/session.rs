@@ -10,6 +10,7 @@ use super::{Connection, Transaction, calls::Muted};
 use crate::{
     command::Arguments,
     error,
+    options::PortKind,
     resp::{self, Protocol, Reply},
 };
 
@@ -28,11 +29,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             "auth" => self.auth(args).await.map(|()| Reply::OK),
             "client" => self.client_command(args).await,
             "hello" => self.hello(args).await,
-            "readonly" => Ok(self.read_at(ReadAt::Stale)),
-            "readwrite" => Ok(self.read_at(ReadAt::Linearizable)),
+            "monitor" => self.start_monitor(),
+            "asking" => self.node.kind.check_has_cluster().map(|()| Reply::OK),
+            "readonly" => self.node.kind.check_has_cluster().map(|()| self.read_at(ReadAt::Stale)),
+            "readwrite" => self.node.kind.check_has_cluster().map(|()| self.read_at(ReadAt::Linearizable)),
             "reset" => {
                 (self.session, self.transaction) = (Session::default(), Transaction::default());
-                self.mailbox = None;
+                (self.mailbox, self.monitor) = (None, None);
                 self.client.details.lock().name = Bytes::new();
                 self.calls.mute(Muted::None);
                 self.log_out();
@@ -87,15 +90,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if let Some(name) = name {
             self.client.details.lock().name = name;
         }
-        Ok(Reply::map([
+        let is_replica = self.node.has_replicas && !self.node.discovery.last_view(None).is_own_master;
+        let fields = [
             ("server", Reply::copy("redis")),
             ("version", Reply::copy(resp::REDIS_VERSION)),
             ("proto", Reply::Integer(if protocol == Protocol::Two { 2 } else { 3 })),
             ("id", Reply::count(self.client.id)),
-            ("mode", Reply::copy("standalone")),
-            ("role", Reply::copy("master")),
+            ("mode", Reply::copy(self.node.kind.name())),
+            ("role", Reply::copy(if is_replica { "replica" } else { "master" })),
             ("modules", Reply::Array(Vec::new())),
-        ]))
+        ];
+        Ok(Reply::map(fields.into_iter().filter(|(name, _)| *name != "role" || self.node.kind != PortKind::Sentinel)))
     }
 }
 

@@ -7,6 +7,7 @@ use super::Connection;
 use crate::{
     command::Arguments,
     cpu,
+    options::PortKind,
     pubsub::{Mailbox, TOPIC_COST, Topic},
     resp::Reply,
 };
@@ -14,6 +15,7 @@ use crate::{
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) async fn subscription_command(&mut self, args: Arguments<'_>) -> Vec<Reply> {
         match args.command {
+            _ if self.node.kind == PortKind::Sentinel => self.sentinel_subscription_command(args).await,
             "subscribe" => self.subscribe(args, Topic::Channel).await,
             "psubscribe" => self.subscribe(args, Topic::Pattern).await,
             "ssubscribe" => self.subscribe(args, Topic::Shard).await,
@@ -24,12 +26,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     pub(super) fn is_subscribed(&self) -> bool {
-        self.mailbox.as_ref().is_some_and(|mailbox| !mailbox.topics().is_empty())
+        self.subscription_counts() != [0; 3]
     }
 
     /// Returns the channel, pattern and shard channel subscription counts.
     pub(super) fn subscription_counts(&self) -> [usize; 3] {
-        self.mailbox.as_ref().map_or([0; 3], Mailbox::counts)
+        match &self.sentinel_subscriptions {
+            Some(subscriptions) => [subscriptions.channels.len(), subscriptions.patterns.len(), 0],
+            None => self.mailbox.as_ref().map_or([0; 3], Mailbox::counts),
+        }
     }
 
     async fn subscribe(&mut self, mut args: Arguments<'_>, topic: fn(Bytes) -> Topic) -> Vec<Reply> {
@@ -84,7 +89,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Returns a subscribe or unsubscribe confirmation. Shard channels are counted separately.
-    fn confirmation(&self, command: &'static str, name: Option<Bytes>) -> Reply {
+    pub(super) fn confirmation(&self, command: &'static str, name: Option<Bytes>) -> Reply {
         let [channels, patterns, shards] = self.subscription_counts();
         let count = if matches!(command, "ssubscribe" | "sunsubscribe") { shards } else { channels + patterns };
         Reply::Push(vec![Reply::Bulk(command.into()), Reply::value(name), Reply::count(count)])

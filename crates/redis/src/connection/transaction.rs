@@ -6,12 +6,13 @@ use bytes::Bytes;
 use coracle_kv::{Condition, Error, KeyRange, Level, ReadAt};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::Connection;
+use super::{Connection, modes};
 use crate::{
     command::{self, Arguments, Group, Run, Spec},
     cpu,
     data::{Head, Kind, keys},
     error,
+    options::PortKind,
     procedure::{self, Invocation, Outcome, Watched},
     resp::{Reply, Request},
 };
@@ -137,14 +138,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if failed_watch.is_some() {
             return Reply::error(FAILED_WATCH);
         }
+        if self.node.kind == PortKind::Cluster {
+            let requests = requests.iter().filter_map(|request| Some((command::find(request).ok()?, &request[..])));
+            if let Err(error) = modes::check_slots(requests) {
+                return error;
+            }
+        }
+        let (shown, database) = (self.node.monitors.is_active().then(|| requests.clone()), self.session.database);
         let mut stored = match self.commit(requests, may_write, watched).await {
             Ok(Ok(replies)) => replies.into_iter().map(Reply::Encoded),
             Ok(Err(reply)) => return reply,
             Err(error) => return self.node.fail(&error),
         };
+        self.show_transaction(database, &shown.unwrap_or_default());
         let (mut replies, mut taken) = (Vec::new(), 0);
         for (before, group, spec, request) in others {
             replies.extend(stored.by_ref().take(before - mem::replace(&mut taken, before)));
+            if spec.name == "monitor" {
+                replies.push(Reply::error("ERR MONITOR isn't allowed for DENY BLOCKING client"));
+                continue;
+            }
+            self.show(spec, &request);
             replies.extend(self.execute(group, Arguments::of(spec, &request)).await);
         }
         replies.extend(stored);

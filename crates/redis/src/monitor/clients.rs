@@ -42,11 +42,24 @@ pub(crate) struct Client {
     pub(crate) is_writing: AtomicBool,
     /// Whether the client has sent a command that needs the store.
     pub(crate) uses_store: AtomicBool,
+    pub(crate) buffers: BufferSizes,
     /// The last command's [index](Spec::index).
     command: AtomicUsize,
     /// When the last command arrived, in milliseconds after the connection was opened.
     active: AtomicU64,
     wait: AtomicU8,
+}
+
+/// A connection's buffer sizes in bytes, as of its last pause.
+#[derive(Default)]
+pub(crate) struct BufferSizes {
+    pub(crate) input: AtomicUsize,
+    pub(crate) input_capacity: AtomicUsize,
+    /// Requests in flight.
+    pub(crate) requests: AtomicUsize,
+    pub(crate) transaction: AtomicUsize,
+    pub(crate) output: AtomicUsize,
+    pub(crate) output_capacity: AtomicUsize,
 }
 
 /// Connection properties that rarely change.
@@ -67,6 +80,9 @@ pub(crate) struct Details {
     pub(crate) queued: Option<usize>,
     /// Whether the client has asked for reads that need no leader.
     pub(crate) is_stale: bool,
+    pub(crate) is_monitor: bool,
+    /// The last subcommand, such as `LIST`.
+    pub(crate) subcommand: &'static str,
 }
 
 impl Details {
@@ -131,6 +147,7 @@ impl Clients {
             details: Mutex::default(),
             is_writing: AtomicBool::new(false),
             uses_store: AtomicBool::new(false),
+            buffers: BufferSizes::default(),
             command: AtomicUsize::new(usize::MAX),
             active: AtomicU64::new(0),
             wait: AtomicU8::new(RUNNING),
@@ -139,16 +156,13 @@ impl Clients {
         client
     }
 
-    pub(crate) fn remove(&self, id: u64) {
-        self.open.lock().remove(&id);
+    /// Removes a client, and returns whether it was listed.
+    pub(crate) fn remove(&self, id: u64) -> bool {
+        self.open.lock().remove(&id).is_some()
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<Arc<Client>> {
         self.open.lock().get(&id).cloned()
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.open.lock().len()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {

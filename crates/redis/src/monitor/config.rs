@@ -4,13 +4,14 @@
 //! behavior, such as eviction, accepts only its current value.
 
 use std::{
+    net::SocketAddr,
     sync::atomic::{AtomicI64, Ordering},
     time::Duration,
 };
 
 use bytes::Bytes;
 
-use crate::{data::keys::DATABASES, error, number, resp::Reply};
+use crate::{data::keys::DATABASES, error, number, options::PortKind, resp::Reply};
 
 /// The option that the pub/sub hub stores, because it applies to the whole cluster.
 pub(crate) const EVENTS_OPTION: &str = "notify-keyspace-events";
@@ -93,26 +94,36 @@ impl Change<'_> {
 }
 
 impl Config {
-    pub(crate) fn new(port: u16, connections_max: usize) -> Config {
+    pub(crate) fn new(kind: PortKind, address: SocketAddr, connections_max: usize) -> Config {
         let texts = [
             ("appendfsync", "always"),
             ("appendonly", "yes"),
+            ("cluster-allow-reads-when-down", "no"),
+            ("cluster-enabled", if kind == PortKind::Cluster { "yes" } else { "no" }),
             ("cluster-require-full-coverage", "yes"),
+            ("daemonize", "no"),
+            ("enable-debug-command", "no"),
+            ("enable-module-command", "no"),
             ("latency-monitor-threshold", "0"),
             ("latency-tracking", "no"),
             ("maxmemory", "0"),
             ("maxmemory-policy", "noeviction"),
             ("min-replicas-to-write", "0"),
             ("min-slaves-to-write", "0"),
+            ("replica-announced", "yes"),
+            ("replica-priority", "100"),
             ("replica-read-only", "no"),
             ("save", ""),
+            ("slave-priority", "100"),
             ("slave-read-only", "no"),
             ("timeout", "0"),
+            ("unixsocket", ""),
         ];
         let numbers = [
-            ("databases", DATABASES.to_string()),
+            ("bind", address.ip().to_string()),
+            ("databases", if kind == PortKind::Cluster { 1 } else { DATABASES }.to_string()),
             ("maxclients", connections_max.to_string()),
-            ("port", port.to_string()),
+            ("port", address.port().to_string()),
             ("tcp-keepalive", coracle_listener::KEEPALIVE.as_secs().to_string()),
         ];
         let fixed = texts.into_iter().map(|(name, value)| (name, value.to_owned())).chain(numbers).collect();
@@ -127,6 +138,12 @@ impl Config {
 
     pub(crate) fn slow_entries_max(&self) -> usize {
         self.values[SLOW_ENTRIES].load(Ordering::Relaxed).min(SLOW_ENTRIES_MAX) as usize
+    }
+
+    /// Returns a numeric option's value.
+    pub(crate) fn number(&self, name: &str) -> Option<i64> {
+        let index = TUNABLE.iter().position(|(names, ..)| names.contains(&name))?;
+        Some(self.values[index].load(Ordering::Relaxed))
     }
 
     /// Returns all options except [`EVENTS_OPTION`].

@@ -2,14 +2,16 @@
 
 mod clients;
 mod config;
+mod feed;
 mod slow_log;
 mod stats;
 mod usage;
 
 pub(crate) use self::{
-    clients::{Client, Clients, Details, Unblock},
+    clients::{BufferSizes, Client, Clients, Details, Unblock},
     config::{Config, EVENTS_OPTION},
+    feed::{Feed, Receiver},
     slow_log::{LOGGED_WORDS_MAX, SlowLog},
-    stats::Stats,
+    stats::{CommandStats, Stats},
     usage::Usage,
 };

@@ -76,6 +76,10 @@ impl Usage {
         self.ending.load(Ordering::Acquire) == DRAINING
     }
 
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.ending.load(Ordering::Acquire) == EVICTED
+    }
+
     pub(crate) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
         self.poll_ending(cx, EVICTED)
     }

@@ -9,7 +9,7 @@ use coracle_level::{
     auth::{User, UserChange, UserCommand, UserRole, Users},
     store::Kv,
 };
-use coracle_redis::{Credentials, Gate, Login, Options, Rights, Stream, serve};
+use coracle_redis::{Credentials, Gate, Login, Options, Rights, Server, Stream, serve};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::Client;
@@ -261,4 +261,38 @@ async fn source_of_a_function_needs_the_role_that_loads_it() {
         assert!(client.ask(request).await.starts_with("-NOPERM "), "{request}");
     }
     assert!(client.ask("FUNCTION LIST").await.contains("billing"));
+}
+
+#[tokio::test]
+async fn only_a_current_admin_can_monitor() {
+    let (users, [mut client, mut admin]) = start().await;
+    client.ask("AUTH app app").await;
+    assert_eq!(client.ask("MONITOR").await, "-NOPERM permission denied: MONITOR requires the admin role");
+    admin.ask("AUTH admin admin").await;
+    assert_eq!(admin.ask("MONITOR").await, "+OK");
+    client.ask("SET a:1 x").await;
+    assert!(admin.reply().await.ends_with(r#""SET" "a:1" "x""#));
+    set(&users, "other", UserRole::Admin).await;
+    set(&users, "admin", UserRole::Write(Bytes::from("b:"))).await;
+    client.ask("SET a:1 secret").await;
+    assert_eq!(admin.reply().await, "closed");
+}
+
+#[tokio::test]
+async fn sentinel_port_needs_a_login_but_no_role() {
+    let kv = Arc::new(MemoryKv::new());
+    let users = kv.users().unwrap();
+    set(&users, "admin", UserRole::Admin).await;
+    set(&users, "app", UserRole::Write(Bytes::from("a:"))).await;
+    let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (redis, sentinel) = (bind().await, bind().await);
+    let (port, mut client) =
+        (redis.local_addr().unwrap().port(), Client::connect(sentinel.local_addr().unwrap()).await);
+    let options = Options { gate: Some(Arc::new(Names(users))), ..Options::default() };
+    tokio::spawn(Server::new(kv).options(options).sentinel(sentinel).serve(redis, std::future::pending()));
+    let master = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
+    assert!(client.ask(master).await.starts_with("-NOAUTH"));
+    assert_eq!(client.ask("AUTH app app").await, "+OK");
+    assert_eq!(client.ask(master).await, format!(r#"["127.0.0.1", "{port}"]"#));
+    assert_eq!(client.ask("PSUBSCRIBE *").await, r#"["psubscribe", "*", :1]"#);
 }

@@ -1,15 +1,16 @@
-//! Node discovery for Sentinel and Cluster clients.
+//! The Redis port's modes, the Sentinel port, and node discovery.
 
 use std::{future::pending, net::SocketAddr, sync::Arc};
 
 use async_trait::async_trait;
 use coracle_level::MemoryKv;
-use coracle_redis::{Member, Server, Topology};
+use coracle_redis::{Member, Mode, Server, Topology};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::common::{Client, new_client};
 
-/// Three voters as node 1 sees them: the leader, and the nodes that respond. Node `n` has the address `node-n:700n`.
+/// Three voters as node 1 sees them: the leader, and the nodes that respond. Node `n` has the address `node-n:700n`,
+/// and the Sentinel port `800n`.
 struct Cluster(watch::Sender<(Option<u64>, &'static [u64])>);
 
 #[async_trait]
@@ -30,6 +31,7 @@ impl Topology for Cluster {
             member.is_reachable = reachable.contains(&id);
             member.has_leader = member.is_reachable && leader.is_some();
             member.address = member.is_reachable.then(|| (format!("node-{id}"), 7000 + id as u16));
+            member.sentinel_address = member.is_reachable.then(|| (format!("node-{id}"), 8000 + id as u16));
             member
         };
         (1..=3).map(member).collect()
@@ -38,14 +40,35 @@ impl Topology for Cluster {
 
 /// Starts node 1 of a healthy cluster that node 2 leads.
 async fn start() -> (Arc<Cluster>, SocketAddr) {
+    start_with(|server| server).await
+}
+
+async fn start_with(configure: impl FnOnce(Server) -> Server) -> (Arc<Cluster>, SocketAddr) {
     let cluster = Arc::new(Cluster(watch::Sender::new((Some(2), &[1, 2, 3]))));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = Server::new(Arc::new(MemoryKv::new())).master_name("jobs").topology(cluster.clone());
-    tokio::spawn(server.serve(listener, pending()));
+    tokio::spawn(configure(server).serve(listener, pending()));
     (cluster, address)
 }
 
+/// Like [`start`], with a Sentinel port. Returns both ports' addresses.
+async fn start_with_sentinel() -> (Arc<Cluster>, SocketAddr, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let sentinel = listener.local_addr().unwrap();
+    let (cluster, redis) = start_with(|server| server.sentinel(listener)).await;
+    (cluster, redis, sentinel)
+}
+
+async fn check_replies(client: &mut Client, pairs: &[(&str, &str)]) {
+    for (request, expected) in pairs {
+        let reply = client.ask(request).await;
+        assert!(reply.contains(expected), "{request}: {reply}");
+    }
+}
+
+const NO_CLUSTER: &str = "-ERR This instance has cluster support disabled";
+const CROSS_SLOT: &str = "-CROSSSLOT Keys in request don't hash to the same slot";
 const MASTER: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME jobs";
 
 #[tokio::test]
@@ -115,4 +138,132 @@ async fn node_without_a_majority_names_no_master_and_closes_its_connections() {
     cluster.0.send_replace((Some(1), &[1, 2]));
     assert_eq!(client.ask(MASTER).await, r#"["node-1", "7001"]"#);
     assert_eq!(client.ask("GET a").await, r#""1""#);
+}
+
+#[tokio::test]
+async fn default_port_is_a_master_to_every_kind_of_client() {
+    let mut client = Client::connect(start().await.1).await;
+    let replies = [
+        ("INFO server", "redis_mode:standalone"),
+        ("INFO cluster", "cluster_enabled:1"),
+        ("INFO replication", "role:master"),
+        ("ROLE", r#"["master", :0, []]"#),
+        ("SENTINEL SENTINELS jobs", r#""port", "7002""#),
+        ("READONLY", "+OK"),
+        ("MGET a b", "[nil, nil]"),
+        ("SELECT 1", "+OK"),
+    ];
+    check_replies(&mut client, &replies).await;
+}
+
+#[tokio::test]
+async fn standalone_port_is_neither_a_cluster_nor_a_sentinel() {
+    let mut client = Client::connect(start_with(|server| server.mode(Mode::Standalone)).await.1).await;
+    let replies = [
+        ("INFO cluster", "cluster_enabled:0"),
+        ("HELLO", r#""mode", "standalone", "role", "master""#),
+        ("CLUSTER SLOTS", NO_CLUSTER),
+        ("CLUSTER MEET a 1", NO_CLUSTER),
+        ("CLUSTER NONSENSE", "-ERR unknown subcommand"),
+        ("READONLY", NO_CLUSTER),
+        ("ASKING", NO_CLUSTER),
+        (MASTER, "-ERR unknown command 'SENTINEL'"),
+        ("COMMAND INFO sentinel", "[nil]"),
+        ("SELECT 1", "+OK"),
+    ];
+    check_replies(&mut client, &replies).await;
+}
+
+#[tokio::test]
+async fn cluster_port_has_one_database_and_keeps_slots_apart() {
+    let mut client = Client::connect(start_with(|server| server.mode(Mode::Cluster)).await.1).await;
+    let replies = [
+        ("CLUSTER SLOTS", r#"[[:0, :16383, ["node-2", :7002, "#),
+        ("INFO server", "redis_mode:cluster"),
+        ("HELLO", r#""mode", "cluster", "role", "replica""#),
+        ("CONFIG GET databases", r#""1""#),
+        (MASTER, "-ERR unknown command 'SENTINEL'"),
+        ("SELECT 0", "+OK"),
+        ("SELECT 1", "-ERR SELECT is not allowed in cluster mode"),
+        ("MOVE a 1", "-ERR MOVE is not allowed in cluster mode"),
+        ("COPY {a}1 {a}2 DB 1", "-ERR DB index is out of range"),
+        ("SORT a LIMIT 0 1 BY w*", "-ERR BY option of SORT denied in Cluster mode."),
+        ("MSET {a}1 x {a}2 y", "+OK"),
+        ("MSET a x b y", CROSS_SLOT),
+        ("EVAL return 2 a b", CROSS_SLOT),
+        ("MULTI", "+OK"),
+        ("SET a x", "+QUEUED"),
+        ("SET b x", "+QUEUED"),
+        ("EXEC", CROSS_SLOT),
+        ("GET a", "nil"),
+    ];
+    check_replies(&mut client, &replies).await;
+}
+
+#[tokio::test]
+async fn sentinel_port_has_only_sentinel_commands() {
+    let mut client = Client::connect(start_with_sentinel().await.2).await;
+    let replies = [
+        (MASTER, r#"["node-2", "7002"]"#),
+        ("SENTINEL SENTINELS jobs", r#""ip", "node-3", "port", "8003""#),
+        ("ROLE", r#"["sentinel", ["jobs"]]"#),
+        ("HELLO", r#""mode", "sentinel", "modules""#),
+        ("INFO server", "redis_mode:sentinel"),
+        ("INFO", "master0:name=jobs,status=ok,address=node-2:7002,slaves=2,sentinels=3"),
+        ("SET a 1", "-ERR unknown command 'SET', with args beginning with: 'a' '1'"),
+        ("SELECT 0", "-ERR unknown command"),
+        ("MONITOR", "-ERR unknown command"),
+        ("PUBLISH a b", "-ERR Only HELLO messages"),
+        ("COMMAND INFO get", "[nil]"),
+    ];
+    check_replies(&mut client, &replies).await;
+    assert_eq!(client.ask("INFO keyspace replication").await, r#""""#);
+}
+
+#[tokio::test]
+async fn listed_replica_reports_its_role_and_accepts_writes() {
+    let (cluster, redis, sentinel) = start_with_sentinel().await;
+    let (mut client, mut sentinel) = (Client::connect(redis).await, Client::connect(sentinel).await);
+    assert!(sentinel.ask("SENTINEL REPLICAS jobs").await.contains("node-1:7001"));
+    let replies = [
+        ("ROLE", r#"["slave", "node-2", :7002, "connected", :0]"#),
+        ("INFO replication", r"role:slave\r\nmaster_host:node-2\r\nmaster_port:7002\r\nmaster_link_status:up"),
+        ("HELLO", r#""mode", "standalone", "role", "replica""#),
+        ("CLUSTER SLOTS", NO_CLUSTER),
+        ("SET a 1", "+OK"),
+    ];
+    check_replies(&mut client, &replies).await;
+    cluster.0.send_replace((Some(1), &[1, 3]));
+    assert_eq!(sentinel.ask(MASTER).await, r#"["node-1", "7001"]"#);
+    let replies = [
+        ("HELLO", r#""role", "master""#),
+        ("ROLE", r#"["master", :0, [["node-3", "7003", "0"]]]"#),
+        ("INFO replication", r"role:master\r\nconnected_slaves:1\r\nslave0:ip=node-3,port=7003,state=online"),
+    ];
+    check_replies(&mut client, &replies).await;
+    assert!(sentinel.ask("SENTINEL REPLICAS jobs").await.contains("s-down-time"));
+}
+
+#[tokio::test]
+async fn sentinel_events_and_application_messages_stay_on_their_ports() {
+    let (cluster, redis, sentinel) = start_with_sentinel().await;
+    let (mut client, mut application) = (Client::connect(redis).await, Client::connect(redis).await);
+    let mut subscriber = Client::connect(sentinel).await;
+    subscriber.ask(MASTER).await;
+    for client in [&mut application, &mut subscriber] {
+        assert_eq!(client.ask("PSUBSCRIBE *").await, r#"["psubscribe", "*", :1]"#);
+    }
+    assert_eq!(client.ask("PUBLISH news 1").await, ":1");
+    cluster.0.send_replace((Some(3), &[1, 3]));
+    for (channel, text) in [
+        ("+switch-master", "jobs node-2 7002 node-3 7003"),
+        ("+slave", "slave node-2:7002 node-2 7002 @ jobs node-3 7003"),
+        ("+sdown", "slave node-2:7002 node-2 7002 @ jobs node-3 7003"),
+    ] {
+        assert_eq!(subscriber.reply().await, format!(r#"["pmessage", "*", "{channel}", "{text}"]"#));
+    }
+    client.ask("PUBLISH news 2").await;
+    for text in [1, 2] {
+        assert_eq!(application.reply().await, format!(r#"["pmessage", "*", "news", "{text}"]"#));
+    }
 }

@@ -56,3 +56,70 @@ async fn command_getkeys_finds_movable_keys() {
     assert_eq!(client.ask("COMMAND GETKEYS XREAD COUNT 1 STREAMS s t 0 0").await, r#"["s", "t"]"#);
     assert_eq!(client.ask("COMMAND GETKEYS ZUNIONSTORE to 2 a b WEIGHTS 1 2").await, r#"["to", "a", "b"]"#);
 }
+
+/// Returns a monitor's next line, without the time and the address.
+async fn next_line(monitor: &mut Client) -> String {
+    let line = monitor.reply().await;
+    let (start, words) = line.split_once("] ").unwrap_or_else(|| panic!("{line}"));
+    format!("{} {words}", start.split([' ', '[']).nth(2).unwrap())
+}
+
+#[tokio::test]
+async fn monitor_shows_escaped_commands_but_no_credentials() {
+    let address = start(Arc::new(MemoryKv::new())).await;
+    let (mut monitor, mut client) = (Client::connect(address).await, Client::connect(address).await);
+    assert_eq!(monitor.ask("MONITOR").await, "+OK");
+    assert_eq!(monitor.ask("GET a").await, "-ERR Replica can't interact with the keyspace");
+    for hidden in ["CONFIG SET requirepass secret", "ACL SETUSER a >secret", "MIGRATE h 1 k 0 1 AUTH secret"] {
+        client.ask(hidden).await;
+    }
+    for (request, line) in [
+        (r#"SET "a\r\n+b" "\xff\a\"'\\""#, r#"0 "SET" "a\r\n+b" "\xff\a\"'\\""#),
+        ("AUTH ada secret", r#"0 "AUTH" "(redacted)" "(redacted)""#),
+        ("HELLO 2 AUTH ada setname SETNAME n", r#"0 "HELLO" "2" "AUTH" "(redacted)" "(redacted)" "SETNAME" "n""#),
+        ("HELLO 2 SETNAME n AUTH ada secret", r#"0 "HELLO" "2" "SETNAME" "n" "AUTH" "(redacted)" "(redacted)""#),
+        ("HELLO AUTH secret", r#"0 "HELLO" "(redacted)" "(redacted)""#),
+    ] {
+        client.ask(request).await;
+        assert_eq!(next_line(&mut monitor).await, line);
+    }
+    for request in ["MULTI", "SET discarded 1", "DISCARD", "MULTI", "SELECT 2", "INCR n", "AUTH secret", "EXEC"] {
+        client.ask(request).await;
+    }
+    let lines = [r#"0 "MULTI""#, r#"0 "DISCARD""#, r#"0 "MULTI""#, r#"0 "SELECT" "2""#, r#"2 "INCR" "n""#];
+    for line in lines.into_iter().chain([r#"2 "AUTH" "(redacted)""#, r#"2 "EXEC""#]) {
+        assert_eq!(next_line(&mut monitor).await, line);
+    }
+    assert!(client.ask("CLIENT LIST").await.contains("flags=O"));
+    assert_eq!(monitor.ask("RESET").await, "+RESET");
+    client.ask("PING").await;
+    assert_eq!(monitor.ask("GET b").await, "nil");
+}
+
+#[tokio::test]
+async fn monitor_that_does_not_read_is_disconnected() {
+    let address = start(Arc::new(MemoryKv::new())).await;
+    let (mut monitor, mut client) = (Client::connect(address).await, Client::connect(address).await);
+    monitor.ask("MONITOR").await;
+    // Each byte takes two in the monitor's line, and the reply is a short error.
+    let request = [&b"*3\r\n$4\r\nPING\r\n$1\r\na\r\n$1000000\r\n"[..], &[b'\n'; 1_000_000], b"\r\n"].concat();
+    for _ in 0..30 {
+        client.send(&request).await;
+        assert!(client.reply().await.starts_with("-ERR wrong number"));
+    }
+    wait_for_clients(&mut client, "connected_clients", 1).await;
+    assert!(client.ask("INFO stats").await.contains("evicted_clients:1"));
+}
+
+#[tokio::test]
+async fn subcommands_are_described_and_counted() {
+    let mut client = new_client().await;
+    assert_eq!(client.ask("MODULE LIST").await, "[]");
+    assert!(client.ask("CLIENT INFO").await.contains(" cmd=client|info "));
+    assert!(client.ask("INFO commandstats").await.contains("cmdstat_module|list:calls=1,"));
+    let info = client.ask("COMMAND INFO xinfo|stream").await;
+    assert!(info.starts_with(r#"[["xinfo|stream", :-3, [+readonly], :2, :2, :1, [+@stream, +@read"#), "{info}");
+    let info = client.ask("COMMAND INFO config").await;
+    assert!(info.contains(r#"["config|set", :-4, [+noscript, +admin, "#), "{info}");
+    assert!(info.contains("request_policy:all_nodes"), "{info}");
+}

@@ -14,10 +14,14 @@
 //!
 //! Version 0.1.2 always names the leader. While a member does that, so do all others.
 
+mod events;
+mod view;
+
 use std::{
+    collections::BTreeMap,
     future::pending,
     mem,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -31,11 +35,18 @@ pub use coracle_listener::Appointment;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
+pub use self::view::Member;
+pub(crate) use self::view::{Endpoint, View, node_id};
+use self::{
+    events::Roster,
+    view::{Assessment, choose, has_majority, quorum},
+};
 use crate::{
-    monitor::{Client, Clients},
+    monitor::{Client, Clients, Feed},
+    options::{PortKind, Setup},
     pubsub::Hub,
 };
 
@@ -49,10 +60,13 @@ const SUCCESSOR_WAIT: Duration = Duration::from_secs(4);
 /// Number of consecutive surveys that the master must fail before it is replaced. A busy node may miss a few.
 const FAILED_SURVEYS_MIN: u32 = 4;
 /// Time after which a master that does not respond is replaced.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for a master to send its last replies during a shutdown. They may wait behind scripts.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(21);
-/// Interval between surveys while the master is not the leader. A leader's failure causes an election instead.
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(21);
+/// Maximum time that `INFO` and `ROLE` wait for a survey. A member that is down must not slow them.
+const REPORT_WAIT: Duration = Duration::from_millis(50);
+/// Interval between surveys on a node with a Sentinel port, or while the master is not the leader. A leader's failure
+/// causes an election instead.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a leader after which a node checks whether it has lost its majority.
 const ISOLATION_DELAY: Duration = Duration::from_secs(3);
@@ -75,6 +89,11 @@ pub trait Topology: Send + Sync {
     /// if some do not respond.
     async fn members(&self) -> Vec<Member>;
 
+    /// Returns a number that identifies the cluster, for the replication ID in `INFO`. Defaults to 0.
+    fn cluster_id(&self) -> u64 {
+        0
+    }
+
     /// Returns the highest appointment that this node knows. [`members`](Self::members) must exchange it with each
     /// member, so that both keep the higher one.
     ///
@@ -94,134 +113,67 @@ pub trait Topology: Send + Sync {
     }
 }
 
-/// A node in a [`Topology`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Member {
-    /// The node ID.
-    pub id: u64,
-    /// Whether this is the serving node.
-    pub is_self: bool,
-    /// Whether the member counts toward a majority.
-    pub is_voter: bool,
-    /// Whether the member has responded.
-    pub is_reachable: bool,
-    /// Whether the member knows a leader.
-    pub has_leader: bool,
-    /// The last log index that the member has applied.
-    pub applied_index: u64,
-    /// The host and port at which clients reach the member's Redis port, if it has one. An unspecified IP address, such
-    /// as `0.0.0.0`, stands for the address at which a client has reached the serving node.
-    pub address: Option<(String, u16)>,
-    /// Whether the member exchanges [appointments](Topology::appointment).
-    pub supports_appointments: bool,
-    /// Whether the member cannot execute commands although it responds, for example because its disk is full.
-    pub is_impaired: bool,
-}
-
-/// A member with a Redis port.
-#[derive(Clone)]
-pub(crate) struct Endpoint {
-    pub(crate) id: u64,
-    pub(crate) host: String,
-    pub(crate) port: u16,
-    pub(crate) is_self: bool,
-    pub(crate) is_up: bool,
-    pub(crate) applied_index: u64,
-}
-
-/// The cluster as clients see it.
-pub(crate) struct View {
-    pub(crate) own_id: u64,
-    pub(crate) endpoints: Vec<Endpoint>,
-    /// `None` if this node is cut off from the majority, no Redis port is up, or the master is stopping.
-    pub(crate) master: Option<Endpoint>,
-    /// Number of voters that form a majority.
-    pub(crate) quorum: usize,
-}
-
-impl View {
-    pub(crate) fn is_master(&self, endpoint: &Endpoint) -> bool {
-        self.master.as_ref().is_some_and(|master| master.id == endpoint.id)
-    }
-
-    pub(crate) fn replicas(&self) -> impl Iterator<Item = &Endpoint> {
-        self.endpoints.iter().filter(|endpoint| !self.is_master(endpoint))
-    }
-}
-
-/// The cluster state derived from a survey.
-struct Assessment {
-    members: Vec<Member>,
-    /// The leader, if it has responded.
-    leader: Option<u64>,
-    /// The master in this view is the node that a new appointment would name.
-    view: View,
-    /// Whether the master is appointed, rather than changing with the leader.
-    supports_appointments: bool,
-}
-
-impl Assessment {
-    fn member(&self, id: u64) -> Option<&Member> {
-        self.members.iter().find(|member| member.id == id)
-    }
-
-    fn is_up(&self, id: u64) -> bool {
-        self.view.endpoints.iter().any(|endpoint| endpoint.id == id && endpoint.is_up)
-    }
-
-    /// Returns how long a master may be down before it is replaced.
-    fn patience(&self, master: u64) -> Duration {
-        match self.member(master).filter(|master| master.is_reachable) {
-            None => SILENCE_MAX,
-            Some(master) if master.address.is_none() => HANDOVER_TIMEOUT,
-            // The node may just be waiting for an election.
-            Some(_) => ISOLATION_DELAY,
-        }
-    }
-
-    /// Returns the node to appoint. That takes a majority, because the others may know a later appointment.
-    fn successor(&self) -> Option<u64> {
-        let can_appoint = self.supports_appointments && self.leader.is_some() && has_majority(&self.members);
-        self.view.master.as_ref().filter(|_| can_appoint).map(|master| master.id)
-    }
-}
-
+/// The result of the last survey.
 #[derive(Default)]
 struct Survey {
-    /// When the survey began, and the leader at that time.
-    begun: Option<(Instant, Option<u64>)>,
     members: Vec<Member>,
+    /// The time of each member's last response.
+    responses: BTreeMap<u64, Instant>,
 }
 
 /// Tracks the master, and surveys the members.
 pub(crate) struct Discovery {
     pub(crate) master_name: String,
-    /// `None` for a standalone server.
+    /// `None` for a server without a cluster.
     topology: Option<Arc<dyn Topology>>,
-    hub: Arc<Hub>,
-    clients: Arc<Clients>,
-    port: u16,
-    /// Locked during a survey, so that concurrent requests share it.
-    survey: tokio::sync::Mutex<Survey>,
-    /// The last master that this node has named.
-    named: Mutex<Option<Endpoint>>,
+    /// `None` unless the Redis port also answers as a Sentinel.
+    hub: Option<Arc<Hub>>,
+    pub(crate) clients: Arc<Clients>,
+    pub(crate) sentinel_clients: Arc<Clients>,
+    /// Events for the Sentinel port's subscribers.
+    pub(crate) events: Arc<Feed>,
+    has_sentinel_port: bool,
+    /// When the last survey began, and the leader at that time. Locked during a survey, so that concurrent requests
+    /// share it.
+    surveyed: tokio::sync::Mutex<Option<(Instant, Option<u64>)>>,
+    survey: Mutex<Survey>,
+    /// The last master that this node has named, and since when.
+    named: Mutex<Option<(Endpoint, Instant)>>,
     has_leader: AtomicBool,
     elected: Notify,
-    /// Signals that a client has found the master down.
-    master_missed: Notify,
+    /// Signals that a client has found the master down, or could not wait for a survey.
+    survey_wanted: Notify,
 }
 
 impl Discovery {
-    pub(crate) fn new(
-        master_name: String,
-        topology: Option<Arc<dyn Topology>>,
-        hub: Arc<Hub>,
-        clients: Arc<Clients>,
-        port: u16,
-    ) -> Discovery {
-        let ((survey, named, elected, master_missed), has_leader) = (Default::default(), true.into());
-        Discovery { master_name, topology, hub, clients, port, survey, named, has_leader, elected, master_missed }
+    pub(crate) fn new(setup: &Setup, hub: &Arc<Hub>) -> Discovery {
+        let mut survey = Survey::default();
+        if setup.topology.is_none() {
+            let any = |address: SocketAddr| (Ipv4Addr::UNSPECIFIED.to_string(), address.port());
+            let (address, sentinel_address) = (Some(any(setup.address)), setup.sentinel_address.map(any));
+            let own = Member { id: 1, is_self: true, is_voter: true, address, sentinel_address, ..Member::default() };
+            survey.members.push(Member { is_reachable: true, has_leader: true, ..own });
+        }
+        Discovery {
+            master_name: setup.master_name.clone(),
+            topology: setup.topology.clone(),
+            hub: (setup.kind() == PortKind::Combined).then(|| hub.clone()),
+            clients: Arc::default(),
+            sentinel_clients: Arc::default(),
+            events: Arc::default(),
+            has_sentinel_port: setup.sentinel_address.is_some(),
+            surveyed: tokio::sync::Mutex::default(),
+            survey: Mutex::new(survey),
+            named: Mutex::default(),
+            has_leader: true.into(),
+            elected: Notify::new(),
+            survey_wanted: Notify::new(),
+        }
+    }
+
+    /// Returns the cluster's ID, in the form of a node ID.
+    pub(crate) fn cluster_id(&self) -> String {
+        node_id(self.topology.as_ref().map_or(0, |topology| topology.cluster_id()))
     }
 
     pub(crate) fn has_leader(&self) -> bool {
@@ -260,24 +212,25 @@ impl Discovery {
     /// Returns the members, from a survey that begins after this call. Concurrent calls share one, so that clients
     /// cannot flood the peer connections. Members that do not respond keep their last known address.
     async fn members(&self) -> Vec<Member> {
-        let Some(topology) = &self.topology else {
-            let address = Some((Ipv4Addr::UNSPECIFIED.to_string(), self.port));
-            let (is_self, is_voter, is_reachable, has_leader) = (true, true, true, true);
-            return vec![Member { id: 1, is_self, is_voter, is_reachable, has_leader, address, ..Member::default() }];
-        };
+        let Some(topology) = &self.topology else { return self.survey.lock().members.clone() };
         let requested = Instant::now();
-        let mut survey = self.survey.lock().await;
+        let mut surveyed = self.surveyed.lock().await;
         let (now, leader) = (Instant::now(), topology.leader());
-        if !survey.begun.is_some_and(|(begun, known)| known == leader && begun > requested) {
+        if !surveyed.is_some_and(|(begun, known)| known == leader && begun > requested) {
             let mut members = topology.members().await;
-            for member in members.iter_mut().filter(|member| !member.is_reachable) {
-                if let Some(last) = survey.members.iter().find(|last| last.id == member.id) {
-                    (member.address, member.supports_appointments) = (last.address.clone(), last.supports_appointments);
+            let mut survey = self.survey.lock();
+            for member in &mut members {
+                if member.is_reachable {
+                    survey.responses.insert(member.id, now);
+                } else if let Some(last) = survey.members.iter().find(|last| last.id == member.id) {
+                    (member.address, member.sentinel_address) = (last.address.clone(), last.sentinel_address.clone());
+                    member.supports_appointments = last.supports_appointments;
                 }
             }
-            *survey = Survey { begun: Some((now, leader)), members };
+            survey.responses.retain(|id, _| members.iter().any(|member| member.id == *id));
+            (survey.members, *surveyed) = (members, Some((now, leader)));
         }
-        survey.members.clone()
+        self.survey.lock().members.clone()
     }
 
     fn leader(&self) -> Option<u64> {
@@ -310,7 +263,10 @@ impl Discovery {
 
     async fn assess(&self, local: Option<SocketAddr>) -> Assessment {
         let leader = self.leader();
-        let members = self.members().await;
+        self.interpret(self.members().await, leader, local)
+    }
+
+    fn interpret(&self, members: Vec<Member>, leader: Option<u64>, local: Option<SocketAddr>) -> Assessment {
         let leader = leader.filter(|leader| members.iter().any(|it| it.id == *leader && it.is_reachable));
         let supports_appointments = self.topology.as_ref().is_some_and(|topology| topology.appointment().is_some())
             && members.iter().all(|member| member.supports_appointments || member.address.is_none());
@@ -339,38 +295,72 @@ impl Discovery {
             if is_settled || Instant::now() >= deadline {
                 return self.name_master(assessment, local);
             }
-            self.master_missed.notify_one();
+            self.survey_wanted.notify_one();
             let _ = timeout_at(deadline.min(Instant::now() + SURVEY_PAUSE), self.changed(leader, appointment)).await;
         }
+    }
+
+    /// Returns the cluster as of the last survey, with the current master.
+    pub(crate) fn last_view(&self, local: Option<SocketAddr>) -> View {
+        let members = self.survey.lock().members.clone();
+        let assessment = self.interpret(members, self.leader(), local);
+        // The node that is about to become the first master must not call itself a replica.
+        if self.appointment().is_none() { assessment.view } else { self.with_master(assessment) }
+    }
+
+    /// Like [`last_view`](Self::last_view), after a new survey if the members respond quickly.
+    pub(crate) async fn recent_view(&self, local: Option<SocketAddr>) -> View {
+        if timeout(REPORT_WAIT, self.members()).await.is_err() {
+            self.survey_wanted.notify_one();
+        }
+        self.last_view(local)
+    }
+
+    /// Returns the view with the current master.
+    fn with_master(&self, assessment: Assessment) -> View {
+        let mut view = assessment.view;
+        for (id, time) in &self.survey.lock().responses {
+            view.endpoints.iter_mut().filter(|it| it.id == *id).for_each(|it| it.silence = time.elapsed());
+        }
+        let mut id = view.master.as_ref().map(|master| master.id);
+        if assessment.supports_appointments {
+            let is_connected = self.leader().is_some() || has_majority(&assessment.members);
+            let appointment = self.appointment();
+            view.epoch = appointment.map_or(0, |appointment| appointment.epoch.saturating_add(1));
+            id = appointment.filter(|_| is_connected).map(|appointment| appointment.master);
+        }
+        view.is_own_master = id == Some(view.own_id);
+        view.master = view.endpoints.iter_mut().find(|endpoint| Some(endpoint.id) == id).map(|master| {
+            // Clients reject a master that is marked down, and this one may only be slow.
+            master.is_up = true;
+            master.clone()
+        });
+        view
     }
 
     /// Returns the view with the current master, and publishes `+switch-master` if that has changed.
     fn name_master(&self, assessment: Assessment, local: Option<SocketAddr>) -> View {
         // The appointment is read under the lock, so that the announcements are in order.
-        let (mut named, mut view) = (self.named.lock(), assessment.view);
-        if assessment.supports_appointments {
-            let is_connected = self.leader().is_some() || has_majority(&assessment.members);
-            let id = self.appointment().filter(|_| is_connected).map(|appointment| appointment.master);
-            view.master = view.endpoints.iter_mut().find(|endpoint| Some(endpoint.id) == id).map(|master| {
-                // Clients reject a master that is marked down, and this one may only be slow.
-                master.is_up = true;
-                master.clone()
-            });
-        }
+        let mut named = self.named.lock();
+        let mut view = self.with_master(assessment);
+        let Some(new) = &view.master else { return view };
+        let since = named.as_ref().filter(|(old, _)| old.id == new.id).map_or_else(Instant::now, |(_, since)| *since);
         // Without a client, there is nobody to tell.
-        if let Some(new) = &view.master
-            && let Some(old) = named.replace(new.clone()).filter(|old| old.id != new.id && local.is_some())
+        if let Some((old, _)) = named.replace((new.clone(), since)).filter(|(old, _)| old.id != new.id)
+            && local.is_some()
         {
             let message = format!("{} {} {} {} {}", self.master_name, old.host, old.port, new.host, new.port);
-            self.hub.announce("+switch-master", message);
+            self.events.send("+switch-master", &message);
+            self.hub.iter().for_each(|hub| hub.announce("+switch-master", message.clone()));
         }
+        view.master_age = since.elapsed();
         view
     }
 
     /// Appoints a successor if this node is the master. Its clients must have received their last replies.
     pub(crate) async fn hand_over(&self) {
         let Some(topology) = self.topology.as_ref().filter(|_| self.appointment().is_some()) else { return };
-        let own_id = self.survey.lock().await.members.iter().find(|member| member.is_self).map(|own| own.id);
+        let own_id = self.survey.lock().members.iter().find(|member| member.is_self).map(|own| own.id);
         let Some(last) = self.appointment().filter(|last| Some(last.master) == own_id) else { return };
         let mut others = topology.members().await;
         others.retain(|member| !member.is_self);
@@ -379,7 +369,8 @@ impl Discovery {
         }
     }
 
-    /// Tracks the leader and the master until dropped. It needs no timer while the leader is the master.
+    /// Tracks the leader and the master until dropped. Without a Sentinel port, it needs no timer while the leader is
+    /// the master.
     pub(crate) async fn run(self: Arc<Discovery>) {
         if let Some(topology) = &self.topology {
             tokio::join!(self.follow_leader(&**topology), self.follow_master());
@@ -405,9 +396,10 @@ impl Discovery {
     async fn follow_master(&self) {
         // An appointment, with the time of its master's first failure and the failure count.
         let mut failing: Option<(Appointment, Instant, u32)> = None;
-        let mut was_master = false;
+        let (mut was_master, mut roster) = (false, Roster::default());
         loop {
-            let (leader, local) = (self.leader(), self.clients.local_address());
+            let leader = self.leader();
+            let local = self.sentinel_clients.local_address().or_else(|| self.clients.local_address());
             let assessment = self.assess(local).await;
             let appointment = self.appointment().filter(|_| assessment.supports_appointments);
             failing = appointment.filter(|current| !assessment.is_up(current.master)).map(|current| match failing {
@@ -415,7 +407,7 @@ impl Discovery {
                 _ => (current, Instant::now(), 1),
             });
             let has_failed = failing.is_some_and(|(current, since, surveys)| {
-                surveys >= FAILED_SURVEYS_MIN && since.elapsed() >= assessment.patience(current.master)
+                surveys >= FAILED_SURVEYS_MIN && since.elapsed() >= patience(&assessment, current.master)
             });
             let wanted =
                 if has_failed { Some(assessment.view.own_id) } else { leader.filter(|_| appointment.is_none()) };
@@ -426,33 +418,26 @@ impl Discovery {
             let (known, is_certain) =
                 (self.appointment(), assessment.supports_appointments || assessment.leader.is_some());
             let is_impaired = assessment.members.iter().any(|member| member.is_self && member.is_impaired);
-            let master = is_certain.then(|| self.name_master(assessment, local).master).flatten();
+            let view = is_certain.then(|| self.name_master(assessment, local));
+            view.iter().for_each(|view| roster.announce(view, &self.master_name, &self.events));
+            let master = view.and_then(|view| view.master);
             if let Some(master) = &master
                 && mem::replace(&mut was_master, master.is_self)
                 && !master.is_self
                 && is_impaired
             {
                 tracing::warn!("this node cannot serve as the master; closing Redis connections");
-                self.close_clients(|client| client.uses_store.load(Ordering::Relaxed));
+                close(self.clients.all(), |client| client.uses_store.load(Ordering::Relaxed));
             }
             if failing.is_some() {
                 sleep(SURVEY_PAUSE).await;
                 continue;
             }
+            let has_timer = self.has_sentinel_port || master.is_none_or(|master| Some(master.id) != leader);
             tokio::select! {
                 () = self.changed(leader, known) => {}
-                () = self.master_missed.notified() => {}
-                () = sleep(SURVEY_INTERVAL), if master.is_none_or(|master| Some(master.id) != leader) => {}
-            }
-        }
-    }
-
-    /// Closes the selected connections, except those that accept stale reads. Many Sentinel clients look for another
-    /// node only when their connection closes.
-    fn close_clients(&self, is_selected: impl Fn(&Client) -> bool) {
-        for client in self.clients.all() {
-            if is_selected(&client) && !client.details.lock().is_stale {
-                client.usage.cut_off();
+                () = self.survey_wanted.notified() => {}
+                () = sleep(SURVEY_INTERVAL), if has_timer => {}
             }
         }
     }
@@ -467,7 +452,7 @@ impl Discovery {
                 if is_first {
                     tracing::warn!("cut off from the cluster; closing Redis connections");
                 }
-                self.close_clients(|client| {
+                close([self.clients.all(), self.sentinel_clients.all()].concat(), |client| {
                     // Clients that connect later may stay for as long as they only ask about the node.
                     let is_affected = is_first || client.uses_store.load(Ordering::Relaxed);
                     is_affected && !(client.is_writing.load(Ordering::Relaxed) && lost.elapsed() < WRITER_DELAY)
@@ -479,34 +464,22 @@ impl Discovery {
     }
 }
 
-fn quorum(members: &[Member]) -> usize {
-    members.iter().filter(|member| member.is_voter).count() / 2 + 1
+/// Returns how long a master may be down before it is replaced.
+fn patience(assessment: &Assessment, master: u64) -> Duration {
+    match assessment.members.iter().find(|member| member.id == master && member.is_reachable) {
+        None => SILENCE_MAX,
+        Some(master) if master.address.is_none() => HANDOVER_TIMEOUT,
+        // The node may just be waiting for an election.
+        Some(_) => ISOLATION_DELAY,
+    }
 }
 
-fn has_majority(members: &[Member]) -> bool {
-    members.iter().filter(|member| member.is_voter && member.is_reachable).count() >= quorum(members)
-}
-
-/// Chooses a new master, given the leader if it has responded. Nodes that see the same members agree.
-///
-/// A node that `has_leader` is connected, even if its peers are too slow to answer the survey.
-fn choose(members: &[Member], leader: Option<u64>, has_leader: bool, local: Option<SocketAddr>) -> View {
-    let local_ip = local.map_or(Ipv4Addr::LOCALHOST.into(), |local| local.ip().to_canonical());
-    // A member that has lost a leader which others still follow cannot serve clients.
-    let is_led = members.iter().any(|member| member.has_leader);
-    // An impaired member is better than none.
-    let has_choice = members.iter().any(|it| it.is_reachable && it.address.is_some() && !it.is_impaired);
-    let endpoint = |member: &Member| {
-        let (host, port) = member.address.clone()?;
-        let host = if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) { local_ip.to_string() } else { host };
-        let Member { id, is_self, is_reachable, has_leader, is_impaired, applied_index, .. } = *member;
-        let is_up = is_reachable && (has_leader || !is_led || leader == Some(id)) && !(is_impaired && has_choice);
-        Some(Endpoint { id, host, port, is_self, is_up, applied_index })
-    };
-    let endpoints: Vec<Endpoint> = members.iter().filter_map(endpoint).collect();
-    let is_connected = has_leader || has_majority(members);
-    let candidates = endpoints.iter().filter(|endpoint| is_connected && endpoint.is_up);
-    let master = candidates.min_by_key(|endpoint| (leader != Some(endpoint.id), endpoint.id)).cloned();
-    let own_id = members.iter().find(|member| member.is_self).map_or(0, |member| member.id);
-    View { own_id, endpoints, master, quorum: quorum(members) }
+/// Closes the selected connections, except those that accept stale reads. Many Sentinel clients look for another node
+/// only when their connection closes.
+fn close(clients: Vec<Arc<Client>>, is_selected: impl Fn(&Client) -> bool) {
+    for client in clients {
+        if is_selected(&client) && !client.details.lock().is_stale {
+            client.usage.cut_off();
+        }
+    }
 }

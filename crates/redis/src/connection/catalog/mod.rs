@@ -1,15 +1,20 @@
 //! `COMMAND`, from which cluster clients learn key positions.
 
-use bytes::Bytes;
-use coracle_kv::procedure::Margin;
+mod attributes;
+mod entry;
 
+use bytes::Bytes;
+
+use self::attributes::TIPS;
+pub(super) use self::entry::{Entry, subcommands};
 use crate::{
     command::{
-        self, Arguments, Flags, Keys, Run, Spec,
+        self, Arguments, Flags, Keys, Spec,
         subcommand::{self, Subcommand},
     },
     cpu, error,
     glob::Pattern,
+    options::PortKind,
     resp::Reply,
 };
 
@@ -25,61 +30,81 @@ const SUBCOMMANDS: &[Subcommand] = &[
 /// Maximum number of names in `COMMAND INFO` and `COMMAND DOCS`, whose replies are far larger than the request.
 const NAMES_MAX: usize = 1000;
 /// [Cost](cpu) of describing a command.
-const DESCRIPTION_COST: usize = 10 * cpu::ITEM;
+const DESCRIPTION_COST: usize = 100 * cpu::ITEM;
 
-pub(super) async fn command(mut args: Arguments<'_>) -> Result<Reply, Reply> {
+pub(super) async fn command(kind: PortKind, mut args: Arguments<'_>) -> Result<Reply, Reply> {
     let name = if args.is_empty() { "INFO" } else { subcommand::parse(&mut args, SUBCOMMANDS)? };
     match name {
-        "COUNT" => Ok(Reply::count(public().count())),
-        "LIST" => list(args).await,
-        "GETKEYS" | "GETKEYSANDFLAGS" => keys(args.rest(), name == "GETKEYSANDFLAGS"),
+        "COUNT" => Ok(Reply::count(public(kind).count())),
+        "LIST" => list(kind, args).await,
+        "GETKEYS" | "GETKEYSANDFLAGS" => keys(kind, args.rest(), name == "GETKEYSANDFLAGS"),
         _ if args.len() > NAMES_MAX => {
             Err(Reply::refusal(format!("ERR too many command names: {}, maximum {NAMES_MAX}", args.len())))
         }
         _ => {
-            let specs: Vec<Option<&Spec>> = if args.is_empty() {
-                public().map(Some).collect()
+            let entries: Vec<Option<Entry>> = if args.is_empty() {
+                public(kind).map(Some).collect()
             } else {
-                args.rest().iter().map(|name| Spec::named(name)).collect()
+                args.rest().iter().map(|name| named(kind, name)).collect()
             };
-            cpu::spend(DESCRIPTION_COST * specs.len()).await;
-            if name == "INFO" {
-                return Ok(Reply::Array(specs.into_iter().map(|spec| spec.map_or(Reply::Null, describe)).collect()));
-            }
-            let docs = |spec: &Spec| Reply::map([("summary", Reply::copy("")), ("group", Reply::copy(spec.family()))]);
-            Ok(Reply::Map(specs.into_iter().flatten().map(|spec| (Reply::copy(spec.name), docs(spec))).collect()))
+            cpu::spend(DESCRIPTION_COST * entries.iter().flatten().map(|it| 1 + it.children().count()).sum::<usize>())
+                .await;
+            Ok(match name {
+                "INFO" => Reply::Array(entries.into_iter().map(|entry| entry.map_or(Reply::Null, describe)).collect()),
+                _ => docs(entries.into_iter().flatten().collect()),
+            })
         }
     }
 }
 
-fn public() -> impl Iterator<Item = &'static Spec> {
-    command::all().filter(|spec| !spec.has(Flags::INTERNAL))
+fn public(kind: PortKind) -> impl Iterator<Item = Entry> {
+    let specs = command::all().filter(move |spec| !spec.has(Flags::INTERNAL) && kind.offers(spec.name.as_bytes()));
+    specs.map(|spec| Entry::of(spec, &[]))
 }
 
-async fn list(mut args: Arguments<'_>) -> Result<Reply, Reply> {
-    let mut specs: Vec<&Spec> = public().collect();
+/// Looks up a name such as `get` or `client|list`.
+fn named(kind: PortKind, name: &[u8]) -> Option<Entry> {
+    let mut parts = name.splitn(2, |byte| *byte == b'|');
+    let command = Entry::of(Spec::named(parts.next().filter(|name| kind.offers(name))?)?, &[]);
+    parts.next().map_or(Some(command), |name| command.child(name))
+}
+
+fn docs(entries: Vec<Entry>) -> Reply {
+    let describe = |entry: Entry| {
+        let summary = Reply::copy(entry.subcommand.map_or("", |(.., summary)| summary));
+        let children = entry.children().next().map(|_| ("subcommands", docs(entry.children().collect())));
+        let fields = [("summary", summary), ("group", Reply::copy(entry.spec.family()))];
+        (Reply::copy(entry.name()), Reply::map(fields.into_iter().chain(children)))
+    };
+    Reply::Map(entries.into_iter().map(describe).collect())
+}
+
+async fn list(kind: PortKind, mut args: Arguments<'_>) -> Result<Reply, Reply> {
+    let mut entries: Vec<Entry> = public(kind).flat_map(|entry| [entry].into_iter().chain(entry.children())).collect();
+    cpu::spend(DESCRIPTION_COST * entries.len()).await;
     if args.accept("FILTERBY") {
         let (filter, value) = (args.option(), args.word()?);
         match filter.as_deref() {
-            Some("MODULE") => specs.clear(),
+            Some("MODULE") => entries.clear(),
             Some("ACLCAT") => {
-                specs.retain(|spec| categories(spec).any(|category| value.eq_ignore_ascii_case(category.as_bytes())));
+                entries.retain(|entry| entry.categories().iter().any(|it| value.eq_ignore_ascii_case(it.as_bytes())));
             }
             Some("PATTERN") => {
                 let pattern = Pattern::new(&value.to_ascii_lowercase())?;
-                cpu::spend(specs.iter().map(|spec| pattern.cost().of(spec.name.as_bytes())).sum()).await;
-                specs.retain(|spec| pattern.matches(spec.name.as_bytes()));
+                cpu::spend(entries.iter().map(|entry| pattern.cost().of(entry.name().as_bytes())).sum()).await;
+                entries.retain(|entry| pattern.matches(entry.name().as_bytes()));
             }
             _ => return Err(error::syntax()),
         }
     }
     args.end()?;
-    Ok(Reply::Array(specs.into_iter().map(|spec| Reply::copy(spec.name)).collect()))
+    Ok(Reply::Array(entries.into_iter().map(|entry| Reply::copy(entry.name())).collect()))
 }
 
-fn keys(request: &[Bytes], has_flags: bool) -> Result<Reply, Reply> {
+fn keys(kind: PortKind, request: &[Bytes], has_flags: bool) -> Result<Reply, Reply> {
     let spec = request
         .first()
+        .filter(|name| kind.offers(name))
         .and_then(|name| Spec::named(name))
         .ok_or_else(|| Reply::error("ERR Invalid command specified"))?;
     if matches!(spec.keys, Keys::None) {
@@ -94,8 +119,9 @@ fn keys(request: &[Bytes], has_flags: bool) -> Result<Reply, Reply> {
     Ok(Reply::Array(keys.map(|key| if has_flags { Reply::Array(vec![key, key_flags(spec)]) } else { key }).collect()))
 }
 
-fn describe(spec: &Spec) -> Reply {
-    let (range, specs) = match spec.keys {
+fn describe(entry: Entry) -> Reply {
+    let (spec, name) = (entry.spec, entry.name());
+    let (range, specs) = match entry.keys() {
         Keys::None => ((0, 0, 0), Vec::new()),
         Keys::Range(first, last, step) => ((first, last, step), vec![range_spec(spec, first, last, step)]),
         Keys::Counted(at) => ((0, 0, 0), vec![counted_spec(spec, at)]),
@@ -105,52 +131,21 @@ fn describe(spec: &Spec) -> Reply {
             (range, vec![key_spec(spec, unknown(), unknown())])
         }
     };
-    let flags = [
-        ("write", spec.has(Flags::WRITE)),
-        ("readonly", is_read(spec)),
-        ("denyoom", spec.margin(&[]) == Margin::None),
-        ("pubsub", spec.family() == "pubsub"),
-        ("noscript", spec.has(Flags::NO_SCRIPT)),
-        ("blocking", spec.has(Flags::BLOCKING)),
-        ("movablekeys", !matches!(spec.keys, Keys::None | Keys::Range(..))),
-    ];
     Reply::Array(vec![
-        Reply::copy(spec.name),
-        Reply::Integer(spec.arity.into()),
-        Reply::Set(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| Reply::status(flag)).collect()),
+        Reply::copy(&name),
+        Reply::Integer(entry.subcommand.map_or(spec.arity, |(_, arity, ..)| *arity).into()),
+        Reply::Set(entry.flags().into_iter().map(Reply::status).collect()),
         Reply::Integer(range.0.into()),
         Reply::Integer(range.1.into()),
         Reply::Integer(range.2.into()),
-        Reply::Set(categories(spec).map(|category| Reply::Status(format!("@{category}").into())).collect()),
-        // Tips.
-        Reply::Set(Vec::new()),
+        Reply::Set(entry.categories().iter().map(|category| Reply::Status(format!("@{category}").into())).collect()),
+        Reply::Set(TIPS.of(&name).into_iter().map(Reply::copy).collect()),
         Reply::Set(specs),
-        // Subcommands.
-        Reply::Set(Vec::new()),
+        match Vec::from_iter(entry.children().map(describe)) {
+            children if children.is_empty() => Reply::Set(children),
+            children => Reply::Array(children),
+        },
     ])
-}
-
-/// Returns whether a command reads keys and changes none, so that a cluster client may send it to a replica.
-fn is_read(spec: &Spec) -> bool {
-    let has_data = matches!(spec.run, Run::Data(_) | Run::Serviced(_));
-    has_data && !spec.may_write() && !matches!(spec.family(), "connection" | "pubsub" | "server")
-}
-
-/// Returns a command's ACL categories.
-fn categories(spec: &Spec) -> impl Iterator<Item = &'static str> {
-    let family = match spec.family() {
-        "generic" => "keyspace",
-        "sorted-set" => "sortedset",
-        "transactions" => "transaction",
-        family => family,
-    };
-    let categories = [
-        ("write", spec.has(Flags::WRITE)),
-        ("read", is_read(spec)),
-        (family, family != "server"),
-        ("blocking", spec.has(Flags::BLOCKING)),
-    ];
-    categories.into_iter().filter(|(_, is_set)| *is_set).map(|(category, _)| category)
 }
 
 fn key_flags(spec: &Spec) -> Reply {
