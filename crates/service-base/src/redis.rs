@@ -1,4 +1,4 @@
-//! The port for Redis clients.
+//! The ports for Redis and Sentinel clients.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -14,7 +14,7 @@ use coracle::{
     level::{Error, Result, auth::User, store::Kv},
 };
 use coracle_listener::Account;
-use coracle_redis::{Appointment, Member, Options, Resources, Rights, Server, Status, Stream, Topology};
+use coracle_redis::{Appointment, Member, Mode, Options, Resources, Rights, Server, Status, Stream, Topology};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::{
@@ -35,11 +35,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Default)]
 pub(crate) struct RedisSettings {
     pub(crate) advertised: Option<(String, u16)>,
+    pub(crate) advertised_sentinel: Option<(String, u16)>,
+    pub(crate) mode: Option<Mode>,
     pub(crate) master_name: Option<String>,
     pub(crate) disables_scripting: bool,
 }
 
-/// The Redis port. It rejects clients until the node is ready.
+/// The Redis port and any Sentinel port. They reject clients until the node is ready.
 pub(crate) struct RedisPort {
     node: oneshot::Sender<(Arc<LocalNode>, AccessControl)>,
     task: ServingTask,
@@ -49,12 +51,14 @@ impl RedisPort {
     /// Starts accepting connections.
     pub(crate) fn open(
         listener: TcpListener,
+        sentinel: Option<TcpListener>,
         security: &PortSecurity,
         settings: RedisSettings,
         connections_max: usize,
     ) -> RedisPort {
         let ((node, ready), security) = (oneshot::channel(), security.clone());
-        let task = ServingTask::start(|stop| serve(listener, security, ready, stop, settings, connections_max));
+        let task =
+            ServingTask::start(|stop| serve(listener, sentinel, security, ready, stop, settings, connections_max));
         RedisPort { node, task: task.drain_timeout(DRAIN_TIMEOUT) }
     }
 
@@ -68,6 +72,7 @@ impl RedisPort {
 
 async fn serve(
     listener: TcpListener,
+    sentinel: Option<TcpListener>,
     security: PortSecurity,
     ready: oneshot::Receiver<(Arc<LocalNode>, AccessControl)>,
     stop: impl Future<Output = ()>,
@@ -75,31 +80,35 @@ async fn serve(
     connections_max: usize,
 ) {
     let secure = |stream| -> Box<dyn Stream> { Box::new(security.accept("Redis", stream).0) };
+    let reject = |listener| coracle_redis::reject(listener, secure, "this node has not joined a cluster yet");
     let node = tokio::select! {
         // A client that connects right after the `ready` line must not be rejected.
         biased;
         node = ready => node,
-        () = coracle_redis::reject(&listener, secure, "this node has not joined a cluster yet") => return,
+        _ = join_all([&listener].into_iter().chain(&sentinel).map(reject)) => return,
     };
     // The listeners were dropped before a node was served.
     let Ok((local, access)) = node else { return };
-    let (node, monitor) = (local.node.clone(), local.resources.clone());
-    let budget = security.budget.clone();
+    let (node, budget) = (local.node.clone(), security.budget.clone());
     let gate = Gate { security, access, local: local.clone() };
+    *local.sentinel.lock() = sentinel.as_ref().and_then(|sentinel| {
+        let bound = sentinel.local_addr().ok()?;
+        let beside_redis = settings.advertised.clone().map(|(host, _)| (host, bound.port()));
+        settings.advertised_sentinel.or(beside_redis).or_else(|| Some(default_address(&node, bound)))
+    });
     *local.redis.lock() = settings.advertised.or_else(|| Some(default_address(&node, listener.local_addr().ok()?)));
     let mut server = Server::new(node.kv())
         .options(Options { connections_max, status: Arc::new(move || status(&node)), gate: Some(Arc::new(gate)) })
         .budget(budget)
         .scripting(!settings.disables_scripting)
         .topology(Arc::new(Members(local.clone())))
-        .resources(move || {
-            let (latest, mut resources) = (monitor.latest(), Resources::default());
-            let seconds = |seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default();
-            resources.memory_bytes = latest.memory_bytes;
-            resources.user_time = seconds(latest.cpu_seconds - latest.system_seconds);
-            resources.system_time = seconds(latest.system_seconds);
-            resources
-        });
+        .resources(resources(&local));
+    if let Some(mode) = settings.mode {
+        server = server.mode(mode);
+    }
+    if let Some(listener) = sentinel {
+        server = server.sentinel(listener);
+    }
     if let Some(name) = settings.master_name {
         server = server.master_name(name);
     }
@@ -108,6 +117,21 @@ async fn serve(
         *local.redis.lock() = None;
     };
     server.serve(listener, stop).await;
+}
+
+/// Returns a function that measures the node for `INFO`.
+fn resources(local: &LocalNode) -> impl Fn() -> Resources + use<> {
+    let (node, monitor, system_memory) = (local.node.clone(), local.resources.clone(), coracle::machine_memory());
+    move || {
+        let (latest, mut resources) = (monitor.latest(), Resources::default());
+        let seconds = |seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default();
+        resources.memory_bytes = latest.memory_bytes;
+        resources.user_time = seconds(latest.cpu_seconds - latest.system_seconds);
+        resources.system_time = seconds(latest.system_seconds);
+        resources.system_memory_bytes = system_memory.unwrap_or_default();
+        resources.is_disk_full = node.raft_status().is_full;
+        resources
+    }
 }
 
 /// Executes commands for other nodes' Redis clients on a node without a Redis port.
@@ -156,8 +180,9 @@ impl Topology for Members {
             (member.id, member.is_self, member.is_reachable) = (status.id.0, status.is_self, description.is_some());
             member.is_voter = !matches!(status.role(), Some(MemberRole::Learner | MemberRole::Promotable));
             if let Some(description) = description {
-                let port = u16::try_from(description.redis_port).ok().filter(|port| *port != 0);
-                member.address = port.map(|port| (description.redis_host, port));
+                let address = |host, port: u32| Some((host, u16::try_from(port).ok().filter(|port| *port != 0)?));
+                member.address = address(description.redis_host, description.redis_port);
+                member.sentinel_address = address(description.sentinel_host, description.sentinel_port);
                 (member.has_leader, member.applied_index) = (description.has_leader, description.applied_index);
                 member.supports_appointments = description.appointed.is_some();
                 member.is_impaired = description.is_impaired;
@@ -167,6 +192,10 @@ impl Topology for Members {
         let mut members = join_all(self.0.node.status().members.into_iter().map(describe)).await;
         members.sort_unstable_by_key(|member| member.id);
         members
+    }
+
+    fn cluster_id(&self) -> u64 {
+        self.0.node.status().cluster.map_or(0, |cluster| cluster.0)
     }
 
     fn appointment(&self) -> Option<&watch::Sender<Option<Appointment>>> {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use coracle::{StorageUrl, StoreOptions, transport::Address};
 
 #[cfg(test)]
@@ -108,9 +108,21 @@ pub(crate) struct ServeArgs {
     /// Serve Redis clients on this address, such as 127.0.0.1. The port defaults to 9690. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::redis_socket)]
     pub(crate) redis: Option<SocketAddr>,
+    /// Kind of Redis server that --redis presents. Use the same mode on all nodes. Default: standalone with
+    /// --redis-sentinel, otherwise combined
+    #[arg(long, value_enum, value_name = "MODE", requires = "redis")]
+    pub(crate) redis_mode: Option<RedisMode>,
+    /// Serve Redis Sentinel clients on this address, such as 127.0.0.1. The port defaults to 9890. Nodes other than the
+    /// master then report the replica role, but still accept writes. Disabled unless set
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse::sentinel_socket, requires = "redis")]
+    pub(crate) redis_sentinel: Option<SocketAddr>,
     /// Redis address to give to Sentinel and Cluster clients, if different from --redis
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::host_and_port, requires = "redis")]
     pub(crate) advertise_redis: Option<(String, u16)>,
+    /// Sentinel address to give to Sentinel clients. Default: --redis-sentinel, with the host from --advertise-redis if
+    /// that is set
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::host_and_port, requires = "redis_sentinel")]
+    pub(crate) advertise_redis_sentinel: Option<(String, u16)>,
     /// Master name that Sentinel clients ask for. Default: mymaster
     #[arg(long, value_name = "NAME", value_parser = parse::master_name, requires = "redis")]
     pub(crate) redis_master_name: Option<String>,
@@ -191,6 +203,16 @@ pub(crate) struct ServeArgs {
     #[cfg(feature = "tls")]
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum RedisMode {
+    /// A single server with 16 databases
+    Standalone,
+    /// A Redis Cluster with one shard and one database
+    Cluster,
+    /// A single server, a cluster and a Sentinel at once, which some clients misdetect
+    Combined,
 }
 
 /// Files for TLS: all three, or none.

@@ -11,12 +11,22 @@ use coracle::{
 use super::next_steps;
 use crate::{
     common::exit::{Code, Failure, Outcome},
-    serve::args::ServeArgs,
+    serve::args::{RedisMode, ServeArgs},
 };
 
 /// Rejects plaintext connections with other machines unless --insecure allows them.
 pub(crate) fn plaintext(args: &ServeArgs) -> Outcome {
     if args.insecure { Ok(()) } else { listeners(args).and_then(|()| storage(args)) }
+}
+
+/// Rejects a Sentinel port for a cluster, which Redis does not offer either.
+pub(super) fn redis_mode(args: &ServeArgs) -> Outcome {
+    if args.redis_mode != Some(RedisMode::Cluster) || args.redis_sentinel.is_none() {
+        return Ok(());
+    }
+    let failure = Failure::new(Code::Usage, "--redis-sentinel cannot be used with --redis-mode cluster");
+    let text = "Cluster clients find the master without Sentinel. For Sentinel clients, use standalone mode:";
+    Err(failure.steps(text, [next_steps::with_option(args, "redis-mode", "standalone")]))
 }
 
 fn listeners(args: &ServeArgs) -> Outcome {
@@ -29,7 +39,12 @@ fn listeners(args: &ServeArgs) -> Outcome {
     #[cfg(not(feature = "tls"))]
     let is_secure = false;
     let is_open = |address: &SocketAddr| !is_secure && !address.ip().is_loopback();
-    let clients = [("--api", Some(args.api)), ("--redis", args.redis), ("--http", args.http)];
+    let clients = [
+        ("--api", Some(args.api)),
+        ("--redis", args.redis),
+        ("--redis-sentinel", args.redis_sentinel),
+        ("--http", args.http),
+    ];
     let clients = clients.into_iter().find_map(|(option, address)| Some((option, address.filter(is_open)?)));
     let (option, address) = match (peers, bind, clients) {
         (Some(address), ..) => ("peer address", address.to_string()),
@@ -125,6 +140,14 @@ mod tests {
     }
 
     #[test]
+    fn cluster_mode_has_no_sentinel_port() {
+        let line = "coracle serve /memory/1 --redis 127.0.0.1 --redis-sentinel 127.0.0.1 --redis-mode";
+        redis_mode(&ServeArgs::from_line(&format!("{line} combined"))).unwrap();
+        let failure = redis_mode(&ServeArgs::from_line(&format!("{line} cluster"))).unwrap_err();
+        assert!(failure.code == Code::Usage && failure.to_string().contains("--redis-mode standalone"), "{failure}");
+    }
+
+    #[test]
     fn plaintext_with_other_machines_requires_insecure() {
         check("coracle serve /ip4/127.0.0.1/tcp/9490 --api [::1]:9590").unwrap();
         for local in ["redis://localhost", "redis://[::1]:7", "rediss://a.example", "redis+unix:///run/r.sock"] {
@@ -134,6 +157,7 @@ mod tests {
             "/ip4/10.0.0.1/tcp/9490",
             "/ip4/127.0.0.1/tcp/9490 --api 0.0.0.0:9590",
             "/ip4/127.0.0.1/tcp/9490 --redis 0.0.0.0",
+            "/ip4/127.0.0.1/tcp/9490 --redis 127.0.0.1 --redis-sentinel 0.0.0.0",
             "/ip4/127.0.0.1/tcp/9490 --http 0.0.0.0",
             "/ip4/127.0.0.1/tcp/9490 --bind 0.0.0.0:9490",
             "/ip4/127.0.0.1/tcp/9490 --join /dns4/b.example/tcp/9490",

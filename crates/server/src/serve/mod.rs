@@ -31,7 +31,10 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use self::notify::explain_service;
-use self::{args::ServeArgs, notify::ServiceManager};
+use self::{
+    args::{RedisMode, ServeArgs},
+    notify::ServiceManager,
+};
 use crate::{
     commands::recovery,
     common::{
@@ -47,6 +50,7 @@ type Reload = fn() -> Result<(), String>;
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) -> Outcome {
     check::plaintext(&args)?;
+    check::redis_mode(&args)?;
     args.directory().map_or(Ok(()), recovery::check_start)?;
     args.directory().map_or(Ok(()), failure::check_lost_writes)?;
     let log_entries_kept = check::log_entries_kept(&args)?;
@@ -125,7 +129,7 @@ fn watch_log_level(args: &ServeArgs, reload: Reload) -> Outcome {
 
 /// Configures the client ports.
 fn server(args: &ServeArgs) -> Outcome<coracle_service::Builder> {
-    let ports = 1 + usize::from(args.redis.is_some()) + usize::from(args.http.is_some());
+    let ports = 1 + [args.redis, args.redis_sentinel, args.http].iter().flatten().count();
     let mut server = Server::builder()
         .grpc(args.api)
         .etcd(args.etcd)
@@ -138,6 +142,19 @@ fn server(args: &ServeArgs) -> Outcome<coracle_service::Builder> {
     }
     if let Some(address) = args.redis {
         server = server.redis(address).redis_scripting(!args.no_redis_scripting);
+    }
+    if let Some(mode) = args.redis_mode {
+        server = server.redis_mode(match mode {
+            RedisMode::Standalone => coracle_service::RedisMode::Standalone,
+            RedisMode::Cluster => coracle_service::RedisMode::Cluster,
+            RedisMode::Combined => coracle_service::RedisMode::Combined,
+        });
+    }
+    if let Some(address) = args.redis_sentinel {
+        server = server.redis_sentinel(address);
+    }
+    if let Some((host, port)) = &args.advertise_redis_sentinel {
+        server = server.advertise_redis_sentinel(host, *port);
     }
     if let Some((host, port)) = &args.advertise_redis {
         server = server.advertise_redis(host, *port);
@@ -162,6 +179,7 @@ fn failed(error: coracle_service::Error, args: &ServeArgs) -> Failure {
     };
     let (option, clients) = match port {
         Port::Redis => ("redis", "Redis clients"),
+        Port::Sentinel => ("redis-sentinel", "Sentinel clients"),
         Port::Http => ("http", "HTTP"),
         _ => ("api", "clients"),
     };
@@ -282,7 +300,8 @@ fn not_ready_reason(args: &ServeArgs) -> &'static str {
 fn report_ready(cluster: &ClusterArgs, node: &Node, api: SocketAddr, server: &Server) -> Outcome {
     let NodeStatus { id, cluster_name, engine, durability, .. } = node.status();
     let peers: Vec<String> = node.addresses().iter().map(ToString::to_string).collect();
-    let [redis, http] = [Port::Redis, Port::Http].map(|port| server.address(port).map(|address| address.to_string()));
+    let [redis, http, sentinel] =
+        [Port::Redis, Port::Http, Port::Sentinel].map(|port| server.address(port).map(|address| address.to_string()));
     let json = json!({
         "event": "ready",
         "node": id.to_string(),
@@ -291,10 +310,11 @@ fn report_ready(cluster: &ClusterArgs, node: &Node, api: SocketAddr, server: &Se
         "api": api.to_string(),
         "redis": redis,
         "http": http,
+        "sentinel": sentinel,
         "storage": engine,
         "durability": durability.to_string(),
     });
-    let optional = [("redis", redis), ("http", http)].into_iter();
+    let optional = [("redis", redis), ("http", http), ("sentinel", sentinel)].into_iter();
     let optional: String = optional.filter_map(|(name, address)| Some(format!(" {name}={}", address?))).collect();
     let addresses = format!("peers={} api={api}", peers.join(","));
     let storage = format!("storage={engine} durability={durability}");

@@ -70,6 +70,22 @@ impl Builder {
         self.port(Port::Redis, &address)
     }
 
+    /// Sets the kind of server that the Redis port presents. Use the same mode on all nodes.
+    ///
+    /// The default is `Standalone` with a [Sentinel port](Self::redis_sentinel), and `Combined` without one.
+    #[cfg(feature = "redis")]
+    pub fn redis_mode(mut self, mode: crate::RedisMode) -> Builder {
+        self.redis.mode = Some(mode);
+        self
+    }
+
+    /// Serves Redis Sentinel clients on `address`. This needs a [Redis port](Self::redis), which then reports the
+    /// replica role unless this node is the master, but still accepts writes.
+    #[cfg(feature = "redis")]
+    pub fn redis_sentinel(self, address: impl ToString) -> Builder {
+        self.port(Port::Sentinel, &address)
+    }
+
     /// Serves Prometheus metrics, health checks and the dashboard on `address`.
     pub fn http(self, address: impl ToString) -> Builder {
         self.port(Port::Http, &address)
@@ -123,6 +139,15 @@ impl Builder {
     #[cfg(feature = "redis")]
     pub fn advertise_redis(mut self, host: impl Into<String>, port: u16) -> Builder {
         self.redis.advertised = Some((host.into(), port));
+        self
+    }
+
+    /// Sets the address that Sentinel clients are given for this node's Sentinel port.
+    ///
+    /// The default combines the host from [`advertise_redis`](Self::advertise_redis), if set, with the listen port.
+    #[cfg(feature = "redis")]
+    pub fn advertise_redis_sentinel(mut self, host: impl Into<String>, port: u16) -> Builder {
+        self.redis.advertised_sentinel = Some((host.into(), port));
         self
     }
 
@@ -184,8 +209,8 @@ impl Builder {
     ///
     /// # Errors
     /// Fails if no port is configured, the name is invalid, an address is invalid or in use, a port would accept
-    /// plaintext from other hosts without [`insecure`](Self::insecure), or client certificates are required without
-    /// TLS.
+    /// plaintext from other hosts without [`insecure`](Self::insecure), client certificates are required without
+    /// TLS, or there is a Sentinel port but no Redis port.
     pub async fn bind(self) -> Result<Listeners, Error> {
         if !name::is_valid(&self.name) {
             return Err(Error::InvalidName(self.name));
@@ -207,8 +232,9 @@ impl Builder {
         Ok(Listeners {
             grpc: grpc.transpose()?,
             #[cfg(feature = "redis")]
-            redis: take(Port::Redis)
-                .map(|listener| RedisPort::open(listener, security, self.redis.clone(), connections_max)),
+            redis: take(Port::Redis).map(|redis| {
+                RedisPort::open(redis, take(Port::Sentinel), security, self.redis.clone(), connections_max)
+            }),
             #[cfg(feature = "redis")]
             redis_settings: self.redis.clone(),
             http: take(Port::Http).map(|listener| HttpPort::open(listener, security, connections_max)),
@@ -229,6 +255,9 @@ impl Builder {
     fn checked_addresses(&self) -> Result<Vec<(Port, SocketAddr)>, Error> {
         if self.ports.is_empty() {
             return Err(Error::NoPorts);
+        }
+        if self.ports.contains_key(&Port::Sentinel) && !self.ports.contains_key(&Port::Redis) {
+            return Err(Error::SentinelWithoutRedis);
         }
         let check = |(&port, text): (&Port, &String)| match text.parse() {
             Ok(address) if self.security.allows(address) => Ok((port, address)),
@@ -378,7 +407,7 @@ impl Server {
         select_all(failures).await.0
     }
 
-    /// Closes the gRPC and Redis ports, and gives requests in flight two seconds to finish, or twenty for Redis.
+    /// Closes the gRPC, Redis and Sentinel ports. Requests in flight get two seconds to finish, or twenty for Redis.
     ///
     /// The HTTP port stays open, so that health checks and metrics keep working while you shut down the node.
     pub async fn drain(&mut self) {

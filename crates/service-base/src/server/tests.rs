@@ -18,8 +18,8 @@ async fn exchange(address: Option<SocketAddr>, request: &str) -> String {
 #[test]
 fn plaintext_beyond_loopback_needs_insecure() {
     for address in ["0.0.0.0:0", "[::]:0", "192.0.2.1:1"] {
-        for port in [Port::Grpc, Port::Redis, Port::Http] {
-            let builder = Server::builder().grpc(ANY_PORT).port(port, &address);
+        for port in [Port::Grpc, Port::Redis, Port::Http, Port::Sentinel] {
+            let builder = Server::builder().grpc(ANY_PORT).redis(ANY_PORT).port(port, &address);
             assert!(matches!(builder.checked_addresses(), Err(Error::Plaintext { port: open, .. }) if open == port));
             builder.insecure(true).checked_addresses().unwrap();
         }
@@ -32,6 +32,7 @@ async fn configuration_errors_name_the_port() {
     assert!(matches!(Server::builder().bind().await, Err(Error::NoPorts)));
     let plaintext = Server::builder().grpc(ANY_PORT).client_cert_auth(true).bind().await;
     assert!(matches!(plaintext, Err(Error::CertificatesWithoutTls)), "{plaintext:?}");
+    assert!(matches!(Server::builder().redis_sentinel(ANY_PORT).bind().await, Err(Error::SentinelWithoutRedis)));
     let error = Server::builder().redis("localhost").bind().await.unwrap_err();
     assert!(error.to_string().starts_with("invalid Redis listen address \"localhost\""), "{error}");
     let first = Server::builder().http(ANY_PORT).bind().await.unwrap();
@@ -82,4 +83,22 @@ async fn advertised_address_replaces_the_bound_one() {
     let node = listeners.configure(Node::builder().address("/memory/9713").storage("memory:")).build().await.unwrap();
     node.db().put("a", "1").await.unwrap();
     assert_eq!(node.status().members[0].client_address, "localhost:1");
+}
+
+#[tokio::test]
+async fn sentinel_port_names_the_advertised_redis_port_and_closes_with_it() {
+    let server = Server::builder().redis(ANY_PORT).advertise_redis("db.example", 1).redis_sentinel(ANY_PORT);
+    let listeners = server.bind().await.unwrap();
+    let [redis, sentinel] = [Port::Redis, Port::Sentinel].map(|port| listeners.address(port));
+    assert!(exchange(sentinel, "").await.starts_with("-LOADING "));
+    let node = Node::builder().address("/memory/9721").storage("memory:").build().await.unwrap();
+    let mut server = listeners.serve(&node).await.unwrap();
+    node.db().put("boat", "coracle").await.unwrap();
+    assert!(exchange(redis, "INFO cluster\r\nQUIT\r\n").await.contains("cluster_enabled:0"));
+    let (mut stream, mut reply) = (TcpStream::connect(sentinel.unwrap()).await.unwrap(), [0; 28]);
+    stream.write_all(b"SENTINEL GET-MASTER-ADDR-BY-NAME mymaster\r\n").await.unwrap();
+    stream.read_exact(&mut reply).await.unwrap();
+    assert_eq!(&reply, b"*2\r\n$10\r\ndb.example\r\n$1\r\n1\r\n");
+    server.drain().await;
+    assert_eq!(stream.read(&mut reply).await.unwrap(), 0);
 }
