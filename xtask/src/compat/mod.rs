@@ -9,6 +9,8 @@
 //! - `ETCD_PORTS`: three loopback ports for etcd clients
 //! - `CORACLE`: the server binary
 //!
+//! The nodes run in cluster mode if the application's name contains `cluster`, and with a Sentinel port otherwise.
+//!
 //! The etcd applications take their programs, such as `kube-apiserver`, from `PATH`. `KUBERNETES_MB` changes the amount
 //! of data in `etcd/kubernetes_large`.
 //!
@@ -30,7 +32,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
-use self::servers::Servers;
+use self::servers::{Mode, Servers};
 use crate::{
     clients, debian,
     process::{build_binary, remove_dir, root, tail},
@@ -77,6 +79,9 @@ pub(crate) struct Options {
     /// Run against redis-server without killing it, to check the applications themselves
     #[arg(long, conflicts_with = "binary")]
     control: bool,
+    /// Run the nodes in their default mode, in which one port serves plain, Sentinel and Cluster clients
+    #[arg(long, conflicts_with = "control")]
+    combined: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -146,7 +151,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut failed = Vec::new();
     for (Application { name, .. }, command) in applications.iter().zip(commands) {
         let (folder, started) = (root().join("target/compat").join(name), Instant::now());
-        let result = run_application(command, &binary, &folder, options);
+        let mode = if name.contains("cluster") { Mode::Cluster } else { Mode::Sentinel };
+        let mode = if is_etcd || options.combined { Mode::Combined } else { mode };
+        let result = run_application(command, &binary, &folder, mode, options);
         let seconds = started.elapsed().as_secs_f64();
         match result {
             Ok(summary) => println!("{}", format!("{seconds:6.1} s  works  {name}  {summary}").trim_end()),
@@ -216,13 +223,19 @@ impl Drop for Process {
 }
 
 /// Runs an application on new servers. Returns its results.
-fn run_application(mut command: Command, binary: &Path, folder: &Path, options: &Options) -> Result<String> {
+fn run_application(
+    mut command: Command,
+    binary: &Path,
+    folder: &Path,
+    mode: Mode,
+    options: &Options,
+) -> Result<String> {
     remove_dir(folder)?;
     fs::create_dir_all(folder)?;
     let mut servers = if options.control {
         Servers::redis(binary, folder)?
     } else {
-        Servers::coracle(binary, folder, options.protocol)?
+        Servers::coracle(binary, folder, options.protocol, mode)?
     };
     let (output, errors) = (folder.join("stdout.log"), folder.join("stderr.log"));
     command.current_dir(folder).envs(servers.variables()).env("JOBS", options.jobs.to_string()).env("CORACLE", binary);

@@ -58,6 +58,15 @@ impl Server {
     }
 }
 
+/// The kind of Redis server that the nodes present.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Mode {
+    /// Standalone, with a Sentinel port.
+    Sentinel,
+    Cluster,
+    Combined,
+}
+
 pub(super) struct Servers {
     servers: Vec<Server>,
     /// The ports for plain, Sentinel and Cluster clients, and for etcd clients.
@@ -65,27 +74,36 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    /// Starts three nodes with default settings, and waits until each accepts writes.
-    pub(super) fn coracle(binary: &Path, folder: &Path, protocol: Protocol) -> Result<Servers> {
-        let ports = free_ports(9)?;
-        let redis = [ports[0], ports[1], ports[2]];
+    /// Starts three nodes, and waits until each accepts writes.
+    pub(super) fn coracle(binary: &Path, folder: &Path, protocol: Protocol, mode: Mode) -> Result<Servers> {
+        let ports = free_ports(12)?;
+        let [redis, api, sentinel] = [0, 6, 9].map(|first| [ports[first], ports[first + 1], ports[first + 2]]);
+        let sentinel = if mode == Mode::Sentinel { sentinel } else { redis };
         let peers: Vec<String> = ports[3..6].iter().map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect();
-        let mut servers =
-            Servers { servers: Vec::new(), ports: vec![redis, redis, redis, [ports[6], ports[7], ports[8]]] };
+        let mut servers = Servers { servers: Vec::new(), ports: vec![redis, sentinel, redis, api] };
         for (node, peer) in peers.iter().enumerate() {
             let mut command = Command::new(binary);
             command.args(["serve", peer, "--peers", &peers.join(","), "--exit-with-stdin"]);
-            command
-                .args([format!("--api=127.0.0.1:{}", ports[6 + node]), format!("--redis=127.0.0.1:{}", redis[node])]);
+            command.args([format!("--api=127.0.0.1:{}", api[node]), format!("--redis=127.0.0.1:{}", redis[node])]);
             command
                 .arg(format!("--storage=file:data/node-{node}"))
                 .args((protocol == Protocol::Etcd).then_some("--etcd"));
+            command.args(match mode {
+                Mode::Sentinel => Some(format!("--redis-sentinel=127.0.0.1:{}", sentinel[node])),
+                Mode::Cluster => Some("--redis-mode=cluster".to_owned()),
+                Mode::Combined => None,
+            });
             servers.add(command, redis[node], folder)?;
         }
         for node in 0..3 {
             servers.wait_for(node, "DEL ready", ":0")?;
-            // A node needs the others' addresses before it can tell clients about them.
-            servers.wait_for(node, &format!("SENTINEL SENTINELS {MASTER_NAME}"), "*2")?;
+        }
+        // A node needs the others' addresses before it can tell clients about them.
+        for node in 0..3 {
+            match mode {
+                Mode::Sentinel => servers.wait_for(node, "ROLE", "*")?,
+                Mode::Cluster | Mode::Combined => servers.wait_for(node, "CLUSTER INFO", "cluster_known_nodes:3")?,
+            }
         }
         Ok(servers)
     }
