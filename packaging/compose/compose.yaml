@@ -11,6 +11,9 @@ x-node: &node
     CORACLE_BIND: 0.0.0.0:9490
     CORACLE_API: 0.0.0.0:9590
     CORACLE_REDIS: 0.0.0.0:9690
+    # Taken from your shell: for example, CORACLE_REDIS_MODE=standalone or CORACLE_REDIS_SENTINEL=0.0.0.0:9890.
+    CORACLE_REDIS_MODE:
+    CORACLE_REDIS_SENTINEL:
     CORACLE_HTTP: 0.0.0.0:9790
     CORACLE_INSECURE: "true"
   healthcheck:

@@ -15,7 +15,8 @@ from typing import Any
 
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 USER = 10001
-MOUNT_POINTS = "usr proc dev opt backups var/lib/coracle etc/coracle/node etc/coracle/admin etc/coracle/prometheus"
+SECRETS = ["node", "admin", "backup", "prometheus"]
+MOUNT_POINTS = "usr proc dev opt backups var/lib/coracle " + " ".join(f"etc/coracle/{name}" for name in SECRETS)
 
 
 def run(*command: str | Path) -> str:

@@ -1,6 +1,7 @@
 """Runs the Helm chart's own commands through scaling, lost volumes, backup, recovery and restore.
 
-This script stands in for the StatefulSet controller and the kubelet. It needs root, helm, iproute2, curl and PyYAML:
+This script stands in for the StatefulSet controller and the kubelet. It needs root, helm, iproute2, curl, redis-cli and
+PyYAML:
 
     sudo python3 -B tests/packaging/chart.py target/debug/coracle
 """
@@ -12,18 +13,43 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from _containers import PACKAGING, Container, Network, network, run, volume
+from _containers import PACKAGING, SECRETS, Container, Network, network, run, volume
 
 VALUES = "backup.claimName=backups,backup.keep=2,serviceMonitor.enabled=true,redis.enabled=true,options.etcd=true"
+VALUES += ",redis.sentinel=true,prometheusRule.enabled=true"
+MEMORY_REQUEST = 1 << 30
 
 
 def create_secrets() -> None:
-    pods = [f"coracle-{n}.coracle-nodes{domain}" for n in range(7) for domain in ["", ".default.svc"]]
-    hosts = ",".join(["coracle.default.svc", *pods])
-    run("root/opt/coracle", "certs", "--host", hosts, "--user", "admin", "--user", "prometheus")
-    for secret, owner in [("node", "coracle.default.svc"), ("admin", "admin"), ("prometheus", "prometheus")]:
+    """Creates the certificates with the command in the manual."""
+    manual = (PACKAGING.parent / "docs/operations/install.md").read_text()
+    run("bash", "-c", "root/opt/" + manual[manual.index("coracle certs --user admin") : manual.index("secret() {")])
+    for secret in SECRETS:
+        owner = "coracle.default.svc" if secret == "node" else secret
         for key, file in [("ca.crt", "ca.pem"), ("tls.crt", f"{owner}.pem"), ("tls.key", f"{owner}.key")]:
             shutil.copyfile(Path("certs", file), volume(f"coracle-{secret}") / key)
+
+
+def render(values: str, *options: str) -> dict[str, Any]:
+    text = run("helm", "template", "coracle", PACKAGING / "helm/coracle", "--namespace=default", "--set", values, *options)
+    return {item["kind"]: item for item in yaml.safe_load_all(text)}
+
+
+def secrets(spec: dict[str, Any]) -> list[str]:
+    return [source["secret"]["secretName"] for source in spec["template"]["spec"]["volumes"] if "secret" in source]
+
+
+def manifests() -> None:
+    objects, upgraded = render(VALUES), render(VALUES, "--is-upgrade")
+    assert secrets(objects["StatefulSet"]["spec"]) == ["coracle-node"]
+    assert secrets(objects["CronJob"]["spec"]["jobTemplate"]["spec"]) == ["coracle-backup"]
+    # `helm template` finds no secrets, as in a release that predates the backup secret.
+    assert secrets(upgraded["CronJob"]["spec"]["jobTemplate"]["spec"]) == ["coracle-admin"]
+    rules = objects["PrometheusRule"]["spec"]["groups"][0]["rules"]
+    assert rules and all('{namespace="default",service="coracle-nodes"}' in rule["expr"] for rule in rules)
+    # `--reuse-values` omits the values that an older chart did not have.
+    render("prometheusRule=null,redis.enabled=true,redis.mode=null,redis.sentinel=null,tls.backupSecret=null")
+    print("ok  render the manifests")
 
 
 class Release:
@@ -35,7 +61,7 @@ class Release:
     def container(self, name: str, pod: dict[str, Any]) -> Container:
         spec = pod["containers"][0]
         env = dict(self.objects["ConfigMap"]["data"]) if "envFrom" in spec else {}
-        env |= {variable["name"]: variable["value"] for variable in spec.get("env", [])}
+        env |= {variable["name"]: variable.get("value", str(MEMORY_REQUEST)) for variable in spec.get("env", [])}
         sources = {"data": f"data-{name}"}
         for source in pod["volumes"]:
             is_secret = "secret" in source
@@ -53,14 +79,19 @@ class Release:
             self.net.remove("job")
 
     def upgrade(self, replicas: int, maintenance: str = "false") -> None:
-        values = f"{VALUES},replicas={replicas},maintenance={maintenance}"
-        text = run("helm", "template", "coracle", PACKAGING / "helm/coracle", "--namespace=default", "--set", values)
-        objects = {item["kind"]: item for item in yaml.safe_load_all(text)}
+        objects = render(f"{VALUES},replicas={replicas},maintenance={maintenance}")
         if self.objects and "Job" in objects:
             self.job(objects["Job"]["spec"])
         self.objects, before, self.replicas = objects, self.replicas, replicas
         self.delete(*range(replicas, before))
+        if "admin" in self.net.containers:
+            self.net.remove("admin")
+        if "Deployment" in objects:
+            self.container("admin", objects["Deployment"]["spec"]["template"]["spec"]).start()
         self.create(*range(before, replicas))
+
+    def admin(self, *arguments: str) -> str:
+        return self.net.containers["admin"].exec("coracle", *arguments)
 
     def template(self) -> dict[str, Any]:
         return self.objects["StatefulSet"]["spec"]["template"]
@@ -83,7 +114,7 @@ class Release:
         return self.net.containers[f"coracle-{number}"]
 
     def voters(self) -> list[str]:
-        members = json.loads(self.pod(0).exec("coracle", "members", "--json", "--timeout=2s"))["members"]
+        members = json.loads(self.admin("members", "--json", "--timeout=2s"))["members"]
         is_settled = all(member["role"] == "voter" and member["connected"] for member in members)
         return [member["id"] for member in members if is_settled]
 
@@ -93,10 +124,10 @@ class Release:
         probe = ["curl", "--silent", "--fail", "127.0.0.1:9790/health/ready"]
         self.net.until(step, lambda: all(pod.exec(*probe) for pod in pods) and len(self.voters()) == len(pods))
         self.keys.append(f"step/{len(self.keys):02}")
-        pods[0].exec("coracle", "put", self.keys[-1], step)
+        self.admin("put", self.keys[-1], step)
         for pod in pods:
             own = ["--endpoints", f"{pod.names[1]}:9590", "--no-member-refresh"]
-            assert int(pod.exec("coracle", "count", "--prefix", "step/", *own)) == len(self.keys), pod.names[0]
+            assert int(self.admin("count", "--prefix", "step/", *own)) == len(self.keys), pod.names[0]
         print(f"ok  {step}")
 
 
@@ -112,6 +143,19 @@ def scrape(release: Release) -> None:
     # The kubelet probes the pod's IP address too, but without TLS or credentials.
     client.exec("curl", "--silent", "--show-error", "--fail", f"http://{address}:9790/health/live")
     release.net.remove("prometheus")
+
+
+def client_ports(release: Release) -> None:
+    """Checks the Sentinel port, and that the certificate covers the service's usual names."""
+    admin, address = release.net.containers["admin"], release.pod(1).address
+    files = ["--cacert", "/etc/coracle/admin/ca.crt"]
+    for host in ["coracle", "coracle.default", "coracle.default.svc.cluster.local"]:
+        target = ["--resolve", f"{host}:9790:{address}", f"https://{host}:9790/health/live"]
+        admin.exec("curl", "--silent", "--show-error", "--fail", *files, *target)
+    files += ["--cert", "/etc/coracle/admin/tls.crt", "--key", "/etc/coracle/admin/tls.key"]
+    sentinel = ["redis-cli", "-h", address, "-p", "9890", "--tls", *files]
+    assert ".coracle-nodes.default.svc\nport\n9890" in admin.exec(*sentinel, "SENTINEL", "SENTINELS", "mymaster")
+    print("ok  reach the client ports")
 
 
 def scaling(release: Release) -> None:
@@ -168,7 +212,7 @@ def backup_and_restore(release: Release) -> None:
     release.job(release.objects["CronJob"]["spec"]["jobTemplate"]["spec"])
     older, newest, other = sorted(Path("backups").iterdir())
     assert (older.name, other.name) == ("coracle-20000102T000000Z.backup", "other.backup")
-    release.pod(0).exec("coracle", "clear", "--prefix", "step/")
+    release.admin("clear", "--prefix", "step/")
     set_maintenance(release, "true")
     set_data_aside(release, *range(release.replicas))
     release.pod(0).exec("coracle", "restore", "-", stdin=newest.read_bytes())
@@ -177,15 +221,17 @@ def backup_and_restore(release: Release) -> None:
 
 
 def main(net: Network) -> None:
+    manifests()
     create_secrets()
     release = Release(net)
     release.upgrade(3)
     release.check("install")
     scrape(release)
-    for user, role in [("admin", "admin"), ("prometheus", "read:prometheus/")]:
-        release.pod(0).exec("coracle", "user", "add", user, "--role", role, "--certificate")
+    for user, role in [("admin", "admin"), ("backup", "backup"), ("prometheus", "read:prometheus/")]:
+        release.admin("user", "add", user, "--role", role, "--certificate")
     release.check("add users")
     scrape(release)
+    client_ports(release)
     scaling(release)
     lost_volumes(release)
     lost_majority(release)

@@ -12,7 +12,8 @@ with network() as net:
     def up() -> None:
         for name, service in services.items():
             mounts = {target: volume(source) for source, target in (item.split(":") for item in service["volumes"])}
-            net.add(Container([name], ["coracle", *service["command"]], service["environment"], mounts)).start()
+            env = {key: value for key, value in service["environment"].items() if value is not None}
+            net.add(Container([name], ["coracle", *service["command"]], env, mounts)).start()
         checks = {name: service["healthcheck"]["test"][1:] for name, service in services.items()}
         net.until("healthy", lambda: all(net.containers[name].exec(*check) for name, check in checks.items()))
 

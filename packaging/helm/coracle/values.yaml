@@ -12,14 +12,20 @@ image:
 tls:
   # Use mutual TLS between nodes, and TLS on the client ports. Choose this before the first install.
   enabled: true
-  # Secrets with the keys ca.crt, tls.crt and tls.key. Defaults: NAME-node, NAME-admin and NAME-prometheus.
+  # Secrets with the keys ca.crt, tls.crt and tls.key. Defaults: NAME-node, NAME-admin, NAME-backup and NAME-prometheus.
   nodeSecret: ""
   adminSecret: ""
+  # An upgrade that finds no NAME-backup keeps using the admin secret for backups.
+  backupSecret: ""
   prometheusSecret: ""
 
 redis:
   # Serve Redis clients on port 9690.
   enabled: false
+  # standalone, cluster or combined. Default: standalone with a Sentinel port, otherwise combined.
+  mode: ""
+  # Serve Sentinel clients on port 9890.
+  sentinel: false
 
 # Other `coracle serve` options, named as in the config file. For example: {etcd: true, log-format: json}
 options: {}
@@ -29,7 +35,8 @@ storage:
   # Default: the cluster's default storage class.
   className: ""
 
-# The page cache grows to an eighth of the memory limit, or of the machine's memory if there is no limit.
+# The page cache gets an eighth of the memory request, and clients a quarter, up to 2 GiB.
+# options.memory-budget and options.client-memory override that.
 resources:
   requests:
     cpu: 500m
@@ -50,6 +57,12 @@ serviceMonitor:
   enabled: false
   interval: 15s
   # Labels that your Prometheus selects ServiceMonitors by.
+  labels: {}
+
+prometheusRule:
+  # Installs the alert rules for this release. Needs serviceMonitor.enabled.
+  enabled: false
+  # Labels that your Prometheus selects PrometheusRules by.
   labels: {}
 
 backup:

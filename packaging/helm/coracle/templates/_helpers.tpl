@@ -14,9 +14,19 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* Name of the TLS secret for node, admin or prometheus. Takes (list $ OWNER). */}}
+{{/* Name of the TLS secret for node, admin, backup or prometheus. Takes (list $ OWNER). */}}
 {{- define "coracle.secret" -}}
 {{- get (first .).Values.tls (printf "%sSecret" (last .)) | default (printf "%s-%s" (include "coracle.name" (first .)) (last .)) }}
+{{- end }}
+
+{{/* Owner of the certificate for backups. A release from an older chart may have no backup secret. */}}
+{{- define "coracle.backupOwner" -}}
+{{- $owner := "backup" }}
+{{- if and .Values.tls.enabled .Release.IsUpgrade (not .Values.tls.backupSecret) }}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace (include "coracle.secret" (list . "backup")) }}
+{{- $owner = hasKey ($secret.data | default dict) "tls.key" | ternary "backup" "admin" }}
+{{- end }}
+{{- $owner }}
 {{- end }}
 
 {{/* Pod settings that nodes and jobs share. */}}
@@ -67,14 +77,14 @@ resources:
     memory: 64Mi
 {{- end }}
 
-{{/* Variables that make the CLI authenticate with the admin certificate. */}}
-{{- define "coracle.adminEnv" -}}
+{{/* Variables that make the CLI authenticate with a mounted certificate. Takes OWNER. */}}
+{{- define "coracle.clientEnv" -}}
 - name: CORACLE_CLIENT_TLS_CA
-  value: /etc/coracle/admin/ca.crt
+  value: /etc/coracle/{{ . }}/ca.crt
 - name: CORACLE_CLIENT_TLS_CERT
-  value: /etc/coracle/admin/tls.crt
+  value: /etc/coracle/{{ . }}/tls.crt
 - name: CORACLE_CLIENT_TLS_KEY
-  value: /etc/coracle/admin/tls.key
+  value: /etc/coracle/{{ . }}/tls.key
 {{- end }}
 
 {{/* Volume with a TLS secret. Takes (list $ OWNER). */}}

@@ -1,5 +1,6 @@
 {{- $name := include "coracle.name" . -}}
 {{- if .Values.backup.claimName -}}
+{{- $owner := include "coracle.backupOwner" . -}}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -33,21 +34,21 @@ spec:
                 - name: CORACLE_ENDPOINTS
                   value: {{ include "coracle.endpoints" . | quote }}
                 {{- if .Values.tls.enabled }}
-                {{- include "coracle.adminEnv" . | nindent 16 }}
+                {{- include "coracle.clientEnv" $owner | nindent 16 }}
                 {{- end }}
               volumeMounts:
                 - name: backups
                   mountPath: /backups
                 {{- if .Values.tls.enabled }}
-                - name: admin
-                  mountPath: /etc/coracle/admin
+                - name: {{ $owner }}
+                  mountPath: /etc/coracle/{{ $owner }}
                 {{- end }}
           volumes:
             - name: backups
               persistentVolumeClaim:
                 claimName: {{ quote .Values.backup.claimName }}
             {{- if .Values.tls.enabled }}
-            {{- include "coracle.secretVolume" (list . "admin") | nindent 12 }}
+            {{- include "coracle.secretVolume" (list . $owner) | nindent 12 }}
             {{- end }}
 {{- if .Values.maintenance }}
 ---

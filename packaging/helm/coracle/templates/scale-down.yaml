@@ -33,7 +33,7 @@ spec:
             - name: CORACLE_ENDPOINTS
               value: {{ include "coracle.endpoints" . | quote }}
       {{- if .Values.tls.enabled }}
-            {{- include "coracle.adminEnv" . | nindent 12 }}
+            {{- include "coracle.clientEnv" "admin" | nindent 12 }}
           volumeMounts:
             - name: admin
               mountPath: /etc/coracle/admin

@@ -32,4 +32,8 @@ spec:
     {{- if .Values.redis.enabled }}
     - name: redis
       port: 9690
+    {{- if .Values.redis.sentinel }}
+    - name: sentinel
+      port: 9890
+    {{- end }}
     {{- end }}

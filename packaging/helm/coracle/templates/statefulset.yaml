@@ -1,4 +1,7 @@
 {{- $name := include "coracle.name" . -}}
+{{- if and .Values.redis.sentinel (or (not .Values.redis.enabled) (eq (toString .Values.redis.mode) "cluster")) }}
+{{- fail "redis.sentinel requires redis.enabled, and cannot be used with redis.mode=cluster" }}
+{{- end -}}
 # Values that depend on the replica count. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -49,6 +52,10 @@ spec:
             - configMapRef:
                 name: {{ $name }}
           env:
+            - name: MEMORY_REQUEST
+              valueFrom:
+                resourceFieldRef:
+                  resource: requests.memory
             {{- if .Values.tls.enabled }}
             - name: CORACLE_TLS_CA
               value: /etc/coracle/node/ca.crt
@@ -56,11 +63,19 @@ spec:
               value: /etc/coracle/node/tls.crt
             - name: CORACLE_TLS_KEY
               value: /etc/coracle/node/tls.key
-            {{- include "coracle.adminEnv" . | nindent 12 }}
+            {{- include "coracle.clientEnv" "node" | nindent 12 }}
             {{- end }}
             {{- if .Values.redis.enabled }}
             - name: CORACLE_REDIS
               value: 0.0.0.0:9690
+            {{- with .Values.redis.mode }}
+            - name: CORACLE_REDIS_MODE
+              value: {{ . }}
+            {{- end }}
+            {{- if .Values.redis.sentinel }}
+            - name: CORACLE_REDIS_SENTINEL
+              value: 0.0.0.0:9890
+            {{- end }}
             {{- end }}
             {{- range $option, $value := .Values.options }}
             - name: CORACLE_{{ $option | upper | replace "-" "_" }}
@@ -85,6 +100,10 @@ spec:
             {{- if .Values.redis.enabled }}
             - name: redis
               containerPort: 9690
+            {{- if .Values.redis.sentinel }}
+            - name: sentinel
+              containerPort: 9890
+            {{- end }}
             {{- end }}
             - name: http
               containerPort: 9790
@@ -101,7 +120,7 @@ spec:
               port: http
             periodSeconds: 10
             failureThreshold: 6
-          # The port opens only after the start script has removed a former member.
+          # The port opens only after the start script has looked for a cluster.
           startupProbe:
             httpGet:
               path: /health/live
@@ -115,13 +134,10 @@ spec:
             {{- if .Values.tls.enabled }}
             - name: node
               mountPath: /etc/coracle/node
-            - name: admin
-              mountPath: /etc/coracle/admin
             {{- end }}
       {{- if .Values.tls.enabled }}
       volumes:
         {{- include "coracle.secretVolume" (list . "node") | nindent 8 }}
-        {{- include "coracle.secretVolume" (list . "admin") | nindent 8 }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:
