@@ -239,8 +239,8 @@ pub(super) fn address_text(address: Option<SocketAddr>) -> String {
     address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()).unwrap_or_default()
 }
 
-/// Returns a client's line in `CLIENT LIST`. Libraries parse it strictly, so it includes `oll` and `omem` for Redis's list
-/// of further reply buffers, which does not exist here.
+/// Returns a client's line in `CLIENT LIST`. Libraries parse it strictly, so it includes `oll` and `omem` for Redis's
+/// list of further reply buffers, which does not exist here.
 fn describe(client: &Client, details: &Details, users: &UserTable) -> String {
     let Details { name, library, database, subscriptions: [channels, patterns, shards], queued, .. } = details;
     let BufferSizes { input, input_capacity, requests, transaction, output, output_capacity } = &client.buffers;
