@@ -31,7 +31,8 @@ def create_secrets() -> None:
 
 
 def render(values: str, *options: str) -> dict[str, Any]:
-    text = run("helm", "template", "coracle", PACKAGING / "helm/coracle", "--namespace=default", "--set", values, *options)
+    chart = PACKAGING / "helm/coracle"
+    text = run("helm", "template", "coracle", chart, "--namespace=default", "--set", values, *options)
     return {item["kind"]: item for item in yaml.safe_load_all(text)}
 
 
@@ -139,7 +140,8 @@ def scrape(release: Release) -> None:
     address = release.pod(1).address
     # Prometheus connects to the pod's IP address, and verifies the certificate against `serverName`.
     target = ["--resolve", f"{host}:9790:{address}", "-H", f"Host: {address}:9790", f"https://{host}:9790/metrics"]
-    assert "coracle_is_leader" in client.exec("curl", "--silent", "--show-error", "--fail", *files, *target)
+    metrics = client.exec("curl", "--silent", "--show-error", "--fail", *files, *target)
+    assert f"coracle_client_memory_max_bytes {MEMORY_REQUEST // 4}" in metrics
     # The kubelet probes the pod's IP address too, but without TLS or credentials.
     client.exec("curl", "--silent", "--show-error", "--fail", f"http://{address}:9790/health/live")
     release.net.remove("prometheus")
