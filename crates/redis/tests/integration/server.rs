@@ -55,6 +55,8 @@ async fn command_getkeys_finds_movable_keys() {
     assert_eq!(client.ask("COMMAND GETKEYS EVAL script 2 a b c").await, r#"["a", "b"]"#);
     assert_eq!(client.ask("COMMAND GETKEYS XREAD COUNT 1 STREAMS s t 0 0").await, r#"["s", "t"]"#);
     assert_eq!(client.ask("COMMAND GETKEYS ZUNIONSTORE to 2 a b WEIGHTS 1 2").await, r#"["to", "a", "b"]"#);
+    let flags = client.ask("COMMAND GETKEYSANDFLAGS LMOVE a b LEFT LEFT").await;
+    assert_eq!(flags, r#"[["a", [+RW, +access, +delete]], ["b", [+RW, +insert]]]"#);
 }
 
 /// Returns a monitor's next line, without the time and the address.

@@ -1,4 +1,4 @@
-//! Command flags, ACL categories and tips that do not follow from a [`Spec`](crate::command::Spec).
+//! Command flags, key flags, ACL categories and tips that do not follow from a [`Spec`](crate::command::Spec).
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -6,6 +6,8 @@ use std::{collections::HashMap, sync::LazyLock};
 type Table = [(&'static str, &'static str)];
 
 pub(super) static FLAGS: LazyLock<Index> = LazyLock::new(|| Index::new(FLAG_TABLE));
+pub(super) static KEY_FLAGS: LazyLock<Index> = LazyLock::new(|| Index::new(KEY_TABLE));
+pub(super) static LATER_KEY_FLAGS: LazyLock<Index> = LazyLock::new(|| Index::new(LATER_KEY_TABLE));
 pub(super) static CATEGORIES: LazyLock<Index> = LazyLock::new(|| Index::new(CATEGORY_TABLE));
 pub(super) static TIPS: LazyLock<Index> = LazyLock::new(|| Index::new(TIP_TABLE));
 
@@ -38,6 +40,50 @@ const FLAG_TABLE: &Table = &[
     ),
     ("no_auth", "auth hello quit reset"),
     ("allow_busy", "auth discard function|kill function|stats hello multi quit reset script|kill unwatch watch"),
+];
+
+/// Other commands have `RW access update` if they may write, and `RO access` otherwise.
+const KEY_TABLE: &Table = &[
+    ("RO", "exists hexists hlen hstrlen llen memory|usage object|* scard sismember strlen touch type watch xlen zcard"),
+    ("RW access", "pfcount"),
+    ("RW access insert", "pfmerge"),
+    (
+        "RW access delete",
+        "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin getdel lmove lmpop lpop rename renamenx rpop \
+         rpoplpush smove spop zmpop zpopmax zpopmin",
+    ),
+    (
+        "RW update",
+        "expire expireat geoadd hmset hset lset persist pexpire pexpireat setrange sinterstore xack xadd xclaim \
+         xgroup|setid xsetid zadd",
+    ),
+    ("RW insert", "append hsetnx linsert lpush lpushx pfadd rpush rpushx sadd xgroup|create xgroup|createconsumer"),
+    (
+        "RW delete",
+        "hdel lrem ltrim srem xautoclaim xdel xgroup|delconsumer xgroup|destroy xtrim zrem zremrangebylex \
+         zremrangebyrank zremrangebyscore",
+    ),
+    (
+        "OW update",
+        "bitop geosearchstore mset psetex restore sdiffstore setex sunionstore zdiffstore zinterstore zrangestore \
+         zunionstore",
+    ),
+    ("OW insert", "msetnx setnx"),
+    ("RM delete", "del unlink"),
+    ("RO access", "copy georadius georadiusbymember sort xreadgroup"),
+    ("not_key", "spublish ssubscribe sunsubscribe"),
+];
+
+/// Flags for the keys after the first, where they differ.
+const LATER_KEY_TABLE: &Table = &[
+    (
+        "RO access",
+        "bitop geosearchstore pfmerge sdiffstore sinterstore sunionstore zdiffstore zinterstore zrangestore \
+         zunionstore",
+    ),
+    ("RW insert", "blmove brpoplpush lmove rpoplpush smove"),
+    ("OW insert", "renamenx"),
+    ("OW update", "copy georadius georadiusbymember rename sort"),
 ];
 
 const CATEGORY_TABLE: &Table = &[

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_kv::procedure::Margin;
 
-use super::attributes::{CATEGORIES, FLAGS};
+use super::attributes::{CATEGORIES, FLAGS, KEY_FLAGS, LATER_KEY_FLAGS};
 use crate::{
     command::{Flags, Keys, Run, Spec, subcommand::Subcommand},
     connection::{clients, cluster, sentinel, server},
@@ -97,6 +97,17 @@ impl Entry {
         let has_key = self.subcommand.is_some_and(|(_, arity, ..)| arity.abs() > 2)
             && self.spec.keys.positions(&request).is_some_and(|positions| !positions.is_empty());
         if has_key { Keys::Range(2, 2, 1) } else { Keys::None }
+    }
+
+    /// Returns the flags of the first key, and those of the later ones.
+    pub(super) fn key_flags(self) -> [Vec<&'static str>; 2] {
+        let first = match KEY_FLAGS.of(&self.name()) {
+            listed if !listed.is_empty() => listed,
+            _ if self.spec.may_write() => vec!["RW", "access", "update"],
+            _ => vec!["RO", "access"],
+        };
+        let later = LATER_KEY_FLAGS.of(&self.name());
+        [first.clone(), if later.is_empty() { first } else { later }]
     }
 
     pub(super) fn flags(self) -> Vec<&'static str> {

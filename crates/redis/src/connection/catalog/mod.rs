@@ -116,25 +116,32 @@ fn keys(kind: PortKind, request: &[Bytes], has_flags: bool) -> Result<Reply, Rep
         return Err(Reply::error("ERR Invalid arguments specified for command"));
     }
     let keys = positions.into_iter().filter_map(|position| request.get(position).cloned()).map(Reply::Bulk);
-    Ok(Reply::Array(keys.map(|key| if has_flags { Reply::Array(vec![key, key_flags(spec)]) } else { key }).collect()))
+    let flags = Entry::of(spec, request).key_flags();
+    let with_flags = |(at, key): (usize, Reply)| Reply::Array(vec![key, statuses(&flags[at.min(1)])]);
+    Ok(Reply::Array(if has_flags { keys.enumerate().map(with_flags).collect() } else { keys.collect() }))
 }
 
 fn describe(entry: Entry) -> Reply {
-    let (spec, name) = (entry.spec, entry.name());
+    let (spec, name, [flags, later]) = (entry.spec, entry.name(), entry.key_flags());
     let (range, specs) = match entry.keys() {
         Keys::None => ((0, 0, 0), Vec::new()),
-        Keys::Range(first, last, step) => ((first, last, step), vec![range_spec(spec, first, last, step)]),
-        Keys::Counted(at) => ((0, 0, 0), vec![counted_spec(spec, at)]),
-        Keys::OneAndCounted => ((1, 1, 1), vec![range_spec(spec, 1, 1, 1), counted_spec(spec, 2)]),
+        Keys::Range(first, last, step) if flags != later => {
+            let specs = vec![range_spec(&flags, first, first, step), range_spec(&later, first + step, last, step)];
+            ((first, last, step), specs)
+        }
+        Keys::Range(first, last, step) => ((first, last, step), vec![range_spec(&flags, first, last, step)]),
+        Keys::Counted(at) => ((0, 0, 0), vec![counted_spec(&flags, at)]),
+        Keys::OneAndCounted => ((1, 1, 1), vec![range_spec(&flags, 1, 1, 1), counted_spec(&later, 2)]),
         Keys::Found(range, _) => {
-            let unknown = || search("unknown", &[]);
-            (range, vec![key_spec(spec, unknown(), unknown())])
+            let fixed = (range.0 > 0).then(|| range_spec(&flags, range.0, range.1, range.2));
+            let unknown = key_spec(&later, search("unknown", &[]), search("unknown", &[]));
+            (range, fixed.into_iter().chain([unknown]).collect())
         }
     };
     Reply::Array(vec![
         Reply::copy(&name),
         Reply::Integer(entry.subcommand.map_or(spec.arity, |(_, arity, ..)| *arity).into()),
-        Reply::Set(entry.flags().into_iter().map(Reply::status).collect()),
+        statuses(&entry.flags()),
         Reply::Integer(range.0.into()),
         Reply::Integer(range.1.into()),
         Reply::Integer(range.2.into()),
@@ -148,24 +155,23 @@ fn describe(entry: Entry) -> Reply {
     ])
 }
 
-fn key_flags(spec: &Spec) -> Reply {
-    let flags: &[&str] = if spec.may_write() { &["RW", "access", "update"] } else { &["RO", "access"] };
+fn statuses(flags: &[&'static str]) -> Reply {
     Reply::Set(flags.iter().copied().map(Reply::status).collect())
 }
 
-fn key_spec(spec: &Spec, begin: Reply, find: Reply) -> Reply {
-    Reply::map([("flags", key_flags(spec)), ("begin_search", begin), ("find_keys", find)])
+fn key_spec(flags: &[&'static str], begin: Reply, find: Reply) -> Reply {
+    Reply::map([("flags", statuses(flags)), ("begin_search", begin), ("find_keys", find)])
 }
 
-fn range_spec(spec: &Spec, first: i8, last: i8, step: i8) -> Reply {
+fn range_spec(flags: &[&'static str], first: i8, last: i8, step: i8) -> Reply {
     let last = if last < 0 { last } else { last - first };
     let find = search("range", &[("lastkey", last.into()), ("keystep", step.into()), ("limit", 0)]);
-    key_spec(spec, search("index", &[("index", first.into())]), find)
+    key_spec(flags, search("index", &[("index", first.into())]), find)
 }
 
-fn counted_spec(spec: &Spec, at: u8) -> Reply {
+fn counted_spec(flags: &[&'static str], at: u8) -> Reply {
     let find = search("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]);
-    key_spec(spec, search("index", &[("index", at.into())]), find)
+    key_spec(flags, search("index", &[("index", at.into())]), find)
 }
 
 fn search(kind: &str, fields: &[(&'static str, i64)]) -> Reply {
