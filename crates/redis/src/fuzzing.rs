@@ -146,7 +146,8 @@ fn evaluate(script: &[u8], argument: &[u8]) -> Reply {
 fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
     let hub = Arc::new(Hub::new(Level::new(Arc::new(MemoryKv::new())), Arc::default()));
     let scripts = Scripts { limits, ..Scripts::new(true) };
-    let services = Services { clock: Clock::default(), cursors: Cursors::default(), hub, scripts };
+    let show_script_call = Box::new(|_, _: &[Bytes]| {});
+    let services = Services { clock: Clock::default(), cursors: Cursors::default(), hub, scripts, show_script_call };
     let settings = Settings::new(&Empty, &services.clock, Layout::Versioned);
     let settings = Settings { budget: 5 * cpu::BUDGET, has_events: true, ..settings };
     let (mut db, mut replies) = (Db::new(settings, 0), Vec::new());

@@ -58,7 +58,11 @@ pub(crate) struct Services {
     pub(crate) cursors: Cursors,
     pub(crate) hub: Arc<Hub>,
     pub(crate) scripts: Scripts,
+    pub(crate) show_script_call: ShowCall,
 }
+
+/// Shows a request in a database to the node's monitors.
+type ShowCall = Box<dyn Fn(u32, &[Bytes]) + Send + Sync>;
 
 /// Returns the approximate memory that a request needs.
 pub(crate) fn size(request: &[Bytes]) -> usize {

@@ -59,6 +59,7 @@ impl Host for Commands<'_, '_> {
             Ok(spec) => {
                 // Redis cannot undo a script, so it refuses nothing after the first write of one without flags.
                 self.db.allows_oom |= !self.has_flags && spec.has(Flags::WRITE) && spec.margin(request) != Margin::None;
+                (self.services.show_script_call)(self.db.database(), request);
                 command::call(self.db, self.services, spec, request)?
             }
             Err(refusal @ Reply::Refusal(_)) => refusal,
