@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use coracle_kv::{
     Error, Level, ReadAt,
     auth::{UserId, UserTable},
@@ -109,15 +110,30 @@ impl Node {
         let hub = Arc::new(Hub::new(Level::new(kv.clone()), setup.budget.scheduler().clone()));
         let discovery = Arc::new(Discovery::new(&setup, &hub));
         let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(setup.has_scripting));
-        let services = Arc::new(Services { clock, cursors, hub, scripts });
+        let monitors = Arc::<Feed>::default();
+        let feed = monitors.clone();
+        let show_script_call = Box::new(move |database, request: &[Bytes]| {
+            if feed.is_active() {
+                feed.show(database, "lua", request.iter().map(|word| &word[..]));
+            }
+        });
+        let services = Arc::new(Services { clock, cursors, hub, scripts, show_script_call });
         let procedures = Arc::new(Procedures::new(kv.clone(), services.clone(), setup.topology.clone(), &setup.budget));
-        Node::of_port(kv, &setup, setup.kind(), services, procedures, discovery)
+        Node::of_port(kv, &setup, setup.kind(), services, procedures, discovery, monitors)
     }
 
     /// Returns the node for the Sentinel port, which has its own clients and statistics.
     pub(crate) fn for_sentinel(&self, setup: &Setup) -> Node {
         let (services, procedures) = (self.services.clone(), self.procedures.clone());
-        Node::of_port(self.kv.clone(), setup, PortKind::Sentinel, services, procedures, self.discovery.clone())
+        Node::of_port(
+            self.kv.clone(),
+            setup,
+            PortKind::Sentinel,
+            services,
+            procedures,
+            self.discovery.clone(),
+            Arc::default(),
+        )
     }
 
     fn of_port(
@@ -127,6 +143,7 @@ impl Node {
         services: Arc<Services>,
         procedures: Arc<Procedures>,
         discovery: Arc<Discovery>,
+        monitors: Arc<Feed>,
     ) -> Node {
         let (name, address, clients) = match setup.sentinel_address.filter(|_| kind == PortKind::Sentinel) {
             Some(address) => ("Sentinel", address, discovery.sentinel_clients.clone()),
@@ -146,7 +163,7 @@ impl Node {
             discovery,
             stats: Stats::new(),
             slow_log: SlowLog::default(),
-            monitors: Arc::default(),
+            monitors,
             resources: setup.resources.clone(),
             startup_bytes: (setup.resources)().memory_bytes,
             address,

@@ -1,6 +1,6 @@
 //! `MONITOR`, which streams the commands that this node's clients send.
 
-use std::{fmt::Write, io, time::SystemTime};
+use std::io;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -41,15 +41,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if !self.node.monitors.is_active() || Entry::of(spec, request).is_secret() {
             return;
         }
-        let (time, address) = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), self.details().address);
-        let (seconds, micros) = (time.as_secs(), time.subsec_micros());
-        let mut line = format!("{seconds}.{micros:06} [{database} {}]", address_text(address));
         let public = public_words(spec, request);
-        for (at, word) in request.iter().enumerate() {
-            let is_public = public.as_ref().is_none_or(|public| public.contains(&at));
-            quote(if is_public { word } else { REDACTED }, &mut line);
-        }
-        self.node.monitors.send("monitor", &line);
+        let is_public = |at| public.as_ref().is_none_or(|public| public.contains(&at));
+        let words = request.iter().enumerate().map(|(at, word)| if is_public(at) { word } else { REDACTED });
+        self.node.monitors.show(database, &address_text(self.details().address), words);
     }
 
     /// Moves the lines for this monitor to the output. Returns whether there were any.
@@ -88,21 +83,4 @@ fn public_words(spec: &Spec, request: &[Bytes]) -> Option<Vec<usize>> {
         "auth" | "hello" => Some(vec![0]),
         _ => None,
     }
-}
-
-/// Appends a space and a word, in quotes and with Redis's escapes.
-fn quote(word: &[u8], line: &mut String) {
-    cpu::charge(cpu::ITEM + 8 * word.len());
-    line.push_str(" \"");
-    for &byte in word {
-        match byte {
-            b'\\' | b'"' | b'\n' | b'\r' | b'\t' => line.extend(byte.escape_ascii().map(char::from)),
-            0x07 => line.push_str("\\a"),
-            0x08 => line.push_str("\\b"),
-            b' '..=b'~' => line.push(byte.into()),
-            // Writing to a string cannot fail.
-            _ => write!(line, "\\x{byte:02x}").unwrap_or_default(),
-        }
-    }
-    line.push('"');
 }

@@ -3,6 +3,7 @@
 mod clients;
 mod config;
 mod feed;
+mod line;
 mod slow_log;
 mod stats;
 mod usage;

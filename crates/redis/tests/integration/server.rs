@@ -92,6 +92,9 @@ async fn monitor_shows_escaped_commands_but_no_credentials() {
     for line in lines.into_iter().chain([r#"2 "AUTH" "(redacted)""#, r#"2 "EXEC""#]) {
         assert_eq!(next_line(&mut monitor).await, line);
     }
+    client.ask("EVAL \"return redis.call('GET', 'n')\" 0").await;
+    assert!(next_line(&mut monitor).await.starts_with(r#"2 "EVAL""#));
+    assert!(monitor.reply().await.ends_with(r#" [2 lua] "GET" "n""#));
     assert!(client.ask("CLIENT LIST").await.contains("flags=O"));
     assert_eq!(monitor.ask("RESET").await, "+RESET");
     client.ask("PING").await;

@@ -1,0 +1,33 @@
+//! The lines that `MONITOR` prints.
+
+use std::{fmt::Write, time::SystemTime};
+
+use super::Feed;
+use crate::cpu;
+
+impl Feed {
+    /// Sends a command to the monitors. `source` is a client's address, or `lua`.
+    pub(crate) fn show<'a>(&self, database: u32, source: &str, words: impl Iterator<Item = &'a [u8]>) {
+        let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let mut line = format!("{}.{:06} [{database} {source}]", time.as_secs(), time.subsec_micros());
+        words.for_each(|word| quote(word, &mut line));
+        self.send("monitor", &line);
+    }
+}
+
+/// Appends a space and a word, in quotes and with Redis's escapes.
+fn quote(word: &[u8], line: &mut String) {
+    cpu::charge(cpu::ITEM + 8 * word.len());
+    line.push_str(" \"");
+    for &byte in word {
+        match byte {
+            b'\\' | b'"' | b'\n' | b'\r' | b'\t' => line.extend(byte.escape_ascii().map(char::from)),
+            0x07 => line.push_str("\\a"),
+            0x08 => line.push_str("\\b"),
+            b' '..=b'~' => line.push(byte.into()),
+            // Writing to a string cannot fail.
+            _ => write!(line, "\\x{byte:02x}").unwrap_or_default(),
+        }
+    }
+    line.push('"');
+}
