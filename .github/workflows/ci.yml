@@ -107,7 +107,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install stable --profile minimal && rustup default stable
-      - run: sudo apt-get update && sudo apt-get install --yes python3-yaml
+      - run: sudo apt-get update && sudo apt-get install --yes python3-yaml redis-tools
       - run: helm lint --strict packaging/helm/coracle
       - run: docker compose --file packaging/compose/compose.yaml config --quiet
       - run: cargo build --locked --package coracle-server
