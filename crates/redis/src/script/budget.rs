@@ -15,8 +15,8 @@ const STACK_BYTES_MAX: usize = 1400 << 10;
 
 /// The current run's remaining [`Limits`].
 ///
-/// Once a run is aborted, every [check](Budget::check) fails. Luau checks at each call, return and loop iteration, so a
-/// script cannot escape by catching the error.
+/// Once a run is aborted, every [check](Budget::check) fails. The prelude checks after each error that it catches, so no
+/// more of the script runs.
 pub(super) struct Budget {
     limits: Cell<Limits>,
     deadline: Cell<Instant>,
@@ -39,9 +39,10 @@ impl Budget {
         }
     }
 
-    pub(super) fn start(&self, limits: Limits) {
+    /// Starts a run. Its time counts from `started`.
+    pub(super) fn start(&self, limits: Limits, started: Instant) {
         self.limits.set(limits);
-        self.deadline.set(Instant::now() + limits.timeout.saturating_sub(limits.elapsed));
+        self.deadline.set(started + limits.timeout.saturating_sub(limits.elapsed));
         self.stack_start.set(stack_position());
     }
 
@@ -57,7 +58,7 @@ impl Budget {
     }
 
     /// Aborts the run because it has exceeded a limit.
-    pub(super) fn refuse(&self, problem: String) -> Error {
+    fn refuse(&self, problem: String) -> Error {
         self.abort(Reply::refusal(format!("ERR {problem}")).into())
     }
 
@@ -70,13 +71,17 @@ impl Budget {
         self.refuse(format!("script uses too much memory: maximum {max} bytes"))
     }
 
+    pub(super) fn is_aborted(&self) -> bool {
+        self.failure.borrow().is_some()
+    }
+
     pub(super) fn is_overdue(&self) -> bool {
         Instant::now() >= self.deadline.get()
     }
 
     /// Checks the time and the stack.
     pub(super) fn check(&self) -> Result<()> {
-        if self.failure.borrow().is_some() {
+        if self.is_aborted() {
             return Err(aborted());
         }
         if self.is_overdue() {

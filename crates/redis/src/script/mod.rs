@@ -1,10 +1,9 @@
-//! Lua scripts and functions: a sandbox that runs Redis's dialect of Lua 5.1 on Luau.
+//! Lua scripts and functions: a sandbox around Lua 5.1, with Redis's libraries.
 //!
 //! The sandbox knows no commands. A script reaches them through its [`Host`].
 
 mod budget;
 mod cache;
-mod dialect;
 mod header;
 mod library;
 mod sandbox;

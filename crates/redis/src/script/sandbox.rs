@@ -1,19 +1,21 @@
 //! A thread's Lua state, with the scripts that it has compiled.
 
-use std::{cell::Cell, collections::HashMap, rc::Rc, sync::OnceLock, thread, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::HashMap,
+    rc::Rc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
-use mlua::{
-    Error, Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState,
-    chunk::{ChunkMode, Compiler},
-};
+use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, RegistryKey, StdLib, Table, Value, VmState};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Digest, Host, Limits, SOURCE_BYTES_MAX, ScriptFlags, dialect,
+    Digest, Host, Limits, SOURCE_BYTES_MAX, ScriptFlags,
     header::Header,
     library::{self, State},
-    values,
+    values::{self, Entry},
 };
 use crate::{
     data::{Failure, Result},
@@ -21,12 +23,16 @@ use crate::{
     resp::Reply,
 };
 
+/// The Lua code that builds the sandbox.
+const PRELUDE: [&str; 3] =
+    [include_str!("prelude/main.lua"), include_str!("prelude/standard.lua"), include_str!("prelude/redis.lua")];
 /// Maximum number of compiled scripts in a state.
 const PROGRAMS_MAX: usize = 4000;
 /// Heap size above which a state is dropped after a run, unless half of it is garbage.
 const RETAINED_BYTES_MAX: usize = 32 << 20;
-/// Stack for Luau's recursive parser and compiler, which cannot be interrupted.
-const COMPILER_STACK_BYTES: usize = 32 << 20;
+/// The memory limit times the number of instructions between two budget checks. One instruction can take as long as
+/// reading the whole heap, so a script with a larger heap is checked more often.
+const WORK_PER_CHECK: usize = 1 << 30;
 /// Timeout for the code that registers a library's functions, as in Redis.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -56,7 +62,8 @@ pub(crate) struct Program {
     pub(crate) digest: Digest,
     pub(crate) header: Header,
     kind: Kind,
-    main: Function,
+    /// The main function. Unlike a `Function`, a key does not use one of mlua's 8,000 references.
+    main: RegistryKey,
 }
 
 /// A function that a library registers.
@@ -79,14 +86,13 @@ pub(crate) struct Call<'a> {
 /// A Lua state that runs one script at a time.
 pub(crate) struct Sandbox {
     programs: HashMap<(Kind, Digest), Rc<Program>>,
-    globals: Table,
-    library_globals: Table,
-    /// The names `KEYS` and `ARGV`.
-    inputs: [LuaString; 2],
+    compile: Function,
     load: Function,
     run_script: Function,
     run_function: Function,
     state: Rc<State>,
+    /// The start of the current command, whose time includes compiling.
+    started: Instant,
     /// Whether a run was aborted, which may have skipped the prelude's cleanup.
     has_aborted: bool,
     lua: Lua,
@@ -96,6 +102,7 @@ impl Sandbox {
     /// Calls `work` with this thread's sandbox.
     pub(crate) fn with<T>(work: impl FnOnce(&mut Sandbox) -> Result<T>) -> Result<T> {
         let mut sandbox = IDLE.take().map_or_else(|| Sandbox::new().map(Box::new), Ok).map_err(internal)?;
+        sandbox.started = Instant::now();
         let result = work(&mut sandbox);
         let lua = &sandbox.lua;
         let is_small = || {
@@ -109,32 +116,16 @@ impl Sandbox {
     }
 
     fn new() -> mlua::Result<Sandbox> {
-        static PRELUDE: OnceLock<Vec<u8>> = OnceLock::new();
-        let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
+        let libraries = StdLib::MATH | StdLib::STRING | StdLib::TABLE;
+        // This option also installs an `xpcall` that takes arguments, which the prelude needs.
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(false))?;
-        // Only the prelude gets Luau's fast calls to builtins, which skip the budget check.
-        lua.globals().set_safeenv(true);
         let state = Rc::new(State::new());
-        let bytecode = match PRELUDE.get() {
-            Some(bytecode) => bytecode,
-            None => Compiler::new().compile(include_str!("prelude.lua")).map(|it| PRELUDE.get_or_init(|| it))?,
-        };
-        let prelude = lua.load(&bytecode[..]).set_name(format!("={}", library::PRELUDE)).set_mode(ChunkMode::Binary);
-        let (globals, library_globals, load, run_script, run_function) = prelude.call(library::open(&lua, &state)?)?;
-        let checked = state.clone();
-        lua.set_interrupt(move |_| checked.budget.check().map(|()| VmState::Continue));
-        Ok(Sandbox {
-            programs: HashMap::new(),
-            globals,
-            library_globals,
-            inputs: [lua.create_string("KEYS")?, lua.create_string("ARGV")?],
-            load,
-            run_script,
-            run_function,
-            state,
-            has_aborted: false,
-            lua,
-        })
+        let [main, standard, redis] =
+            PRELUDE.map(|source| lua.load(source).set_name(format!("={}", library::PRELUDE)).into_function());
+        let (compile, load, run_script, run_function) =
+            main?.call((standard?, redis?, library::open(&lua, &state)?))?;
+        let (programs, started) = (HashMap::new(), Instant::now());
+        Ok(Sandbox { programs, compile, load, run_script, run_function, state, started, has_aborted: false, lua })
     }
 
     /// Returns the program with a digest. Its source code is read only if this sandbox has not compiled it yet.
@@ -142,34 +133,35 @@ impl Sandbox {
         &mut self,
         kind: Kind,
         digest: Digest,
+        limits: Limits,
         source: impl FnOnce() -> Result<Bytes>,
     ) -> Result<Rc<Program>> {
         if let Some(program) = self.programs.get(&(kind, digest)) {
             return Ok(program.clone());
         }
         // Another node may have replaced a library in the meantime.
-        Some(self.compile(kind, &source()?)?).filter(|it| it.digest == digest).ok_or_else(Failure::inconsistent)
+        let program = self.compile(kind, &source()?, limits)?;
+        if program.digest == digest { Ok(program) } else { Err(Failure::inconsistent()) }
     }
 
     /// Compiles source code, unless that has already been done.
-    pub(crate) fn compile(&mut self, kind: Kind, source: &[u8]) -> Result<Rc<Program>> {
+    pub(crate) fn compile(&mut self, kind: Kind, source: &[u8], limits: Limits) -> Result<Rc<Program>> {
         error::check_size("script", source.len(), SOURCE_BYTES_MAX)?;
         let digest = Digest::of(source);
         if let Some(program) = self.programs.get(&(kind, digest)) {
             return Ok(program.clone());
         }
-        let ((header, code), globals, what) = match kind {
-            Kind::Script => (Header::of_script(source)?, &self.globals, "script (new function)"),
-            Kind::Library => (Header::of_library(source)?, &self.library_globals, "function"),
+        let ((header, code), what) = match kind {
+            Kind::Script => (Header::of_script(source)?, "script (new function)"),
+            Kind::Library => (Header::of_library(source)?, "function"),
         };
-        let bytecode = bytecode(code, digest).map_err(|error| match error {
-            Error::SyntaxError { message, .. } => {
-                Reply::error(format!("ERR Error compiling {what}: {}:{message}", kind.chunk())).into()
+        let main = self.within(limits, |Sandbox { lua, compile, .. }| {
+            match compile.call((lua.create_string(code)?, format!("@{}", kind.chunk()), kind == Kind::Library))? {
+                Value::String(problem) => Ok(Err(values::line(&problem))),
+                main => lua.create_registry_value(main).map(Ok),
             }
-            error => internal(error),
         })?;
-        let chunk = self.lua.load(bytecode).set_name(format!("={}", kind.chunk())).set_mode(ChunkMode::Binary);
-        let main = chunk.set_environment(globals.clone()).into_function().map_err(internal)?;
+        let main = main.map_err(|problem| Reply::error(format!("ERR Error compiling {what}: {problem}")))?;
         let program = Rc::new(Program { digest, header, kind, main });
         self.programs.insert((kind, digest), program.clone());
         Ok(program)
@@ -177,14 +169,14 @@ impl Sandbox {
 
     /// Loads a library, and returns the functions that it registers.
     pub(crate) fn functions(&mut self, library: &Program, limits: Limits) -> Result<Vec<FunctionInfo>> {
-        let limits = Limits { timeout: limits.timeout.min(limits.elapsed + LOAD_TIMEOUT), ..limits };
-        let loaded = self.within(limits, |sandbox| {
-            let (is_loaded, result): (bool, Table) = sandbox.load.call(&library.main)?;
+        let timeout = limits.timeout.min(limits.elapsed + self.started.elapsed() + LOAD_TIMEOUT);
+        let loaded = self.within(Limits { timeout, ..limits }, |sandbox| {
+            let (is_loaded, result): (bool, Value) = sandbox.load.call(&library.main)?;
             if !is_loaded {
-                return Ok(Err(values::line(&result.raw_get("err")?)));
+                return Ok(Err(values::line(&sandbox.lua.unpack(result)?)));
             }
             let (mut functions, mut bytes) = (Vec::new(), 0);
-            for fields in result.sequence_values() {
+            for fields in sandbox.lua.unpack::<Table>(result)?.sequence_values() {
                 let Some(function) = function_info(&fields?, &sandbox.state)? else {
                     return Ok(Err("ERR unknown flag given".to_owned()));
                 };
@@ -215,22 +207,26 @@ impl Sandbox {
     ) -> Result<Reply> {
         self.within(limits, |sandbox| {
             let Sandbox { lua, state, .. } = sandbox;
-            let inputs = [values::list(lua, call.keys)?, values::list(lua, call.arguments)?];
+            let (keys, arguments) = (values::list(lua, state, call.keys)?, values::list(lua, state, call.arguments)?);
+            // Lua wrappers pack any number of words, but lose the line of an error in `return redis.call()`. A trial
+            // does without them, and a command with too many words ends it.
+            let (host, is_packed) = (&RefCell::new(host), !limits.is_trial);
             let (is_done, result): (bool, Value) = lua.scope(|scope| {
-                let host = scope.create_function_mut(|lua, (is_call, words): (bool, MultiValue)| {
-                    values::call(lua, state, host, is_call, &words)
-                })?;
-                if program.kind == Kind::Library {
-                    let (name, [keys, arguments]) = (lua.create_string(call.function)?, inputs);
-                    return sandbox.run_function.call((host, &program.main, name, keys, arguments));
-                }
-                sandbox.set_inputs(inputs.map(Value::Table))?;
-                let result = sandbox.run_script.call((host, &program.main))?;
-                sandbox.set_inputs([Value::Nil, Value::Nil]).map(|()| result)
+                let [call_fn, pcall_fn, check_fn] =
+                    [Entry::Call, Entry::ProtectedCall, Entry::CheckPermission].map(|entry| {
+                        scope.create_function(move |lua, words| {
+                            values::call(lua, state, *host.borrow_mut(), entry, (words, is_packed))
+                        })
+                    });
+                let (run, name) = match program.kind {
+                    Kind::Script => (&sandbox.run_script, None),
+                    Kind::Library => (&sandbox.run_function, Some(lua.create_string(call.function)?)),
+                };
+                run.call((&program.main, name, keys, arguments, is_packed, call_fn?, pcall_fn?, check_fn?))
             })?;
-            let (false, Value::Table(problem)) = (is_done, &result) else { return values::reply(state, &result) };
-            let mut text = values::line(&problem.raw_get("err")?);
-            if let Some(line) = problem.raw_get::<Option<usize>>("line")? {
+            let (false, Value::String(problem)) = (is_done, &result) else { return values::reply(state, &result) };
+            let mut text = values::line(problem);
+            if let Some(line) = state.error_line.get() {
                 let name = match program.kind {
                     Kind::Script => program.digest.to_string(),
                     Kind::Library => String::from_utf8_lossy(call.function).into_owned(),
@@ -241,16 +237,13 @@ impl Sandbox {
         })
     }
 
-    fn set_inputs(&self, values: [Value; 2]) -> mlua::Result<()> {
-        self.globals.set_readonly(false);
-        let result = self.inputs.iter().zip(values).try_for_each(|(name, value)| self.globals.raw_set(name, value));
-        self.globals.set_readonly(true);
-        result
-    }
-
     /// Runs `work` with a new budget.
     fn within<T>(&mut self, limits: Limits, work: impl FnOnce(&Sandbox) -> mlua::Result<T>) -> Result<T> {
-        self.state.start(limits);
+        self.state.start(limits, self.started);
+        let (state, interval) = (self.state.clone(), (WORK_PER_CHECK / limits.memory_bytes_max).clamp(4, 64));
+        let triggers = HookTriggers::new().every_nth_instruction(interval as u32);
+        let hook = move |_: &Lua, _: &mlua::debug::Debug<'_>| state.budget.check().map(|()| VmState::Continue);
+        self.lua.set_global_hook(triggers, hook).map_err(internal)?;
         self.lua.set_memory_limit(self.lua.used_memory() + limits.memory_bytes_max).map_err(internal)?;
         let result = work(self).inspect_err(|error| {
             if library::is_out_of_memory(error) {
@@ -262,24 +255,6 @@ impl Sandbox {
         self.has_aborted |= result.is_err();
         result
     }
-}
-
-/// Compiles code on a dedicated thread, so that the caller's stack size does not matter.
-fn bytecode(code: &[u8], digest: Digest) -> mlua::Result<Vec<u8>> {
-    let invalid = |message| Error::SyntaxError { message, incomplete_input: false };
-    let code =
-        dialect::translate(code, digest.short()).map_err(|line| invalid(format!("{line}: unexpected symbol")))?;
-    let compile = || {
-        Compiler::new().compile(&code).map_err(|error| match error {
-            Error::SyntaxError { message, .. } => message,
-            error => error.to_string(),
-        })
-    };
-    thread::scope(|scope| {
-        let builder = thread::Builder::new().name("lua-compiler".to_owned()).stack_size(COMPILER_STACK_BYTES);
-        let compiler = builder.spawn_scoped(scope, compile).map_err(Error::runtime)?;
-        compiler.join().map_err(|_| Error::runtime("the compiler failed"))?.map_err(invalid)
-    })
 }
 
 /// Returns `None` if the function has an unknown flag.

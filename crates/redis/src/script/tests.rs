@@ -33,7 +33,7 @@ impl Host for Counter {
 fn run_on(host: &mut Counter, source: &str, limits: Limits) -> Result<Reply> {
     let kind = if source.starts_with("#!lua name") { Kind::Library } else { Kind::Script };
     Sandbox::with(|sandbox| {
-        let program = sandbox.compile(kind, source.as_bytes())?;
+        let program = sandbox.compile(kind, source.as_bytes(), limits)?;
         sandbox.run(&program, Call { function: b"f", ..Call::default() }, limits, host)
     })
 }
@@ -47,7 +47,13 @@ fn run(source: &str) -> Reply {
 
 /// Checks that code is aborted, even if it tries to catch the error and continue.
 fn assert_aborted(code: &str, limits: Limits, is_expected: impl Fn(&Failure) -> bool) {
-    for catch in ["f()", "pcall(f)", "xpcall(f, function() end)", "coroutine.resume(coroutine.create(f))"] {
+    for catch in [
+        "f()",
+        "pcall(f)",
+        "xpcall(f, function() redis.call('handler') end)",
+        "xpcall(error, f)",
+        "coroutine.resume(coroutine.create(f))",
+    ] {
         let (source, mut host) = (format!("local function f() {code} end {catch} redis.call('after')"), Counter(0));
         let failure = run_on(&mut host, &source, limits).expect_err(code);
         assert!(is_expected(&failure), "{code:.200} in {catch}: {failure:?}");
@@ -62,11 +68,33 @@ fn is_refusal(words: &str) -> impl Fn(&Failure) -> bool {
 
 #[test]
 fn nothing_outruns_the_timeout() {
+    // The length operator doubles its guess until it finds a hole.
+    let guesses: String = (0..28).map(|bit| format!("[{}] = 1, ", 5 << bit)).collect();
+    let sparse = format!("local t = {{1, 1, 1, 1, {guesses}}} assert(#t > 2^29)");
+    let digits = "local s, t = ('0'):rep(2^22), {} for i = 1, 7000 do t[i] = s end";
     let long = "local a = ('1'):rep(2^22) local b, x = a .. '1'";
     for code in [
         "while true do end",
         "while true do pcall(function() while true do end end) end",
-        "('a'):rep(40):find(('a*'):rep(30) .. 'b')",
+        "while true do xpcall(function() while true do end end, function() while true do end end) end",
+        "local function loop() return loop() end loop()",
+        "local w = coroutine.wrap local function g(n) if n > 0 then w(g)(n - 1) w(g)(n - 1) end end g(50)",
+        "local _ = ('a'):rep(40):find(('a*'):rep(30) .. 'b')",
+        "local _ = ('a'):rep(1e6):gsub('.-b', '')",
+        "local _ = ('a'):rep(1e6):gsub('.-b', {})",
+        "local _ = ('a'):rep(1e6):gmatch('[' .. ('b'):rep(1e6) .. ']')()",
+        "local _ = ('('):rep(1e6):match('%b()')",
+        "local _ = ('a'):rep(1e6):match('^(.*)%1b')",
+        "local _ = ('a'):rep(1e6):gsub('', ('%0'):rep(1e6))",
+        "while true do local _ = (''):rep(2^31 - 1) end",
+        "table.insert({}, -2^31, 1)",
+        &format!("{sparse} table.insert(t, 1, 1)"),
+        &format!("{sparse} table.remove(t, 1)"),
+        &format!("{sparse} table.foreachi(t, math.randomseed)"),
+        &format!("{sparse} table.sort(t, rawequal)"),
+        &format!("{digits} math.max(unpack(t))"),
+        &format!("{digits} string.char(unpack(t))"),
+        &format!("{digits} string.format(('%d'):rep(7000), unpack(t))"),
         "local t = {} for i = 1, 60 do t = {t, t} end cjson.encode(t)",
         &format!("{long} local t = {{}} for i = 1, 1e5 do t[i] = i % 2 == 0 and a or b end table.sort(t)"),
         &format!("{long} {}", "x = a < b ".repeat(2000)),
@@ -77,9 +105,19 @@ fn nothing_outruns_the_timeout() {
 }
 
 #[test]
-fn search_that_cannot_be_interrupted_is_refused() {
-    let code = "('a'):rep(2^21):find(('a'):rep(2^20) .. 'b', 1, true)";
-    assert_aborted(code, GENEROUS, is_refusal("pattern too long"));
+fn compiling_does_not_outrun_the_timeout() {
+    let failure = run_on(&mut Counter(0), &format!("local a return a{}", " or a".repeat(200_000)), BRIEF).unwrap_err();
+    assert!(is_refusal("timed out")(&failure), "{failure:?}");
+}
+
+#[test]
+fn plain_search_takes_linear_time() {
+    assert_eq!(run("return ('a'):rep(2^21):find(('a'):rep(2^19) .. 'b', 1, true)"), Reply::Null);
+}
+
+#[test]
+fn garbage_does_not_count_against_the_memory_limit() {
+    assert_eq!(run("local s = ('x'):rep(2^19) for i = 1, 200 do local _ = s .. i end return 1"), Reply::Integer(1));
 }
 
 #[test]
@@ -89,6 +127,8 @@ fn nothing_outgrows_the_memory_limit() {
         "local s = 'x' while true do s = s .. s end",
         "local t = {} while true do t[#t + 1] = ('x'):rep(1000) .. #t end",
         "('x'):rep(2^31 - 1)",
+        "local _ = ('x'):rep(1e4):gsub('x', ('y'):rep(1e4))",
+        "local _ = ('x'):rep(1e6):find(('x?'):rep(1e6))",
         &format!("{shared} table.concat(t)"),
         &format!("{shared} cjson.encode(t)"),
         &format!("{shared} cmsgpack.pack(t)"),
@@ -115,13 +155,15 @@ fn recursion_fits_the_stack_of_a_blocking_thread() {
         "local function f() coroutine.wrap(f)() end f()".to_owned(),
         "local function f() ('a'):gsub('a', f) end f()".to_owned(),
         "return setmetatable({}, {__index = function(t) return t.a end}).a".to_owned(),
-        "error(setmetatable({}, {__tostring = function(t) return tostring(t) end}))".to_owned(),
-        "('a'):rep(1e4):find(('a?'):rep(1e4))".to_owned(),
+        "tostring(setmetatable({}, {__tostring = function(t) return (tostring(t)) end}))".to_owned(),
+        "local function f() table.sort({1, 2}, f) end f()".to_owned(),
+        "local function f() error(select(2, xpcall(f, type))) end f()".to_owned(),
+        "cjson.decode_max_depth(1e9) cjson.decode(('{\"a\":'):rep(1e5))".to_owned(),
         "cmsgpack.unpack(('\\145'):rep(1e6))".to_owned(),
         "cjson.decode(('['):rep(1e6))".to_owned(),
         format!("{nested} cjson.encode_max_depth(1e9) cjson.encode(t)"),
         format!("return {}1{}", "(".repeat(5000), ")".repeat(5000)),
-        format!("return 1{}", " + 1".repeat(5000)),
+        format!("return 1{}", " ^ 1".repeat(5000)),
         format!("{}{}", "return function() ".repeat(5000), "end ".repeat(5000)),
         " ".repeat(SOURCE_BYTES_MAX + 1),
     ];
@@ -144,6 +186,7 @@ fn script_cannot_change_anything_that_it_can_reach() {
             if type(t) ~= 'table' or seen[t] then return end
             seen[t], count = true, count + 1
             assert(not pcall(rawset, t, 'leak', 1) and not pcall(setmetatable, t, {}) and not pcall(table.insert, t, 1))
+            assert(not pcall(function() t[next(t)] = 1 end) and select(2, pairs(t)) == t)
             visit(getmetatable(t))
             for _, value in pairs(t) do visit(value) end
         end
@@ -167,31 +210,45 @@ fn run_starts_without_the_state_of_earlier_runs() {
     assert_eq!([run(library), run(library)], [Reply::Integer(1), Reply::Integer(1)]);
 }
 
-/// The budget checks move whenever the source changes.
 #[test]
-fn rewriting_keeps_the_meaning_of_code() {
-    let code = r#"
-        local t, s = {a = {b = 1}, [2] = 0.5}, [==[ ]] .. --]==] --[[ .. ]] .. '--' -- ' ..
-        function t.a.join(x, ...) return x .. select('#', ...) .. ... end
-        function t:get(k) return self[k] end
-        t . a.b, t[t.a.b] = -t.a.b ^ 2 + #s, 1e+2 local u = {...} local v = {t.a.join('a', .1 + .2, 2)}
-        for i = 1, 2 do u[#u + 1] = i < 2 == true and(1 / 3)..t:get(2)..#{1, 2} or type "x" .. type{} .. 2 ^ 53 end
-        "#;
-    let result = "return table.concat({t.a.b, t[1], v[1], u[1], u[2], '\\x41\\\\x\0'}, ' ')";
-    for padding in 0..100 {
-        let expected = "10 100 a20.3 0.333333333333330.52 stringtable9.007199254741e+15 x41\\x\0";
-        assert_eq!(run(&format!("{code} {result} -- {padding}")), Reply::copy(expected));
-    }
+fn script_cannot_change_the_collector() {
+    run(r"collectgarbage('stop') collectgarbage('stop\0') collectgarbage('setpause\0', 1e6)");
+    garbage_does_not_count_against_the_memory_limit();
 }
 
 #[test]
-fn if_expressions_are_not_operands() {
-    for code in ["local a = 'x' return a < if a then a else a", "return (if true then 1 else 2)"] {
-        assert!(matches!(run(code), Reply::Error(error) if error.contains("compiling")), "{code}");
-    }
+fn bytecode_is_not_loaded() {
+    let bytecode = mlua::Lua::new().load("return 1").into_function().unwrap().dump(false);
+    let failure = Sandbox::with(|sandbox| sandbox.compile(Kind::Script, &bytecode, GENEROUS).map(drop)).unwrap_err();
+    assert!(
+        matches!(&failure, Failure::Command(Reply::Error(text)) if text.contains("unexpected symbol")),
+        "{failure:?}"
+    );
 }
 
 #[test]
-fn replacements_may_have_needless_escapes() {
-    assert_eq!(run("return (string.gsub('a-b', '(%-)', '%.%1%%'))"), Reply::copy("a.-%b"));
+fn huge_range_is_not_unpacked() {
+    for range in ["-2^31, 2^31 - 1", "0, 2^31 - 1", "'-2', 2^31 - 1", "2^31, 2^31 - 1", "1, 2^31 - 1", "-2^31"] {
+        let reply = run(&format!("return unpack({{1}}, {range})"));
+        assert!(matches!(&reply, Reply::Error(text) if text.contains("too many results")), "{range}: {reply:?}");
+    }
+}
+
+/// Lua and mlua assert in debug builds that the stack has room.
+#[test]
+fn full_stack_does_not_crash_any_function() {
+    let source = "
+        local words = {} for i = 1, 7999 do words[i] = tostring(i) end
+        local function many() return unpack(words, 1, COUNT) end
+        assert(select('#', pcall(many)) == COUNT + 1)
+        for _, f in pairs(LIBRARY) do
+            if type(f) == 'function' then coroutine.resume(coroutine.create(function() f(many()) end)) end
+        end";
+    for library in "_G bit cjson cmsgpack coroutine math redis string struct table".split(' ') {
+        for count in ["50", "7960", "7985", "7997"] {
+            let reply = run(&source.replace("LIBRARY", library).replace("COUNT", count));
+            let is_refused = matches!(&reply, Reply::Refusal(text) if count != "50" && text.contains("memory"));
+            assert!(reply == Reply::Null || is_refused, "{library} with {count}: {reply:?}");
+        }
+    }
 }

@@ -1,20 +1,22 @@
 //! Converts between Lua values and Redis requests and replies.
 
 use bytes::Bytes;
-use mlua::{IntoLua, Lua, LuaString, MultiValue, Result, Table, Value};
+use mlua::{Error, IntoLua, Lua, LuaString, MultiValue, Result, Table, Value};
 
 use super::{
     Host,
-    library::{State, as_number, number_text},
+    library::{Rejection, State, as_number, number_text, truncate},
 };
 use crate::{number, resp::Reply};
 
 /// Maximum reply nesting depth. Deeper tables are replaced with an error.
 const DEPTH_MAX: usize = 200;
+/// Maximum number of words that a command receives on the Lua stack, which has 8,000 slots for a Rust function.
+const UNPACKED_WORDS_MAX: usize = 7900;
 
 /// Returns a Lua array of strings.
-pub(super) fn list(lua: &Lua, words: &[Bytes]) -> Result<Table> {
-    array(lua, words.iter(), |word| lua.create_string(word))
+pub(super) fn list(lua: &Lua, state: &State, words: &[Bytes]) -> Result<Table> {
+    array(lua, state, words.iter(), |word| lua.create_string(word))
 }
 
 /// Returns text that fits on one protocol line.
@@ -22,58 +24,101 @@ pub(super) fn line(text: &LuaString) -> String {
     text.to_string_lossy().trim_end_matches(['\r', '\n']).replace(['\r', '\n'], " ")
 }
 
-/// Executes a script's request, or only checks its permissions. Returns the result and whether it is an error.
+/// The functions through which a script reaches its [`Host`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Entry {
+    Call,
+    ProtectedCall,
+    CheckPermission,
+}
+
+/// Executes a script's request, or only checks its permissions. Packed arguments are a count and a table.
 pub(super) fn call(
     lua: &Lua,
     state: &State,
     host: &mut dyn Host,
-    is_call: bool,
-    words: &MultiValue,
-) -> Result<(Value, bool)> {
+    entry: Entry,
+    (arguments, is_packed): (MultiValue, bool),
+) -> Result<Value> {
     state.budget.check()?;
-    let (mut request, mut bytes) = (Vec::with_capacity(words.len()), 0);
+    let request = if is_packed {
+        let (count, words): (usize, Table) = lua.unpack_multi(arguments)?;
+        request(state, (1..=count).map(|index| words.raw_get(index)))?
+    } else {
+        // Without room on the stack, the reply could not be converted.
+        if arguments.len() > UNPACKED_WORDS_MAX {
+            return Err(state.budget.out_of_memory());
+        }
+        request(state, arguments.into_iter().map(Ok))?
+    };
+    let reply = match request {
+        Some(words) if words.is_empty() => {
+            Reply::error("ERR Please specify at least one argument for this redis lib call")
+        }
+        Some(words) if entry == Entry::CheckPermission => match host.permits(&words) {
+            Ok(is_permitted) => return Ok(Value::Boolean(is_permitted)),
+            Err(reply) => reply,
+        },
+        Some(words) => host.call(&words).map_err(|failure| state.budget.abort(failure))?,
+        None => Reply::error("ERR Lua redis lib command arguments must be strings or integers"),
+    };
+    match reply {
+        Reply::Error(text) if entry != Entry::ProtectedCall => Err(Error::external(Rejection(text.to_string()))),
+        reply => value(lua, state, &reply),
+    }
+}
+
+/// Returns `None` if a word is neither a string nor a number.
+fn request(state: &State, words: impl Iterator<Item = Result<Value>>) -> Result<Option<Vec<Bytes>>> {
+    let (mut request, mut bytes) = (Vec::with_capacity(words.size_hint().0), 0);
     for word in words {
-        let word = match (word, as_number(word)) {
+        let word = word?;
+        let word = match (&word, as_number(&word)) {
             (Value::String(text), _) => Bytes::copy_from_slice(&text.as_bytes()),
             (_, Some(number)) => number_text(number, 17).into(),
-            _ => break,
+            _ => return Ok(None),
         };
         bytes += word.len();
         state.budget.check_size(bytes)?;
         request.push(word);
     }
-    let reply = if words.is_empty() {
-        Reply::error("ERR Please specify at least one argument for this redis lib call")
-    } else if request.len() < words.len() {
-        Reply::error("ERR Lua redis lib command arguments must be strings or integers")
-    } else if is_call {
-        host.call(&request).map_err(|failure| state.budget.abort(failure))?
-    } else {
-        match host.permits(&request) {
-            Ok(is_permitted) => return Ok((Value::Boolean(is_permitted), false)),
-            Err(reply) => reply,
-        }
-    };
-    Ok((value(lua, &reply, state.uses_resp3.get())?, matches!(reply, Reply::Error(_))))
+    Ok(Some(request))
 }
 
-fn array<T, V: IntoLua>(lua: &Lua, items: impl Iterator<Item = T>, convert: impl Fn(T) -> Result<V>) -> Result<Table> {
+fn array<T, V: IntoLua>(
+    lua: &Lua,
+    state: &State,
+    items: impl Iterator<Item = T>,
+    convert: impl Fn(T) -> Result<V>,
+) -> Result<Table> {
     let table = lua.create_table_with_capacity(items.size_hint().0, 0)?;
-    items.zip(1..).try_for_each(|(item, index)| table.raw_seti(index, convert(item)?))?;
+    for (item, index) in items.zip(1..) {
+        // Lua hashes only a sample of a long string, so creating one can search all similar strings.
+        if index % 16 == 0 {
+            state.budget.check()?;
+        }
+        table.raw_seti(index, convert(item)?)?;
+    }
     Ok(table)
 }
 
 /// Converts a command's reply.
-fn value(lua: &Lua, reply: &Reply, is_resp3: bool) -> Result<Value> {
+fn value(lua: &Lua, state: &State, reply: &Reply) -> Result<Value> {
+    let is_resp3 = state.uses_resp3.get();
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
     let tagged = |tag: &str, value: Value| lua.create_table_from([(tag, value)]).map(Value::Table);
-    let convert = |reply: &Reply| value(lua, reply, is_resp3);
+    let convert = |reply: &Reply| value(lua, state, reply);
     let verbatim = |format: &[u8], bytes: &[u8]| {
         let fields = lua.create_table_from([("format", string(format)?), ("string", string(bytes)?)])?;
         tagged("verbatim_string", Value::Table(fields))
     };
+    let insert = |table: &Table, key: &Reply, value: Value| {
+        state.budget.check()?;
+        table.raw_set(convert(key)?, value)
+    };
     let nested = |pairs: &[(Reply, Reply)]| {
-        array(lua, pairs.iter(), |(first, second)| array(lua, [first, second].into_iter(), convert))?.into_lua(lua)
+        let pair = |(first, second): &(Reply, Reply)| array(lua, state, [first, second].into_iter(), convert);
+        array(lua, state, pairs.iter(), pair).map(Value::Table)
     };
     match reply {
         Reply::Bulk(bytes) | Reply::Encoded(bytes) => string(bytes),
@@ -91,21 +136,21 @@ fn value(lua: &Lua, reply: &Reply, is_resp3: bool) -> Result<Value> {
         Reply::Verbatim(_, bytes) => string(bytes),
         Reply::Set(members) if is_resp3 => {
             let set = lua.create_table()?;
-            members.iter().try_for_each(|member| set.raw_set(convert(member)?, true))?;
+            members.iter().try_for_each(|member| insert(&set, member, Value::Boolean(true)))?;
             tagged("set", Value::Table(set))
         }
         Reply::Map(entries) | Reply::NestedMap(entries) if is_resp3 => {
             let map = lua.create_table()?;
-            entries.iter().try_for_each(|(key, value)| map.raw_set(convert(key)?, convert(value)?))?;
+            entries.iter().try_for_each(|(key, value)| insert(&map, key, convert(value)?))?;
             tagged("map", Value::Table(map))
         }
         Reply::Pairs(pairs) if is_resp3 => nested(pairs),
         Reply::NestedMap(pairs) => nested(pairs),
         Reply::Map(pairs) | Reply::Pairs(pairs) => {
-            array(lua, pairs.iter().flat_map(|(first, second)| [first, second]), convert).map(Value::Table)
+            array(lua, state, pairs.iter().flat_map(|(first, second)| [first, second]), convert).map(Value::Table)
         }
         Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
-            array(lua, items.iter(), convert).map(Value::Table)
+            array(lua, state, items.iter(), convert).map(Value::Table)
         }
     }
 }
@@ -137,10 +182,7 @@ impl Replier<'_> {
                 Some(reply) => reply,
                 None => return self.aggregate(table, depth + 1),
             },
-            // Numbers outside the integer range convert as they do in C on x86-64.
-            value => as_number(value).map_or(Reply::Null, |number| {
-                Reply::Integer(if number.abs() < i64::MAX as f64 { number as i64 } else { i64::MIN })
-            }),
+            value => as_number(value).map_or(Reply::Null, |number| Reply::Integer(truncate(number))),
         };
         self.count(reply.bytes()).map(|()| reply)
     }

@@ -43,8 +43,8 @@ pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_
     let function = libraries::function(db, name)?.ok_or_else(|| Reply::error("ERR Function not found"))?;
     let call = Call { function: name, ..parse_call(&mut args, "ERR Bad number of keys provided")? };
     Sandbox::with(|sandbox| {
-        let library =
-            sandbox.find_or_compile(Kind::Library, function.digest, || libraries::source(db, &function.library))?;
+        let library = sandbox
+            .find_or_compile(Kind::Library, function.digest, limits, || libraries::source(db, &function.library))?;
         host::run(db, services, args.command, Some(function.flags), |host| sandbox.run(&library, call, limits, host))
     })
 }
@@ -107,7 +107,7 @@ fn load(db: &mut Db<'_>, options: &[Bytes], source: &[u8], limits: Limits) -> Ou
 fn describe(db: &Db<'_>, source: &[u8], limits: Limits) -> Result<Library> {
     db.require_format("functions")?;
     Sandbox::with(|sandbox| {
-        let program = sandbox.compile(Kind::Library, source)?;
+        let program = sandbox.compile(Kind::Library, source, limits)?;
         let functions = sandbox.functions(&program, limits)?;
         let described: usize = functions.iter().flat_map(|function| &function.description).map(Bytes::len).sum();
         let bytes = (source.len() + described) as u64;

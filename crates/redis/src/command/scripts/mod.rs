@@ -59,7 +59,7 @@ fn eval(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcom
     let source = args.word()?;
     let call = parse_call(&mut args, error::NOT_AN_INTEGER)?;
     Sandbox::with(|sandbox| {
-        let program = sandbox.compile(Kind::Script, source)?;
+        let program = sandbox.compile(Kind::Script, source, limits)?;
         let queue = (!host::is_read_only(args.command)).then_some(Queue::Evaluated);
         loaded::add(db, &services.scripts, program.digest, source, queue)?;
         host::run(db, services, args.command, program.header.flags, |host| sandbox.run(&program, call, limits, host))
@@ -73,7 +73,7 @@ fn evalsha(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Out
     let call = parse_call(&mut args, error::NOT_AN_INTEGER)?;
     let script = loaded::find(db, &services.scripts, digest)?.ok_or_else(missing)?;
     Sandbox::with(|sandbox| {
-        let program = sandbox.find_or_compile(Kind::Script, digest, || script.source(db))?;
+        let program = sandbox.find_or_compile(Kind::Script, digest, limits, || script.source(db))?;
         host::run(db, services, args.command, program.header.flags, |host| sandbox.run(&program, call, limits, host))
     })
 }
@@ -88,10 +88,10 @@ fn parse_call<'a>(args: &mut Arguments<'a>, invalid: &'static str) -> Result<Cal
 
 fn script(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
     let scripts = &services.scripts;
-    scripts.admit(db)?;
+    let limits = scripts.admit(db)?;
     match (subcommand::parse(&mut args, SCRIPT)?, args.rest()) {
         ("LOAD", [source]) => {
-            let digest = Sandbox::with(|sandbox| Ok(sandbox.compile(Kind::Script, source)?.digest))?;
+            let digest = Sandbox::with(|sandbox| Ok(sandbox.compile(Kind::Script, source, limits)?.digest))?;
             loaded::add(db, scripts, digest, source, Some(Queue::Loaded))?;
             Ok(Reply::copy(digest.to_string()))
         }

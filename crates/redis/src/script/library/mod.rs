@@ -1,34 +1,34 @@
 //! The functions that scripts and the prelude call in Rust.
 
 mod bit;
+mod errors;
 mod json;
+mod math;
 mod msgpack;
 mod packing;
+mod pattern;
+mod strings;
 
-use std::{cell::Cell, fmt::Display, rc::Rc};
+use std::{cell::Cell, fmt::Display, rc::Rc, time::Instant};
 
-use mlua::{Error, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
+use mlua::{Error, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
 
+pub(super) use self::errors::{PRELUDE, Rejection, is_out_of_memory, root_cause};
 use super::{Digest, Limits, budget::Budget};
 use crate::{number, resp::REDIS_VERSION};
 
-/// The prelude's file name in Luau's errors.
-pub(super) const PRELUDE: &str = "prelude";
-/// Maximum number of values that a function returns, as in Lua 5.1.
-const RESULTS_MAX: usize = 8000;
-/// Maximum length of a line that `redis.log` writes, and of an error that [`explain`] rewords.
+/// Maximum number of values that a function returns. Rust can refer to fewer than 8,000 Lua values at a time.
+const RESULTS_MAX: usize = 7900;
+/// Maximum nesting depth in JSON and MessagePack. Each level refers to up to three Lua values.
+const NESTING_MAX: usize = 2500;
+/// Maximum length of a line that `redis.log` writes.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// Luau's errors for allocations that are too large.
-const MEMORY_ERRORS: [&str; 2] = ["not enough memory", "resulting string too large"];
-/// Luau error messages, and their Redis equivalents.
-const REWORDINGS: [(&str, &str); 2] = [
-    (": attempt to modify a readonly table", ": Attempt to modify a readonly table"),
-    (": invalid argument #", ": bad argument #"),
-];
 
 pub(super) struct State {
     pub(super) budget: Budget,
     pub(super) uses_resp3: Cell<bool>,
+    /// The script line that raised the latest error.
+    pub(super) error_line: Cell<Option<usize>>,
     /// The 48-bit generator state behind `math.random`.
     random: Cell<u64>,
     json: Rc<Cell<json::Settings>>,
@@ -36,32 +36,42 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new() -> State {
-        State { budget: Budget::new(), uses_resp3: Cell::new(false), random: Cell::new(0), json: Rc::default() }
+        State {
+            budget: Budget::new(),
+            uses_resp3: Cell::new(false),
+            error_line: Cell::new(None),
+            random: Cell::new(0),
+            json: Rc::default(),
+        }
     }
 
     /// Forgets everything about the previous run.
-    pub(super) fn start(&self, limits: Limits) {
-        self.budget.start(limits);
+    pub(super) fn start(&self, limits: Limits, started: Instant) {
+        self.budget.start(limits, started);
+        self.error_line.set(None);
         self.uses_resp3.set(false);
         self.random.set(fastrand::u64(..));
         self.json.take();
     }
 }
 
-/// Returns the prelude's own helpers, and the libraries that it passes on to scripts.
+/// Returns the prelude's own helpers, and the libraries from which it builds the globals.
 pub(super) fn open(lua: &Lua, state: &Rc<State>) -> Result<(Table, Table)> {
     let native = Module::new(lua, state)?;
     let version = REDIS_VERSION.split('.').fold(0, |sum, part| sum << 8 | part.parse::<u32>().unwrap_or(0));
     native.table.raw_set("REDIS_VERSION", REDIS_VERSION)?;
     native.table.raw_set("REDIS_VERSION_NUM", version)?;
-    native.add("explain", explain)?;
+    let shared = state.clone();
+    native
+        .table
+        .raw_set("explain", lua.create_function(move |lua, problem| errors::explain(lua, &shared, problem))?)?;
+    native.add("check", |_| Ok(()))?;
     native.add("log", log)?;
-    native.add("random", random)?;
-    native.add("randomseed", |args| {
-        args.state.random.set(u64::from(args.number(0)? as i64 as u32) << 16 | 0x330e);
-        Ok(())
-    })?;
-    native.add("refuse", |args| Err::<(), _>(args.state.budget.refuse(args.string(0)?.to_string_lossy())))?;
+    native.add("to_int", |args| Ok(args.int(0).ok()))?;
+    for (library, name) in [("string", "format"), ("table", "concat")] {
+        let original: Function = lua.globals().get::<Table>(library)?.get(name)?;
+        native.add(name, move |args| forward(args, &original))?;
+    }
     native.add("sha1hex", |args| {
         Ok(args.string(0).map_or_else(|_| Digest::of(b""), |text| Digest::of(&text.as_bytes())).to_string())
     })?;
@@ -73,6 +83,8 @@ pub(super) fn open(lua: &Lua, state: &Rc<State>) -> Result<(Table, Table)> {
         ("bit", bit::open(Module::new(lua, state)?)?),
         ("cjson", json::open(Module::new(lua, state)?, &state.json)?),
         ("cmsgpack", msgpack::open(Module::new(lua, state)?)?),
+        ("math", math::open(Module::new(lua, state)?)?),
+        ("string", strings::open(Module::new(lua, state)?)?),
         ("struct", packing::open(Module::new(lua, state)?)?),
     ];
     Ok((native.table, lua.create_table_from(libraries)?))
@@ -93,9 +105,8 @@ impl<'a> Module<'a> {
     fn add<R: IntoLuaMulti>(&self, name: &'static str, run: impl Fn(&Args<'_>) -> Result<R> + 'static) -> Result<()> {
         let state = self.state.clone();
         let function = self.lua.create_function(move |lua, values| {
-            // Luau does not check before calls from its own library, such as `table.foreach` callbacks.
             state.budget.check()?;
-            run(&Args { lua, state: &state, name, values })
+            run(&Args { lua, state: &state, name, values }).map_err(|error| errors::raised(lua, &state, &error))
         })?;
         self.table.raw_set(name, function)
     }
@@ -131,8 +142,25 @@ impl Args<'_> {
         self.lua.coerce_number(self.get(at).clone())?.ok_or_else(|| self.mistyped(at, "number"))
     }
 
+    fn integer(&self, at: usize) -> Result<i64> {
+        self.number(at).map(truncate)
+    }
+
     fn integer_or(&self, at: usize, default: i64) -> Result<i64> {
-        if self.get(at).is_nil() { Ok(default) } else { Ok(self.number(at)? as i64) }
+        if self.get(at).is_nil() { Ok(default) } else { self.integer(at) }
+    }
+
+    /// Like [`Args::integer`], for a parameter of the C type `int`.
+    fn int(&self, at: usize) -> Result<i32> {
+        self.integer(at).map(|number| number as i32)
+    }
+
+    fn int_or(&self, at: usize, default: i32) -> Result<i32> {
+        self.integer_or(at, default.into()).map(|number| number as i32)
+    }
+
+    fn is_true(&self, at: usize) -> bool {
+        !matches!(self.get(at), Value::Nil | Value::Boolean(false))
     }
 
     fn string(&self, at: usize) -> Result<LuaString> {
@@ -152,12 +180,17 @@ pub(super) fn as_number(value: &Value) -> Option<f64> {
     }
 }
 
+/// Truncates a number. Outside the integer range, it converts as it does in C on x86-64.
+pub(super) fn truncate(number: f64) -> i64 {
+    if number.abs() < i64::MAX as f64 { number as i64 } else { i64::MIN }
+}
+
 /// Formats a number like `%.{digits}g` in C.
 pub(super) fn number_text(number: f64, digits: i32) -> String {
     if number.fract() == 0.0 && number != 0.0 && number.abs() < 10_f64.powi(digits) {
         return (number as i64).to_string();
     }
-    number::general(number, digits)
+    if number.is_nan() && number.is_sign_negative() { "-nan".to_owned() } else { number::general(number, digits) }
 }
 
 fn type_name(value: &Value) -> &'static str {
@@ -178,50 +211,13 @@ fn array_shape(table: &Table) -> Result<Option<(usize, usize)>> {
     Ok(Some((count, max)))
 }
 
-fn cause(error: &Error) -> &Error {
-    match error {
-        Error::CallbackError { cause: inner, .. } => cause(inner),
-        error => error,
+/// Calls a function of Lua's own that may parse each argument as a number, if that fits into the budget.
+fn forward(args: &Args<'_>, original: &Function) -> Result<Value> {
+    for value in args.values.iter().filter(|value| value.as_string().is_some_and(|text| text.as_bytes().len() > 1024)) {
+        args.lua.coerce_number(value.clone())?;
+        args.state.budget.check()?;
     }
-}
-
-/// Returns an error's message, without mlua's prefix and traceback.
-pub(super) fn root_cause(error: &Error) -> String {
-    match cause(error) {
-        Error::RuntimeError(message) => message.lines().next().unwrap_or_default().to_owned(),
-        error => error.to_string(),
-    }
-}
-
-pub(super) fn is_out_of_memory(error: &Error) -> bool {
-    matches!(cause(error), Error::MemoryError(_))
-}
-
-/// Returns an error as Redis would raise it, and the script line that caused it. Aborts the run if memory is exhausted.
-fn explain(args: &Args<'_>) -> Result<(Value, Option<usize>)> {
-    let place = |frame: &mlua::debug::Debug<'_>| {
-        let chunk = frame.source().short_src.filter(|chunk| chunk.starts_with("user_"))?;
-        Some((chunk.into_owned(), frame.current_line()?))
-    };
-    let place = (1..32).map_while(|level| args.lua.inspect_stack(level, place)).flatten().next();
-    let line = place.as_ref().map(|(_, line)| *line);
-    let located =
-        |text: &str| place.as_ref().map_or(text.to_owned(), |(chunk, line)| format!("{chunk}:{line}: {text}"));
-    let message = match args.get(0) {
-        Value::Error(error) if is_out_of_memory(error) => return Err(args.state.budget.out_of_memory()),
-        Value::Error(error) => located(&root_cause(error)),
-        Value::String(text) if text.as_bytes().len() <= MESSAGE_BYTES_MAX && text.to_str().is_ok() => {
-            let text = text.to_string_lossy();
-            let unlocated = text.strip_prefix(PRELUDE).and_then(|rest| rest.strip_prefix(':')?.split_once(": "));
-            unlocated.map_or_else(|| text.clone(), |(_, text)| located(text))
-        }
-        other => return Ok((other.clone(), line)),
-    };
-    if MEMORY_ERRORS.iter().any(|error| message.ends_with(error)) {
-        return Err(args.state.budget.out_of_memory());
-    }
-    let message = REWORDINGS.iter().fold(message, |message, (from, to)| message.replacen(from, to, 1));
-    Ok((Value::String(args.lua.create_string(message)?), line))
+    original.call(&args.values)
 }
 
 /// Logs at the debug level only, so that a client cannot fill the node's log.
@@ -232,21 +228,4 @@ fn log(args: &Args<'_>) -> Result<()> {
     }
     tracing::debug!(text = %message.trim_ascii_end().escape_ascii(), "script called redis.log");
     Ok(())
-}
-
-/// Implements `math.random` with POSIX's `lrand48` generator, so that a seed gives the same numbers as in Redis.
-fn random(args: &Args<'_>) -> Result<f64> {
-    let bits = args.state.random.get().wrapping_mul(0x5_deec_e66d).wrapping_add(11) % (1 << 48);
-    args.state.random.set(bits);
-    let fraction = ((bits >> 17) % i32::MAX as u64) as f64 / f64::from(i32::MAX);
-    let (low, high) = match args.values.len() {
-        0 => return Ok(fraction),
-        1 => (1.0, args.number(0)?.trunc()),
-        2 => (args.number(0)?.trunc(), args.number(1)?.trunc()),
-        _ => return Err(Error::runtime("wrong number of arguments")),
-    };
-    if low > high {
-        return Err(args.invalid(args.values.len() - 1, "interval is empty"));
-    }
-    Ok((fraction * (high - low + 1.0)).floor() + low)
 }

@@ -3,7 +3,7 @@
 use mlua::{Error, MultiValue, Result, Table, Value};
 use rmp::{Marker, encode};
 
-use super::{Args, Module, RESULTS_MAX, array_shape, as_number};
+use super::{Args, Module, NESTING_MAX, RESULTS_MAX, array_shape, as_number};
 
 /// Depth at which tables are packed as `nil`, which also breaks cycles.
 const DEPTH_MAX: usize = 16;
@@ -18,8 +18,10 @@ pub(super) fn open(module: Module<'_>) -> Result<Table> {
         args.lua.create_string(out)
     })?;
     module.add("unpack", |args| unpack(args, 0, 0))?;
-    module.add("unpack_one", |args| unpack(args, 1, args.integer_or(1, 0)?))?;
-    module.add("unpack_limit", |args| unpack(args, args.number(1)? as i64, args.integer_or(2, 0)?))?;
+    module.add("unpack_one", |args| unpack(args, 1, args.int_or(1, 0)?))?;
+    module.add("unpack_limit", |args| unpack(args, args.int(1)?, args.int_or(2, 0)?))?;
+    module.table.raw_set("_NAME", "cmsgpack")?;
+    module.table.raw_set("_VERSION", "lua-cmsgpack 0.4.0")?;
     Ok(module.table)
 }
 
@@ -54,16 +56,16 @@ fn pack(args: &Args<'_>, value: &Value, depth: usize, out: &mut Vec<u8>) -> Resu
 
 /// Returns the next value's offset, or -1 at the end, followed by up to `limit` values. Without a limit and an offset,
 /// returns all values and no offset.
-fn unpack(args: &Args<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
+fn unpack(args: &Args<'_>, limit: i32, offset: i32) -> Result<MultiValue> {
     let input = args.string(0)?.as_bytes();
     if offset < 0 || limit < 0 {
         let len = input.len();
         return Err(Error::runtime(format!("Invalid request to unpack with offset of {offset} and limit of {len}.")));
     }
     let beyond = || Error::runtime(format!("Start offset {offset} greater than input length {}.", input.len()));
-    let mut reader = Reader { args, rest: input.get(offset as usize..).ok_or_else(beyond)? };
+    let mut reader = Reader { args, rest: input.get(offset as usize..).ok_or_else(beyond)?, depth: 0 };
     let (mut values, is_all) = (MultiValue::new(), limit == 0 && offset == 0);
-    while !reader.rest.is_empty() && (is_all || (values.len() as i64) < limit) {
+    while !reader.rest.is_empty() && (is_all || (values.len() as i32) < limit) {
         if values.len() == RESULTS_MAX {
             return Err(Error::runtime("too many return values at once; use unpack_one or unpack_limit instead."));
         }
@@ -79,6 +81,7 @@ fn unpack(args: &Args<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
 struct Reader<'a> {
     args: &'a Args<'a>,
     rest: &'a [u8],
+    depth: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -113,12 +116,13 @@ impl<'a> Reader<'a> {
             }
             Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => return self.table(operand, false),
             Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => return self.table(operand, true),
-            Marker::FixPos(_) | Marker::U8 | Marker::U16 | Marker::U32 | Marker::U64 => operand as f64,
+            Marker::FixPos(_) | Marker::U8 | Marker::U16 | Marker::U32 => operand as f64,
             Marker::FixNeg(number) => number.into(),
             Marker::I8 => (operand as i8).into(),
             Marker::I16 => (operand as i16).into(),
             Marker::I32 => (operand as i32).into(),
-            Marker::I64 => operand as i64 as f64,
+            // Redis reads both as signed.
+            Marker::I64 | Marker::U64 => operand as i64 as f64,
             Marker::F32 => f32::from_bits(operand as u32).into(),
             Marker::F64 => f64::from_bits(operand),
             // Redis supports neither the binary nor the extension types.
@@ -127,12 +131,17 @@ impl<'a> Reader<'a> {
     }
 
     fn table(&mut self, len: u64, is_map: bool) -> Result<Value> {
+        if self.depth == NESTING_MAX {
+            return Err(Error::runtime(format!("input nests too deeply: maximum {NESTING_MAX} levels")));
+        }
+        self.depth += 1;
         let table = self.args.lua.create_table()?;
         for index in 1..=len {
             self.args.state.budget.check()?;
             let key = if is_map { self.value()? } else { Value::Number(index as f64) };
             table.raw_set(key, self.value()?)?;
         }
+        self.depth -= 1;
         Ok(Value::Table(table))
     }
 }

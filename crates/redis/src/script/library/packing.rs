@@ -2,7 +2,7 @@
 
 use mlua::{Error, LuaString, MultiValue, Result, Table, Value};
 
-use super::{Args, Module, RESULTS_MAX, as_number};
+use super::{Args, Module, RESULTS_MAX, pattern::until_nul, truncate};
 
 /// Maximum size of an integer.
 const INTEGER_BYTES_MAX: usize = 32;
@@ -12,7 +12,7 @@ pub(super) fn open(module: Module<'_>) -> Result<Table> {
     module.add("unpack", unpack)?;
     module.add("size", |args| {
         let (text, mut len) = (args.string(0)?.as_bytes(), 0);
-        let mut format = Format::new(args, &text);
+        let mut format = Format { is_lenient: true, ..Format::new(args, &text) };
         while let Some(field) = format.next(len)? {
             match (field.kind, field.size) {
                 (Kind::Terminated, _) => return Err(args.invalid(0, "option 's' has no fixed size")),
@@ -50,11 +50,13 @@ struct Format<'a> {
     rest: &'a [u8],
     is_big_endian: bool,
     alignment: usize,
+    /// Whether unknown letters and digits are ignored, as they are by `size`.
+    is_lenient: bool,
 }
 
 impl<'a> Format<'a> {
     fn new(args: &'a Args<'a>, rest: &'a [u8]) -> Format<'a> {
-        Format { args, rest, is_big_endian: false, alignment: 1 }
+        Format { args, rest: until_nul(rest), is_big_endian: false, alignment: 1, is_lenient: false }
     }
 
     fn number_or(&mut self, default: usize) -> Result<usize> {
@@ -103,6 +105,7 @@ impl<'a> Format<'a> {
             b' ' => {}
             b'<' | b'>' => self.is_big_endian = option == b'>',
             b'!' => self.alignment = self.number_or(8)?,
+            _ if self.is_lenient && option.is_ascii_alphanumeric() => {}
             _ => return Err(self.args.invalid(0, format!("invalid format option '{}'", option.escape_ascii()))),
         }
         if !self.alignment.is_power_of_two() {
@@ -115,6 +118,8 @@ impl<'a> Format<'a> {
 fn pack(args: &Args<'_>) -> Result<LuaString> {
     let (text, mut out, mut at) = (args.string(0)?.as_bytes(), Vec::new(), 0);
     let mut format = Format::new(args, &text);
+    // Redis reports the first missing value as `nil`.
+    let args = &Args { values: args.values.iter().cloned().chain([Value::Nil]).collect(), ..*args };
     while let Some(Field { kind, start, size }) = format.next(out.len())? {
         args.state.budget.check_size(start)?;
         out.resize(start, 0);
@@ -123,7 +128,7 @@ fn pack(args: &Args<'_>) -> Result<LuaString> {
             Kind::Padding => 0,
             Kind::Float if size == 4 => (args.number(at)? as f32).to_bits().into(),
             Kind::Float => args.number(at)?.to_bits(),
-            Kind::Signed | Kind::Unsigned => args.number(at)? as i128 as u64,
+            Kind::Signed | Kind::Unsigned => unsigned(args.number(at)?),
             Kind::Characters | Kind::Terminated => {
                 let bytes = args.string(at)?.as_bytes();
                 let len = if size == 0 { bytes.len() } else { size };
@@ -141,13 +146,22 @@ fn pack(args: &Args<'_>) -> Result<LuaString> {
     args.lua.create_string(out)
 }
 
+/// Converts a number as C does on x86-64.
+fn unsigned(number: f64) -> u64 {
+    const HALF: f64 = i64::MAX as f64;
+    if number >= HALF { truncate(number - HALF).cast_unsigned() ^ 1 << 63 } else { truncate(number).cast_unsigned() }
+}
+
 /// Returns the values, followed by the position after them.
 fn unpack(args: &Args<'_>) -> Result<MultiValue> {
     let (text, data) = (args.string(0)?.as_bytes(), args.string(1)?.as_bytes());
-    let offset = usize::try_from(args.integer_or(2, 1)?.saturating_sub(1));
-    let mut offset = offset.map_err(|_| args.invalid(2, "offset must be 1 or greater"))?;
+    let offset = (args.integer_or(2, 1)? as usize).checked_sub(1);
+    let mut offset = offset.ok_or_else(|| args.invalid(2, "offset must be 1 or greater"))?;
     let (mut format, mut values) = (Format::new(args, &text), MultiValue::new());
     let too_short = || args.invalid(1, "data string too short");
+    if offset > data.len() && !format.rest.is_empty() {
+        return Err(too_short());
+    }
     while let Some(Field { kind, start, mut size }) = format.next(offset)? {
         if values.len() >= RESULTS_MAX {
             return Err(Error::runtime("stack overflow (too many results)"));
@@ -157,8 +171,8 @@ fn unpack(args: &Args<'_>) -> Result<MultiValue> {
             size =
                 rest.iter().position(|byte| *byte == 0).ok_or_else(|| Error::runtime("unfinished string in data"))?;
         } else if kind == Kind::Characters && size == 0 {
-            let previous = values.pop_back().as_ref().and_then(as_number);
-            size = previous.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))? as i64 as usize;
+            let previous = args.lua.coerce_number(values.pop_back().unwrap_or_default())?;
+            size = previous.ok_or_else(|| Error::runtime("format 'c0' needs a previous size")).map(unsigned)? as usize;
         }
         let bytes = rest.get(..size).ok_or_else(too_short)?;
         offset = start + size + usize::from(kind == Kind::Terminated);
@@ -168,7 +182,7 @@ fn unpack(args: &Args<'_>) -> Result<MultiValue> {
             _ => values.push_back(Value::Number(number(kind, bytes, format.is_big_endian))),
         }
     }
-    values.push_back(Value::Number(offset as f64 + 1.0));
+    values.push_back(Value::Number((offset + 1) as i64 as f64));
     Ok(values)
 }
 

@@ -3,7 +3,7 @@
 use mlua::{Error, Result, Table, Value};
 
 use super::Settings;
-use crate::script::library::Args;
+use crate::script::library::{Args, NESTING_MAX};
 
 enum Token {
     /// A value other than an array or object.
@@ -69,8 +69,7 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     fn open(&self, depth: usize) -> Result<Table> {
-        // Each level holds references to Lua values, whose number is limited.
-        if depth > self.settings.decode_depth_max.min(100_000) {
+        if depth > self.settings.decode_depth_max.min(NESTING_MAX) {
             let problem = format!("Found too many nested data structures ({depth}) at character {}", self.at);
             return Err(Error::runtime(problem));
         }
@@ -120,15 +119,26 @@ impl Parser<'_> {
             [b'f', b'a', b'l', b's', b'e', ..] => (Token::Scalar(Value::Boolean(false)), 5),
             [b'n', b'u', b'l', b'l', ..] => (Token::Scalar(Value::NULL), 4),
             rest => match number(rest) {
-                Some((number, len, is_valid)) if is_valid || self.settings.decodes_invalid => {
-                    (Token::Scalar(Value::Number(number)), len)
+                Some((len, is_valid)) if is_valid || self.settings.decodes_invalid => {
+                    (Token::Scalar(Value::Number(self.number(&rest[..len])?)), len)
                 }
-                _ if matches!(rest, [b'-' | b'0'..=b'9', ..]) => (Token::Invalid("invalid number"), 0),
+                _ if matches!(rest, [b'-' | b'0'..=b'9', ..]) || rest[0] == b'+' && self.settings.decodes_invalid => {
+                    (Token::Invalid("invalid number"), 0)
+                }
                 _ => (Token::Invalid("invalid token"), 0),
             },
         };
         self.at += len;
         Ok(token)
+    }
+
+    fn number(&self, text: &[u8]) -> Result<f64> {
+        if let Some(number) = str::from_utf8(text).ok().and_then(|text| text.parse().ok()) {
+            return Ok(number);
+        }
+        // Only Lua parses hexadecimal numbers.
+        let lua = self.args.lua;
+        Ok(lua.coerce_number(Value::String(lua.create_string(text)?))?.unwrap_or_default())
     }
 
     fn string(&mut self) -> Result<Token> {
@@ -176,29 +186,31 @@ fn unicode(text: &[u8]) -> Option<(char, usize)> {
     Some((character, 6 * character.len_utf16()))
 }
 
-/// Parses a numeric prefix like C's `strtod`. Returns the number, its length, and whether JSON allows its form.
-fn number(text: &[u8]) -> Option<(f64, usize, bool)> {
-    let digits =
-        |at: usize, radix| at + text[at..].iter().take_while(|byte| char::from(**byte).is_digit(radix)).count();
+/// Returns the length of the numeric prefix that C's `strtod` would parse, and whether JSON allows its form.
+fn number(text: &[u8]) -> Option<(usize, bool)> {
     let start = usize::from(matches!(text, [b'-' | b'+', ..]));
     let is_next = |word: &[u8]| text.get(start..start + word.len()).is_some_and(|it| it.eq_ignore_ascii_case(word));
-    let parse = |len: usize| str::from_utf8(&text[..len]).ok()?.parse().ok();
     if let Some(word) = [&b"infinity"[..], b"inf", b"nan"].into_iter().find(|word| is_next(word)) {
-        return Some((parse(start + word.len())?, start + word.len(), false));
+        return Some((start + word.len(), false));
     }
-    if is_next(b"0x") && digits(start + 2, 16) > start + 2 {
-        let values = text[start + 2..].iter().map_while(|byte| char::from(*byte).to_digit(16));
-        let size = values.fold(0.0, |sum, digit| 16.0 * sum + f64::from(digit));
-        return Some((if text[0] == b'-' { -size } else { size }, digits(start + 2, 16), false));
+    if is_next(b"0x") {
+        return Some((numeral(&text[start + 2..], 16, b'p').map_or(start + 1, |len| start + 2 + len), false));
     }
-    let mut len = digits(start, 10);
-    let is_valid = text[0] != b'+' && !(len > start + 1 && text[start] == b'0');
-    if len > 0 && text.get(len) == Some(&b'.') {
-        len = digits(len + 1, 10);
-    }
+    let is_valid = text[0] != b'+' && !matches!(text[start..], [b'0', b'0'..=b'9', ..]);
+    numeral(&text[start..], 10, b'e').filter(|_| text[0] != b'.').map(|len| (start + len, is_valid))
+}
+
+/// Returns the length of the digits that start `text`, with their fraction and exponent.
+fn numeral(text: &[u8], radix: u32, exponent: u8) -> Option<usize> {
+    let digits =
+        |at: usize, radix| at + text[at..].iter().take_while(|byte| char::from(**byte).is_digit(radix)).count();
+    let whole = digits(0, radix);
+    let len = if text.get(whole) == Some(&b'.') { digits(whole + 1, radix) } else { whole };
     match text[len..] {
-        [b'e' | b'E', b'0'..=b'9', ..] | [b'e' | b'E', b'+' | b'-', b'0'..=b'9', ..] => len = digits(len + 2, 10),
-        _ => {}
+        _ if whole == 0 && len <= 1 => None,
+        [letter, b'0'..=b'9', ..] | [letter, b'+' | b'-', b'0'..=b'9', ..] if letter | 0x20 == exponent => {
+            Some(digits(len + 2, 10))
+        }
+        _ => Some(len),
     }
-    Some((parse(len)?, len, is_valid))
 }

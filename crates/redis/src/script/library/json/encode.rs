@@ -3,7 +3,7 @@
 use mlua::{Error, Result, Table, Value};
 
 use super::Settings;
-use crate::script::library::{Args, array_shape, as_number, number_text, type_name};
+use crate::script::library::{Args, NESTING_MAX, array_shape, as_number, number_text, type_name};
 
 pub(super) fn encode(args: &Args<'_>, value: &Value, settings: &Settings) -> Result<Vec<u8>> {
     let mut encoder = Encoder { args, settings, out: Vec::new(), depth: 0 };
@@ -53,7 +53,7 @@ impl Encoder<'_> {
     /// Returns a table's length, or 0 if it is an object.
     fn array_len(&self, table: &Table) -> Result<usize> {
         self.args.state.budget.check()?;
-        if self.depth > self.settings.encode_depth_max {
+        if self.depth > self.settings.encode_depth_max.min(NESTING_MAX) {
             return Err(Error::runtime(format!("Cannot serialise, excessive nesting ({})", self.depth)));
         }
         let Settings { sparse_ratio, sparse_safe, converts_sparse, .. } = *self.settings;
@@ -92,6 +92,7 @@ impl Encoder<'_> {
     fn number(&self, number: f64) -> Result<String> {
         match self.settings.encodes_invalid {
             Some(false) if !number.is_finite() => Err(unsupported("number", "must not be NaN or Inf")),
+            Some(true) if number.is_nan() => Ok("nan".to_owned()),
             None if !number.is_finite() => Ok("null".to_owned()),
             _ => Ok(number_text(number, self.settings.digits as i32)),
         }

@@ -10,7 +10,7 @@ use std::{cell::Cell, ops::RangeInclusive, rc::Rc};
 
 use mlua::{Result, Table, Value};
 
-use super::{Args, Module};
+use super::{Args, MESSAGE_BYTES_MAX, Module, pattern::until_nul};
 
 const COUNTS: RangeInclusive<usize> = 0..=i32::MAX as usize;
 const DEPTHS: RangeInclusive<usize> = 1..=i32::MAX as usize;
@@ -93,7 +93,13 @@ impl Json<'_> {
         let shared = self.settings.clone();
         self.module.add(name, move |args| {
             let mut settings = shared.get();
-            run(args, &mut settings).inspect(|_| shared.set(settings))
+            let count = if name == "encode_sparse_array" { 3 } else { 1 };
+            if name.contains('_') && args.values.len() > count {
+                return Err(args.invalid(count, "found too many arguments"));
+            }
+            let result = run(args, &mut settings);
+            shared.set(settings);
+            result
         })
     }
 }
@@ -104,7 +110,7 @@ fn only<'a>(args: &'a Args<'_>) -> Result<&'a Value> {
 
 /// Sets a numeric option if there is an argument for it, and returns its value.
 fn count(args: &Args<'_>, at: usize, range: RangeInclusive<usize>, option: &mut usize) -> Result<usize> {
-    let value = usize::try_from(args.integer_or(at, *option as i64)?).ok().filter(|value| range.contains(value));
+    let value = usize::try_from(args.int_or(at, *option as i32)?).ok().filter(|value| range.contains(value));
     let invalid = || args.invalid(0, format!("expected integer between {} and {}", range.start(), range.end()));
     *option = value.ok_or_else(invalid)?;
     Ok(*option)
@@ -118,7 +124,8 @@ fn switch(args: &Args<'_>, option: &mut bool) -> Result<bool> {
         Value::String(word) if *word == "on" || *word == "off" => *option = *word == "on",
         _ => {
             let word = args.string(0)?.as_bytes();
-            return Err(args.invalid(0, format!("invalid option '{}'", word[..word.len().min(32)].escape_ascii())));
+            let shown = String::from_utf8_lossy(until_nul(&word[..word.len().min(MESSAGE_BYTES_MAX)]));
+            return Err(args.invalid(0, format!("invalid option '{shown}'")));
         }
     }
     Ok(*option)
