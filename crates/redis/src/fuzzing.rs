@@ -82,7 +82,7 @@ pub fn script_seeds() -> Vec<Vec<u8>> {
     seeds.map(|seed| seed.as_bytes().to_vec()).into()
 }
 
-/// Passes the input to `cjson`, `cmsgpack`, `struct` or `bit`, as its first byte selects.
+/// Passes the input to `cjson`, `cmsgpack`, `struct`, or `bit` and the pattern matcher, as its first byte selects.
 ///
 /// # Panics
 /// If a decoded value does not survive a round trip.
@@ -113,6 +113,9 @@ pub fn script_libraries(data: &[u8]) {
             pcall(function() return struct.pack(format, struct.unpack(format, data)) end)
         else
             for _, f in pairs(bit) do pcall(f, format, data) end
+            pcall(string.find, data, format, #format - 8)
+            local ok, same_text = pcall(string.gsub, data, format, '%0')
+            return not ok or same_text == data
         end
         return true";
     let reply = evaluate(CHECK, data);

@@ -117,6 +117,8 @@ impl RedisServer {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new(program());
         command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(directory.path().join("socket"));
+        // Scripts compare strings in the server's locale.
+        command.env("LC_ALL", "C");
         command.arg("--dir").arg(directory.path()).stdin(Stdio::null()).stdout(Stdio::null());
         let process = command.spawn().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
         RedisServer { directory, process }

@@ -21,6 +21,7 @@ mod library;
 mod limits;
 mod lists;
 mod logins;
+mod lua;
 mod memory;
 mod messages;
 mod migration;
