@@ -15,8 +15,8 @@ const STACK_BYTES_MAX: usize = 1400 << 10;
 
 /// The current run's remaining [`Limits`].
 ///
-/// Once a run is aborted, every [check](Budget::check) fails. The prelude checks after each error that it catches, so no
-/// more of the script runs.
+/// Once a run is aborted, every [check](Budget::check) fails. The prelude checks after each error that it catches, so
+/// no more of the script runs.
 pub(super) struct Budget {
     limits: Cell<Limits>,
     deadline: Cell<Instant>,

@@ -12,7 +12,7 @@ use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, RegistryKe
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Digest, Host, Limits, SOURCE_BYTES_MAX, ScriptFlags,
+    Digest, Host, Limits, SOURCE_BYTES_MAX, ScriptFlags, TRIAL_BYTES,
     header::Header,
     library::{self, State},
     values::{self, Entry},
@@ -208,9 +208,10 @@ impl Sandbox {
         self.within(limits, |sandbox| {
             let Sandbox { lua, state, .. } = sandbox;
             let (keys, arguments) = (values::list(lua, state, call.keys)?, values::list(lua, state, call.arguments)?);
-            // Lua wrappers pack any number of words, but lose the line of an error in `return redis.call()`. A trial
-            // does without them, and a command with too many words ends it.
-            let (host, is_packed) = (&RefCell::new(host), !limits.is_trial);
+            // Lua wrappers pack any number of words, but lose the line of an error in `return redis.call()`. The
+            // first trial does without them, and a command with too many words ends it.
+            let is_packed = !limits.is_trial || limits.memory_bytes_max > TRIAL_BYTES;
+            let host = &RefCell::new(host);
             let (is_done, result): (bool, Value) = lua.scope(|scope| {
                 let [call_fn, pcall_fn, check_fn] =
                     [Entry::Call, Entry::ProtectedCall, Entry::CheckPermission].map(|entry| {

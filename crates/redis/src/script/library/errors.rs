@@ -94,7 +94,11 @@ pub(super) fn raised(lua: &Lua, state: &State, error: &Error) -> Error {
     if is_out_of_memory(error) {
         return state.budget.out_of_memory();
     }
-    Error::runtime(String::from_utf8_lossy(&locate(frames(lua), root_cause(error).as_bytes())))
+    match root_cause(error) {
+        // Lua itself raises this one, and gives it no position in a C function.
+        message if message.starts_with("table index is ") => Error::runtime(message),
+        message => Error::runtime(String::from_utf8_lossy(&locate(frames(lua), message.as_bytes()))),
+    }
 }
 
 /// Returns the value that a script sees for an error, and records the error's line. Aborts the run if memory is
