@@ -46,10 +46,11 @@ const STRINGS: &str = r#"
     ' 7 '  'z9'  'inf'  'nan'  '%'  '.'  ('ab'):rep(20)  ('x'):rep(300)"#;
 
 const TABLES: &str = "
-    {}  {1, 2, 3}  {3, 1, 2, 5, 4, 9, 7, 8, 6}  {'b', 'a', 'c'}  {0.1 + 0.2, 1e15, 'x'}  {1, nil, 3}  {nil, 2}  {[0] = 0, 1}
-    {[1] = 1, [2] = 2, [4] = 4}  {[20] = 1}  {[-1] = 1, [1.5] = 2}  {[true] = false}  {1, 2, a = 3}  {{}, {1}, {a = {}}}
-    {a = 1, b = 'B', c = false, ab = {}}  {jid = 1, klass = 2, state = 3, queue = 4, worker = 5, tags = 6, data = 7}
-    {cjson.null, true}  {err = 'MINE x'}  {err = 1}  {__metatable = 1}  setmetatable({1, 2}, meta)  {1/0}  {type}";
+    {}  {1, 2, 3}  {3, 1, 2, 5, 4, 9, 7, 8, 6}  {'b', 'a', 'c'}  {0.1 + 0.2, 1e15, 'x'}  {1, nil, 3}  {nil, 2}
+    {[0] = 0, 1}  {[1] = 1, [2] = 2, [4] = 4}  {[20] = 1}  {[-1] = 1, [1.5] = 2}  {[true] = false}  {1, 2, a = 3}
+    {{}, {1}, {a = {}}}  {a = 1, b = 'B', c = false, ab = {}}
+    {jid = 1, klass = 2, state = 3, queue = 4, worker = 5, tags = 6, data = 7}  {cjson.null, true}  {err = 'MINE x'}
+    {err = 1}  {__metatable = 1}  setmetatable({1, 2}, meta)  {1/0}  {type}";
 
 const FUNCTIONS: &str = "
     log  type  math.max  function() end  function(a) return a end  function(a, b) return a > b end
@@ -75,14 +76,15 @@ const FORMAT_PARTS: &str = r"
     %  %y  %*  %100d  %------d  x  \000";
 
 const JSON_PARTS: &str = r#"
-    [  ]  {  }  ,  :  \032  \n  1  -0  0.5  1e400  1E+2  01  0x1F  0x1.8p1  +1  -  .5  1.  inf  -Infinity  NaN  -nan  true
-    false  null  nul  "a"  ""  "\\n\\/"  "\\u00e9\\u0000"  "\\ud83d\\ude00"  "\\udc00"  "\\x"  "\255\t"  "  \000  []  {}
-    [1,null,2]  [[[1]]]  {"id":1,"name":2,"data":{},"opts":[],"delay":5,"id":6}  12345678901234567890"#;
+    [  ]  {  }  ,  :  \032  \n  1  -0  0.5  1e400  1E+2  01  0x1F  0x1.8p1  +1  -  .5  1.  inf  -Infinity  NaN  -nan
+    true  false  null  nul  "a"  ""  "\\n\\/"  "\\u00e9\\u0000"  "\\ud83d\\ude00"  "\\udc00"  "\\x"  "\255\t"  "  \000
+    []  {}  [1,null,2]  [[[1]]]  {"id":1,"name":2,"data":{},"opts":[],"delay":5,"id":6}  12345678901234567890"#;
 
 const MESSAGE_PARTS: &str = r"
-    \0  \1  \127  \255  \192  \193  \194  \195  \161a  \162bc  \144  \145  \146  \128  \129  \130  \196\1a  \202\63\192\0\0
-    \203\63\185\153\153\153\153\153\154  \204\200  \205\1\2  \206\255\0\0\1  \207\255\0\0\0\0\0\0\1  \208\200  \209\200\1
-    \210\200\0\0\1  \211\200\0\0\0\0\0\0\1  \217\1a  \218\0\1a  \219\0\0\0\1a  \220\0\1  \222\0\1  \212\1\1";
+    \0  \1  \127  \255  \192  \193  \194  \195  \161a  \162bc  \144  \145  \146  \128  \129  \130  \196\1a
+    \202\63\192\0\0  \203\63\185\153\153\153\153\153\154  \204\200  \205\1\2  \206\255\0\0\1  \207\255\0\0\0\0\0\0\1
+    \208\200  \209\200\1  \210\200\0\0\1  \211\200\0\0\0\0\0\0\1  \217\1a  \218\0\1a  \219\0\0\0\1a  \220\0\1  \222\0\1
+    \212\1\1";
 
 const LAYOUT_PARTS: &str =
     r"<  >  !  !2  !3  \32  b  B  h  H  i  I  i1  I3  i8  I9  l  L  T  f  d  x  c  c0  c2  s  q  =";

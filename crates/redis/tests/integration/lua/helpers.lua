@@ -36,7 +36,8 @@ local function cut(value)
 end
 -- Avoids the keys whose order depends on an address, or on the hash of a long string.
 local function key(value)
-    return (type(value) == "table" or type(value) == "function" or type(value) == "thread") and type(value) or cut(value)
+    local kind = type(value)
+    return (kind == "table" or kind == "function" or kind == "thread") and kind or cut(value)
 end
 local meta = {}
 for event in ("add sub mul div mod pow unm concat call index eq lt le len"):gmatch("%a+") do

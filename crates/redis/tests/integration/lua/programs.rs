@@ -15,22 +15,24 @@ const STATEMENTS: &str = "
     log ( $values )  log ( $any )  log ( $number )  log ( $string )  log ( t , u )  log $table  log $text  $call
     n = $number  s = $string  t = $table  n , m = m , n  $place = $any  $place , $place = $values
     local n = $number  local s , z = $string , $string  local a , b , c = $values log ( a , b , c )  local b log ( b )
-    t [ # t + 1 ] = $any  t [ $small ] = nil  table . insert ( t , $small , $any )  log ( table . remove ( t , $small ) )
+    t [ # t + 1 ] = $any  t [ $small ] = nil  table . insert ( t , $small , $any )
+    log ( table . remove ( t , $small ) )
     do $block end  if $any then $block end  if $test then $block else $block end
     if $test then $block elseif $test then $block elseif $any then $block else $block end
     while $test do tick ( ) $block end  while true do tick ( ) $statement if $test then break end $statement end
     repeat tick ( ) local done = $test $statement until done  repeat $statement break until false
     for n = $small , $small do tick ( ) $block end  for m = $number , $number , $number do tick ( ) $block end
-    for k , v in pairs ( $table ) do log ( k , v ) $block end  for n , v in ipairs ( t ) do tick ( ) log ( n , v ) $block end
+    for k , v in pairs ( $table ) do log ( k , v ) $block end
+    for n , v in ipairs ( t ) do tick ( ) log ( n , v ) $block end
     for k in next , $table do log ( k ) end  for s in ( $string ) : gmatch '%w' do tick ( ) $block end
     for n , m in function ( _ , i ) if i < 2 then return i + 1 , i end end , nil , 0 do $block end
     local function f $body log ( f ( $values ) )  function f $body  function u . call $body log ( u . call ( $values ) )
     u . inner = { } function u . inner : run $body log ( u . inner : run ( $values ) )
-    local fs = { } for n = 1 , 2 do fs [ n ] = function ( ) n = n + 1 return n end end log ( fs [ 1 ] ( ) , fs [ 1 ] ( ) , fs [ 2 ] ( ) )
+    local c = { } for n = 1 , 2 do c [ n ] = function ( ) n = n + 1 return n end end log ( $closure , $closure )
     local function down ( i , ... ) if i == 0 then return $any end return down ( i - 1 ) end log ( down ( 300 ) )
     log ( pcall ( function ( ... ) $block end , $values ) )  log ( pcall ( function ( ... ) $statement $failure end ) )
     log ( xpcall ( function ( ... ) $statement $failure end , function ( e ) return type ( e ) , e end ) )
-    local co = coroutine . create ( function ( ... ) log ( coroutine . yield ( ... ) ) $block end ) $resume $resume $resume
+    local co = coroutine . create ( function ( ... ) log ( coroutine . yield ( ... ) ) $block end ) $resume $resume
     for v in coroutine . wrap ( function ( ... ) coroutine . yield ( $number ) $block end ) do log ( v ) end
     m = 1 ; ( log ) ( $any )  local a = 1 ( log ) ( a )  local a = { } ( a . b or log ) ( a )";
 
@@ -55,7 +57,8 @@ const TEXTS: &str = r#"
 
 const STRINGS: &str = "
     $text  $text  s  z  type ( $any )  tostring ( $number )  cut ( $string .. $string )  cut ( $string .. $number )
-    cut ( $number .. $string .. $number )  ( $string ) : upper ( )  s : sub ( $small , $small )  ( '%5s' ) : format ( $number )";
+    cut ( $number .. $string .. $number )  ( $string ) : upper ( )  s : sub ( $small , $small )
+    ( '%5s' ) : format ( $number )";
 
 const TESTS: &str = "
     true  false  $number $comparison $number  $string $comparison $string  o $comparison p  $any == $any  $any ~= $any
@@ -79,11 +82,13 @@ fn rule(name: &str) -> (&'static str, &'static str) {
         "step" => only("$statement  $statement ;"),
         "statement" => (STATEMENTS, "log ( m , z )  n = n + 1  log ( ... )"),
         "failure" => only(FAILURES),
+        "closure" => only("c [ 1 ] ( )  c [ 2 ] ( )"),
         "resume" => only("log ( coroutine . resume ( co , $values ) ) log ( coroutine . status ( co ) )"),
         "call" => only("f ( $values )  f ( )  f $text  f $table  u : get ( $any )  u : get $text  o ( $values )"),
         "values" => ("$any  $any , $values  $any , $call  ...  $any , ...  unpack ( t )", "n  nil , s  ..."),
         "any" => (
-            "$number  $string  $test  $table  nil  $place  ( $call )  ( ... )  $any and $any  $any or $any  function $body",
+            "$number  $string  $test  $table  nil  $place  ( $call )  ( ... )  $any and $any  $any or $any
+            function $body",
             "n  s  nil  false",
         ),
         "place" => ("t [ $small ]  u . b  u . c  u [ $string ]  o . x  t [ key ( $any or 1 ) ]", "u . b  t [ 1 ]"),
