@@ -6,7 +6,7 @@
 //! | Feature | Adds |
 //! |---|---|
 //! | `etcd` | etcd's v3 API on the gRPC port |
-//! | `redis` | The Redis port, whose script engine needs a C++ compiler |
+//! | `redis` | The Redis port, with its Lua interpreter |
 //! | `tls` | TLS on the client ports |
 //!
 //! If any node has a Redis port, enable `redis` on all voters: the leader executes the other nodes' Redis commands,
