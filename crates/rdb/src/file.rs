@@ -1,0 +1,140 @@
+//! Reads an RDB file: a header, then keys and opcodes, then a checksum.
+
+use std::io::Read;
+
+use bytes::Bytes;
+
+use crate::{
+    Error, Item, Kind, Limits,
+    input::{Input, Result},
+    value,
+};
+
+const MODULE_VALUE: u8 = 7;
+const SLOT_SIZES: u8 = 0xf4;
+pub(crate) const FUNCTION: u8 = 0xf5;
+const MODULE_DATA: u8 = 0xf7;
+const IDLE_TIME: u8 = 0xf8;
+const FREQUENCY: u8 = 0xf9;
+const PROPERTY: u8 = 0xfa;
+const DATABASE_SIZES: u8 = 0xfb;
+const DEADLINE_MILLIS: u8 = 0xfc;
+const DEADLINE_SECONDS: u8 = 0xfd;
+const DATABASE: u8 = 0xfe;
+const END: u8 = 0xff;
+
+/// A key in a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Key {
+    /// The database number.
+    pub database: u64,
+    /// The key's name.
+    pub name: Bytes,
+    /// The key's deadline, in Unix milliseconds.
+    pub expires_at: Option<i64>,
+}
+
+/// A part of a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Record {
+    /// A key, whose value [`Reader::value`] can read next.
+    Key(Key, Kind),
+    /// A function library's source code.
+    Function(Bytes),
+    /// Data that only the named module can interpret: a key's value, or the module's own state.
+    Module(String, Option<Key>),
+}
+
+/// A streaming reader for an RDB file. It never reads beyond the file's end, and makes many small reads, so pass it a
+/// buffered reader.
+pub struct Reader<R> {
+    input: Input<R>,
+    database: u64,
+    /// The type of the value that comes next.
+    unread: Option<u8>,
+}
+
+impl<R: Read> Reader<R> {
+    /// Reads the header.
+    ///
+    /// # Errors
+    /// If the input is not an RDB file, or its version is not supported.
+    pub fn open(reader: R, limits: Limits) -> Result<Reader<R>> {
+        let mut input = Input::new(reader, 0, limits);
+        let header: [u8; 9] =
+            input.array().map_err(|error| if matches!(error, Error::Truncated) { Error::NotRdb } else { error })?;
+        let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
+        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        input.version = value::check_version(version.ok_or(Error::NotRdb)?)?;
+        Ok(Reader { input, database: 0, unread: None })
+    }
+
+    /// Returns the next record, skipping an unread value. At the end, it verifies the checksum and returns `None`.
+    ///
+    /// # Errors
+    /// If the input is malformed or exceeds a limit. The reader cannot continue after an error.
+    pub fn record(&mut self) -> Result<Option<Record>> {
+        self.value(|_| Ok::<(), Error>(()))?;
+        let (input, mut expires_at) = (&mut self.input, None);
+        let record = loop {
+            match input.byte()? {
+                END => return self.finish().map(|()| None),
+                DATABASE => self.database = input.length()?,
+                DEADLINE_MILLIS => expires_at = Some(input.time()?),
+                DEADLINE_SECONDS => expires_at = Some(1000 * i64::from(u32::from_le_bytes(input.array()?))),
+                FREQUENCY => _ = input.byte()?,
+                IDLE_TIME => _ = input.length()?,
+                DATABASE_SIZES => _ = (input.length()?, input.length()?),
+                SLOT_SIZES => _ = (input.length()?, input.length()?, input.length()?),
+                PROPERTY => _ = (input.string()?, input.string()?, input.skipped.take()),
+                FUNCTION => break Record::Function(input.string()?),
+                MODULE_DATA => break Record::Module(skip_module(input)?, None),
+                MODULE_VALUE => {
+                    let key = Key { database: self.database, name: input.string()?, expires_at };
+                    input.check_skipped()?;
+                    break Record::Module(skip_module(input)?, Some(key));
+                }
+                tag => {
+                    let kind = value::kind(tag, input.version)?;
+                    self.unread = Some(tag);
+                    break Record::Key(Key { database: self.database, name: input.string()?, expires_at }, kind);
+                }
+            }
+        };
+        input.check_skipped().map(|()| Some(record))
+    }
+
+    /// Passes each item in the last record's value to `sink`.
+    ///
+    /// If a string exceeds the limit, this skips the rest of the value and returns the string's size. The reader can
+    /// then continue.
+    ///
+    /// # Errors
+    /// If `sink` fails, or the value is malformed.
+    pub fn value<E: From<Error>>(&mut self, mut sink: impl FnMut(Item) -> Result<(), E>) -> Result<Option<u64>, E> {
+        self.unread.take().map_or(Ok(()), |tag| self.input.value(tag, &mut sink))?;
+        Ok(self.input.skipped.take())
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        let (expected, stored) = (self.input.digest.clone().finalize(), u64::from_le_bytes(self.input.array()?));
+        // With `rdbchecksum no`, Redis writes zero.
+        if stored == expected || stored == 0 { Ok(()) } else { Err(Error::Checksum) }
+    }
+}
+
+/// Skips a module's ID and its tagged values. Returns the name in the ID.
+fn skip_module(input: &mut Input<impl Read>) -> Result<String> {
+    let alphabet: Vec<char> = ('A'..='Z').chain('a'..='z').chain('0'..='9').chain(['-', '_']).collect();
+    let id = input.length()?;
+    loop {
+        match input.length()? {
+            0 => return Ok((1..=9).map(|at| alphabet[(id >> (64 - 6 * at)) as usize & 0x3f]).collect()),
+            1 | 2 => _ = input.length()?,
+            3 => _ = input.array::<4>()?,
+            4 => _ = input.array::<8>()?,
+            5 => _ = (input.string()?, input.skipped.take()),
+            _ => return Err(Error::Invalid("module data")),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Reads the payloads of `DUMP` and `FUNCTION DUMP`. Both end with an RDB version (u16) and a checksum.
+
+use bytes::Bytes;
+
+use crate::{
+    Error, Item, Kind, Limits,
+    file::FUNCTION,
+    input::{CHECKSUM, Input, Result},
+    value,
+};
+
+/// The payload of `DUMP`, with a valid checksum and a supported version and type.
+pub struct Payload<'a> {
+    input: Input<&'a [u8]>,
+    tag: u8,
+    kind: Kind,
+}
+
+impl<'a> Payload<'a> {
+    /// Checks a payload.
+    ///
+    /// # Errors
+    /// If the checksum is wrong, or the version or the type is not supported.
+    pub fn open(payload: &'a [u8], limits: Limits) -> Result<Payload<'a>> {
+        let mut input = open(payload, limits)?;
+        let (version, tag) = (value::check_version(input.version)?, input.byte()?);
+        Ok(Payload { kind: value::kind(tag, version)?, input, tag })
+    }
+
+    /// Returns the value's type.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Passes each of the value's items to `sink`.
+    ///
+    /// # Errors
+    /// If `sink` fails, or the value is malformed or exceeds a limit. `sink` may have received some items by then.
+    pub fn read<E: From<Error>>(mut self, mut sink: impl FnMut(Item) -> Result<(), E>) -> Result<(), E> {
+        self.input.value(self.tag, &mut sink)?;
+        self.input.check_skipped()?;
+        if self.input.reader.is_empty() { Ok(()) } else { Err(Error::Invalid("data after the value").into()) }
+    }
+}
+
+/// Passes each library's source code in a `FUNCTION DUMP` payload to `sink`. All versions store it in the same way.
+///
+/// # Errors
+/// If `sink` fails, or the payload is malformed or exceeds a limit.
+pub fn read_functions<E: From<Error>>(
+    payload: &[u8],
+    limits: Limits,
+    mut sink: impl FnMut(Bytes) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut input = open(payload, limits)?;
+    while !input.reader.is_empty() {
+        let source = match input.byte()? {
+            FUNCTION => input.string()?,
+            tag => return Err(Error::Type(tag).into()),
+        };
+        input.check_skipped()?;
+        sink(source)?;
+    }
+    Ok(())
+}
+
+fn open(payload: &[u8], limits: Limits) -> Result<Input<&[u8]>> {
+    let checked = payload.split_last_chunk().filter(|(rest, sum)| CHECKSUM.checksum(rest).to_le_bytes() == **sum);
+    let (body, version) = checked.and_then(|(rest, _)| rest.split_last_chunk()).ok_or(Error::Checksum)?;
+    Ok(Input::new(body, u16::from_le_bytes(*version), limits))
+}

@@ -1,0 +1,136 @@
+//! Tests with files from real servers, and with damaged input.
+
+use bytes::Bytes;
+
+use crate::{
+    fuzzing::{self, LIMITS, SAMPLES, records, with_checksum},
+    *,
+};
+
+/// The first moment of the year 2100.
+const LATER: i64 = 4_102_444_800_000;
+
+fn words(text: &str) -> Vec<Bytes> {
+    text.replace("LONG", &"long".repeat(17)).split(' ').map(|word| word.to_owned().into()).collect()
+}
+
+fn hash(text: &str, deadlines: &[Option<i64>]) -> Value {
+    let field =
+        |(pair, at): (&[Bytes], &Option<i64>)| Field { name: pair[0].clone(), value: pair[1].clone(), expires_at: *at };
+    Value::Hash(words(text).chunks(2).zip(deadlines).map(field).collect())
+}
+
+fn find(file: &[u8], name: &str) -> (Key, Value) {
+    let named = |record| match record {
+        (Record::Key(key, _), Some(value)) if key.name == name => Some((key, value)),
+        _ => None,
+    };
+    let (key, mut value) = records(file).0.into_iter().find_map(named).expect(name);
+    if let Value::Hash(fields) = &mut value {
+        fields.sort_by(|one, other| one.name.cmp(&other.name));
+    }
+    (key, value)
+}
+
+#[test]
+fn every_server_version_gives_the_same_values() {
+    for file in SAMPLES {
+        records(file).1.unwrap();
+        for (name, expected) in [
+            ("string", Value::String("ab".repeat(20).into())),
+            ("number", Value::String("-70000".into())),
+            ("list", Value::List(words("0 12 -100 4000 -30000 -8000000 2000000000 -9223372036854775808 a LONG"))),
+            ("integers", Value::Set(words("-1 70000"))),
+            ("set", Value::Set(words("a"))),
+            ("zset", Value::SortedSet(vec![("a".into(), 1.5), ("b".into(), f64::INFINITY)])),
+            ("large-zset", Value::SortedSet(vec![(words("LONG").remove(0), -2.0)])),
+            ("hash", hash("a 1", &[None])),
+            ("large-hash", hash("a LONG", &[None])),
+        ] {
+            let (key, value) = find(file, name);
+            assert_eq!((key.database, key.expires_at, value), (0, (name == "string").then_some(LATER), expected));
+        }
+        assert_eq!(find(file, "other").0.database, 5);
+    }
+}
+
+#[test]
+fn field_ttls_and_functions_are_read_from_redis_and_valkey() {
+    for file in &SAMPLES[1..] {
+        assert_eq!(find(file, "ttls").1, hash("a 1 b 2", &[None, Some(LATER)]));
+        assert_eq!(find(file, "large-ttls").1, hash("a LONG b 2 c 3", &[None, Some(LATER), Some(LATER + 5)]));
+        assert!(matches!(&records(file).0[0].0, Record::Function(source) if source.starts_with(b"#!lua name=l\n")));
+    }
+}
+
+#[test]
+fn stream_keeps_a_pending_id_whose_entry_is_deleted() {
+    for (file, counters) in
+        SAMPLES.into_iter().zip([(2, Id(0, 0), None), (3, Id(2, 0), Some(2)), (3, Id(2, 0), Some(2))])
+    {
+        let Value::Stream(entries, state) = find(file, "stream").1 else { panic!("not a stream") };
+        assert_eq!(
+            entries,
+            [Entry { id: Id(1, 5), words: words("a 1") }, Entry { id: Id(3, 0), words: words("b 3 c 4") }]
+        );
+        let [group] = &state.groups[..] else { panic!("{state:?}") };
+        assert_eq!((state.entries_added, state.max_deleted_id, group.entries_read), counters);
+        assert_eq!(
+            group.pending,
+            [Id(1, 5), Id(2, 0)].map(|id| Pending { id, consumer: 0, delivered_at: 1000, deliveries: 7 })
+        );
+        assert_eq!((state.last_id, group.last_id, &group.consumers[0].name[..]), (Id(3, 0), Id(2, 0), &b"c"[..]));
+    }
+}
+
+#[test]
+fn payload_has_the_oldest_version_that_holds_it() {
+    let version = |file, name| find(file, name).1.dump().iter().rev().nth(9).copied().unwrap();
+    assert_eq!(["list", "zset", "stream", "ttls"].map(|name| version(SAMPLES[1], name)), [6, 8, 10, 12]);
+    assert_eq!(version(SAMPLES[0], "stream"), 9);
+}
+
+#[test]
+fn listpack_trailer_may_have_either_length_at_its_boundary() {
+    let element = vec![b'a'; 16_378];
+    for trailer in [&b"\x00\xff\xff"[..], b"\x7f\xff"] {
+        let body = [&b"\x02\x00\xf0\xfa\x3f\x00\x00"[..], &element, trailer, b"\x07\x01\xff"].concat();
+        let size = body.len() as u32 + 4;
+        let payload =
+            with_checksum(&[&b"\x14\x80"[..], &size.to_be_bytes(), &size.to_le_bytes(), &body, b"\x0b\x00"].concat());
+        let value = Payload::open(&payload, LIMITS).and_then(fuzzing::read).unwrap();
+        assert!(value == Some(Value::Set(vec![element.clone().into(), "7".into()])));
+    }
+}
+
+#[test]
+fn reader_continues_after_a_module_and_an_oversized_value() {
+    let module = b"\x07\x01m\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x09\x05\x02ab\x04\0\0\0\0\0\0\0\0\x00";
+    let large = [&b"\x01\x01l\x02\x80\x00\x02\x00\x00"[..], &[0; 1 << 17], b"\x01a"].concat();
+    let (records, result) =
+        records(&with_checksum(&[&b"REDIS0009"[..], module, &large, b"\x00\x01k\x01v\xff"].concat()));
+    result.unwrap();
+    assert!(matches!(&records[0].0, Record::Module(name, Some(key)) if name == "ReJSON-RL" && key.name == "m"));
+    assert_eq!([&records[1].1, &records[2].1], [&None, &Some(Value::String("v".into()))]);
+}
+
+#[test]
+fn newer_version_is_named() {
+    assert!(matches!(records(b"REDIS0013\xff").1, Err(Error::Version(13))));
+    assert!(matches!(records(b"VALKEY081\xff").1, Err(Error::Version(81))));
+}
+
+#[test]
+fn every_truncation_and_every_changed_bit_is_an_error() {
+    for file in SAMPLES {
+        for at in 0..file.len() {
+            assert!(records(&file[..at]).1.is_err());
+            for bit in 0..8 {
+                let mut changed = file.to_vec();
+                changed[at] ^= 1 << bit;
+                assert!(records(&changed).1.is_err(), "bit {bit} at {at}");
+                fuzzing::file(&changed);
+            }
+        }
+    }
+}
