@@ -306,6 +306,14 @@ impl<'a> Db<'a> {
         }
     }
 
+    /// Calls `run` without recording its keyspace events.
+    pub(crate) fn without_events<T>(&mut self, run: impl FnOnce(&mut Db<'a>) -> T) -> T {
+        let (events, result) = (self.changes.events.len(), run(self));
+        // Hints for derived events stay.
+        self.changes.events.truncate(if self.settings.has_events { events } else { usize::MAX });
+        result
+    }
+
     /// Publishes a message when the procedure commits.
     pub(crate) fn publish(&mut self, message: Message) -> Result<()> {
         self.count_write(message.channel.len() + message.payload.len())?;

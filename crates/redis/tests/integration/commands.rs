@@ -70,7 +70,7 @@ async fn file_has_the_replies_of_a_real_server() {
 #[tokio::test]
 async fn unsupported_commands_are_named() {
     let mut client = new_client().await;
-    for command in ["REPLICAOF no one", "debug sleep 0", "Dump a"] {
+    for command in ["REPLICAOF no one", "debug sleep 0", "Bgsave"] {
         let reply = client.ask(command).await;
         let name = command.split(' ').next().unwrap();
         assert_eq!(reply, format!("-ERR the command '{name}' is not supported by Coracle"));

@@ -8,6 +8,7 @@ mod commands;
 mod common;
 mod connections;
 mod differential;
+mod dump;
 mod events;
 mod failover;
 mod failures;
