@@ -1,17 +1,19 @@
 //! Commands on keys of any type, and on whole databases.
 
 mod copy;
+mod dump;
 pub(super) mod expiry;
 mod flush;
 mod object;
+mod restore;
 
 use bytes::Bytes;
 use coracle_kv::KeyRange;
 
 pub(crate) use self::flush::flushed_databases;
-use super::{Arguments, Flags, Keys, Outcome, Spec};
+use super::{Arguments, Flags, Keys, Outcome, Run, Spec};
 use crate::{
-    data::{Db, Kind, Result},
+    data::{Db, Failure, Kind, Result},
     glob::Pattern,
     resp::Reply,
 };
@@ -38,6 +40,9 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("renamenx", 3, Keys::TWO, copy::rename),
     Spec::write("copy", -3, Keys::TWO, copy::copy),
     Spec::write("move", 3, Keys::ONE, copy::move_key),
+    Spec::read("dump", 2, Keys::ONE, dump::dump),
+    Spec::write("restore", -4, Keys::ONE, restore::restore),
+    Spec::write("restore-asking", -4, Keys::ONE, restore::restore),
     Spec::write("swapdb", 3, Keys::None, copy::swapdb),
     Spec::write("flushdb", -1, Keys::None, flush::flush).with(Flags::BLOCKING),
     Spec::write("flushall", -1, Keys::None, flush::flush).with(Flags::BLOCKING),
@@ -74,6 +79,14 @@ fn in_database<'a, T>(db: &mut Db<'a>, database: u32, run: impl FnOnce(&mut Db<'
     let result = run(db);
     db.select(selected);
     result
+}
+
+/// Runs another command as part of this one. Sets have no type of their own, so only their commands know their layout.
+fn run_command(db: &mut Db<'_>, request: &[Bytes]) -> Outcome {
+    match request.first().and_then(|name| Spec::named(name)) {
+        Some(spec @ Spec { run: Run::Data(run), .. }) => run(db, Arguments::of(spec, request)),
+        _ => Err(Failure::inconsistent()),
+    }
 }
 
 /// Returns the first key in a range, or the last.
