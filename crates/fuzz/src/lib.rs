@@ -52,6 +52,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "level_messages", body: level::messages, seeds: level::messages_seeds },
     Target { name: "level_rows", body: coracle_level::fuzzing::rows, seeds: level::rows_seeds },
     Target { name: "level_snapshot", body: level::snapshot, seeds: level::snapshot_seeds },
+    Target { name: "rdb_file", body: coracle_rdb::fuzzing::file, seeds: coracle_rdb::fuzzing::file_seeds },
     Target {
         name: "redb_pages",
         body: coracle_storage_redb::salvage::fuzzing::pages,
@@ -63,6 +64,7 @@ pub const TARGETS: &[Target] = &[
         body: coracle_redis::fuzzing::requests,
         seeds: coracle_redis::fuzzing::requests_seeds,
     },
+    Target { name: "redis_restore", body: coracle_redis::fuzzing::restore, seeds: coracle_rdb::fuzzing::value_seeds },
     Target { name: "redis_rows", body: coracle_storage_redis::fuzzing::rows, seeds: stores::redis_rows_seeds },
     Target { name: "redis_script", body: coracle_redis::fuzzing::script, seeds: coracle_redis::fuzzing::script_seeds },
     Target {

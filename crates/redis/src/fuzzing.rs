@@ -51,6 +51,23 @@ pub fn requests_seeds() -> Vec<Vec<u8>> {
     seeds.map(<[u8]>::to_vec).into()
 }
 
+/// Restores the input as a value and as function libraries, after appending a valid checksum.
+///
+/// # Panics
+/// If a restored value cannot be dumped and restored again.
+pub fn restore(data: &[u8]) {
+    let restore = |payload: &[u8]| {
+        let requests = [request([b"RESTORE", b"key", b"0", payload]), request([b"DUMP", b"key"])];
+        execute(&requests, SCRIPT_LIMITS)
+    };
+    let payload = coracle_rdb::fuzzing::with_checksum(data);
+    execute(&[request([b"FUNCTION", b"RESTORE", &payload])], SCRIPT_LIMITS);
+    if let [first, Reply::Bulk(dumped)] = &restore(&payload)[..] {
+        assert_eq!(*first, Reply::OK, "a failed RESTORE has created the key");
+        assert!(restore(dumped).first().is_none_or(|reply| *reply == Reply::OK), "the dump cannot be restored");
+    }
+}
+
 /// Runs the input as a script and as a function library.
 ///
 /// # Panics
