@@ -34,6 +34,7 @@ use crate::{
         lease::Lease,
         lock::{ElectArgs, LockArgs},
         members::{BootstrapArgs, JoinArgs, LeaveArgs, LogLevelArgs, SnapshotArgs, TransferArgs, WeakenArgs},
+        migrate::Export,
         presence::PresenceCommand,
         records::{DumpArgs, LoadArgs},
         recovery::{BackupArgs, DoctorArgs, ImportArgs, RecoverArgs, RestoreArgs},
@@ -202,8 +203,11 @@ pub(crate) enum Command {
     Backup(BackupArgs),
     /// Restore a backup into a new or running cluster
     Restore(RestoreArgs),
-    /// Create a new cluster from a running etcd, or import a file as `load` does
+    /// Copy data from Redis or etcd, or import a file as `load` does
     Import(ImportArgs),
+    /// Copy data to Redis or etcd
+    #[command(subcommand)]
+    Export(Export),
     /// Rebuild a cluster from a surviving node after quorum loss
     Recover(RecoverArgs),
     /// Diagnose a stopped node's data directory

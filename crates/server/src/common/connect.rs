@@ -118,8 +118,8 @@ const CA_VARIABLE: &str = "CORACLE_CLIENT_TLS_CA";
 impl ClientTlsArgs {
     const FILE_BYTES_MAX: u64 = 1 << 20;
 
-    /// Reads the files. Returns `None` for connections without TLS.
-    pub(crate) fn load(&self) -> Outcome<Option<ClientTls>> {
+    /// Reads the CA certificate, the client certificate and its key.
+    pub(crate) fn files(&self) -> Outcome<[Option<bytes::Bytes>; 3]> {
         // The `serve` variables must not apply here, because many nodes have certificates but no client TLS.
         let read = |option: &Option<PathBuf>, variable: &str| {
             let variable = || std::env::var_os(variable).filter(|file| !file.is_empty()).map(PathBuf::from);
@@ -129,7 +129,12 @@ impl ClientTlsArgs {
         let ca = read(&self.tls_ca, CA_VARIABLE)?;
         let certificate = read(&self.tls_cert, "CORACLE_CLIENT_TLS_CERT")?;
         let key = read(&self.tls_key, "CORACLE_CLIENT_TLS_KEY")?;
-        match (ca, certificate, key) {
+        Ok([ca, certificate, key])
+    }
+
+    /// Reads the files. Returns `None` for connections without TLS.
+    pub(crate) fn load(&self) -> Outcome<Option<ClientTls>> {
+        match self.files()?.into() {
             (None, None, None) => Ok(None),
             (Some(ca), None, None) => Ok(Some(ClientTls::new(ca))),
             (Some(ca), Some(certificate), Some(key)) => Ok(Some(ClientTls::new(ca).with_certificate(certificate, key))),

@@ -8,6 +8,7 @@ mod collections;
 mod damage;
 mod embedded;
 mod following;
+mod moving;
 mod open_files;
 mod privacy;
 mod scripts;

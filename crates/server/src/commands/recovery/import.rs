@@ -19,6 +19,7 @@ use tempfile::NamedTempFile;
 use super::{LossArgs, RestoreArgs, RevisionArgs, restore};
 use crate::{
     commands::{
+        migrate::{self, ImportRedisArgs},
         progress,
         records::{self, LoadArgs},
     },
@@ -54,6 +55,8 @@ pub(crate) struct ImportArgs {
 
 #[derive(Debug, Subcommand)]
 enum Source {
+    /// Copy an RDB file, or a running Redis or Valkey server, into a running cluster
+    Redis(ImportRedisArgs),
     /// Copy the keys and leases of a running etcd
     #[command(after_help = HELP)]
     Etcd {
@@ -70,8 +73,10 @@ enum Source {
 }
 
 pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
-    let Some(Source::Etcd { addresses, storage, cluster }) = import.source else {
-        return records::load(args, import.file).await;
+    let (addresses, storage, cluster) = match import.source {
+        Some(Source::Etcd { addresses, storage, cluster }) => (addresses, storage, cluster),
+        Some(Source::Redis(redis)) => return migrate::import_redis(args, &redis),
+        None => return records::load(args, import.file).await,
     };
     let mut failures = Vec::new();
     for address in &addresses {
