@@ -5,8 +5,8 @@ use super::{Cli, Command, config, manual};
 use crate::commands::certs;
 use crate::{
     commands::{
-        bench, demo, health, history, keys, lease, lock, members, presence, records, recovery, scan, space, status,
-        top, txn, user, verify, watch,
+        bench, demo, health, history, keys, lease, lock, members, migrate, presence, records, recovery, scan, space,
+        status, top, txn, user, verify, watch,
     },
     common::exit::Outcome,
     serve,
@@ -52,6 +52,7 @@ pub(crate) async fn run(cli: Cli) -> Outcome {
         Command::Backup(args) => recovery::backup(&cluster, args).await,
         Command::Restore(args) => recovery::restore(&cluster, args).await,
         Command::Import(args) => recovery::import(&cluster, args).await,
+        Command::Export(command) => migrate::export(&cluster, command).await,
         Command::Recover(args) => recovery::recover(&cluster, args).await,
         Command::Doctor(args) => recovery::doctor(&cluster, &args),
         Command::Config => config::run(&cluster),

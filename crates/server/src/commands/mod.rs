@@ -14,6 +14,7 @@ mod latency;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod members;
+pub(crate) mod migrate;
 mod options;
 pub(crate) mod output;
 pub(crate) mod presence;

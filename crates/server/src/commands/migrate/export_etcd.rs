@@ -1,0 +1,266 @@
+//! `coracle export etcd`: copies a cluster's keys and leases, as of one revision, to etcd.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, HashSet},
+    mem,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use clap::Args;
+use coracle::{
+    client::{ClientTls, address_endpoint},
+    level::{KeyRange, LeaseId, LeaseStatus, Level, Scan, Snapshot},
+};
+use coracle_etcd::{Client, Code as StatusCode, Status, pb};
+use coracle_redis::copy::Row;
+use futures_util::{StreamExt, stream};
+use serde_json::json;
+
+use super::{
+    remote::{REQUEST_TIMEOUT, RemoteArgs},
+    report::{self, Report, key_name},
+};
+use crate::common::{
+    connect::{self, ClusterArgs},
+    exit::{Code, Failure, Outcome},
+    parse::{self, HTTPS},
+    text,
+};
+
+/// Maximum number and total size of the puts in a transaction. Both are within etcd's default limits.
+const BATCH_MAX: (usize, usize) = (128, 1 << 20);
+/// Number of concurrent reads.
+const READS_AHEAD: usize = 16;
+/// Prefix for the rows in which the Redis port keeps everything but the strings in database 0.
+const REDIS_ROWS: &[u8] = b"!redis!";
+
+const HELP: &str = "\
+Stop the cluster's writers first: the command copies one revision, and later writes are not included.
+Leases keep their IDs, and each starts with its full TTL. A key with a TTL is attached to a new lease.
+etcd assigns new revisions. Users, roles and past revisions are not copied.
+Whatever cannot be copied, such as a Redis collection, is named on standard error, and the command then exits with 65.
+
+Example:
+  coracle export etcd 10.0.0.9:2379 --endpoints 10.0.0.1:9590";
+
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ExportEtcdArgs {
+    /// Client address of an etcd member
+    #[arg(value_name = "HOST:PORT", value_parser = parse::endpoint_or_url)]
+    address: String,
+    /// Export to an etcd that has data, and replace the keys with the same names
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome {
+    let (client, all) = (open(cluster, args).await?, Bytes::from_static(b"\0"));
+    let request = pb::RangeRequest { key: all.clone(), range_end: all, count_only: true, ..Default::default() };
+    let existing: pb::RangeResponse = client.call("kv/range", request).await.map_err(failed)?;
+    if existing.count > 0 && !args.overwrite {
+        let keys = text::count(existing.count.unsigned_abs(), "key", "keys");
+        return Err(report::not_empty(&format!("etcd at {}", args.address), &keys));
+    }
+    let level = connect::level(cluster)?;
+    let snapshot = level.snapshot().await?;
+    let (revision, leases) = (snapshot.revision().0, leases(&level).await?);
+    let mut export = Export {
+        client,
+        report: Report::new(cluster),
+        batch: (Vec::new(), 0),
+        keys: 0,
+        started: Instant::now(),
+        expiry_leases: BTreeMap::new(),
+    };
+    let copied = export.copy(&snapshot, &leases).await;
+    // After an error, the snapshot expires by itself.
+    let _ = snapshot.release().await;
+    connect::close(level).await;
+    copied.map_err(report::incomplete)?;
+    let (keys, leases) = (export.keys, leases.len() as u64);
+    let counts = format!("{} and {}", text::count(keys, "key", "keys"), text::count(leases, "lease", "leases"));
+    let json = json!({ "keys": keys, "leases": leases, "revision": revision });
+    export.report.finish(cluster, json, format_args!("exported {counts} at revision {revision}"))
+}
+
+fn failed(status: Status) -> Failure {
+    let is_unavailable = matches!(status.code(), StatusCode::Unavailable | StatusCode::Cancelled | StatusCode::Unknown);
+    Failure::new(if is_unavailable { Code::Unavailable } else { Code::Refused }, format!("etcd: {}", status.message()))
+        .hint("Check the address. --remote-credentials and the --remote-tls options apply to etcd.")
+}
+
+async fn open(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome<Client> {
+    let (usage, timeout) = (|problem| Failure::new(Code::Usage, problem), cluster.timeout_or(REQUEST_TIMEOUT));
+    let mut options = connect::anonymous_options(cluster, timeout)?;
+    options.tls = match args.remote.tls_files()? {
+        [Some(ca), Some(certificate), Some(key)] => Some(ClientTls::new(ca).with_certificate(certificate, key)),
+        [Some(ca), ..] => Some(ClientTls::new(ca)),
+        [None, None, None] if !args.address.starts_with(HTTPS) => None,
+        _ => return Err(usage("TLS to etcd requires --remote-tls-ca")),
+    };
+    let endpoint = address_endpoint(args.address.trim_start_matches(HTTPS), &options)
+        .map_err(|error| Failure::new(Code::Configuration, error.to_string()))?;
+    let mut client = Client::new(endpoint.connect_timeout(options.connect).timeout(timeout).connect_lazy());
+    match &args.remote.login()?[..] {
+        [] => {}
+        [user, password] => client.authenticate(user.clone(), password.clone()).await.map_err(failed)?,
+        _ => return Err(usage("etcd requires credentials in the form USER:PASSWORD")),
+    }
+    Ok(client)
+}
+
+/// Returns the leases with their keys, the shortest TTL last.
+async fn leases(level: &Level) -> Outcome<Vec<(LeaseId, LeaseStatus)>> {
+    let read = async |(id, _)| -> Outcome<_> {
+        let Some(lease) = level.lease(id).await? else { return Ok(None) };
+        Ok(lease.status().await?.map(|status| (id, status)))
+    };
+    let (mut reads, mut leases) = (stream::iter(level.leases().await?).map(read).buffered(READS_AHEAD), Vec::new());
+    while let Some(lease) = reads.next().await {
+        leases.extend(lease?);
+    }
+    leases.sort_by_key(|(_, status)| Reverse(status.ttl));
+    Ok(leases)
+}
+
+struct Export {
+    client: Client,
+    report: Report,
+    /// Puts that have not been sent yet, and their size.
+    batch: (Vec<pb::PutRequest>, usize),
+    keys: u64,
+    started: Instant,
+    /// The lease for the keys that expire in each second after the start.
+    expiry_leases: BTreeMap<u64, i64>,
+}
+
+impl Export {
+    /// Copies the leases last, because nobody renews them until the applications have switched over.
+    async fn copy(&mut self, snapshot: &Snapshot, leases: &[(LeaseId, LeaseStatus)]) -> Outcome {
+        let leased: HashSet<&Bytes> = leases.iter().flat_map(|(_, status)| &status.keys).collect();
+        let (mut scan, mut page, mut bytes) = (snapshot.scan(KeyRange::all()), Vec::new(), 0);
+        let mut has_functions = false;
+        while let Some(entry) = Scan::next(&mut scan).await {
+            let (key, value) = entry?;
+            match Row::of(&key, &value) {
+                Row::Head(collection) => {
+                    let problem = format!("not copied: etcd cannot store a Redis {}", collection.type_name());
+                    self.report.problem(key_name(0, &key), problem)?;
+                }
+                Row::Plain if key.starts_with(REDIS_ROWS) => {
+                    self.report.problem(key_name(0, &key), "not copied: it is in a Redis database other than 0")?;
+                }
+                Row::Plain if !leased.contains(&key) => {
+                    bytes += key.len() + value.len();
+                    page.push((key, value));
+                }
+                Row::Setting => has_functions = true,
+                _ => {}
+            }
+            if page.len() >= 1000 || bytes >= BATCH_MAX.1 {
+                self.copy_page(snapshot, mem::take(&mut page)).await?;
+                bytes = 0;
+            }
+        }
+        self.copy_page(snapshot, page).await?;
+        if has_functions {
+            self.report.note("The Redis port's scripts, functions and settings were not copied.");
+        }
+        for (id, status) in leases {
+            let lease = self.grant(id.0.cast_signed(), status.ttl).await?;
+            let read = async |key: &Bytes| (key.clone(), snapshot.get(key).await);
+            let mut reads = stream::iter(&status.keys).map(read).buffered(READS_AHEAD);
+            while let Some((key, value)) = reads.next().await {
+                if let Some(value) = value?.filter(|value| Row::of(&key, value) == Row::Plain) {
+                    self.put(key, value, lease).await?;
+                }
+            }
+        }
+        self.flush().await
+    }
+
+    async fn copy_page(&mut self, snapshot: &Snapshot, page: Vec<(Bytes, Bytes)>) -> Outcome {
+        let (ttls, elapsed) = (snapshot.times_to_live(page.iter().map(|(key, _)| key)).await?, self.started.elapsed());
+        for ((key, value), ttl) in page.into_iter().zip(ttls) {
+            let lease = match ttl.flatten() {
+                None => 0,
+                Some(Duration::ZERO) => continue,
+                Some(ttl) => {
+                    let second = (elapsed + ttl).as_secs() + 1;
+                    let left = Duration::from_secs(second).saturating_sub(self.started.elapsed());
+                    match self.expiry_leases.get(&second) {
+                        _ if left.is_zero() => continue,
+                        Some(lease) => *lease,
+                        None => {
+                            let lease = self.grant(0, left).await?;
+                            *self.expiry_leases.entry(second).or_insert(lease)
+                        }
+                    }
+                }
+            };
+            self.put(key, value, lease).await?;
+        }
+        self.flush().await
+    }
+
+    /// Grants a lease, with a new ID if `id` is 0. Returns its ID.
+    async fn grant(&mut self, id: i64, ttl: Duration) -> Outcome<i64> {
+        let request = pb::LeaseGrantRequest { id, ttl: ttl.as_secs_f64().ceil() as i64 };
+        match self.client.call::<pb::LeaseGrantResponse>("lease/grant", request).await {
+            Ok(granted) => Ok(granted.id),
+            // An earlier export has granted it.
+            Err(status) if status.code() == StatusCode::FailedPrecondition && id != 0 => Ok(id),
+            Err(status) => Err(failed(status)),
+        }
+    }
+
+    async fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Outcome {
+        let bytes = key.len() + value.len();
+        if self.batch.0.len() >= BATCH_MAX.0 || self.batch.1 + bytes > BATCH_MAX.1 {
+            self.flush().await?;
+        }
+        self.batch.0.push(pb::PutRequest { key, value, lease, ..Default::default() });
+        self.batch.1 += bytes;
+        Ok(())
+    }
+
+    /// Sends the batch. If etcd rejects it, this sends each put alone, to find the cause.
+    async fn flush(&mut self) -> Outcome {
+        let (puts, bytes) = mem::take(&mut self.batch);
+        self.report.keys("copying", self.keys, None)?;
+        self.report.sent(bytes)?;
+        if puts.is_empty() || self.send(&puts).await?.is_none() {
+            return Ok(());
+        }
+        for put in puts.chunks(1) {
+            if let Some(reason) = self.send(put).await? {
+                self.report.problem(key_name(0, &put[0].key), format_args!("not copied: {reason}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a transaction. Returns the reason if etcd rejects one of its keys.
+    async fn send(&mut self, puts: &[pb::PutRequest]) -> Outcome<Option<String>> {
+        let operation =
+            |put: &pb::PutRequest| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put.clone())) };
+        let request = pb::TxnRequest { success: puts.iter().map(operation).collect(), ..Default::default() };
+        let Err(status) = self.client.call::<pb::TxnResponse>("kv/txn", request).await else {
+            self.keys += puts.len() as u64;
+            return Ok(None);
+        };
+        match status.code() {
+            StatusCode::InvalidArgument | StatusCode::NotFound => Ok(Some(status.message().to_owned())),
+            // The same code also means that etcd is full.
+            StatusCode::ResourceExhausted if !status.message().starts_with("etcdserver") => {
+                Ok(Some(status.message().to_owned()))
+            }
+            _ => Err(failed(status)),
+        }
+    }
+}

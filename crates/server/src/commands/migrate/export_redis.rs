@@ -1,0 +1,223 @@
+//! `coracle export redis`: copies a cluster's keys and functions to a Redis server.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use clap::Args;
+use coracle_rdb::{self as rdb, Consumer, Entry, Field, Group, Id, Item, Key, Kind, Pending, StreamState};
+use redis::{FromRedisValue, Value};
+
+use super::{
+    connection::{Connection, error_text, number, words},
+    deadlines::{Deadlines, field_deadlines, for_each, unix_millis},
+    loader::{LIMITS, Loader, Sink},
+    remote::{self, RemoteArgs},
+    report::{self, Report},
+    target::Target,
+};
+use crate::common::{
+    connect::ClusterArgs,
+    exit::{Code, Failure, Outcome},
+    parse,
+};
+
+/// Estimated size above which a collection is read in pages instead of with `DUMP`.
+const DUMPED_BYTES_MAX: u64 = 1 << 20;
+/// Elements per page. That many of the largest values stay below the port's read limit.
+const PAGE_LEN: usize = 128;
+
+const HELP: &str = "\
+Stop the cluster's writers first: each key is read at a different moment.
+Copies all databases, with TTLs, consumer groups and functions, to Redis 6 or later, or to Valkey.
+Whatever cannot be copied is named on standard error, and the command then exits with 65.
+
+Example:
+  coracle export redis redis://10.0.0.9:6379 --from 10.0.0.1:9690";
+
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ExportRedisArgs {
+    /// The server: redis://HOST:PORT, or rediss://HOST:PORT for TLS
+    #[arg(value_name = "URL")]
+    url: String,
+    /// Redis port of a node [default: port 9690 on the first endpoint's host]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::endpoint)]
+    from: Option<String>,
+    /// Export to a server that has data, and replace the keys with the same names
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
+    let server = args.remote.redis(cluster, &args.url)?;
+    let (mut source, mut connection) =
+        (remote::redis_port(cluster, args.from.as_deref())?.connect()?, server.connect()?);
+    source.require_coracle()?;
+    // With --overwrite, a copy onto the same cluster would delete large keys before it has read them.
+    let info = connection.info()?;
+    if info.is_redis_cluster() || info.is_coracle() {
+        return Err(Failure::new(
+            Code::Usage,
+            format!("{} is not a standalone Redis or Valkey server", server.address),
+        ));
+    }
+    let mut target = Target::new(connection, Report::new(cluster))?;
+    if !args.overwrite {
+        target.require_empty()?;
+    }
+    let mut loader = Loader::new(target, Deadlines::new(false, false), args.overwrite);
+    let (json, summary) =
+        copy(&mut source, &mut loader).and_then(|()| loader.finish("exported")).map_err(report::incomplete)?;
+    loader.target.report.finish(cluster, json, summary)
+}
+
+fn copy(source: &mut Connection, loader: &mut Loader) -> Outcome {
+    match source.ask(&request!["FUNCTION", "DUMP"])? {
+        Value::BulkString(payload) => rdb::read_functions(&payload, LIMITS, |code| loader.library(code))?,
+        reply => match error_text(&reply).unwrap_or_default() {
+            error if error.contains("scripting is disabled") => {}
+            error => loader.target.report.problem("functions", format_args!("not copied: {error}"))?,
+        },
+    }
+    let databases = source.databases()?;
+    let total = databases.iter().map(|(_, keys)| keys).sum();
+    databases.into_iter().try_for_each(|(database, _)| {
+        source.scan_keys(database, |source, names| copy_keys(source, loader, database, names, total))
+    })
+}
+
+fn copy_keys(source: &mut Connection, loader: &mut Loader, database: u64, names: Vec<Bytes>, total: u64) -> Outcome {
+    let show = |loader: &mut Loader| loader.target.report.keys("copying", loader.keys, Some((loader.keys, total)));
+    let usage: Vec<_> = names.iter().map(|name| request!["MEMORY", "USAGE", name.clone()]).collect();
+    let sizes: Vec<Option<u64>> = source.call_all(&usage)?;
+    let deadlines: Vec<i64> = source.call_all(&for_each("PEXPIRETIME", &names))?;
+    let (mut small, mut large) = (Vec::new(), Vec::new());
+    for ((name, size), at) in names.into_iter().zip(sizes).zip(deadlines).filter(|(_, at)| *at != -2) {
+        let key = Key { database, name, expires_at: (at > 0).then_some(at) };
+        if size.is_some_and(|size| size > DUMPED_BYTES_MAX) { large.push(key) } else { small.push(key) }
+    }
+    let dumps: Vec<_> = small.iter().map(|key| request!["DUMP", key.name.clone()]).collect();
+    source.pipeline(&dumps, |at, reply| {
+        show(loader)?;
+        match reply {
+            Value::BulkString(payload) => loader.payload(&small[at], &payload)?,
+            Value::Nil => {}
+            // The estimate was too low.
+            _ => large.push(small[at].clone()),
+        }
+        Ok(())
+    })?;
+    for key in &large {
+        show(loader)?;
+        let kind = match &*source.call::<String>(&request!["TYPE", key.name.clone()])? {
+            "none" => continue,
+            "string" => Kind::String,
+            "list" => Kind::List,
+            "set" => Kind::Set,
+            "zset" => Kind::SortedSet,
+            "hash" => Kind::Hash,
+            "stream" => Kind::Stream,
+            _ => return Err(source.unexpected(b"TYPE")),
+        };
+        loader.key(key, kind, |sink| read_pages(source, &key.name, kind, sink).map(|()| None))?;
+    }
+    Ok(())
+}
+
+fn read_pages(source: &mut Connection, key: &Bytes, kind: Kind, sink: Sink<'_>) -> Outcome {
+    match kind {
+        Kind::String => {
+            let value: Option<Vec<u8>> = source.call(&request!["GET", key.clone()])?;
+            value.map_or(Ok(()), |value| sink(Item::Element(value.into())))
+        }
+        Kind::List => {
+            (0..source.call(&request!["LLEN", key.clone()])?).step_by(PAGE_LEN).try_for_each(|start: usize| {
+                let range = request!["LRANGE", key.clone(), start.to_string(), (start + PAGE_LEN - 1).to_string()];
+                words(source.call(&range)?).into_iter().map(Item::Element).try_for_each(&mut *sink)
+            })
+        }
+        Kind::Set => source.scan(&request!["SSCAN", key.clone()], |_, page| {
+            page.into_iter().map(Item::Element).try_for_each(&mut *sink)
+        }),
+        Kind::SortedSet => source.scan(&request!["ZSCAN", key.clone()], |source, page| {
+            page.as_chunks().0.iter().try_for_each(|[name, score]| {
+                sink(Item::Member(name.clone(), number(score).ok_or_else(|| source.unexpected(b"ZSCAN"))?))
+            })
+        }),
+        Kind::Hash => source.scan(&request!["HSCAN", key.clone()], |source, page| {
+            let deadlines = field_deadlines(source, key, &page.iter().step_by(2).cloned().collect::<Vec<Bytes>>())?;
+            page.as_chunks().0.iter().zip(deadlines).filter(|(_, at)| *at != -2).try_for_each(|([name, value], at)| {
+                sink(Item::Field(Field {
+                    name: name.clone(),
+                    value: value.clone(),
+                    expires_at: (at > 0).then_some(at),
+                }))
+            })
+        }),
+        Kind::Stream => read_stream(source, key, sink),
+    }
+}
+
+fn parse_id(source: &Connection, text: &str) -> Outcome<Id> {
+    let id = text.split_once('-').and_then(|(millis, sequence)| Some(Id(millis.parse().ok()?, sequence.parse().ok()?)));
+    id.ok_or_else(|| source.unexpected(b"a stream command"))
+}
+
+type Fields = HashMap<String, Value>;
+
+/// Removes a field from a part of the reply to `XINFO`.
+fn take<T: FromRedisValue>(source: &Connection, fields: &mut Fields, name: &str) -> Outcome<T> {
+    fields.remove(name).and_then(|value| T::from_redis_value(value).ok()).ok_or_else(|| source.unexpected(b"XINFO"))
+}
+
+fn read_stream(source: &mut Connection, key: &Bytes, sink: Sink<'_>) -> Outcome {
+    let mut start = "-".to_owned();
+    loop {
+        let range = request!["XRANGE", key.clone(), start, "+", "COUNT", PAGE_LEN.to_string()];
+        let page: Vec<(String, Vec<Vec<u8>>)> = source.call(&range)?;
+        let next = page.last().filter(|_| page.len() == PAGE_LEN).map(|(id, _)| format!("({id}"));
+        for (id, fields) in page {
+            sink(Item::Entry(Entry { id: parse_id(source, &id)?, words: words(fields) }))?;
+        }
+        let Some(next) = next else { break };
+        start = next;
+    }
+    let mut info: Fields = source.call(&request!["XINFO", "STREAM", key.clone(), "FULL", "COUNT", "1"])?;
+    let groups: Vec<Fields> = take(source, &mut info, "groups")?;
+    sink(Item::State(StreamState {
+        last_id: parse_id(source, &take::<String>(source, &mut info, "last-generated-id")?)?,
+        max_deleted_id: parse_id(source, &take::<String>(source, &mut info, "max-deleted-entry-id")?)?,
+        entries_added: take(source, &mut info, "entries-added")?,
+        groups: groups.into_iter().map(|group| read_group(source, key, group)).collect::<Outcome<_>>()?,
+    }))
+}
+
+fn read_group(source: &mut Connection, key: &Bytes, mut info: Fields) -> Outcome<Group> {
+    let mut group = Group {
+        name: take::<Vec<u8>>(source, &mut info, "name")?.into(),
+        last_id: parse_id(source, &take::<String>(source, &mut info, "last-delivered-id")?)?,
+        entries_read: take(source, &mut info, "entries-read")?,
+        ..Group::default()
+    };
+    for (consumer, mut info) in take::<Vec<Fields>>(source, &mut info, "consumers")?.into_iter().enumerate() {
+        let (name, mut start) = (Bytes::from(take::<Vec<u8>>(source, &mut info, "name")?), Some("-".to_owned()));
+        while let Some(first) = start {
+            let range = request!["XPENDING", key.clone(), group.name.clone(), first, "+", "1000", name.clone()];
+            let (page, now): (Vec<(String, Value, i64, u64)>, _) = (source.call(&range)?, unix_millis());
+            start = page.last().filter(|_| page.len() == 1000).map(|(id, ..)| format!("({id}"));
+            for (id, _, idle, deliveries) in page {
+                group.pending.push(Pending {
+                    id: parse_id(source, &id)?,
+                    consumer,
+                    delivered_at: now - idle,
+                    deliveries,
+                });
+            }
+        }
+        group.consumers.push(Consumer { name, seen_at: take(source, &mut info, "seen-time")? });
+    }
+    group.pending.sort_by_key(|pending| pending.id);
+    Ok(group)
+}

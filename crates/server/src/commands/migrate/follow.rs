@@ -1,0 +1,218 @@
+//! Applies a source's changes until the operator switches over.
+
+use std::{
+    process,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytesize::ByteSize;
+use coracle_rdb::Key;
+use redis::Parser;
+use serde_json::json;
+
+use super::{
+    connection::{Request, encoded_len, number, read_request},
+    deadlines::{DELAY_MILLIS, unix_millis},
+    loader::Loader,
+    replica::Replica,
+    report,
+    rewrite::Rewriter,
+    target::Purpose,
+};
+use crate::common::{
+    exit::{Code, Failure, Outcome},
+    shutdown::ShutdownRequest,
+    text,
+};
+
+/// Time between checks for a signal while the source is idle.
+const IDLE_WAIT: Duration = Duration::from_millis(50);
+/// Commands in the stream that change no data. A transaction's commands are applied like any others, because nobody
+/// reads the target yet.
+const IGNORED: [&str; 8] = ["ping", "replconf", "publish", "spublish", "script", "select", "multi", "exec"];
+/// The commands that a source also sends when keys or fields expire.
+const DELETIONS: [&str; 3] = ["del", "unlink", "hdel"];
+
+/// Follows the source until a signal arrives, and restores the TTLs. Returns the number of changes.
+pub(super) fn follow(loader: &mut Loader, replica: Replica) -> Outcome<u64> {
+    let stop = watch_signals(loader)?;
+    loader.replaces = true;
+    loader.target.report.note("Following changes. To switch over, stop the applications' writes, then press Ctrl-C.");
+    let offset = replica.start;
+    let mut follower =
+        Follower { loader, replica, parser: Parser::new(), offset, database: 0, is_in_transaction: false, changes: 0 };
+    let is_complete = follower.run(&stop).map_err(report::incomplete)?;
+    let Loader { target, deadlines, .. } = &mut *follower.loader;
+    target.delete_failed().and_then(|_| deadlines.restore(target)).map_err(report::incomplete)?;
+    if is_complete {
+        follower.check_for_writers()?;
+    }
+    Ok(follower.changes)
+}
+
+/// Returns a flag that the first signal sets. The second ends the process.
+fn watch_signals(loader: &Loader) -> Outcome<Arc<AtomicBool>> {
+    let (mut signals, stop) = (ShutdownRequest::watch(false)?, Arc::new(AtomicBool::new(false)));
+    let (flag, is_json) = (stop.clone(), loader.target.report.is_json);
+    tokio::spawn(async move {
+        signals.wait().await;
+        flag.store(true, Ordering::Relaxed);
+        signals.wait().await;
+        report::incomplete(Failure::new(Code::Unknown, "interrupted during the switch-over")).report(is_json);
+        process::exit(Code::Unknown as i32);
+    });
+    Ok(stop)
+}
+
+struct Follower<'a> {
+    loader: &'a mut Loader,
+    replica: Replica,
+    parser: Parser,
+    /// The position after the last command that was read.
+    offset: u64,
+    database: u64,
+    is_in_transaction: bool,
+    changes: u64,
+}
+
+impl Follower<'_> {
+    /// Returns whether the target has everything that the source had when the signal arrived.
+    fn run(&mut self, stop: &AtomicBool) -> Outcome<bool> {
+        let (mut end, mut is_confirmed) = (None, true);
+        while end.is_none_or(|end| self.offset < end || self.is_in_transaction) {
+            if end.is_none() && stop.load(Ordering::Relaxed) {
+                let confirmed = self.source_offset();
+                end = Some(*confirmed.as_ref().unwrap_or(&self.replica.offsets.received.load(Ordering::Relaxed)));
+                if let Err(failure) = confirmed {
+                    is_confirmed = self.report_gap(&failure)?;
+                }
+                continue;
+            }
+            if !self.has_input(Duration::ZERO) {
+                self.loader.target.flush()?;
+                self.replica.offsets.applied.store(self.offset, Ordering::Relaxed);
+                if !self.has_input(IDLE_WAIT) {
+                    self.show_lag(0)?;
+                    continue;
+                }
+            }
+            let Some((name, request)) = self.next() else {
+                let invalid = || Failure::new(Code::Internal, "cannot read the replication stream");
+                return self.report_gap(&self.replica.failure().unwrap_or_else(invalid));
+            };
+            let lag = unix_millis() - self.replica.changes.received_at;
+            if lag > DELAY_MILLIS / 2 {
+                return Err(Failure::new(Code::Unavailable, "the cluster has fallen 12 hours behind the source"));
+            }
+            self.show_lag(lag)?;
+            self.apply(&name, request)?;
+        }
+        Ok(is_confirmed)
+    }
+
+    fn report_gap(&mut self, failure: &Failure) -> Outcome<bool> {
+        let problem = format!("the latest changes may be missing: {failure}");
+        self.loader.target.report.problem("replication", problem).map(|()| false)
+    }
+
+    fn source_offset(&self) -> Outcome<u64> {
+        let mut connection = self.replica.source.connect()?;
+        let offset = connection.info()?.field("master_repl_offset").and_then(|offset| offset.parse().ok());
+        offset.ok_or_else(|| connection.unexpected(b"INFO"))
+    }
+
+    /// Waits for the start of the next command, which the parser may already hold.
+    fn has_input(&mut self, timeout: Duration) -> bool {
+        self.replica.start + self.replica.changes.position > self.offset || self.replica.changes.wait(timeout)
+    }
+
+    /// Returns the next command and its name in lower case.
+    fn next(&mut self) -> Option<(String, Request)> {
+        let request = read_request(&mut self.parser, &mut self.replica.changes)?;
+        self.offset += encoded_len(&request) as u64;
+        Some((String::from_utf8_lossy(&request[0]).to_ascii_lowercase(), request))
+    }
+
+    fn show_lag(&mut self, millis: i64) -> Outcome {
+        let (changes, bytes) =
+            (self.changes, self.replica.offsets.received.load(Ordering::Relaxed).saturating_sub(self.offset));
+        self.loader.target.report.status("following", || {
+            let applied = text::count(changes, "change", "changes");
+            let text = format!("lag {:.1} s ({}), {applied}", millis as f64 / 1000.0, ByteSize(bytes));
+            (json!({ "lag_ms": millis, "lag_bytes": bytes, "changes": changes, "offset": self.offset }), text)
+        })
+    }
+
+    fn apply(&mut self, name: &str, request: Request) -> Outcome {
+        let (loader, database) = (&mut *self.loader, self.database);
+        match name {
+            "multi" | "exec" => self.is_in_transaction = name == "multi",
+            "select" => self.database = request.get(1).and_then(|word| number(word)).unwrap_or(u64::MAX),
+            _ => {}
+        }
+        if IGNORED.contains(&name) {
+            return Ok(());
+        }
+        self.changes += 1;
+        match name {
+            "restore" | "restore-asking" => self.restore(&request),
+            "eval" | "evalsha" => {
+                let reason = "the source replicates scripts instead of their effects; set lua-replicate-commands";
+                loader.target.skip_change(database, &request, reason)
+            }
+            // Only on its own can a flush delete any number of keys.
+            "flushall" | "flushdb" => {
+                loader.target.flush()?;
+                loader.target.push(if name == "flushall" { 0 } else { database }, Purpose::Change, request)?;
+                loader.target.flush()
+            }
+            "function" | "swapdb" => loader.target.push(0, Purpose::Change, request),
+            _ => {
+                let received_at = self.replica.changes.received_at;
+                let mut rewriter = Rewriter { deadlines: &mut loader.deadlines, received_at, is_shortened: false };
+                let Some(requests) = rewriter.rewrite(name, request.clone()) else {
+                    return loader.target.skip_change(database, &request, "unknown syntax");
+                };
+                if rewriter.is_shortened {
+                    requests.iter().try_for_each(|request| loader.report_shortened(database, &request[1]))?;
+                }
+                requests.into_iter().try_for_each(|request| loader.target.push(database, Purpose::Change, request))
+            }
+        }
+    }
+
+    /// Writes the value like one in the snapshot, because it may be too large for one request.
+    fn restore(&mut self, request: &Request) -> Outcome {
+        let (loader, database) = (&mut *self.loader, self.database);
+        let [_, name, time, payload, options @ ..] = &request[..] else {
+            return loader.target.skip_change(database, request, "unknown syntax");
+        };
+        let is_absolute = options.iter().any(|option| option.eq_ignore_ascii_case(b"ABSTTL"));
+        let start = if is_absolute { 0 } else { self.replica.changes.received_at };
+        let expires_at = number::<i64>(time).filter(|time| *time > 0).map(|time| time.saturating_add(start));
+        match loader.payload(&Key { database, name: name.clone(), expires_at }, payload) {
+            Err(failure) if failure.code == Code::Damaged => loader.target.give_up(database, name, failure)?,
+            outcome => outcome?,
+        }
+        // Later commands may create the key anew.
+        loader.target.delete_failed().map(drop)
+    }
+
+    /// Reports writes that the source has accepted since the switch-over began.
+    fn check_for_writers(&mut self) -> Outcome {
+        let end = self.source_offset().unwrap_or_else(|_| self.replica.offsets.received.load(Ordering::Relaxed));
+        while self.offset < end
+            && let Some((name, _)) = self.next()
+        {
+            if !IGNORED.contains(&&*name) && !DELETIONS.contains(&&*name) {
+                let problem = "it is still receiving writes, and those since the switch-over began were not copied";
+                return self.loader.target.report.problem(&self.replica.source.name, problem);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,43 @@
+//! `coracle import redis` and `coracle export`, which move data in from Redis, and out to Redis or etcd.
+//!
+//! Redis data passes through the cluster's Redis port as ordinary commands, so one [`loader`] serves both directions.
+
+/// Builds a request from anything that converts to bytes.
+macro_rules! request {
+    ($($word:expr),+ $(,)?) => { Vec::from([$(bytes::Bytes::from($word)),+]) };
+}
+
+mod connection;
+mod deadlines;
+mod export_etcd;
+mod export_redis;
+mod follow;
+mod import;
+mod loader;
+mod remote;
+mod replica;
+mod report;
+mod rewrite;
+mod spool;
+mod target;
+
+use clap::Subcommand;
+
+pub(crate) use self::import::{ImportRedisArgs, import_redis};
+use self::{export_etcd::ExportEtcdArgs, export_redis::ExportRedisArgs};
+use crate::common::{connect::ClusterArgs, exit::Outcome};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Export {
+    /// Copy all keys and functions to a Redis or Valkey server
+    Redis(ExportRedisArgs),
+    /// Copy all keys and leases to etcd
+    Etcd(ExportEtcdArgs),
+}
+
+pub(crate) async fn export(cluster: &ClusterArgs, command: Export) -> Outcome {
+    match command {
+        Export::Redis(args) => export_redis::run(cluster, &args),
+        Export::Etcd(args) => export_etcd::run(cluster, &args).await,
+    }
+}

@@ -1,0 +1,210 @@
+//! `import redis`, `export redis` and `export etcd`.
+
+use std::{
+    env, fs,
+    io::{BufRead, BufReader},
+    net::TcpListener,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use coracle_wait::wait_until;
+use redis::{Connection, FromRedisValue, Value};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value as Json;
+use tempfile::TempDir;
+
+use crate::cli::{Served, coracle, run};
+
+const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../rdb/samples/redis-7.4.rdb");
+
+/// A connection to a Redis port.
+struct Port {
+    address: String,
+    connection: Connection,
+}
+
+impl Port {
+    fn connect(address: &str) -> Option<Port> {
+        let connection = redis::Client::open(format!("redis://{address}")).ok()?.get_connection().ok()?;
+        Some(Port { address: address.to_owned(), connection })
+    }
+
+    #[track_caller]
+    fn query<T: FromRedisValue>(&mut self, line: &str) -> T {
+        let words: Vec<&str> = line.split(' ').collect();
+        redis::cmd(words[0]).arg(&words[1..]).query(&mut self.connection).unwrap()
+    }
+
+    #[track_caller]
+    fn run(&mut self, lines: &[&str]) {
+        lines.iter().for_each(|line| _ = self.query::<Value>(line));
+    }
+
+    #[track_caller]
+    fn script(&mut self, source: &str) {
+        redis::cmd("EVAL").arg(source).arg(0).exec(&mut self.connection).unwrap();
+    }
+}
+
+/// A process that is killed when this is dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // The process may have ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn start_redis() -> (Port, (Process, TempDir)) {
+    let fetched = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/redis/redis-server");
+    let named = env::var_os("CORACLE_REDIS_SERVER").map(PathBuf::from);
+    let program = named.or(fetched.is_file().then_some(fetched)).unwrap_or_else(|| "redis-server".into());
+    // Another process can take the port before the server does, which then exits.
+    for _ in 0..10 {
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let (directory, mut command) = (tempfile::tempdir().unwrap(), Command::new(&program));
+        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--save", "", "--databases", "20"]);
+        command.args(["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes", "--dir"]);
+        let child = command.arg(directory.path()).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+        let mut process = Process(child.expect("there is no redis-server: run `cargo xtask redis` to get one"));
+        let mut log = BufReader::new(process.0.stdout.as_mut().unwrap()).lines();
+        if log.any(|line| line.unwrap().contains("Ready to accept connections")) {
+            return (Port::connect(&address.to_string()).unwrap(), (process, directory));
+        }
+    }
+    panic!("the Redis server does not start");
+}
+
+fn start_node() -> (Port, Served) {
+    let node = Served::start(&["--storage", "memory:", "--redis", "127.0.0.1:0", "--etcd", "--json"]);
+    let ready: Json = serde_json::from_str(&node.ready).unwrap();
+    (Port::connect(ready["redis"].as_str().unwrap()).unwrap(), node)
+}
+
+fn import(source: &str, target: &Port, options: &[&str]) -> (i32, String, String) {
+    run(&[&["import", "redis", source, "--to", &target.address], options].concat())
+}
+
+#[test]
+fn file_is_imported_only_if_it_is_intact_and_the_cluster_is_empty() {
+    let ((mut port, _node), directory) = (start_node(), tempfile::tempdir().unwrap());
+    let (cut, sample) = (directory.path().join("cut.rdb"), fs::read(SAMPLE).unwrap());
+    fs::write(&cut, &sample[..sample.len() - 1]).unwrap();
+    let (code, _, err) = import(cut.to_str().unwrap(), &port, &[]);
+    assert!(code == 65 && err.contains("unexpected end") && port.query::<u64>("DBSIZE") == 0, "{code} {err}");
+
+    port.run(&["RPUSH list old", "SET kept 1"]);
+    let (code, _, err) = import(SAMPLE, &port, &[]);
+    assert!(code == 3 && err.contains("it has 2 keys") && port.query::<u64>("DBSIZE") == 2, "{code} {err}");
+
+    // The sample's deadlines are decades away.
+    let (code, out, err) = import(SAMPLE, &port, &["--overwrite"]);
+    assert_eq!((code, &*out), (65, "imported 13 keys and 1 function library\n"), "{err}");
+    assert!(err.contains("key \"string\": TTL shortened") && err.contains("3 problems"), "{err}");
+    assert_eq!([port.query::<u64>("LLEN list"), port.query("GET kept"), port.query("DBSIZE")], [10, 1, 13]);
+}
+
+#[test]
+fn whatever_cannot_be_imported_is_named_and_left_out_whole() {
+    let ((mut source, _server), (mut port, _node)) = (start_redis(), start_node());
+    source.script("redis.call('rpush', 'list', 'small', string.rep('x', 2000000), 'small')");
+    source.run(&["SET !redis!x 1", "SET good 1", "SELECT 17", "SET far 1"]);
+    let (code, out, err) = import(&source.address, &port, &[]);
+    assert_eq!((code, &*out), (65, "imported 1 key\n"), "{err}");
+    for subject in ["key \"list\"", "key \"!redis!x\"", "database 17"] {
+        assert!(err.contains(&format!("{subject}: not copied")), "{err}");
+    }
+    assert_eq!(port.query::<Vec<String>>("KEYS *"), ["good"]);
+}
+
+#[test]
+fn small_and_large_keys_move_in_and_back_out() {
+    let ((mut source, _server), (port, _node), (mut back, _other)) = (start_redis(), start_node(), start_redis());
+    source.script(
+        "for size, count in pairs({small = 3, large = 300}) do
+            for n = 1, count do
+                local word = n .. string.rep('x', 4000)
+                redis.call('rpush', size .. 'list', word)
+                redis.call('sadd', size .. 'set', word)
+                redis.call('zadd', size .. 'zset', n / 7, word)
+                redis.call('hset', size .. 'hash', n, word)
+                redis.call('xadd', size .. 'stream', n, 'field', word)
+            end
+            redis.call('xgroup', 'create', size .. 'stream', 'group', 0)
+            redis.call('xreadgroup', 'group', 'group', 'ada', 'count', 2, 'streams', size .. 'stream', '>')
+            redis.call('xdel', size .. 'stream', 1)
+        end",
+    );
+    let library = "#!lua name=lib\nredis.register_function('f', function() return 7 end)";
+    redis::cmd("FUNCTION").arg("LOAD").arg(library).exec(&mut source.connection).unwrap();
+    source.run(&["EXPIRE largelist 5000", "SELECT 9", "SET text hello", "SELECT 0"]);
+    let (code, _, err) = import(&format!("redis://{}", source.address), &port, &[]);
+    assert_eq!(code, 0, "{err}");
+    let export = ["export", "redis", &back.address.clone(), "--from", &port.address];
+    let (code, out, err) = run(&export);
+    assert_eq!((code, &*out), (0, "exported 11 keys and 1 function library\n"), "{err}");
+    for stream in ["smallstream", "largestream"] {
+        for line in [format!("XPENDING {stream} group"), format!("XINFO GROUPS {stream}")] {
+            assert_eq!(back.query::<Value>(&line), source.query::<Value>(&line));
+        }
+    }
+    assert_eq!(back.query::<String>("DEBUG DIGEST"), source.query::<String>("DEBUG DIGEST"));
+    assert!((4900..=5001).contains(&back.query::<i64>("TTL largelist")));
+    assert_eq!(back.query::<i64>("FCALL f 0"), 7);
+    assert_eq!(run(&export).0, 3);
+}
+
+#[test]
+fn following_survives_a_lost_link_and_keeps_a_key_whose_ttl_was_removed_in_time() {
+    let ((mut source, _server), (mut port, _node)) = (start_redis(), start_node());
+    source.run(&["SET counter 1", "SET session 1 EX 5000"]);
+    let mut command = coracle(&["import", "redis", &source.address, "--to", &port.address, "--follow", "--json"]);
+    let mut importer = Process(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    let (pid, mut lines) = (Pid::from_child(&importer.0), BufReader::new(importer.0.stdout.take().unwrap()).lines());
+    assert!(lines.any(|line| line.unwrap().contains("following")));
+    source.run(&["INCR counter"]);
+    wait_until("the change arrives", || port.query::<u64>("GET counter") == 2);
+
+    kill_process(pid, Signal::STOP).unwrap();
+    source.run(&["CLIENT KILL TYPE replica", "INCR counter", "RENAME session renamed"]);
+    source.run(&[
+        "MULTI",
+        "SET saved 1 PX 20",
+        "SET expired 1 PX 20",
+        "PERSIST saved",
+        "SELECT 2",
+        "SET other 1",
+        "EXEC",
+    ]);
+    source.run(&["SELECT 0"]);
+    wait_until("the key expires", || source.query::<u64>("EXISTS expired") == 0);
+    kill_process(pid, Signal::CONT).unwrap();
+    kill_process(pid, Signal::INT).unwrap();
+
+    let summary = lines.last().unwrap().unwrap();
+    assert!(importer.0.wait().unwrap().success() && summary.contains("done"), "{summary}");
+    assert_eq!(port.query::<Vec<String>>("KEYS *"), ["counter", "renamed", "saved"]);
+    assert_eq!([port.query::<i64>("GET counter"), port.query("TTL saved")], [3, -1]);
+    assert!((4900..=5010).contains(&port.query::<i64>("TTL renamed")));
+    port.run(&["SELECT 2"]);
+    assert_eq!(port.query::<u64>("GET other"), 1);
+}
+
+#[test]
+fn export_to_etcd_keeps_leases_and_ttls_and_names_collections() {
+    let ((mut port, node), (mut copy, etcd)) = (start_node(), start_node());
+    let lease = node.ok(&["lease", "grant", "1h"]);
+    node.ok(&["put", "leased", "1", "--lease", lease.trim()]);
+    port.run(&["SET plain 2", "SET expiring 3 EX 5000", "HSET hash f v"]);
+    let (code, out, err) = node.run(&["export", "etcd", &etcd.api]);
+    assert!(code == 65 && out.starts_with("exported 3 keys and 1 lease"), "{code} {out}{err}");
+    assert!(err.contains("key \"hash\": not copied"), "{err}");
+    assert_eq!(copy.query::<Vec<u64>>("MGET leased plain expiring"), [1, 2, 3]);
+    assert!((4900..=5002).contains(&copy.query::<i64>("TTL expiring")) && copy.query::<i64>("TTL plain") == -1);
+    etcd.ok(&["lease", "revoke", lease.trim()]);
+    assert_eq!(copy.query::<Vec<String>>("KEYS *"), ["expiring", "plain"]);
+    assert_eq!(node.run(&["export", "etcd", &etcd.api]).0, 3);
+}
