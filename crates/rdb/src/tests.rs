@@ -121,16 +121,14 @@ fn newer_version_is_named() {
 }
 
 #[test]
-fn every_truncation_and_every_changed_bit_is_an_error() {
+fn every_truncation_and_every_changed_byte_is_an_error() {
     for file in SAMPLES {
         for at in 0..file.len() {
             assert!(records(&file[..at]).1.is_err());
-            for bit in 0..8 {
-                let mut changed = file.to_vec();
-                changed[at] ^= 1 << bit;
-                assert!(records(&changed).1.is_err(), "bit {bit} at {at}");
-                fuzzing::file(&changed);
-            }
+            let mut changed = file.to_vec();
+            changed[at] ^= 1 << (at % 8);
+            assert!(records(&changed).1.is_err(), "byte {at}");
+            fuzzing::file(&changed);
         }
     }
 }

@@ -126,7 +126,8 @@ fn load_file(loader: &mut Loader, path: &Path) -> Outcome {
 fn open<R: Read>(input: R) -> Outcome<Reader<R>> {
     Reader::open(input, LIMITS).map_err(|error| match error {
         rdb::Error::NotRdb => Failure::from(error).hint(
-            "An RDB file starts with REDIS or VALKEY. Unpack a compressed file first. For an append-only file, start Redis on it and import from the server.",
+            "An RDB file starts with REDIS or VALKEY. Unpack a compressed file first. \
+             For an append-only file, start Redis on it and import from the server.",
         ),
         error => error.into(),
     })

@@ -82,7 +82,8 @@ fn request_sync(connection: &mut Connection, id: &str, offset: &str) -> Outcome<
     let reply = read_line(connection)?;
     let Some(error) = reply.strip_prefix('-') else { return Ok(reply) };
     Err(connection.server.refused(b"PSYNC", error).hint(
-        "The user needs the commands PSYNC, REPLCONF, PING and INFO. If the server does not permit replicas, import one of its RDB files instead.",
+        "The user needs the commands PSYNC, REPLCONF, PING and INFO. \
+         If the server does not permit replicas, import one of its RDB files instead.",
     ))
 }
 

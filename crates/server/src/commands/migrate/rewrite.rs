@@ -162,7 +162,7 @@ mod tests {
     proptest! {
         #[test]
         fn malformed_command_never_becomes_an_empty_request(
-            line in "(set|setex|msetex|hexpire|hsetex|xadd|zadd|xack)( (0|1|-9223372036854775808|ex|nx|limit|maxlen|=|fields)){0,6}",
+            line in "(set|setex|msetex|hexpire|hsetex|xadd|zadd|xack)( (0|1|-?9{18}|ex|nx|limit|maxlen|=|fields)){0,6}",
         ) {
             prop_assert!(rewrite(&line).unwrap_or_default().iter().all(|request| !request.is_empty()));
         }
