@@ -19,6 +19,7 @@ use futures_util::{StreamExt, stream};
 use serde_json::json;
 
 use super::{
+    deadlines::unix_millis,
     remote::{REQUEST_TIMEOUT, RemoteArgs},
     report::{self, Report, key_name},
 };
@@ -76,6 +77,7 @@ pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome
         keys: 0,
         started: Instant::now(),
         expiry_leases: BTreeMap::new(),
+        first_lease: unix_millis() << 20,
     };
     let copied = export.copy(&snapshot, &leases).await;
     // After an error, the snapshot expires by itself.
@@ -137,6 +139,8 @@ struct Export {
     started: Instant,
     /// The lease for the keys that expire in each second after the start.
     expiry_leases: BTreeMap<u64, i64>,
+    /// The first ID for those leases, which differs between exports.
+    first_lease: i64,
 }
 
 impl Export {
@@ -172,7 +176,8 @@ impl Export {
             self.report.note("The Redis port's scripts, functions and settings were not copied.");
         }
         for (id, status) in leases {
-            let lease = self.grant(id.0.cast_signed(), status.ttl).await?;
+            let lease = id.0.cast_signed();
+            self.grant(lease, status.ttl).await?;
             let read = async |key: &Bytes| (key.clone(), snapshot.get(key).await);
             let mut reads = stream::iter(&status.keys).map(read).buffered(READS_AHEAD);
             while let Some((key, value)) = reads.next().await {
@@ -197,7 +202,9 @@ impl Export {
                         _ if left.is_zero() => continue,
                         Some(lease) => *lease,
                         None => {
-                            let lease = self.grant(0, left).await?;
+                            // An ID that the target chooses could be that of a lease which is copied later.
+                            let lease = self.first_lease + self.expiry_leases.len() as i64;
+                            self.grant(lease, left).await?;
                             *self.expiry_leases.entry(second).or_insert(lease)
                         }
                     }
@@ -208,13 +215,12 @@ impl Export {
         self.flush().await
     }
 
-    /// Grants a lease, with a new ID if `id` is 0. Returns its ID.
-    async fn grant(&mut self, id: i64, ttl: Duration) -> Outcome<i64> {
+    async fn grant(&mut self, id: i64, ttl: Duration) -> Outcome {
         let request = pb::LeaseGrantRequest { id, ttl: ttl.as_secs_f64().ceil() as i64 };
         match self.client.call::<pb::LeaseGrantResponse>("lease/grant", request).await {
-            Ok(granted) => Ok(granted.id),
+            Ok(_) => Ok(()),
             // An earlier export has granted it.
-            Err(status) if status.code() == StatusCode::FailedPrecondition && id != 0 => Ok(id),
+            Err(status) if status.code() == StatusCode::FailedPrecondition => Ok(()),
             Err(status) => Err(failed(status)),
         }
     }
