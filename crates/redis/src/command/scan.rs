@@ -111,23 +111,26 @@ impl Target {
     /// Returns the rows of a collection with `len` elements in Redis's order, unless Redis would not keep one.
     fn whole(&self, db: &mut Db<'_>, len: u64) -> Result<Option<Vec<Row>>> {
         let Some(collection) = self.collection().filter(|_| len <= ORDERED_LEN_MAX as u64) else { return Ok(None) };
-        let (kind, mut rows, mut bytes) = (collection.kind(), Vec::new(), 0);
+        let (kind, mut rows) = (collection.kind(), Vec::new());
         let mut scan = match kind {
             Kind::SortedSet => collection.elements().scan(SCORES_START..SCORES_END, false),
             _ => collection.scan(),
         };
         while let Some((row, value)) = self.next(db, &mut scan)? {
-            bytes += row.len() + value.len();
-            if bytes >= PAGE_MAX.1 || kind == Kind::Set && len > SMALL_LEN as u64 && number::integer(&row).is_none() {
-                return Ok(None);
-            }
-            rows.push(match kind {
+            let (name, row) = match kind {
                 Kind::SortedSet => {
                     let (name, score) = KEYS.parse_entry(&row).ok_or_else(Failure::inconsistent)?;
-                    (KEYS.member(&name), Bytes::copy_from_slice(&score.encode()))
+                    (name.clone(), (KEYS.member(&name), Bytes::copy_from_slice(&score.encode())))
                 }
-                _ => (row, value),
-            });
+                _ => (row.clone(), (row, value)),
+            };
+            let needs_integers = kind == Kind::Set && len > SMALL_LEN as u64;
+            if name.len().max(row.1.len()) > packed::PART_BYTES_MAX
+                || needs_integers && number::integer(&name).is_none()
+            {
+                return Ok(None);
+            }
+            rows.push(row);
         }
         if kind == Kind::Set && rows.iter().all(|(member, _)| number::integer(member).is_some()) {
             rows.sort_by_cached_key(|(member, _)| number::integer(member));

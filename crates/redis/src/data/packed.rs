@@ -20,7 +20,7 @@ pub(crate) const LEN_MAX: usize = 128;
 /// Redis's default `hash-max-listpack-entries`.
 const HASH_LEN_MAX: usize = 512;
 /// Redis's default `hash-max-listpack-value`. Within these limits, clients rely on the order, whatever the total.
-const PART_BYTES_MAX: usize = 64;
+pub(crate) const PART_BYTES_MAX: usize = 64;
 /// Maximum total size with longer elements. Each change rewrites the head.
 const BYTES_MAX: usize = 4 << 10;
 /// Maximum total size of a list, whose order never depends on its layout.

@@ -49,6 +49,14 @@ async fn small_collections_have_the_order_of_redis() {
 }
 
 #[tokio::test]
+async fn small_hash_with_a_long_value_is_scanned_in_pages() {
+    let mut client = new_client().await;
+    client.ask(&format!("HSET h a 1 b {}", "x".repeat(65))).await;
+    let page = client.ask("HSCAN h 0 COUNT 1").await;
+    assert!(page.ends_with(r#", ["a", "1"]]"#) && !page.starts_with(r#"["0""#), "{page}");
+}
+
+#[tokio::test]
 async fn small_collection_has_no_rows() {
     let (_, db, mut client) = with_large_set().await;
     for request in ["HSET a f v", "RPUSH b x y", "SADD c m", "ZADD d 1 m"] {

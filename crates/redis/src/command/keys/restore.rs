@@ -191,6 +191,7 @@ fn create_group(db: &mut Db<'_>, key: &Bytes, source: &rdb::Group) -> Result<()>
             return bad_format();
         }
         group.see(db, &stream, &consumer.name, consumer.seen_at)?;
+        group.set_active(&consumer.name, consumer.seen_at);
     }
     for &rdb::Pending { id: entry, consumer, delivered_at, deliveries } in &source.pending {
         let consumer = source.consumers[consumer].name.clone();
