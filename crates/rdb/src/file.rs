@@ -16,7 +16,7 @@ pub(crate) const FUNCTION: u8 = 0xf5;
 const MODULE_DATA: u8 = 0xf7;
 const IDLE_TIME: u8 = 0xf8;
 const FREQUENCY: u8 = 0xf9;
-const PROPERTY: u8 = 0xfa;
+const AUX: u8 = 0xfa;
 const DATABASE_SIZES: u8 = 0xfb;
 const DEADLINE_MILLIS: u8 = 0xfc;
 const DEADLINE_SECONDS: u8 = 0xfd;
@@ -50,6 +50,7 @@ pub enum Record {
 pub struct Reader<R> {
     input: Input<R>,
     database: u64,
+    stream_database: Option<u64>,
     /// The type of the value that comes next.
     unread: Option<u8>,
 }
@@ -66,7 +67,14 @@ impl<R: Read> Reader<R> {
         let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
         let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
         input.version = value::check_version(version.ok_or(Error::NotRdb)?)?;
-        Ok(Reader { input, database: 0, unread: None })
+        Ok(Reader { input, database: 0, stream_database: None, unread: None })
+    }
+
+    /// Returns the database that is selected in the replication stream after this snapshot, once that has been read.
+    ///
+    /// A replica forwards its master's stream as it is, so that stream need not start with `SELECT`.
+    pub fn stream_database(&self) -> Option<u64> {
+        self.stream_database
     }
 
     /// Returns the next record, skipping an unread value. At the end, it verifies the checksum and returns `None`.
@@ -86,7 +94,12 @@ impl<R: Read> Reader<R> {
                 IDLE_TIME => _ = input.length()?,
                 DATABASE_SIZES => _ = (input.length()?, input.length()?),
                 SLOT_SIZES => _ = (input.length()?, input.length()?, input.length()?),
-                PROPERTY => _ = (input.string()?, input.string()?, input.skipped.take()),
+                AUX => {
+                    let (name, value, _) = (input.string()?, input.string()?, input.skipped.take());
+                    if name == "repl-stream-db" {
+                        self.stream_database = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
+                    }
+                }
                 FUNCTION => break Record::Function(input.string()?),
                 MODULE_DATA => break Record::Module(skip_module(input)?, None),
                 MODULE_VALUE => {

@@ -25,11 +25,13 @@ pub(crate) struct Input<R> {
     pub(crate) digest: Digest<'static, u64, Table<16>>,
     /// The size of a string that was skipped because it exceeds the limit.
     pub(crate) skipped: Option<u64>,
+    /// Maximum total size of a stream's nodes, after decompression.
+    pub(crate) stream_bytes_max: u64,
 }
 
 impl<R: Read> Input<R> {
     pub(crate) fn new(reader: R, version: u16, limits: Limits) -> Input<R> {
-        Input { reader, version, limits, digest: CHECKSUM.digest(), skipped: None }
+        Input { reader, version, limits, digest: CHECKSUM.digest(), skipped: None, stream_bytes_max: u64::MAX }
     }
 
     fn fill(&mut self, buffer: &mut [u8]) -> Result<()> {

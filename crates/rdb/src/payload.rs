@@ -23,6 +23,8 @@ impl<'a> Payload<'a> {
     /// If the checksum is wrong, or the version or the type is not supported.
     pub fn open(payload: &'a [u8], limits: Limits) -> Result<Payload<'a>> {
         let mut input = open(payload, limits)?;
+        // Deleted entries reach no sink, so a caller cannot limit the time that they take.
+        input.stream_bytes_max = (limits.string_bytes_max.max(payload.len()) as u64).saturating_mul(8);
         let (version, tag) = (value::check_version(input.version)?, input.byte()?);
         Ok(Payload { kind: value::kind(tag, version)?, input, tag })
     }

@@ -19,6 +19,8 @@ const IS_DELETED: i64 = 1;
 pub(crate) const SHARES_FIELDS: i64 = 2;
 /// The owner of a pending entry that no consumer has listed yet.
 const UNOWNED: usize = usize::MAX;
+/// Maximum number of fields in an entry. In memory, a field takes up to 32 times its encoded size.
+const FIELDS_MAX: i64 = 1 << 19;
 
 /// The entries that have been read so far.
 #[derive(Default)]
@@ -30,9 +32,13 @@ struct Seen {
 
 impl<R: Read> Input<R> {
     pub(crate) fn stream<E: From<Error>>(&mut self, tag: u8, sink: Sink<'_, E>) -> Result<(), E> {
-        let mut seen = Seen::default();
+        let (mut seen, mut node_bytes, max) = (Seen::default(), 0, self.stream_bytes_max);
         for _ in 0..self.length()? {
             let (base, node) = (self.string()?, self.string()?);
+            node_bytes += node.len() as u64;
+            if node_bytes > max {
+                return Err(Error::TooLarge(format!("stream too large: maximum {max} bytes")).into());
+            }
             if self.skipped.is_none() {
                 let base = base[..].try_into().map_err(|_| Error::Invalid("stream node ID"))?;
                 read_node(raw_id(base), Packed::open(Format::Listpack, node)?, &mut seen, sink)?;
@@ -112,9 +118,16 @@ fn raw_id(bytes: [u8; 16]) -> Id {
     Id((id >> 64) as u64, id as u64)
 }
 
+fn field_count(node: &mut Packed) -> Result<i64> {
+    match node.integer()? {
+        count @ ..=FIELDS_MAX => Ok(count),
+        count => Err(Error::TooLarge(format!("stream entry too large: {count} fields, maximum {FIELDS_MAX}"))),
+    }
+}
+
 fn read_node<E: From<Error>>(base: Id, mut node: Packed, seen: &mut Seen, sink: Sink<'_, E>) -> Result<(), E> {
     let (_live, _deleted) = (node.integer()?, node.integer()?);
-    let shared = (0..node.integer()?).map(|_| node.string()).collect::<Result<Vec<Bytes>>>()?;
+    let shared = (0..field_count(&mut node)?).map(|_| node.string()).collect::<Result<Vec<Bytes>>>()?;
     let _terminator = node.integer()?;
     while !node.is_empty() {
         let (flags, mut words) = (node.integer()?, Vec::new());
@@ -124,7 +137,7 @@ fn read_node<E: From<Error>>(base: Id, mut node: Packed, seen: &mut Seen, sink: 
                 words.extend([field.clone(), node.string()?]);
             }
         } else {
-            for _ in 0..node.integer()? {
+            for _ in 0..field_count(&mut node)? {
                 words.extend([node.string()?, node.string()?]);
             }
         }

@@ -132,3 +132,11 @@ fn every_truncation_and_every_changed_byte_is_an_error() {
         }
     }
 }
+
+#[test]
+fn entry_with_too_many_fields_is_refused() {
+    let entry = Entry { id: Id(1, 0), words: vec![Bytes::new(); (1 << 20) + 2] };
+    let dumped = Value::Stream(vec![entry], StreamState { last_id: Id(1, 0), ..StreamState::default() }).dump();
+    let payload = Payload::open(&dumped, Limits { string_bytes_max: dumped.len(), ..LIMITS }).unwrap();
+    assert!(matches!(payload.read(|_| Ok(())), Err(Error::TooLarge(_))));
+}

@@ -2,10 +2,10 @@
 
 use std::{
     env, fs,
-    io::{BufRead, BufReader},
+    io::{BufRead, BufReader, Lines},
     net::TcpListener,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Child, ChildStdout, Command, Stdio},
 };
 
 use coracle_wait::wait_until;
@@ -88,6 +88,15 @@ fn import(source: &str, target: &Port, options: &[&str]) -> (i32, String, String
     run(&[&["import", "redis", source, "--to", &target.address], options].concat())
 }
 
+/// Starts an import, and waits until it follows the source. Also returns the rest of its output.
+fn follow(source: &Port, target: &Port) -> (Process, Pid, Lines<BufReader<ChildStdout>>) {
+    let mut command = coracle(&["import", "redis", &source.address, "--to", &target.address, "--follow", "--json"]);
+    let mut importer = Process(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    let (pid, mut lines) = (Pid::from_child(&importer.0), BufReader::new(importer.0.stdout.take().unwrap()).lines());
+    assert!(lines.any(|line| line.unwrap().contains("following")));
+    (importer, pid, lines)
+}
+
 #[test]
 fn file_is_imported_only_if_it_is_intact_and_the_cluster_is_empty() {
     let ((mut port, _node), directory) = (start_node(), tempfile::tempdir().unwrap());
@@ -161,10 +170,7 @@ fn small_and_large_keys_move_in_and_back_out() {
 fn following_survives_a_lost_link_and_keeps_a_key_whose_ttl_was_removed_in_time() {
     let ((mut source, _server), (mut port, _node)) = (start_redis(), start_node());
     source.run(&["SET counter 1", "SET session 1 EX 5000"]);
-    let mut command = coracle(&["import", "redis", &source.address, "--to", &port.address, "--follow", "--json"]);
-    let mut importer = Process(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
-    let (pid, mut lines) = (Pid::from_child(&importer.0), BufReader::new(importer.0.stdout.take().unwrap()).lines());
-    assert!(lines.any(|line| line.unwrap().contains("following")));
+    let (mut importer, pid, lines) = follow(&source, &port);
     source.run(&["INCR counter"]);
     wait_until("the change arrives", || port.query::<u64>("GET counter") == 2);
 
@@ -191,6 +197,51 @@ fn following_survives_a_lost_link_and_keeps_a_key_whose_ttl_was_removed_in_time(
     assert!((4900..=5010).contains(&port.query::<i64>("TTL renamed")));
     port.run(&["SELECT 2"]);
     assert_eq!(port.query::<u64>("GET other"), 1);
+}
+
+#[test]
+fn following_a_replica_starts_in_its_masters_database_and_outlives_its_output() {
+    let ((mut master, _first), (mut replica, _second), (mut port, _node)) =
+        (start_redis(), start_redis(), start_node());
+    replica.run(&[&format!("REPLICAOF {}", master.address.replace(':', " ")), "SELECT 3"]);
+    wait_until("the link is up", || replica.query::<String>("INFO replication").contains("master_link_status:up"));
+    master.run(&["SELECT 3", "SET before 1"]);
+    wait_until("the first key arrives", || replica.query::<u64>("EXISTS before") == 1);
+    let (mut importer, pid, lines) = follow(&replica, &port);
+    drop(lines);
+    master.run(&["SET after 1"]);
+    wait_until("the second key arrives", || replica.query::<u64>("EXISTS after") == 1);
+    kill_process(pid, Signal::INT).unwrap();
+    importer.0.wait().unwrap();
+    port.run(&["SELECT 3"]);
+    assert_eq!(port.query::<Vec<String>>("KEYS *"), ["after", "before"]);
+}
+
+#[test]
+fn switch_over_without_the_source_is_incomplete() {
+    let ((source, server), (port, _node)) = (start_redis(), start_node());
+    let (mut importer, pid, _lines) = follow(&source, &port);
+    drop(server);
+    kill_process(pid, Signal::INT).unwrap();
+    assert_eq!(importer.0.wait().unwrap().code(), Some(69));
+}
+
+#[test]
+fn port_in_cluster_mode_is_refused() {
+    let node = Served::start(&["--storage", "memory:", "--redis", "127.0.0.1:0", "--redis-mode", "cluster", "--json"]);
+    let ready: Json = serde_json::from_str(&node.ready).unwrap();
+    let (code, _, err) = import(SAMPLE, &Port::connect(ready["redis"].as_str().unwrap()).unwrap(), &[]);
+    assert!(code == 2 && err.contains("--redis-mode cluster"), "{code} {err}");
+}
+
+#[test]
+fn export_fails_if_the_server_evicts_keys() {
+    let ((mut port, _node), (mut back, _server)) = (start_node(), start_redis());
+    port.script("for n = 1, 500 do redis.call('set', n, string.rep('x', 10000)) end");
+    let used = back.query::<redis::InfoDict>("INFO memory").get::<u64>("used_memory").unwrap();
+    back.run(&[&format!("CONFIG SET maxmemory-policy allkeys-random maxmemory {}", used + 4_000_000)]);
+    let (code, _, err) = run(&["export", "redis", &back.address, "--from", &port.address]);
+    assert!(code != 0 && err.contains("evicted"), "{code} {err}");
 }
 
 #[test]

@@ -201,7 +201,14 @@ impl Connection {
 
     /// Fails unless the server is Coracle. This catches swapped addresses.
     pub(super) fn require_coracle(&mut self) -> Outcome {
-        if self.info()?.is_coracle() {
+        let info = self.info()?;
+        if info.is_coracle() && info.field("redis_mode") == Some("cluster") {
+            let problem = format!("the port at {} runs with --redis-mode cluster", self.server.address);
+            let hint = "That mode has only one database, and no transactions across slots. \
+                        Restart one node without the option, and use its port.";
+            return Err(Failure::new(Code::Usage, problem).hint(hint));
+        }
+        if info.is_coracle() {
             return Ok(());
         }
         let problem = format!("the server at {} is not a Coracle node", self.server.address);

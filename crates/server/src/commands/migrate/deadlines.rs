@@ -94,7 +94,8 @@ impl Deadlines {
         let hashes: Vec<&Bytes> =
             keys.iter().zip(types).filter(|(_, kind)| kind == "hash").map(|(key, _)| key).collect();
         // Most hashes fit into one page, so those are read together.
-        let scans: Vec<Request> = hashes.iter().map(|key| request!["HSCAN", (*key).clone(), "0", "NOVALUES"]).collect();
+        let scans: Vec<Request> =
+            hashes.iter().map(|key| request!["HSCAN", (*key).clone(), "0", "COUNT", "128", "NOVALUES"]).collect();
         let mut small = Vec::new();
         for (key, (cursor, names)) in hashes.into_iter().zip(reader.call_all::<(String, Vec<Vec<u8>>)>(&scans)?) {
             if cursor == "0" {

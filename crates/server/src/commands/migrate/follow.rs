@@ -1,6 +1,7 @@
 //! Applies a source's changes until the operator switches over.
 
 use std::{
+    fmt::Display,
     process,
     sync::{
         Arc,
@@ -38,20 +39,25 @@ const IGNORED: [&str; 8] = ["ping", "replconf", "publish", "spublish", "script",
 const DELETIONS: [&str; 3] = ["del", "unlink", "hdel"];
 
 /// Follows the source until a signal arrives, and restores the TTLs. Returns the number of changes.
-pub(super) fn follow(loader: &mut Loader, replica: Replica) -> Outcome<u64> {
+pub(super) fn follow(loader: &mut Loader, replica: Replica, database: u64) -> Outcome<u64> {
     let stop = watch_signals(loader)?;
     loader.replaces = true;
     loader.target.report.note("Following changes. To switch over, stop the applications' writes, then press Ctrl-C.");
     let offset = replica.start;
     let mut follower =
-        Follower { loader, replica, parser: Parser::new(), offset, database: 0, is_in_transaction: false, changes: 0 };
-    let is_complete = follower.run(&stop).map_err(report::incomplete)?;
+        Follower { loader, replica, parser: Parser::new(), offset, database, is_in_transaction: false, changes: 0 };
+    let gap = follower.run(&stop).map_err(report::incomplete)?;
     let Loader { target, deadlines, .. } = &mut *follower.loader;
     target.delete_failed().and_then(|_| deadlines.restore(target)).map_err(report::incomplete)?;
-    if is_complete {
-        follower.check_for_writers()?;
+    match gap {
+        None => follower.check_for_writers().map(|()| follower.changes),
+        Some(failure) => Err(differs(format_args!("the latest changes may be missing: {failure}"))),
     }
-    Ok(follower.changes)
+}
+
+/// Unlike a problem with a named key, missed changes cannot be repaired by hand.
+fn differs(reason: impl Display) -> Failure {
+    report::incomplete(Failure::new(Code::Unavailable, reason.to_string()))
 }
 
 /// Returns a flag that the first signal sets. The second ends the process.
@@ -80,16 +86,14 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    /// Returns whether the target has everything that the source had when the signal arrived.
-    fn run(&mut self, stop: &AtomicBool) -> Outcome<bool> {
-        let (mut end, mut is_confirmed) = (None, true);
+    /// Returns the reason why the target may lack changes from before the signal, if there is one.
+    fn run(&mut self, stop: &AtomicBool) -> Outcome<Option<Failure>> {
+        let (mut end, mut gap) = (None, None);
         while end.is_none_or(|end| self.offset < end || self.is_in_transaction) {
             if end.is_none() && stop.load(Ordering::Relaxed) {
                 let confirmed = self.source_offset();
                 end = Some(*confirmed.as_ref().unwrap_or(&self.replica.offsets.received.load(Ordering::Relaxed)));
-                if let Err(failure) = confirmed {
-                    is_confirmed = self.report_gap(&failure)?;
-                }
+                gap = confirmed.err();
                 continue;
             }
             if !self.has_input(Duration::ZERO) {
@@ -102,7 +106,7 @@ impl Follower<'_> {
             }
             let Some((name, request)) = self.next() else {
                 let invalid = || Failure::new(Code::Internal, "cannot read the replication stream");
-                return self.report_gap(&self.replica.failure().unwrap_or_else(invalid));
+                return Ok(Some(self.replica.failure().unwrap_or_else(invalid)));
             };
             let lag = unix_millis() - self.replica.changes.received_at;
             if lag > DELAY_MILLIS / 2 {
@@ -111,12 +115,7 @@ impl Follower<'_> {
             self.show_lag(lag)?;
             self.apply(&name, request)?;
         }
-        Ok(is_confirmed)
-    }
-
-    fn report_gap(&mut self, failure: &Failure) -> Outcome<bool> {
-        let problem = format!("the latest changes may be missing: {failure}");
-        self.loader.target.report.problem("replication", problem).map(|()| false)
+        Ok(gap)
     }
 
     fn source_offset(&self) -> Outcome<u64> {
@@ -202,17 +201,19 @@ impl Follower<'_> {
         loader.target.delete_failed().map(drop)
     }
 
-    /// Reports writes that the source has accepted since the switch-over began.
+    /// Fails if the source has accepted writes since the switch-over began. Deletions are applied instead, because
+    /// they look the same whether a key has expired or an application has deleted it.
     fn check_for_writers(&mut self) -> Outcome {
         let end = self.source_offset().unwrap_or_else(|_| self.replica.offsets.received.load(Ordering::Relaxed));
         while self.offset < end
-            && let Some((name, _)) = self.next()
+            && let Some((name, request)) = self.next()
         {
             if !IGNORED.contains(&&*name) && !DELETIONS.contains(&&*name) {
-                let problem = "it is still receiving writes, and those since the switch-over began were not copied";
-                return self.loader.target.report.problem(&self.replica.source.name, problem);
+                let source = &self.replica.source.name;
+                return Err(differs(format_args!("{source} is still receiving writes, which were not copied")));
             }
+            self.apply(&name, request)?;
         }
-        Ok(())
+        self.loader.target.flush()
     }
 }

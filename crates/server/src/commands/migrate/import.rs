@@ -74,18 +74,23 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
     };
     let mut connection = server.connect()?;
     if connection.info()?.is_redis_cluster() {
+        // A slot that moves to another shard would be deleted here.
+        if args.follow {
+            return Err(Failure::new(Code::Usage, "--follow cannot follow a shard of a Redis Cluster")
+                .hint("Stop the applications' writes, and import each shard in turn with --overwrite."));
+        }
         loader.target.report.note("This server is one shard of a Redis Cluster. Import the others with --overwrite.");
     }
     let total = connection.databases()?.iter().map(|(_, keys)| keys).sum();
     loader.target.report.status("waiting", || (serde_json::json!({}), "the server is taking a snapshot".to_owned()))?;
     let (replica, snapshot) = Replica::start(connection, args.follow)?;
-    if let Err(failure) = load(&mut loader, snapshot, |keys| Some((keys, total))) {
+    let database = load(&mut loader, snapshot, |keys| Some((keys, total))).map_err(|failure| {
         let cause = if failure.code == Code::Damaged { replica.failure() } else { None };
-        return Err(report::incomplete(cause.unwrap_or(failure)));
-    }
+        report::incomplete(cause.unwrap_or(failure))
+    })?;
     let (mut json, mut summary) = loader.finish("imported").map_err(report::incomplete)?;
     if args.follow {
-        let changes = follow(&mut loader, replica)?;
+        let changes = follow(&mut loader, replica, database)?;
         json["changes"] = changes.into();
         summary += &format!(", then applied {}", text::count(changes, "change", "changes"));
     }
@@ -120,7 +125,7 @@ fn load_file(loader: &mut Loader, path: &Path) -> Outcome {
         input = Input::open(path)?;
     }
     let mut file = buffered(input);
-    load(loader, &mut file, share).and_then(|()| require_end(&mut file)).map_err(report::incomplete)
+    load(loader, &mut file, share).and_then(|_| require_end(&mut file)).map_err(report::incomplete)
 }
 
 fn open<R: Read>(input: R) -> Outcome<Reader<R>> {
@@ -151,8 +156,10 @@ fn require_end(mut input: impl Read) -> Outcome {
         .hint("For an append-only file, start Redis on it and import from the server."))
 }
 
-/// Copies a snapshot. `share` tells how much of the work is done after a number of keys.
-fn load(loader: &mut Loader, input: impl Read, share: impl Fn(u64) -> Option<(u64, u64)>) -> Outcome {
+/// Copies a snapshot, and returns the database in which the changes after it start.
+///
+/// `share` tells how much of the work is done after a number of keys.
+fn load(loader: &mut Loader, input: impl Read, share: impl Fn(u64) -> Option<(u64, u64)>) -> Outcome<u64> {
     let mut reader = open(input)?;
     while let Some(record) = reader.record()? {
         loader.target.report.keys("copying", loader.keys, share(loader.keys))?;
@@ -165,5 +172,5 @@ fn load(loader: &mut Loader, input: impl Read, share: impl Fn(u64) -> Option<(u6
             }
         }
     }
-    Ok(())
+    Ok(reader.stream_database().unwrap_or(0))
 }

@@ -82,13 +82,13 @@ impl Loader {
         if !self.target.has_database(key.database)? {
             return Ok(());
         }
-        if self.replaces {
-            self.push(key, request!["DEL", key.name.clone()])?;
-        }
         let deadline = key.expires_at.map(|at| self.deadlines.for_key(at));
         if deadline.is_some_and(|(at, _)| at <= unix_millis()) {
             self.expired += 1;
             return Ok(());
+        }
+        if self.replaces {
+            self.push(key, request!["DEL", key.name.clone()])?;
         }
         self.keys += 1;
         let is_shortened = deadline.is_some_and(|(_, is_shortened)| is_shortened);

@@ -57,7 +57,8 @@ impl Report {
         let (mut json, text) = describe();
         if self.is_json {
             json["phase"] = phase.into();
-            out::line(json)?;
+            // Ctrl-C also ends the reader of a pipe, and the switch-over must still finish.
+            out::line(json).unwrap_or_default();
         } else if self.bar.is_hidden() {
             out::message(format_args!("{phase}: {text}"));
         } else {

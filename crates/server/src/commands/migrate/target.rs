@@ -18,7 +18,7 @@ use super::{
     report::{self, Report, key_name},
 };
 use crate::common::{
-    exit::{Code, Outcome},
+    exit::{Code, Failure, Outcome},
     text,
 };
 
@@ -235,6 +235,10 @@ impl Target {
             Purpose::Key(key) => self.give_up(command.database, key, reason),
             Purpose::Library(name) => {
                 self.report.problem(format_args!("library \"{name}\""), format_args!("not copied: {reason}"))
+            }
+            // All later changes would reach the wrong databases.
+            Purpose::Change if command.request[0].eq_ignore_ascii_case(b"SWAPDB") => {
+                Err(Failure::new(Code::Refused, format!("SWAPDB not applied: {reason}")))
             }
             Purpose::Change => self.skip_change(command.database, &command.request, reason),
         }
