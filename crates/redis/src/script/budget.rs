@@ -58,7 +58,7 @@ impl Budget {
     }
 
     /// Aborts the run because it has exceeded a limit.
-    fn refuse(&self, problem: String) -> Error {
+    pub(super) fn refuse(&self, problem: String) -> Error {
         self.abort(Reply::refusal(format!("ERR {problem}")).into())
     }
 

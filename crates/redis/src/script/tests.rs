@@ -247,8 +247,19 @@ fn full_stack_does_not_crash_any_function() {
     for library in "_G bit cjson cmsgpack coroutine math redis string struct table".split(' ') {
         for count in ["50", "7960", "7985", "7997"] {
             let reply = run(&source.replace("LIBRARY", library).replace("COUNT", count));
-            let is_refused = matches!(&reply, Reply::Refusal(text) if count != "50" && text.contains("memory"));
+            let is_refused = count != "50" && matches!(&reply, Reply::Refusal(_));
             assert!(reply == Reply::Null || is_refused, "{library} with {count}: {reply:?}");
         }
     }
+}
+
+#[test]
+fn overflow_of_the_c_stack_cannot_be_caught() {
+    let code = "local function g() table.sort({ 1, 2, 3 }, g) end g()";
+    assert_aborted(code, GENEROUS, |failure| format!("{failure:?}").contains("nests too deeply"));
+}
+
+#[test]
+fn long_status_is_cut_off() {
+    assert_eq!(run("return { ok = string.rep('a', 2^21) }"), run("return { ok = string.rep('a', 2^20) }"));
 }

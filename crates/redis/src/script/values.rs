@@ -19,9 +19,15 @@ pub(super) fn list(lua: &Lua, state: &State, words: &[Bytes]) -> Result<Table> {
     array(lua, state, words.iter(), |word| lua.create_string(word))
 }
 
+/// Length at which a status or an error is cut off.
+const LINE_BYTES_MAX: usize = 1 << 20;
+
 /// Returns text that fits on one protocol line.
 pub(super) fn line(text: &LuaString) -> String {
-    text.to_string_lossy().trim_end_matches(['\r', '\n']).replace(['\r', '\n'], " ")
+    let bytes = text.as_bytes();
+    String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)])
+        .trim_end_matches(['\r', '\n'])
+        .replace(['\r', '\n'], " ")
 }
 
 /// The functions through which a script reaches its [`Host`].

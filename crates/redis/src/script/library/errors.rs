@@ -14,6 +14,10 @@ const UNPLACED: &[u8] = b"coracle_builtin:1: ";
 const FRAMES_MAX: usize = 32;
 /// Lua's errors for allocations that fail.
 const MEMORY_ERRORS: [&[u8]; 2] = [b"not enough memory", b"memory allocation error: block too big"];
+/// Lua's errors for stacks that overflow outside a script's function, possibly in the hook or in a finalizer.
+const OVERFLOW_ERRORS: [&[u8]; 3] = [b"C stack overflow", b"stack overflow", b"error in error handling"];
+/// Size of the caught Rust errors after which they are collected. The collector sees only their small handles.
+const CAUGHT_BYTES_MAX: usize = 16 << 20;
 
 /// A command's error reply on its way to a handler, which turns it into a table.
 #[derive(Debug)]
@@ -101,8 +105,8 @@ pub(super) fn raised(lua: &Lua, state: &State, error: &Error) -> Error {
     }
 }
 
-/// Returns the value that a script sees for an error, and records the error's line. Aborts the run if memory is
-/// exhausted.
+/// Returns the value that a script sees for an error, and records the error's line. Aborts the run if memory or a
+/// stack is exhausted.
 ///
 /// This is the message handler for all protected calls. It runs no Lua code, because the hook may be disabled.
 pub(super) fn explain(lua: &Lua, state: &State, problem: Value) -> Result<Value> {
@@ -114,8 +118,20 @@ pub(super) fn explain(lua: &Lua, state: &State, problem: Value) -> Result<Value>
     if is_exhausted {
         state.budget.out_of_memory();
     }
+    if problem.as_string().is_some_and(|text| OVERFLOW_ERRORS.contains(&&text.as_bytes()[..])) {
+        // A finalizer would overflow too. The state is dropped after this run.
+        lua.gc_stop();
+        state.budget.refuse("script nests too deeply: stack overflow".to_owned());
+    }
     if state.budget.is_aborted() {
         return Ok(Value::Nil);
+    }
+    if let Value::Error(error) = &problem {
+        state.caught_bytes.update(|bytes| bytes + error.to_string().len());
+        if state.caught_bytes.get() > CAUGHT_BYTES_MAX {
+            state.caught_bytes.set(0);
+            lua.gc_collect()?;
+        }
     }
     state.error_line.set(frames(lua).find_map(|frame| match frame.origin {
         Origin::Script(_, line) => Some(line),

@@ -29,6 +29,8 @@ pub(super) struct State {
     pub(super) uses_resp3: Cell<bool>,
     /// The script line that raised the latest error.
     pub(super) error_line: Cell<Option<usize>>,
+    /// The size of the Rust errors that scripts have caught since they were last collected.
+    caught_bytes: Cell<usize>,
     /// The 48-bit generator state behind `math.random`.
     random: Cell<u64>,
     json: Rc<Cell<json::Settings>>,
@@ -40,6 +42,7 @@ impl State {
             budget: Budget::new(),
             uses_resp3: Cell::new(false),
             error_line: Cell::new(None),
+            caught_bytes: Cell::new(0),
             random: Cell::new(0),
             json: Rc::default(),
         }

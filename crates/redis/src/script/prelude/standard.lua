@@ -55,8 +55,9 @@ end
 
 -- Returns an error that has been caught, unless it aborts the run.
 local function settle(problem)
-    -- Lua calls no handler when it runs out of memory.
-    if problem == "not enough memory" then
+    -- Lua calls no handler when it runs out of memory, or when the handler overflows a stack.
+    -- These constants also keep the messages interned, so Lua can raise them without allocating.
+    if problem == "not enough memory" or problem == "error in error handling" or problem == "C stack overflow" then
         explain(problem)
     end
     check()
