@@ -128,7 +128,8 @@ pub(crate) async fn get(cluster: &ClusterArgs, args: GetArgs) -> Outcome {
         out::line(as_json(&key, found.as_ref(), read.revision))?;
     } else if let Some(found) = &found {
         if let Row::Head(collection) = Row::of(&key, &found.value) {
-            return Err(not_a_string(&key, collection.type_name()));
+            out::message(not_a_string(&key, collection.type_name()));
+            return Ok(());
         }
         print(&found.value)?;
     }
@@ -159,7 +160,7 @@ fn as_json(key: &Bytes, found: Option<&Value>, revision: Revision) -> Json {
     }
 }
 
-fn not_a_string(key: &[u8], type_name: &str) -> Failure {
+fn not_a_string(key: &[u8], type_name: &str) -> String {
     let command = match type_name {
         "hash" => "HGETALL",
         "list" => "LRANGE",
@@ -167,8 +168,11 @@ fn not_a_string(key: &[u8], type_name: &str) -> Failure {
         "zset" => "ZRANGE",
         _ => "XRANGE",
     };
-    Failure::new(Code::Refused, format!("key \"{}\" holds a Redis {type_name}, not a string", text::line(key)))
-        .hint(format!("Read it with {command} on the Redis port. --json prints its internal value."))
+    format!(
+        "key \"{}\" holds a Redis {type_name}, not a string\n\
+         Read it with {command} on the Redis port. --json prints its internal value.",
+        text::line(key)
+    )
 }
 
 fn missing(key: &[u8]) -> Failure {

@@ -288,6 +288,7 @@ fn not_ready_reason(args: &ServeArgs) -> &'static str {
     } else if !args.join.is_empty() {
         "this node is waiting for a --join node to add it to the cluster"
     } else if args.standby {
+        // The Helm chart's `admin.sh` recognizes an empty node by this text.
         "this node is waiting for `coracle join` to add it to a cluster"
     } else if args.discover {
         "this node is discovering its cluster; `coracle bootstrap` lists the nodes it is waiting for"

@@ -21,7 +21,7 @@ fn filled() -> Served {
 fn get_names_the_type_of_a_collection_except_in_json() {
     let node = filled();
     let (code, out, err) = node.run(&["get", "user"]);
-    assert!(code == 77 && out.is_empty() && err.contains("Redis hash") && err.contains("HGETALL"), "{code} {out}{err}");
+    assert!(code == 0 && out.is_empty() && err.contains("Redis hash") && err.contains("HGETALL"), "{code} {out}{err}");
     let json: Json = serde_json::from_str(&node.ok(&["get", "user", "--json"])).unwrap();
     assert!(json["value"].as_str().unwrap().starts_with("\0redis"), "{json}");
 }
