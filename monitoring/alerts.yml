@@ -36,13 +36,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate or CA on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Issue a new certificate with `coracle certs --host HOST --force`, and replace the node's certificate and key. Under systemd, then run `systemctl restart coracle`, one node at a time, because the service has a copy of the old key. On Kubernetes, update the secret. If the CA is expiring, rotate it instead."
+          description: "Repeat the original `coracle certs` command with all its names, add `--force`, and replace the node's certificate and key. Under systemd, then run `systemctl restart coracle`, one node at a time, because the service has a copy of the old key. On Kubernetes, update the secret. If the CA is expiring, rotate it instead."
       - alert: CoracleCertificateExpiring
         expr: coracle_certificate_expiry_timestamp_seconds - time() < 3 * 86400
         labels: { severity: critical }
         annotations:
           summary: "The certificate or CA on {{ $labels.instance }} expires within 3 days, or has expired"
-          description: "Peers and clients reject an expired certificate. Issue a new certificate with `coracle certs --host HOST --force`, and replace the node's certificate and key. Under systemd, then run `systemctl restart coracle`, one node at a time, because the service has a copy of the old key. On Kubernetes, update the secret. If the CA is expiring, rotate it instead."
+          description: "Peers and clients reject an expired certificate. Repeat the original `coracle certs` command with all its names, add `--force`, and replace the node's certificate and key. Under systemd, then run `systemctl restart coracle`, one node at a time, because the service has a copy of the old key. On Kubernetes, update the secret. If the CA is expiring, rotate it instead."
       - alert: CoracleNoBackup
         expr: max by (job) (coracle_last_backup_timestamp_seconds) == 0
         for: 26h

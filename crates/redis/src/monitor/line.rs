@@ -5,13 +5,26 @@ use std::{fmt::Write, time::SystemTime};
 use super::Feed;
 use crate::cpu;
 
+/// Length at which a command is cut off. Escapes can make its line four times as long.
+const SHOWN_BYTES_MAX: usize = 1 << 20;
+
 impl Feed {
     /// Sends a command to the monitors. `source` is a client's address, or `lua`.
     pub(crate) fn show<'a>(&self, database: u32, source: &str, words: impl Iterator<Item = &'a [u8]>) {
         let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut line = format!("{}.{:06} [{database} {source}]", time.as_secs(), time.subsec_micros());
-        words.for_each(|word| quote(word, &mut line));
+        append(words, &mut line);
         self.send("monitor", &line);
+    }
+}
+
+fn append<'a>(words: impl Iterator<Item = &'a [u8]>, line: &mut String) {
+    for word in words {
+        let room = SHOWN_BYTES_MAX.saturating_sub(line.len());
+        quote(&word[..word.len().min(room)], line);
+        if word.len() >= room {
+            return line.push_str("...");
+        }
     }
 }
 
@@ -30,4 +43,17 @@ fn quote(word: &[u8], line: &mut String) {
         }
     }
     line.push('"');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_command_is_cut_off() {
+        let (mut line, value) = (String::new(), vec![b'v'; 3 << 20]);
+        append([&b"MSET"[..], b"a", &value, b"b", &value].into_iter(), &mut line);
+        assert!(line.starts_with(" \"MSET\" \"a\" \"vvv") && line.ends_with("v\"..."));
+        assert!(line.len() < SHOWN_BYTES_MAX + 16);
+    }
 }

@@ -38,7 +38,8 @@ impl Store {
         let db = Level::new(Arc::new(MemoryKv::new()));
         let hub = Arc::new(Hub::new(db.clone(), Arc::default()));
         let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(false));
-        Store { db, services: Services { clock, cursors, hub, scripts }, has_third_layout }
+        let show_script_call = Box::new(|_, _: &[Bytes]| {});
+        Store { db, services: Services { clock, cursors, hub, scripts, show_script_call }, has_third_layout }
     }
 
     /// Runs and commits a transaction. Returns its replies and its writes.

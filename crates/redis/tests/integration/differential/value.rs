@@ -41,10 +41,15 @@ fn align_times(ours: &mut Value, theirs: &mut Value, is_idle: bool) {
         if (is_idle || their >= 5000) && (our - their).abs() <= tolerance {
             ours.clone_from(theirs);
         }
-    } else if let (Value::Items(_, ours), Value::Items(_, theirs)) = (ours, theirs) {
+    } else if let (Value::Items(kind, ours), Value::Items(_, theirs)) = (ours, theirs) {
+        // One more field changes the order of the Lua table from which a script returns a map.
+        let is_reordered = *kind == '%' && ours.len() != theirs.len();
         for items in [&mut *ours, &mut *theirs] {
             while let Some(at) = items.iter().position(|item| IGNORED_FIELDS.iter().any(|field| item.is(field))) {
                 items.drain(at..at + 2);
+            }
+            if is_reordered {
+                items.as_chunks_mut::<2>().0.sort();
             }
         }
         // A pending entry has an ID, a consumer, an idle time and a delivery count.
