@@ -120,7 +120,8 @@ fn every_command_and_call_has_an_entry() {
     let entries = table::all();
     for api in Api::ALL {
         let offered: BTreeSet<String> = match api {
-            Api::Redis => commands.iter().map(|name| name.to_uppercase()).collect(),
+            // Subcommands, such as `client|list`, share their command's entry.
+            Api::Redis => commands.iter().filter(|name| !name.contains('|')).map(|name| name.to_uppercase()).collect(),
             Api::Grpc | Api::Etcd => request::methods(api).keys().cloned().collect(),
         };
         let listed: BTreeSet<String> = entries.iter().filter(|it| it.api == api).flat_map(Entry::names).collect();

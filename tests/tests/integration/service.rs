@@ -118,20 +118,20 @@ fn options_in_the_helm_chart_are_valid() {
     let path = format!("{}:{}", folder.path().display(), std::env::var("PATH").unwrap_or_default());
     // Without a cluster, `coracle status` fails. A pod that has lost its volume finds one.
     for (pod, status, way) in [
-        ("coracle-0", "69", "--peers"),
+        ("coracle-0", "69", "--peers /dns/coracle-0.coracle-nodes/tcp/9490,"),
         ("coracle-2", "69", "--peers"),
-        ("coracle-3", "69", "--join"),
-        ("coracle-1", "0", "--join"),
-        ("coracle-1", "77", "--join"),
+        ("coracle-3", "69", "--standby"),
+        ("coracle-1", "0", "--standby"),
+        ("coracle-1", "77", "--standby"),
     ] {
         let mut command = Command::new("sh");
         command.arg("-c").arg(&script).current_dir(&folder);
-        command.env("HOSTNAME", pod).env("STATUS", status).env("PATH", &path);
+        command.env("HOSTNAME", pod).env("STATUS", status).env("PATH", &path).env("MEMORY_REQUEST", "1073741824");
         let output = command.output().unwrap();
         let (arguments, error) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.code() == Some(2) && error.contains("invalid filter \"a=b=c\""), "{pod}: {error}");
-        let address = format!("serve /dns/{pod}.coracle-nodes/tcp/9490 {way} /dns/coracle-0.coracle-nodes/tcp/9490,");
-        assert!(arguments.starts_with(&address), "{arguments}");
+        assert!(arguments.starts_with(&format!("serve /dns/{pod}.coracle-nodes/tcp/9490 ")), "{arguments}");
+        assert!(arguments.contains(way), "{arguments}");
     }
 }
 

@@ -68,6 +68,8 @@ const NANOS_PER_BYTE: u64 = 10;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum attempts per procedure. After that, the client's node backs off and resends it.
 const ATTEMPTS_MAX: u32 = 32;
+/// Maximum attempts on a follower, once it can forward the procedure. A busy leader's executor wins every conflict.
+const FOLLOWER_ATTEMPTS_MAX: u32 = 4;
 /// Maximum size of a reply embedded in its entry, for local and remote clients respectively.
 const INLINE_BYTES_MAX: (usize, usize) = (200, 16 << 10);
 /// Minimum number of completed procedures to remember.
@@ -464,6 +466,9 @@ impl Executor {
                 } else {
                     job.verdict = Some(Ok(Outcome::Aborted { is_certain: false }));
                 }
+            }
+            Ok(_) if job.attempts >= FOLLOWER_ATTEMPTS_MAX && self.runner.is_forwarding() => {
+                return Err(Error::Conflict);
             }
             Ok(_) => {}
             Err(Error::Unavailable(_)) if follows_retry => job.attempts = 0,

@@ -74,7 +74,7 @@ pub(super) struct Router {
     /// Started by the first procedure. Its thread exits when this is dropped.
     executor: OnceLock<Option<ExecutorHandle>>,
     /// The last term whose leader has confirmed that it has an executor.
-    serving: AtomicU64,
+    serving: Arc<AtomicU64>,
     /// The last probe's term and time.
     probed: Mutex<Option<(u64, Instant)>>,
     /// Notified when a procedure is forwarded.
@@ -104,7 +104,7 @@ impl Router {
             budget: budget.clone(),
             accounts: Mutex::default(),
             executor: OnceLock::new(),
-            serving: AtomicU64::new(0),
+            serving: Arc::default(),
             probed: Mutex::new(None),
             forwarded: Notify::new(),
             was_probed: Notify::new(),
@@ -276,7 +276,8 @@ impl Router {
     /// Starts the executor if necessary. Returns whether it has received the event.
     fn send_event(&self, event: Event) -> bool {
         let executor = self.executor.get_or_init(|| {
-            let runner = Runner::new(self.kv.clone(), self.replica.clone(), self.services.clone());
+            let runner =
+                Runner::new(self.kv.clone(), self.replica.clone(), self.services.clone(), self.serving.clone());
             Executor::spawn(runner, self.tickets.clone(), self.waiting.clone())
         });
         executor.as_ref().is_some_and(|executor| executor.send(event))

@@ -3,7 +3,10 @@
 use std::{
     cell::{Cell, RefCell},
     panic::{self, AssertUnwindSafe},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Instant,
 };
 
@@ -36,6 +39,8 @@ pub(super) struct Runner {
     replica: Arc<dyn LocalReplica>,
     state: Arc<dyn StateReader>,
     services: Arc<Services>,
+    /// The last term whose leader has confirmed that it has an executor.
+    serving: Arc<AtomicU64>,
     pub(super) runtime: runtime::Handle,
     /// The last log clock reading, and the time just before it. It is valid for all jobs received by then.
     reading: Cell<Option<(Instant, ClockReading)>>,
@@ -43,9 +48,14 @@ pub(super) struct Runner {
 
 impl Runner {
     /// Must be called within a tokio runtime.
-    pub(super) fn new(kv: Arc<dyn Kv>, replica: Arc<dyn LocalReplica>, services: Arc<Services>) -> Runner {
+    pub(super) fn new(
+        kv: Arc<dyn Kv>,
+        replica: Arc<dyn LocalReplica>,
+        services: Arc<Services>,
+        serving: Arc<AtomicU64>,
+    ) -> Runner {
         let (state, runtime) = (replica.state(), runtime::Handle::current());
-        Runner { db: Level::new(kv), replica, state, services, runtime, reading: Cell::new(None) }
+        Runner { db: Level::new(kv), replica, state, services, serving, runtime, reading: Cell::new(None) }
     }
 
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
@@ -63,6 +73,12 @@ impl Runner {
     /// Returns whether a job was sent to this node in a term that has ended.
     pub(super) fn is_outdated(&self, job: &Job) -> bool {
         matches!(&job.origin, Origin::Forwarded(forwarded) if forwarded.term != self.replica.leadership().term)
+    }
+
+    /// Returns whether this node now forwards its procedures to the leader.
+    pub(super) fn is_forwarding(&self) -> bool {
+        let leadership = self.replica.leadership();
+        !leadership.is_leader && self.serving.load(Ordering::Relaxed) == leadership.term
     }
 
     /// Waits until a follower has applied everything that has committed, so that the next attempts can succeed.
