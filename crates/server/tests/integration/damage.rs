@@ -73,21 +73,22 @@ fn verify_reports_a_damaged_collection_and_repairs_it_on_request() {
     let node = Served::start(&["--storage", "memory:", "--redis", "127.0.0.1:0", "--json"]);
     let ready: Json = serde_json::from_str(&node.ready).unwrap();
     let mut redis = redis::Client::open(format!("redis://{}", ready["redis"].as_str().unwrap())).unwrap();
-    redis::cmd("SADD").arg(&["set", "a", "b", "c"]).exec(&mut redis).unwrap();
+    // A smaller set would have no rows.
+    redis::cmd("SADD").arg("set").arg(Vec::from_iter(0..1000)).exec(&mut redis).unwrap();
     redis::cmd("EXPIRE").arg(&["set", "3600"]).exec(&mut redis).unwrap();
     assert!(node.ok(&["verify"]).contains("Redis collections: 1 checked, 0 damaged"));
 
     node.ok(&["clear", "--prefix", "!redis!s+3:set", "--limit", "1"]);
     let (code, text, message) = node.run(&["verify"]);
     assert_eq!(code, 65, "{text}{message}");
-    assert!(text.contains("set \"set\": damaged\n  the recorded length is 3 instead of 2"), "{text}");
+    assert!(text.contains("set \"set\": damaged\n  the recorded length is 1000 instead of 999"), "{text}");
     node.ok(&["verify", "--replicas-only"]);
-    assert_eq!(redis::cmd("SCARD").arg("set").query(&mut redis), Ok(3));
+    assert_eq!(redis::cmd("SCARD").arg("set").query(&mut redis), Ok(1000));
 
     let report: Json = serde_json::from_str(&node.ok(&["verify", "--repair", "--json"])).unwrap();
-    let repaired = json!([{ "problem": "the recorded length is 3 instead of 2", "remedy": "record 2" }]);
+    let repaired = json!([{ "problem": "the recorded length is 1000 instead of 999", "remedy": "record 999" }]);
     assert_eq!(report["collections"]["damaged"][0]["repaired"], repaired);
-    assert_eq!(redis::cmd("SCARD").arg("set").query(&mut redis), Ok(2));
+    assert_eq!(redis::cmd("SCARD").arg("set").query(&mut redis), Ok(999));
     assert!((3000..3700).contains(&redis::cmd("TTL").arg("set").query::<i64>(&mut redis).unwrap()));
     node.ok(&["verify"]);
 }
