@@ -100,7 +100,9 @@ pub(crate) fn wait_for_latest_format(cluster: &Cluster) {
 async fn check_ledger(cluster: &Cluster, ledger: Ledger) {
     let acknowledged = ledger.stop().await;
     let expected = state::read_node(&cluster.client_at(cluster.leader())).await.unwrap();
-    acknowledged.check(&expected).unwrap();
+    // The Redis port keeps its last events in a row.
+    let written = expected.clone().into_iter().filter(|(key, _)| !key.starts_with(b"!redis!e"));
+    acknowledged.check(&written.collect()).unwrap();
     for node in 0..cluster.nodes.len() {
         state::wait_for_node(&cluster.client_at(node), &expected).await;
     }
