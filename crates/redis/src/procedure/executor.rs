@@ -467,7 +467,7 @@ impl Executor {
                     job.verdict = Some(Ok(Outcome::Aborted { is_certain: false }));
                 }
             }
-            Ok(_) if job.attempts >= FOLLOWER_ATTEMPTS_MAX && self.runner.is_forwarding() => {
+            Ok(_) if job.attempts >= FOLLOWER_ATTEMPTS_MAX && job.is_forwardable && self.runner.is_forwarding() => {
                 return Err(Error::Conflict);
             }
             Ok(_) => {}

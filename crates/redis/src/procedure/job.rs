@@ -8,6 +8,7 @@ use coracle_listener::{Account, Reservation, SMALL_BYTES};
 use super::{
     Invocation, Outcome,
     message::{Order, TicketKey, ticket_key},
+    router::FORWARDED_BYTES_MAX,
     tickets::Tickets,
 };
 
@@ -53,6 +54,8 @@ pub(super) struct Job {
     /// The account for the memory that it takes while it runs.
     pub(super) account: Account,
     pub(super) origin: Origin,
+    /// Whether the procedure is small enough to be forwarded.
+    pub(super) is_forwardable: bool,
     pub(super) received: Instant,
     pub(super) attempts: u32,
     /// The outcome to commit without rerunning the procedure.
@@ -66,6 +69,7 @@ pub(super) struct Job {
 impl Job {
     pub(super) fn new(order: Order, author: UserId, account: Account, origin: Origin) -> Job {
         Job {
+            is_forwardable: order.invocation.len() <= FORWARDED_BYTES_MAX,
             order,
             invocation: Invocation::default(),
             author,

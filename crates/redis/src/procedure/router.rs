@@ -54,7 +54,7 @@ const TIME_PER_KIB: Duration = Duration::from_millis(6);
 /// Minimum interval between probes to the same leader.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs locally.
-const FORWARDED_BYTES_MAX: usize = 4 << 20;
+pub(super) const FORWARDED_BYTES_MAX: usize = 4 << 20;
 /// Flag that marks a pipeline call number as a signal.
 const SIGNAL: u64 = 1 << 63;
 

@@ -44,13 +44,27 @@ struct State {
     on_read: Mutex<Option<ReadHook>>,
     /// Number of times that a procedure has begun or ended.
     runs: AtomicUsize,
+    /// Holds back signals until it is closed. Without it, they are refused.
+    gate: Option<Arc<Semaphore>>,
 }
 
 impl Follower {
     pub(crate) async fn start() -> (Follower, SocketAddr) {
+        Follower::start_with(SlowStore::new(UNLIMITED), None).await
+    }
+
+    /// Starts a follower whose leader has an executor, which the follower discovers once `gate` is closed.
+    pub(crate) async fn start_undiscovered(gate: Arc<Semaphore>) -> (Follower, SocketAddr) {
         let leader = SlowStore::new(UNLIMITED);
+        // As in a cluster, the port's settings are then read at a revision above 0.
+        Level::new(Arc::new(leader.clone())).put("unrelated", "").await.unwrap();
+        start(Arc::new(leader.clone())).await;
+        Follower::start_with(leader, Some(gate)).await
+    }
+
+    async fn start_with(leader: SlowStore, gate: Option<Arc<Semaphore>>) -> (Follower, SocketAddr) {
         let newest = Kv::replica(&leader).unwrap().state();
-        let state = Arc::new(State { newest, lag: Mutex::default(), on_read: Mutex::default(), runs: 0.into() });
+        let state = Arc::new(State { newest, lag: Mutex::default(), on_read: Mutex::default(), runs: 0.into(), gate });
         let follower = Follower { leader, state };
         (follower.clone(), start(Arc::new(follower)).await)
     }
@@ -100,9 +114,10 @@ async fn until(holds: impl Fn() -> bool) {
 impl store::Backend for Follower {
     async fn call(&self, call: Call) -> Result<Answer> {
         match &call {
-            Call::Update { update: WriteRequest::Signal(_), .. } => {
-                return Err(Error::Unavailable("the leader has no executor".to_owned()));
-            }
+            Call::Update { update: WriteRequest::Signal(_), .. } => match &self.state.gate {
+                Some(gate) => drop(gate.acquire().await),
+                None => return Err(Error::Unavailable("the leader has no executor".to_owned())),
+            },
             Call::GetMany { at: ReadAt::Linearizable, .. }
             | Call::ContainsMany { at: ReadAt::Linearizable, .. }
             | Call::Lookup { at: ReadAt::Linearizable, .. } => *self.state.lag.lock().unwrap() = None,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use coracle_level::Level;
-use tokio::{runtime::Handle, time};
+use tokio::{runtime::Handle, sync::Semaphore, time};
 
 use crate::{
     common::{Client, DEADLINE, new_client, start, wait_for_clients},
@@ -176,6 +176,26 @@ async fn c33_transaction_that_reads_counts_the_keys_that_it_lists() {
     }
     let reply = client.ask("EXEC").await;
     assert!(reply.ends_with(&format!(":0, :{}]", reply.matches("key").count())), "{reply}");
+}
+
+#[tokio::test]
+async fn follower_hands_a_procedure_that_keeps_conflicting_to_the_leader() {
+    let gate = Arc::new(Semaphore::new(0));
+    let (follower, address) = Follower::start_undiscovered(gate.clone()).await;
+    let mut client = Client::connect(address).await;
+    let (db, attempts) = (Level::new(Arc::new(follower.leader.clone())), Arc::new(AtomicUsize::new(0)));
+    let counted = attempts.clone();
+    follower.on_read(move |key| {
+        if key == b"second" {
+            gate.close();
+            let value = counted.fetch_add(1, Ordering::Relaxed).to_string();
+            Handle::current().block_on(db.put("first", value)).unwrap();
+        }
+    });
+    let script = "redis.call('get', 'first') return redis.call('incr', 'second')";
+    assert_eq!(client.ask(&format!("EVAL \"{script}\" 0")).await, ":1");
+    // An executor that cannot forward makes 32 attempts.
+    assert!((1..32).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
 }
 
 #[tokio::test]
