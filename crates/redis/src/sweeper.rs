@@ -162,10 +162,10 @@ impl Sweeper {
     }
 
     async fn tend_claims(self) {
-        let mut has_third_layout = false;
+        let mut has_worked = false;
         loop {
-            sleep(if has_third_layout { PAUSE } else { TICK }).await;
-            has_third_layout = self.is_leader()
+            sleep(if has_worked { PAUSE } else { TICK }).await;
+            has_worked = self.is_leader()
                 && self.settle().await.unwrap_or_else(|error| {
                     tracing::debug!(%error, "failed to settle Redis collections");
                     false
