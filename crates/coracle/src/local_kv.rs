@@ -384,6 +384,10 @@ impl LocalReplica for Replica {
         Leadership { term: status.term.0, is_leader: status.leader == Some(status.id) }
     }
 
+    fn value_bytes_max(&self) -> usize {
+        self.kv.limits.value_bytes_max
+    }
+
     fn live_watch(&self, spec: WatchSpec) -> Option<ChangeStream> {
         let node = self.kv.node.clone();
         Some(self.kv.changes.as_ref()?.watch_with_leader(spec, move || node.raft_status().leader.is_some()))

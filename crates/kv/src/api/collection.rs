@@ -25,6 +25,9 @@ pub const GUARDS: &[u8] = b"!redis!g";
 /// also after their collection was renamed.
 #[doc(hidden)]
 pub const CLAIMS: &[u8] = b"!redis!tw";
+/// Prefix for the rows that hold a procedure's keyspace events. They reveal keys, so they are kept apart from messages.
+#[doc(hidden)]
+pub const EVENTS: &[u8] = b"!redis!e";
 /// Magic bytes that start the head of a collection that has no rows, because the head holds its elements. To the store,
 /// it is an ordinary value.
 #[doc(hidden)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::api::{
     Call, Condition, Effect, Effects, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest,
-    collection::{ELEMENTS, is_client_key},
+    collection::{CollectionHead, ELEMENTS, EVENTS, is_client_key},
     history::Operand,
     packed::KEY_BYTES_MAX,
 };
@@ -120,7 +120,10 @@ impl Limits {
             let limits = if is_client_key(key) { self } else { &Limits::CEILING };
             within("key_bytes_max", limits.key_bytes_max, key.len())?;
             if let Effect::Put(value, _) = effect {
-                within("value_bytes_max", self.value_bytes_max, value.len())?;
+                // Heads and events contain keys and element names, whose sizes have limits of their own.
+                let is_internal = key.starts_with(EVENTS) || CollectionHead::parse(value).is_some();
+                let least = if is_internal { Limits::default().value_bytes_max } else { 0 };
+                within("value_bytes_max", self.value_bytes_max.max(least), value.len())?;
             }
             match effect {
                 Effect::Put(_, Expiry::After(ttl)) | Effect::Expire(Expiry::After(ttl)) => {

@@ -315,6 +315,11 @@ pub trait LocalReplica: Send + Sync {
     /// Returns the term and this node's role in it.
     fn leadership(&self) -> Leadership;
 
+    /// Returns the size of the largest value that this node accepts.
+    fn value_bytes_max(&self) -> usize {
+        crate::api::Limits::default().value_bytes_max
+    }
+
     /// Opens a watch that fails with `Compacted` when it falls behind, instead of catching up from the history. It
     /// checks no permissions.
     fn live_watch(&self, _spec: crate::api::WatchSpec) -> Option<crate::api::ChangeStream> {

@@ -249,7 +249,8 @@ impl Collection {
         if self.has_marker {
             self.delete_summary(db)?;
         }
-        if self.head.has_index {
+        let packed_bytes = self.elements.with_packed(|packed| self.head.packed_bytes(packed));
+        if self.head.has_index || packed_bytes.is_some_and(|bytes| bytes > db.settings.value_bytes_max) {
             self.elements.unpack(db)?;
         }
         self.repay(db, len.saturating_sub(self.head.len))?;

@@ -46,6 +46,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) layout: Layout,
     /// Whether the cluster format permits packed collections, gaps in lists and [claims](super::relocation).
     pub(crate) has_third_layout: bool,
+    /// The node's value limit, which also applies to a packed collection as a whole.
+    pub(crate) value_bytes_max: usize,
     /// Returns whether no user's roles distinguish two store keys.
     pub(crate) has_same_roles: &'a dyn Fn(&[u8], &[u8]) -> bool,
     /// The client's user, or `None` if access is unrestricted.
@@ -76,6 +78,7 @@ impl<'a> Settings<'a> {
             clock,
             layout,
             has_third_layout: false,
+            value_bytes_max: usize::MAX,
             has_same_roles: &|_, _| false,
             user: None,
             budget: usize::MAX,

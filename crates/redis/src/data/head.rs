@@ -148,6 +148,11 @@ impl Head {
         CollectionHead { version: self.version, body: &body }.encode()
     }
 
+    /// Returns the size of the encoded head with these elements.
+    pub(super) fn packed_bytes(&self, packed: &Packed) -> usize {
+        PACKED.len() + 2 + self.extra.len() + packed.as_bytes().len()
+    }
+
     /// Hashes a key's value such that the result changes whenever blocked clients should retry. A consumer group read
     /// changes a stream's stamp, so only a stream's version and `extra` count.
     pub(crate) fn signature(value: Option<&Bytes>) -> u64 {

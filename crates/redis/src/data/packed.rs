@@ -19,9 +19,12 @@ use crate::{cpu, number};
 pub(crate) const LEN_MAX: usize = 128;
 /// Redis's default `hash-max-listpack-entries`.
 const HASH_LEN_MAX: usize = 512;
-/// Redis's default `hash-max-listpack-value`. Within these limits, clients rely on the order, whatever the total.
+/// Redis's default `hash-max-listpack-value`. Within these limits, clients rely on the order.
 pub(crate) const PART_BYTES_MAX: usize = 64;
-/// Maximum total size with longer elements. Each change rewrites the head.
+/// Maximum total size within Redis's limits, which only a hash with more than [`LEN_MAX`] fields can exceed. Each
+/// change rewrites the head.
+const SHORT_BYTES_MAX: usize = LEN_MAX * (4 + 2 * PART_BYTES_MAX);
+/// Maximum total size with longer elements.
 const BYTES_MAX: usize = 4 << 10;
 /// Maximum total size of a list, whose order never depends on its layout.
 const LIST_BYTES_MAX: usize = 1 << 10;
@@ -132,9 +135,9 @@ impl Packed {
         let is_short = |suffix: &[u8], value: &[u8]| suffix.len() <= name_bytes_max && value.len() <= PART_BYTES_MAX;
         let fits = match self.kind {
             Kind::List => bytes <= LIST_BYTES_MAX,
-            _ => {
-                bytes <= BYTES_MAX || is_short(suffix, value) && self.elements().all(|it| is_short(it.suffix, it.value))
-            }
+            _ if bytes <= BYTES_MAX => true,
+            _ if bytes > SHORT_BYTES_MAX => false,
+            _ => is_short(suffix, value) && self.elements().all(|it| is_short(it.suffix, it.value)),
         };
         if fits {
             let mut out = Vec::with_capacity(bytes);
@@ -195,9 +198,12 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_redis_keeps_in_order_fits() {
+    fn hash_within_the_limits_of_redis_fits_up_to_a_total_size() {
+        let mut short = Packed::new(Kind::Hash);
+        assert!((0..HASH_LEN_MAX).all(|field| short.put(format!("{field:012}").as_bytes(), &[b'v'; 16])));
+        assert!(!short.put(b"another", b""));
         let (mut hash, value) = (Packed::new(Kind::Hash), [b'v'; PART_BYTES_MAX]);
-        assert!((0..HASH_LEN_MAX).all(|field| hash.put(format!("{field:064}").as_bytes(), &value)));
+        assert!((0..LEN_MAX).all(|field| hash.put(format!("{field:064}").as_bytes(), &value)));
         let full = hash.clone();
         assert!(!hash.put(b"another", b"") && !hash.put(format!("{:064}", 0).as_bytes(), &[0; PART_BYTES_MAX + 1]));
         assert_eq!(hash, full);

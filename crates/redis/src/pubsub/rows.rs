@@ -14,6 +14,7 @@
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
+pub(crate) use coracle_kv::procedure::EVENTS;
 use coracle_kv::{Expiry, procedure::Effect};
 
 use super::Topic;
@@ -22,8 +23,6 @@ use crate::data::{
     keys::{self, MESSAGES},
 };
 
-/// Prefix for the rows that hold a procedure's events. They reveal keys, so they are kept apart from messages.
-pub(crate) const EVENTS: &[u8] = b"!redis!e";
 /// Prefix for the rows that add to the events that receivers derive.
 pub(crate) const HINTS: &[u8] = b"!redis!ed";
 /// Prefix for the rows that every node mirrors.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle::testing::TestCluster;
 use coracle_level::{
-    Level, MemoryKv,
+    Level, Limits, MemoryKv,
     auth::{UserChange, UserCommand, UserRole},
     store::Kv,
 };
@@ -179,4 +179,26 @@ async fn c30_move_that_finds_no_room_does_not_hold_up_deletions() {
         cluster.wait_until("the trimmed rows are deleted", async || count_rows(&db, key).await == 1).await;
     }
     assert!(count_rows(&db, "a").await > 0);
+}
+
+#[tokio::test]
+async fn small_value_limit_restricts_only_the_elements() {
+    let limits = Limits { value_bytes_max: 1 << 10, ..Limits::default() };
+    let kv = Arc::new(MemoryKv::with_limits(limits, Default::default()));
+    let mut client = Client::connect(start(kv.clone()).await).await;
+    for number in 0..100 {
+        for request in ["HSET h {} 1", "SADD s {}", "ZADD z 1 {}", "RPUSH l {}"] {
+            let reply = client.ask(&request.replace("{}", &format!("{number:040}"))).await;
+            assert!(reply.starts_with(':'), "{request} with {number}: {reply}");
+        }
+    }
+    // The entry lists the changed keys, for keyspace events.
+    let script = "for i = 1, 300 do redis.call('sadd', 'small:' .. i, i) end";
+    assert_eq!(client.ask(&format!("EVAL \"{script}\" 0")).await, "nil");
+    let long = "k".repeat(1100);
+    assert!(client.ask(&format!("HSET new field {long}")).await.starts_with("-ERR value too large"));
+    // The new head and the claims contain the long key.
+    assert_eq!(ask_long(&mut client, &format!("SADD {long}"), (0..300).map(|it| it.to_string())).await, ":300");
+    expect(&mut client, &format!("RENAME {long} {long}2 -> +OK\nSCARD {long}2 -> :300\nHLEN h -> :100")).await;
+    wait_for_no_rows(&Level::new(kv), "!redis!s+1100:").await;
 }

@@ -211,6 +211,10 @@ impl LocalReplica for MemoryKv {
         Leadership { term: 1, is_leader: true }
     }
 
+    fn value_bytes_max(&self) -> usize {
+        self.limits.value_bytes_max
+    }
+
     async fn wait_for_support(&self) {}
 }
 
