@@ -20,6 +20,7 @@ use super::{
     rows::{Proof, Storage},
     sorted_set,
 };
+use crate::resp::Reply;
 
 /// Size of the rows that one step deletes or moves, beyond its first row.
 const STEP_BYTES: usize = 256 << 10;
@@ -102,6 +103,7 @@ impl Collection {
             return Ok(false);
         }
         db.check_access(&self.key, true)?;
+        self.check_room(db, &key)?;
         // Unlike `Db::delete`, this keeps the rows that the procedure has written.
         db.write_row(std::mem::replace(&mut self.key, key), Effect::Delete)?;
         for key in placement.former_keys().iter().chain([&self.key]) {
@@ -111,6 +113,18 @@ impl Collection {
         db.notify_change(head.kind, name, true);
         db.replace(self.key.clone(), Effect::Put(head.encode(), expiry))?;
         Ok(true)
+    }
+
+    /// Fails if the rows would not fit under a longer key. The sweeper would fill the store with them, and then stall.
+    fn check_room(&mut self, db: &mut Db<'_>, key: &[u8]) -> Result<()> {
+        let rows = self.len(db)?.saturating_mul(if self.kind() == Kind::SortedSet { 2 } else { 1 });
+        let growth = rows.saturating_mul(key.len().saturating_sub(self.key.len()) as u64);
+        if growth > (db.settings.room)(Margin::Half) {
+            let problem =
+                format!("OOM the collection needs {growth} more bytes under the longer key, which do not fit");
+            return Err(Reply::refusal(problem).into());
+        }
+        Ok(())
     }
 
     /// Starts moving the elements that are still in the first layout. Returns whether the collection must be saved.

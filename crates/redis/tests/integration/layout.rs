@@ -202,3 +202,15 @@ async fn small_value_limit_restricts_only_the_elements() {
     expect(&mut client, &format!("RENAME {long} {long}2 -> +OK\nSCARD {long}2 -> :300\nHLEN h -> :100")).await;
     wait_for_no_rows(&Level::new(kv), "!redis!s+1100:").await;
 }
+
+#[tokio::test]
+async fn c30_rename_is_refused_if_the_rows_would_not_fit_under_the_new_key() {
+    let cluster = TestCluster::start(1).await;
+    let (node, long) = (cluster.node(0), "k".repeat(4000));
+    let mut client = Client::connect(start(node.kv()).await).await;
+    ask_long(&mut client, "RPUSH list", (0..LEN).map(|number| number.to_string())).await;
+    node.set_quota(node.data_size().map(|size| size.bytes)).await.unwrap();
+    let reply = client.ask(&format!("RENAME list {long}")).await;
+    assert!(reply.starts_with("-OOM the collection needs"), "{reply}");
+    expect(&mut client, &format!("RENAME list longer -> +OK\nLLEN longer -> :{LEN}")).await;
+}
