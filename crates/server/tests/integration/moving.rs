@@ -91,7 +91,7 @@ fn import(source: &str, target: &Port, options: &[&str]) -> (i32, String, String
 /// Starts an import, and waits until it follows the source. Also returns the rest of its output.
 fn follow(source: &Port, target: &Port) -> (Process, Pid, Lines<BufReader<ChildStdout>>) {
     let mut command = coracle(&["import", "redis", &source.address, "--to", &target.address, "--follow", "--json"]);
-    let mut importer = Process(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    let mut importer = Process(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let (pid, mut lines) = (Pid::from_child(&importer.0), BufReader::new(importer.0.stdout.take().unwrap()).lines());
     assert!(lines.any(|line| line.unwrap().contains("following")));
     (importer, pid, lines)
@@ -212,7 +212,7 @@ fn following_a_replica_starts_in_its_masters_database_and_outlives_its_output() 
     master.run(&["SET after 1"]);
     wait_until("the second key arrives", || replica.query::<u64>("EXISTS after") == 1);
     kill_process(pid, Signal::INT).unwrap();
-    importer.0.wait().unwrap();
+    assert!(importer.0.wait().unwrap().success());
     port.run(&["SELECT 3"]);
     assert_eq!(port.query::<Vec<String>>("KEYS *"), ["after", "before"]);
 }
@@ -224,6 +224,39 @@ fn switch_over_without_the_source_is_incomplete() {
     drop(server);
     kill_process(pid, Signal::INT).unwrap();
     assert_eq!(importer.0.wait().unwrap().code(), Some(69));
+}
+
+#[test]
+fn switch_over_from_a_replica_without_its_master_is_incomplete() {
+    let ((master, server), (mut replica, _second), (port, _node)) = (start_redis(), start_redis(), start_node());
+    replica.run(&[&format!("REPLICAOF {}", master.address.replace(':', " "))]);
+    wait_until("the link is up", || replica.query::<String>("INFO replication").contains("master_link_status:up"));
+    let (mut importer, pid, _lines) = follow(&replica, &port);
+    drop(server);
+    wait_until("the link is down", || replica.query::<String>("INFO replication").contains("master_link_status:down"));
+    kill_process(pid, Signal::INT).unwrap();
+    assert_eq!(importer.0.wait().unwrap().code(), Some(69));
+}
+
+#[test]
+fn keys_that_are_derived_from_a_missing_key_are_named() {
+    let ((mut source, _server), (mut port, _node)) = (start_redis(), start_node());
+    source.script("redis.call('rpush', 'list', 'small', string.rep('x', 2000000))");
+    source.run(&["SET good 1"]);
+    let (mut importer, pid, _lines) = follow(&source, &port);
+    source.run(&["LMOVE list first LEFT LEFT", "COPY first second", "RENAME second third", "COPY good copy"]);
+    kill_process(pid, Signal::INT).unwrap();
+    let messages = BufReader::new(importer.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let subject = |line: String| Some(serde_json::from_str::<Json>(&line).ok()?["subject"].as_str()?.to_owned());
+    let mut named: Vec<String> = messages.filter_map(subject).collect();
+    named.dedup();
+    assert_eq!(named, ["list", "first", "second", "third"].map(|key| format!("key \"{key}\"")));
+    assert_eq!(importer.0.wait().unwrap().code(), Some(65));
+
+    assert_eq!(port.query::<Vec<String>>("KEYS *"), ["copy", "good"]);
+    let url = format!("redis://{}", port.address);
+    let (code, _, err) = run(&["import", "redis", &source.address, "--to", &url, "--follow"]);
+    assert!(code == 3 && err.contains("FUNCTION FLUSH") && !err.contains("--overwrite"), "{code} {err}");
 }
 
 #[test]

@@ -18,7 +18,7 @@ use super::{
 use crate::common::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
-    parse, text,
+    text,
 };
 
 /// Estimated size above which a collection is read in pages instead of with `DUMP`.
@@ -41,7 +41,7 @@ pub(crate) struct ExportRedisArgs {
     #[arg(value_name = "URL")]
     url: String,
     /// Redis port of a node [default: port 9690 on the first endpoint's host]
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse::endpoint)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = remote::port_address)]
     from: Option<String>,
     /// Export to a server that has data, and replace the keys with the same names
     #[arg(long)]
@@ -65,7 +65,7 @@ pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
     }
     let mut target = Target::new(connection, Report::new(cluster))?;
     if !args.overwrite {
-        target.require_empty()?;
+        target.require_empty(true)?;
     }
     let mut loader = Loader::new(target, Deadlines::new(false, false), args.overwrite);
     let (json, summary) =

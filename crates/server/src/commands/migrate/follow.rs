@@ -118,9 +118,15 @@ impl Follower<'_> {
         Ok(gap)
     }
 
+    /// Returns the source's position. Fails if the source itself may lack writes.
     fn source_offset(&self) -> Outcome<u64> {
         let mut connection = self.replica.source.connect()?;
-        let offset = connection.info()?.field("master_repl_offset").and_then(|offset| offset.parse().ok());
+        let info = connection.info()?;
+        if info.field("master_link_status").is_some_and(|status| status != "up") {
+            let problem = format!("{} is a replica that has lost its master", self.replica.source.name);
+            return Err(Failure::new(Code::Unavailable, problem));
+        }
+        let offset = info.field("master_repl_offset").and_then(|offset| offset.parse().ok());
         offset.ok_or_else(|| connection.unexpected(b"INFO"))
     }
 

@@ -41,7 +41,7 @@ pub(crate) struct ImportRedisArgs {
     #[arg(value_name = "SOURCE")]
     source: String,
     /// Redis port of a node, preferably the leader [default: port 9690 on the first endpoint's host]
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse::endpoint)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = remote::port_address)]
     to: Option<String>,
     /// Keep copying the server's changes. To switch over, stop its writers, then press Ctrl-C or send SIGTERM
     #[arg(long, conflicts_with = "overwrite")]
@@ -64,7 +64,7 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
     connection.require_coracle()?;
     let mut target = Target::new(connection, Report::new(cluster))?;
     if !args.overwrite {
-        target.require_empty()?;
+        target.require_empty(!args.follow)?;
     }
     let mut loader = Loader::new(target, Deadlines::new(args.follow, true), args.overwrite);
     let Some(server) = server else {

@@ -9,6 +9,7 @@ macro_rules! request {
 
 mod connection;
 mod deadlines;
+mod differences;
 mod export_etcd;
 mod export_redis;
 mod follow;

@@ -91,6 +91,14 @@ pub(super) fn redis_port(cluster: &ClusterArgs, address: Option<&str>) -> Outcom
     })
 }
 
+/// Parses the address of the cluster's Redis port.
+pub(super) fn port_address(text: &str) -> Result<String, String> {
+    if text.starts_with("rediss://") {
+        return Err("expected HOST:PORT; the --tls options enable TLS for the cluster".to_owned());
+    }
+    parse::endpoint(text.strip_prefix("redis://").unwrap_or(text).trim_end_matches('/'))
+}
+
 /// Returns the address, and whether the scheme requires TLS.
 fn parse_url(url: &str) -> Outcome<(String, bool)> {
     let usage = |problem: &str| Failure::new(Code::Usage, format!("invalid Redis address: {problem}"));

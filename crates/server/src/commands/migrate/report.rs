@@ -112,7 +112,8 @@ impl Report {
     pub(super) fn finish(&self, cluster: &ClusterArgs, mut json: Json, text: impl Display) -> Outcome {
         self.bar.finish_and_clear();
         (json["phase"], json["problems"]) = ("done".into(), self.problems.into());
-        out::result(cluster, json, text)?;
+        // The exit code must describe the copy, even if Ctrl-C has ended the reader of a pipe.
+        out::result(cluster, json, text).unwrap_or_default();
         if self.problems == 0 {
             return Ok(());
         }

@@ -15,6 +15,7 @@ use redis::Value;
 
 use super::{
     connection::{Connection, Request, encode, encoded_len, error_text, number},
+    differences::{self, Differences},
     report::{self, Report, key_name},
 };
 use crate::common::{
@@ -64,6 +65,7 @@ pub(super) struct Target {
     databases: HashMap<u64, bool>,
     /// Keys that could not be copied, and have not been deleted yet.
     failed: HashSet<(u64, Bytes)>,
+    differences: Differences,
 }
 
 impl Target {
@@ -81,10 +83,11 @@ impl Target {
             in_flight: Vec::new(),
             databases: HashMap::new(),
             failed: HashSet::new(),
+            differences: Differences::default(),
         })
     }
 
-    pub(super) fn require_empty(&mut self) -> Outcome {
+    pub(super) fn require_empty(&mut self, may_overwrite: bool) -> Outcome {
         let keys = self.connection.databases()?.iter().map(|(_, keys)| keys).sum();
         // A server without functions refuses the command.
         let content = match self.connection.ask(&request!["FUNCTION", "LIST"])? {
@@ -92,7 +95,10 @@ impl Target {
             Value::Array(libraries) if !libraries.is_empty() => "functions".to_owned(),
             _ => return Ok(()),
         };
-        Err(report::not_empty(&self.connection.server.name, &content))
+        let failure = report::not_empty(&self.connection.server.name, &content);
+        let overwrite =
+            if may_overwrite { ", or pass --overwrite to replace the keys with the same names" } else { "" };
+        Err(failure.hint(format!("Nothing was copied. Empty it with FLUSHALL and FUNCTION FLUSH{overwrite}.")))
     }
 
     /// Returns whether a database exists, and reports it the first time if not. A failed `SELECT` within a transaction
@@ -225,9 +231,18 @@ impl Target {
             }
             None => {
                 self.libraries += u64::from(matches!(command.purpose, Purpose::Library(_)));
-                Ok(())
+                if matches!(command.purpose, Purpose::Change) { self.name_derived_keys(command) } else { Ok(()) }
             }
         }
+    }
+
+    /// Reports the keys that a change has derived from a key that differs.
+    fn name_derived_keys(&mut self, Command { database, request, .. }: &Command) -> Outcome {
+        let Some(source) = self.differences.source(request) else { return Ok(()) };
+        let (command, source) = (text::line(&request[0]).to_uppercase(), key_name(*database, source));
+        let mut keys = differences::written(request).into_iter().filter(|key| self.differences.insert(key));
+        let problem = format!("may differ: {command} has derived it from {source}");
+        keys.try_for_each(|key| self.report.problem(key_name(*database, key), &problem))
     }
 
     fn reject(&mut self, command: &Command, reason: impl Display) -> Outcome {
@@ -246,16 +261,15 @@ impl Target {
 
     /// Reports a change in the source that the target has missed.
     pub(super) fn skip_change(&mut self, database: u64, request: &[Bytes], reason: impl Display) -> Outcome {
-        let command = text::line(&request[0]).to_uppercase();
-        let position = match &*command {
-            "BITOP" | "XGROUP" => 2,
-            "EVAL" | "EVALSHA" => 3,
-            "FUNCTION" | "SWAPDB" | "FLUSHDB" | "FLUSHALL" => usize::MAX,
-            _ => 1,
-        };
-        let subject =
-            request.get(position).map_or_else(|| format!("database {database}"), |key| key_name(database, key));
-        self.report.problem(subject, format_args!("{command} not applied: {reason}"))
+        let problem = format!("{} not applied: {reason}", text::line(&request[0]).to_uppercase());
+        let keys = differences::written(request);
+        if keys.is_empty() {
+            return self.report.problem(format_args!("database {database}"), problem);
+        }
+        keys.into_iter().try_for_each(|key| {
+            self.differences.insert(key);
+            self.report.problem(key_name(database, key), &problem)
+        })
     }
 
     /// Reports a key that cannot be copied.
@@ -263,6 +277,7 @@ impl Target {
         if !self.failed.insert((database, key.clone())) {
             return Ok(());
         }
+        self.differences.insert(key);
         self.report.problem(key_name(database, key), format_args!("not copied: {reason}"))
     }
 
