@@ -46,7 +46,7 @@ const TYPES: [(&str, &str, &[&str]); 5] = [
         ],
     ),
     (
-        "EVAL for\ti=1,#ARGV\tdo\tredis.call('XADD',KEYS[1],ARGV[i],'f','v')end 1 @",
+        "EVAL for\ti=1,#ARGV\tdo\tredis.call('XADD',KEYS[1],ARGV[i],'f','v')end\treturn\t1 1 @",
         "#-1",
         &["XRANGE @ 50% + COUNT 10", "XTRIM @ MINID 25%", "XTRIM @ MAXLEN 1000"],
     ),
