@@ -13,10 +13,12 @@ mod subscription;
 use std::{
     fmt,
     ops::RangeInclusive,
+    pin::Pin,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -101,7 +103,8 @@ impl Node {
     pub async fn propose_unchecked(&self, command: Bytes) -> Result<Reply, RequestError> {
         let outcome = self.submit(|request| Input::Propose { request, command });
         match self.shared.command_timeout {
-            Some(limit) => timeout(limit, outcome).await.unwrap_or(Err(RequestError::Unknown)),
+            // Boxing the timer keeps the future small for the callers that have their own.
+            Some(limit) => Box::pin(timeout(limit, outcome)).await.unwrap_or(Err(RequestError::Unknown)),
             None => outcome.await,
         }
     }
@@ -126,22 +129,17 @@ impl Node {
         RequestId(self.shared.next_request.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Passes a request to the event loop, and waits for its outcome. Dropping the future cancels the request.
-    pub(crate) async fn submit(&self, input: impl FnOnce(RequestId) -> Input) -> Result<Reply, RequestError> {
+    /// Passes a request to the event loop at once.
+    pub(crate) fn submit(&self, input: impl FnOnce(RequestId) -> Input) -> Submitted<'_> {
         let id = self.next_request();
-        self.submit_as(id, input(id)).await
+        self.submit_as(id, input(id))
     }
 
     /// Submits a request whose input already contains `id`.
-    pub(crate) async fn submit_as(&self, id: RequestId, input: Input) -> Result<Reply, RequestError> {
-        let inbox = &self.shared.inbox;
-        let (waiter, outcome) = oneshot::channel();
+    pub(crate) fn submit_as(&self, id: RequestId, input: Input) -> Submitted<'_> {
+        let (inbox, (waiter, outcome)) = (&*self.shared.inbox, oneshot::channel());
         inbox.push_requests([Request { id, input, waiter: Waiter::One(waiter) }]);
-        let mut cancel = CancelOnDrop { inbox, id: Some(id) };
-        let outcome = outcome.await;
-        cancel.id = None;
-        // The event loop drops a waiter only when it stops, after the replica has seen the request.
-        outcome.unwrap_or(Err(RequestError::Unknown))
+        Submitted { inbox, id: Some(id), outcome }
     }
 
     /// Changes the heartbeat interval and election timeout, for example because network latency has increased. The
@@ -236,13 +234,28 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Cancels a request whose future is dropped before the outcome is known.
-struct CancelOnDrop<'a> {
+/// The future of a request's outcome. Dropping it early cancels the request.
+#[must_use]
+pub(crate) struct Submitted<'a> {
     inbox: &'a Inbox,
     id: Option<RequestId>,
+    outcome: oneshot::Receiver<Result<Reply, RequestError>>,
 }
 
-impl Drop for CancelOnDrop<'_> {
+impl Future for Submitted<'_> {
+    type Output = Result<Reply, RequestError>;
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let outcome = ready!(Pin::new(&mut self.outcome).poll(cx));
+        self.id = None;
+        // The event loop drops a waiter only when it stops, after the replica has seen the request.
+        Poll::Ready(outcome.unwrap_or(Err(RequestError::Unknown)))
+    }
+}
+
+impl Drop for Submitted<'_> {
+    #[inline]
     fn drop(&mut self) {
         if let Some(id) = self.id {
             self.inbox.cancel([id]);
