@@ -87,24 +87,37 @@ impl History {
 
     /// Appends a batch. Older changes are first evicted down to `bytes_max`, so the latest batch is always complete.
     pub(crate) fn append(&mut self, staged: &mut Staged, bytes_max: usize) {
-        let mut evicted = 0;
-        while self.bytes.len() - evicted + self.records.len() * size_of::<(u64, Record)>() > bytes_max
-            && let Some((_, oldest)) = self.records.pop_front()
-        {
-            evicted += oldest.command_len + oldest.response_len;
-            self.known_from = oldest.index.next();
-        }
-        self.bytes.drain(..evicted);
-        for record in staged.records.drain(..) {
-            self.records.push_back((self.end, record));
+        self.evict(bytes_max);
+        self.records.extend(staged.records.drain(..).map(|record| {
+            let offset = self.end;
             self.end += (record.command_len + record.response_len) as u64;
-        }
+            (offset, record)
+        }));
         self.bytes.extend(&staged.bytes);
         staged.bytes.clear();
         staged.bytes.shrink_to(SPARE_BYTES_MAX);
         if self.bytes.capacity() / 4 > self.bytes.len().max(bytes_max) {
             self.bytes.shrink_to_fit();
         }
+    }
+
+    /// Searches for the oldest change to keep, so that the evicted ones need not be loaded into the CPU's cache.
+    fn evict(&mut self, bytes_max: usize) {
+        let bytes_from = |at: usize| self.records.get(at).map_or(0, |(offset, _)| (self.end - offset) as usize);
+        let fits = |at: usize| bytes_from(at) + (self.records.len() - at) * size_of::<(u64, Record)>() <= bytes_max;
+        // Usually about one batch is evicted.
+        let (mut low, mut high) = (0, 0);
+        while !fits(high) {
+            (low, high) = (high + 1, self.records.len().min(4 * high + 1));
+        }
+        while low < high {
+            let middle = low.midpoint(high);
+            (low, high) = if fits(middle) { (low, middle) } else { (middle + 1, high) };
+        }
+        let Some(last) = high.checked_sub(1) else { return };
+        self.known_from = self.records[last].1.index.next();
+        self.bytes.drain(..self.bytes.len() - bytes_from(high));
+        self.records.drain(..high);
     }
 
     /// Returns a prefix of the changes in `from..below`, never splitting an entry. Fails with the first available
@@ -130,5 +143,33 @@ impl History {
             size += record.command_len + record.response_len;
         }
         Ok(changes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_keeps_as_many_changes_as_fit_and_the_whole_latest_batch() {
+        let (mut rng, mut history, mut staged) = (fastrand::Rng::with_seed(1), History::default(), Staged::default());
+        let (mut expected, mut index) = (VecDeque::<(Index, Vec<u8>)>::new(), Index::ZERO);
+        for _ in 0..500 {
+            let bytes_max = rng.usize(..8000);
+            while expected.iter().map(|(_, it)| it.len() + size_of::<(u64, Record)>()).sum::<usize>() > bytes_max {
+                expected.pop_front();
+            }
+            for _ in 0..rng.usize(1..40) {
+                index = index.next();
+                let command = vec![rng.u8(..); rng.usize(..100)];
+                staged.push(&ApplyContext::new(index, LogTime::ZERO, 1), Cause::Wake, &command, &[]);
+                expected.push_back((index, command));
+            }
+            history.append(&mut staged, bytes_max);
+            let first = expected[0].0;
+            let changes = history.read(first, Index::MAX).unwrap().into_iter();
+            assert!(changes.map(|(record, command, _)| (record.index, command)).eq(expected.iter().cloned()));
+            assert!(first == Index(1) || history.read(first.prev(), Index::MAX).unwrap_err() == first);
+        }
     }
 }

@@ -156,6 +156,12 @@ impl Link {
         if self.is_checked.load(Ordering::Relaxed) { Encoding::Lossless } else { Encoding::Legacy }
     }
 
+    /// Returns whether the state has reached a version, so that the group accepts it from now on.
+    #[inline]
+    pub fn accepts(&self, version: u32) -> bool {
+        version <= 1 || version <= self.status.borrow().versions.state
+    }
+
     /// Returns a channel that changes with the replica's status.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.subscribe()

@@ -1,7 +1,8 @@
 //! The handle through which applications send typed commands and queries.
 
-use std::{borrow::Cow, fmt, marker::PhantomData, sync::Arc, time::Duration};
+use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use coracle_core::Index;
 use coracle_level::HandleOptions;
 use coracle_node::Consistency;
@@ -71,18 +72,32 @@ impl<M: Protocol> TypedHandle<M> {
     pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
         let (version, payloads) = (M::required_version(&command), self.encode(&command));
         async move {
-            let start = (version > 1 || payloads.legacy.is_some()).then(Instant::now);
-            let (encoding, payload) = self.choose(payloads).await?;
-            let options = start.map_or(Cow::Borrowed(&self.options), |start| Cow::Owned(self.options_since(start)));
-            let mut response = self.client.propose(version, encoding, &payload, &options).await;
-            if let Some(start) = start
-                && response.as_ref().is_ok_and(|it| matches!(Response::decode(it), Some(Response::Unsupported { .. })))
-                && let Some(options) = Box::pin(self.wait_for_version(version, start)).await
-            {
-                response = Box::pin(self.client.propose(version, encoding, &payload, &options)).await;
-            }
+            let (encoding, response) = match payloads {
+                Payloads { lossless: Ok(ref payload), legacy: None } if self.client.link.accepts(version) => {
+                    (Encoding::Lossless, self.client.propose(version, Encoding::Lossless, payload, &self.options).await)
+                }
+                // Boxing keeps the future small, because every call moves it.
+                payloads => Box::pin(self.propose_during_upgrade(version, payloads)).await?,
+            };
             decode_reply(encoding, version, &response.map_err(TypedError::from_attempt)?)
         }
+    }
+
+    /// Proposes a command whose encoding or version the cluster may not accept yet.
+    async fn propose_during_upgrade(
+        &self,
+        version: u32,
+        payloads: Payloads,
+    ) -> Result<(Encoding, coracle_level::Result<Bytes>), TypedError> {
+        let start = Instant::now();
+        let (encoding, payload) = self.choose(payloads).await?;
+        let mut response = self.client.propose(version, encoding, &payload, &self.options_since(start)).await;
+        if response.as_ref().is_ok_and(|it| matches!(Response::decode(it), Some(Response::Unsupported { .. })))
+            && let Some(options) = self.wait_for_version(version, start).await
+        {
+            response = self.client.propose(version, encoding, &payload, &options).await;
+        }
+        Ok((encoding, response))
     }
 
     /// Replicates a command in a single attempt and without a session, which is cheaper than

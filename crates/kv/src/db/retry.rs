@@ -44,9 +44,13 @@ pub(super) struct Attempts {
 
 impl Attempts {
     pub(super) fn new(options: &HandleOptions) -> Attempts {
-        let now = Instant::now();
+        Attempts::starting_at(Instant::now(), options)
+    }
+
+    #[inline]
+    pub(super) fn starting_at(now: Instant, options: &HandleOptions) -> Attempts {
         // A deadline that overflows the clock is capped at one year.
-        let deadline = now.checked_add(options.deadline).unwrap_or(now + Duration::from_secs(86_400 * 365));
+        let deadline = now.checked_add(options.deadline).unwrap_or_else(|| now + Duration::from_secs(86_400 * 365));
         Attempts { deadline, backoff: Backoff::new(options.backoff_min, options.backoff_max), previous: None }
     }
 

@@ -101,9 +101,10 @@ impl Sessions {
         options: &HandleOptions,
         mut attempt: impl FnMut(IdempotencyKey) -> F,
     ) -> Result<T> {
-        let mut attempts = Attempts::new(options);
-        // Boxing the rare path and pinning each attempt keep this future small, because every write moves it.
-        let write = match self.pool.try_begin(1, Instant::now()) {
+        let now = Instant::now();
+        let mut attempts = Attempts::starting_at(now, options);
+        // Boxing the rare paths and pinning each attempt keep this future small, because every write moves it.
+        let write = match self.pool.try_begin(1, now) {
             Some(write) => write,
             None => Box::pin(self.pool.begin(kv, 1, &mut attempts)).await?,
         };
@@ -120,7 +121,7 @@ impl Sessions {
                 Err(error) => error,
             };
             may_have_committed |= error.has_unknown_outcome();
-            if attempts.pause(&error).await {
+            if Box::pin(attempts.pause(&error)).await {
                 continue;
             }
             return Err(match error {

@@ -32,7 +32,22 @@ const BINARY: &str = "binary";
 /// option, because JSON drops the outer one. Such a type misreads a marked `nil`: it fails, or yields a value with
 /// other marks. Decoding then starts again, and ignores the marks for that type. Buffered binary data is retried as a
 /// list in the same way.
+#[inline]
 pub(super) fn decode<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Decoded<T>, String>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let mut decoder = Decoder::new(bytes, depth_max, &[]);
+    match T::deserialize(&mut decoder) {
+        Ok(value) if decoder.bytes.is_empty() && decoder.marked.is_empty() => {
+            Ok(Decoded { value, ignored: decoder.ignored })
+        }
+        _ => decode_marked(bytes, depth_max),
+    }
+}
+
+#[cold]
+fn decode_marked<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Decoded<T>, String>
 where
     T: Serialize + DeserializeOwned,
 {
@@ -67,17 +82,7 @@ fn attempt<'de, T: DeserializeOwned>(
     depth_max: usize,
     unmarked: &[&'static str],
 ) -> (std::result::Result<Decoded<T>, String>, Decoder<'de>) {
-    let mut decoder = Decoder {
-        bytes,
-        levels_left: depth_max,
-        options_left: depth_max.saturating_mul(OPTIONS_PER_LEVEL),
-        key: &[],
-        unread: (0, None),
-        ignored: None,
-        unmarked: unmarked.to_vec(),
-        marked: Vec::new(),
-        blamed: None,
-    };
+    let mut decoder = Decoder::new(bytes, depth_max, unmarked);
     let decoded = match T::deserialize(&mut decoder) {
         Ok(value) if decoder.bytes.is_empty() => Ok(Decoded { value, ignored: decoder.ignored.take() }),
         Ok(_) => Err("unexpected bytes follow the value".to_owned()),
@@ -115,6 +120,21 @@ struct Decoder<'de> {
 }
 
 impl<'de> Decoder<'de> {
+    #[inline]
+    fn new(bytes: &'de [u8], depth_max: usize, unmarked: &[&'static str]) -> Decoder<'de> {
+        Decoder {
+            bytes,
+            levels_left: depth_max,
+            options_left: depth_max.saturating_mul(OPTIONS_PER_LEVEL),
+            key: &[],
+            unread: (0, None),
+            ignored: None,
+            unmarked: unmarked.to_vec(),
+            marked: Vec::new(),
+            blamed: None,
+        }
+    }
+
     #[inline]
     fn token(&mut self) -> Result<Token<'de>> {
         Token::take(&mut self.bytes).ok_or_else(|| Error::custom("the value is truncated"))

@@ -78,10 +78,12 @@ impl Encoding {
     ///
     /// # Errors
     /// Returns an error message. It depends on the application's version, so it must not reach the state.
+    #[inline]
     pub fn decode<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
         self.decode_command(bytes).map(|decoded| decoded.value)
     }
 
+    #[inline]
     pub(crate) fn decode_command<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<Decoded<T>, String> {
         if self == Encoding::Lossless {
             return decoder::decode(bytes, DEPTH_MAX);

@@ -51,27 +51,61 @@ impl Ledger {
     /// # Errors
     /// Fails if this code cannot apply a command that the group has accepted, or if it has applied one that the group
     /// has since skipped (C20).
+    #[inline]
     pub fn step<'a, C: Serialize + DeserializeOwned>(&mut self, index: Index, entry: &'a Entry) -> Result<Step<'a, C>> {
+        let is_skipped = !self.options.skips.is_empty() && self.note_skip(index);
+        if entry.kind != EntryKind::Command {
+            return Ok(self.step_without_command(index, entry, is_skipped).map_or(Step::Nothing, Step::Wake));
+        }
+        let has_format = self.encoding == Encoding::Lossless;
+        // Before its cluster format is active, a new entry kind gets the same response as in version 0.1.2.
+        let command = Command::decode(&entry.data).filter(|command| has_format || command.is_legacy());
+        let Some(Command::Apply { once, version, encoding, payload }) = command else {
+            return self.own_command(index, command, &entry.data, is_skipped);
+        };
+        let rejection = match once.and_then(|once| self.admit(index, once)) {
+            Some(reply) => reply,
+            None => match self.check_accepted(index, version, is_skipped)? {
+                Some(rejection) => self.reject(index, once, rejection),
+                None => match encoding.decode_command(payload) {
+                    Ok(Decoded { value, ignored }) => {
+                        if let Some(ignored) = ignored {
+                            self.note_ignored(index, "a committed command", ignored);
+                        }
+                        let (migrations, context) = (self.migrate(index, version), self.context(index, version));
+                        return Ok(Step::Apply(value, Call { migrations, context, once, encoding, payload }));
+                    }
+                    Err(why) => {
+                        self.note_undecodable(index, encoding, type_name::<C>(), &why)?;
+                        self.reject(index, once, Response::Undecodable)
+                    }
+                },
+            },
+        };
+        self.note_ineffective(index);
+        Ok(Step::Reply(self.unless_unconfirmed(rejection)))
+    }
+
+    /// Returns whether the options skip an entry, and records that.
+    fn note_skip(&mut self, index: Index) -> bool {
         let is_skipped = self.options.skips.contains(&index);
         if is_skipped {
             self.status.unconfirmed.insert(index);
             self.note(Row::Skip(index));
         }
-        Ok(match entry.kind {
-            EntryKind::Command => return self.command(index, &entry.data, is_skipped),
-            EntryKind::Noop if entry.log_time().is_some_and(|time| self.advance(time)) && !is_skipped => {
-                Step::Wake(self.context(index, self.version()))
-            }
-            EntryKind::Noop => Step::Nothing,
-            EntryKind::Membership => {
-                if let Ok(membership) = Membership::decode(entry.data.clone()) {
-                    self.set_members(index, &membership);
-                }
-                Step::Nothing
-            }
-        })
+        is_skipped
     }
 
+    /// Returns the context for a wake-up, if one is due.
+    fn step_without_command(&mut self, index: Index, entry: &Entry, is_skipped: bool) -> Option<ApplyContext> {
+        if entry.kind == EntryKind::Membership {
+            self.set_members(index, &Membership::decode(entry.data.clone()).ok()?);
+            return None;
+        }
+        (self.advance(entry.log_time()?) && !is_skipped).then(|| self.context(index, self.version()))
+    }
+
+    #[inline]
     fn context(&self, index: Index, version: u32) -> ApplyContext {
         ApplyContext::new(index, self.time, version).with_pending(self.deadlines.len())
     }
@@ -98,30 +132,18 @@ impl Ledger {
         self.deadlines.len() < pending
     }
 
-    fn command<'a, C: Serialize + DeserializeOwned>(
+    /// Applies a command that is not the application's.
+    #[inline(never)]
+    fn own_command<'a, C>(
         &mut self,
         index: Index,
-        data: &'a [u8],
+        command: Option<Command<'_>>,
+        data: &[u8],
         is_skipped: bool,
     ) -> Result<Step<'a, C>> {
         let done = || Response::Done(&[]).encode();
         let has_format = self.encoding == Encoding::Lossless;
-        // Before its cluster format is active, a new entry kind gets the same response as in version 0.1.2.
-        let reply = match Command::decode(data).filter(|command| has_format || command.is_legacy()) {
-            Some(Command::Apply { once, version, encoding, payload }) => {
-                let rejection = match once.and_then(|once| self.admit(index, once)) {
-                    Some(reply) => reply,
-                    None => match self.decode(index, version, encoding, payload, is_skipped)? {
-                        Ok(command) => {
-                            let (migrations, context) = (self.migrate(index, version), self.context(index, version));
-                            return Ok(Step::Apply(command, Call { migrations, context, once, encoding, payload }));
-                        }
-                        Err(response) => self.reject(index, once, response),
-                    },
-                };
-                self.note_ineffective(index);
-                self.unless_unconfirmed(rejection)
-            }
+        let reply = match command {
             Some(Command::Open(limits)) => {
                 self.sessions.open(index, limits);
                 done()
@@ -140,19 +162,22 @@ impl Ledger {
                 }
             },
             Some(Command::Skip(skipped)) => self.confirm_skip(index, skipped).map(|()| done())?,
-            None => match has_format.then(|| self.comparisons.apply(index, self.time, data)).flatten() {
-                Some(reply) => {
-                    self.has_new_comparisons = true;
-                    self.note(Row::Comparisons);
-                    reply
+            Some(Command::Apply { .. }) | None => {
+                match has_format.then(|| self.comparisons.apply(index, self.time, data)).flatten() {
+                    Some(reply) => {
+                        self.has_new_comparisons = true;
+                        self.note(Row::Comparisons);
+                        reply
+                    }
+                    None => Response::Undecodable.encode(),
                 }
-                None => Response::Undecodable.encode(),
-            },
+            }
         };
         Ok(Step::Reply(reply))
     }
 
     /// Returns the reply to a command that must not be executed.
+    #[inline]
     fn admit(&mut self, index: Index, once: IdempotencyKey) -> Option<Bytes> {
         Some(match self.sessions.admit(index, once) {
             Admission::Execute => return None,
@@ -164,6 +189,7 @@ impl Ledger {
     }
 
     /// Returns the rejection, if any, for an entry that requires `version`.
+    #[inline]
     fn check_accepted(&self, index: Index, version: u32, is_skipped: bool) -> Result<Option<Response<'static>>> {
         if version > self.version() {
             let (supported, node) = self.status.versions.accepted();
@@ -177,25 +203,10 @@ impl Ledger {
         Ok(is_skipped.then_some(Response::Skipped))
     }
 
-    /// Decodes a new command, or returns its rejection.
-    fn decode<C: Serialize + DeserializeOwned>(
-        &mut self,
-        index: Index,
-        version: u32,
-        encoding: Encoding,
-        payload: &[u8],
-        is_skipped: bool,
-    ) -> Result<std::result::Result<C, Response<'static>>> {
-        if let Some(rejection) = self.check_accepted(index, version, is_skipped)? {
-            return Ok(Err(rejection));
-        }
-        let why = match encoding.decode_command(payload) {
-            Ok(Decoded { value, ignored }) => {
-                ignored.into_iter().for_each(|ignored| self.note_ignored(index, "a committed command", ignored));
-                return Ok(Ok(value));
-            }
-            Err(why) => format!("cannot decode the command at index {index} as {}: {why}", type_name::<C>()),
-        };
+    /// Reports a command that does not decode as the type `name`. Fails if its proposer has checked it.
+    #[cold]
+    fn note_undecodable(&mut self, index: Index, encoding: Encoding, name: &str, why: &str) -> Result<()> {
+        let why = format!("cannot decode the command at index {index} as {name}: {why}");
         if encoding == Encoding::Lossless {
             return Err(StorageError::Application(format!(
                 "{why}; nothing is lost: if an older release wrote the command, roll this node back; if a newer one did, upgrade this node; otherwise start the state machine that owns the data, or {}",
@@ -205,7 +216,7 @@ impl Ledger {
         if self.hold(index) {
             self.link.report(index, || format!("{why}; {}", accept_hint(index)));
         }
-        Ok(Err(Response::Undecodable))
+        Ok(())
     }
 
     /// The session caches the rejection, so that every retry gets the same result.
@@ -218,6 +229,7 @@ impl Ledger {
     }
 
     /// Raises the state's version, and returns the versions to migrate to.
+    #[inline]
     fn migrate(&mut self, index: Index, version: u32) -> RangeInclusive<u32> {
         let state = self.version();
         if version > state {
@@ -267,6 +279,7 @@ impl Ledger {
     }
 
     /// Records an executed command, and returns its encoded reply. Replies in a batch share `buffer`.
+    #[inline]
     pub fn finish(&mut self, call: Call<'_>, reply: &impl Serialize, buffer: &mut BytesMut) -> Bytes {
         let (index, bytes_max) = (call.context.index(), call.once.map_or(DIRECT_REPLY_BYTES_MAX, |_| REPLY_BYTES_MAX));
         let reply = self.respond(call.encoding, reply, bytes_max, buffer);

@@ -109,6 +109,7 @@ impl Ledger {
         &self.link
     }
 
+    #[inline]
     pub(crate) fn version(&self) -> u32 {
         self.status.versions.state
     }
@@ -202,6 +203,7 @@ impl Ledger {
     }
 
     /// Encodes a result as a response. Responses in a batch share `buffer`.
+    #[inline]
     fn respond(
         &mut self,
         encoding: Encoding,
