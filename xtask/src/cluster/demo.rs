@@ -38,7 +38,6 @@ pub(super) enum Line {
 pub(super) struct Progress {
     pub(super) done: u64,
     pub(super) total: u64,
-    pub(super) ops_per_second: f64,
     pub(super) nodes: Vec<State>,
 }
 
@@ -129,7 +128,6 @@ fn parse(text: &str) -> Result<Option<Line>> {
         Some("progress") => Ok(Some(Line::Progress(Progress {
             done: value["done"].as_u64().unwrap_or_default(),
             total: value["total"].as_u64().unwrap_or_default(),
-            ops_per_second: value["ops_per_second"].as_f64().unwrap_or_default(),
             nodes: states_in(&value["nodes"]),
         }))),
         Some("result") => {

@@ -9,14 +9,15 @@ use anyhow::{Context, Result, bail};
 
 use crate::process::root;
 
-/// Minimum number of words, so that the leader can be killed before the count is complete.
-const WORDS_MIN: usize = 20_000;
+/// Number of words in the default text. An unoptimized build counts them in about 20 s, and an optimized one takes long
+/// enough for its leader to be killed.
+const WORDS: usize = 15_000;
 
-/// Returns the given files, or a new file with the project's own documents.
+/// Returns the given files, or a new file with the start of the project's guides.
 pub(super) fn texts(given: &[PathBuf], folder: &Path) -> Result<Vec<PathBuf>> {
     if given.is_empty() {
         let path = folder.join("words.txt");
-        fs::write(&path, repeated(&documents()?)?).with_context(|| format!("could not write {}", path.display()))?;
+        fs::write(&path, first_words(&guides()?)?).with_context(|| format!("could not write {}", path.display()))?;
         return Ok(vec![path]);
     }
     for path in given {
@@ -25,50 +26,24 @@ pub(super) fn texts(given: &[PathBuf], folder: &Path) -> Result<Vec<PathBuf>> {
     given.iter().map(|path| std::path::absolute(path).context("--input")).collect()
 }
 
-/// Returns the text of all Markdown files of the project.
-fn documents() -> Result<String> {
-    let mut paths = Vec::new();
-    markdown_in(&root(), &mut paths)?;
-    let docs = root().join("docs");
-    if docs.is_dir() {
-        walk(&docs, &mut paths)?;
-    }
+fn guides() -> Result<String> {
+    let folder = root().join("docs/guides");
+    let entries = fs::read_dir(&folder).with_context(|| format!("could not read {}", folder.display()))?;
+    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
     paths.sort();
-    let mut text = String::new();
-    for path in paths {
-        text.push_str(&fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))?);
-        text.push('\n');
-    }
-    Ok(text)
+    let read = |path: &PathBuf| fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()));
+    Ok(paths.iter().map(read).collect::<Result<Vec<_>>>()?.join("\n"))
 }
 
-fn markdown_in(folder: &Path, paths: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        if path.is_file() && path.extension().is_some_and(|extension| extension == "md") {
-            paths.push(path);
-        }
+/// Returns the first [`WORDS`] words, one per line. A shorter text is repeated.
+fn first_words(text: &str) -> Result<String> {
+    let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    let words: Vec<&str> = words.cycle().take(WORDS).collect();
+    if words.is_empty() {
+        bail!("the project's guides contain no words; pass a text file with --input");
     }
-    Ok(())
-}
-
-fn walk(folder: &Path, paths: &mut Vec<PathBuf>) -> io::Result<()> {
-    markdown_in(folder, paths)?;
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            walk(&path, paths)?;
-        }
-    }
-    Ok(())
-}
-
-fn repeated(text: &str) -> Result<String> {
-    let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).count();
-    if words == 0 {
-        bail!("the project's documents contain no words; pass a text file with --input");
-    }
-    Ok(text.repeat(WORDS_MIN.div_ceil(words)))
+    Ok(words.join("\n"))
 }
 
 #[cfg(test)]
@@ -76,10 +51,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_text_is_repeated_until_it_is_long_enough() {
-        let text = repeated("one, two!\n").unwrap();
-        assert_eq!(text.split_whitespace().count(), WORDS_MIN);
-        assert!(repeated(" - \n").is_err());
+    fn default_text_has_the_same_length_however_long_the_guides_are() {
+        for text in ["one, two!\n".to_owned(), "three-four ".repeat(WORDS)] {
+            assert_eq!(first_words(&text).unwrap().lines().count(), WORDS);
+        }
+        assert!(first_words(" - \n").is_err());
     }
 
     #[test]

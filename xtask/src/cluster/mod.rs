@@ -73,7 +73,7 @@ pub(crate) struct Options {
     /// closed
     #[arg(long, conflicts_with = "smoke")]
     tour: bool,
-    /// Text files to count words in [default: the project's documentation]
+    /// Text files to count words in [default: 15,000 words from the guides]
     #[arg(long, num_args = 1.., value_name = "FILE")]
     input: Vec<PathBuf>,
     /// Use this `coracle` binary instead of building one
@@ -110,7 +110,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let binary = match &options.binary {
         Some(binary) => binary.canonicalize().with_context(|| format!("could not find {}", binary.display()))?,
         None => {
-            println!("building coracle");
+            println!("building coracle without optimization, which compiles faster but runs much slower");
             build_binary("coracle-server", "coracle", "demo")?
         }
     };
@@ -140,7 +140,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         clients: options.clients,
         storage: &options.storage,
     };
-    let is_good = options.tour || count_words(&scenario, &mut nodes, &board, &view)?;
+    let is_good = options.tour || count_words(&scenario, options.binary.is_some(), &mut nodes, &board, &view)?;
     if let Some(faults) = faults.as_ref().filter(|_| is_interactive || options.tour) {
         board.count_words(&binary, &folder);
         board.set_busy(None);
@@ -157,12 +157,18 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 }
 
 /// Runs the scenario with a killed leader, and returns whether its result is good.
-fn count_words(scenario: &Scenario<'_>, nodes: &mut [Node], board: &Board, view: &View) -> Result<bool> {
+fn count_words(
+    scenario: &Scenario<'_>,
+    shows_speed: bool,
+    nodes: &mut [Node],
+    board: &Board,
+    view: &View,
+) -> Result<bool> {
     board.set_busy(Some("the first word count is still running"));
     view.print(&format!("counting words with {} clients", scenario.clients));
     let result = scenario.run(nodes, view)?;
     view.finish();
-    summary::print(&result, view);
+    summary::print(&result, shows_speed, view);
     Ok(result.is_good())
 }
 

@@ -4,26 +4,29 @@ use super::{scenario::ScenarioResult, view::View};
 
 const DIFFERENCES_SHOWN: usize = 20;
 
-pub(super) fn print(result: &ScenarioResult, view: &View) {
-    for line in lines(result) {
+/// Without `shows_speed`, this leaves out the figures that would mislead for an unoptimized build.
+pub(super) fn print(result: &ScenarioResult, shows_speed: bool, view: &View) {
+    for line in lines(result, shows_speed) {
         view.print(&line);
     }
 }
 
-fn lines(result: &ScenarioResult) -> Vec<String> {
+fn lines(result: &ScenarioResult, shows_speed: bool) -> Vec<String> {
     let outcome = &result.outcome;
     let latency = &outcome.latency_ms;
     let top: Vec<String> = outcome.top.iter().map(|(word, count)| format!("{word} {count}")).collect();
-    let mut lines = vec![
-        String::new(),
-        format!("top words: {}", top.join(", ")),
-        format!("throughput: {:.0} words/s over {:.1} s", outcome.ops_per_second, outcome.seconds),
-        format!(
+    let mut lines = vec![String::new(), format!("top words: {}", top.join(", "))];
+    if shows_speed {
+        lines.push(format!("throughput: {:.0} words/s over {:.1} s", outcome.ops_per_second, outcome.seconds));
+        lines.push(format!(
             "latency: p50 {:.1} ms, p90 {:.1} ms, p99 {:.1} ms, max {:.1} ms",
             latency.p50, latency.p90, latency.p99, latency.max
-        ),
-        leader_change(result),
-    ];
+        ));
+    } else {
+        let seconds = outcome.seconds;
+        lines.push(format!("the unoptimized build took {seconds:.1} s; `cargo xtask bench cluster` measures speed"));
+    }
+    lines.push(leader_change(result));
     lines.extend(restart(result));
     lines.extend(counts(result));
     lines
@@ -90,7 +93,9 @@ mod tests {
     fn successful_run_ends_with_the_correct_counts() {
         let result = result(true);
         assert!(result.is_good());
-        let lines = lines(&result);
+        assert!(lines(&result, true).iter().any(|line| line.contains("7 words/s")));
+        let lines = lines(&result, false);
+        assert!(!lines.iter().any(|line| line.contains("words/s") || line.contains("p50")), "{lines:?}");
         assert_eq!(lines.last().unwrap(), "all counts are correct: 10 words, 3 of them distinct");
         assert!(lines.iter().any(|line| line.contains("acknowledged for 1200 ms; node 1 is the leader in term 3")));
     }
@@ -98,10 +103,10 @@ mod tests {
     #[test]
     fn wrong_counts_a_missing_kill_and_a_lagging_node_fail_the_run() {
         assert!(!result(false).is_good());
-        assert!(lines(&result(false)).iter().any(|line| line.contains(r#""word":"the""#)));
+        assert!(lines(&result(false), true).iter().any(|line| line.contains(r#""word":"the""#)));
         let unkilled = ScenarioResult { killed: None, caught_up: None, ..result(true) };
         assert!(!unkilled.is_good());
-        let renewed = lines(&ScenarioResult { is_new: true, ..result(true) });
+        let renewed = lines(&ScenarioResult { is_new: true, ..result(true) }, true);
         assert!(renewed.iter().any(|line| line.contains("node 2 rejoined as a new voter")), "{renewed:?}");
         let behind = ScenarioResult { caught_up: Some(Err(anyhow!("too slow"))), ..result(true) };
         assert!(!behind.is_good());

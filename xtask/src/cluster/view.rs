@@ -22,7 +22,7 @@ impl View {
         let target = if is_live { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let all = MultiProgress::with_draw_target(target);
         let nodes = all.add(ProgressBar::new_spinner().with_style(style("{msg}")));
-        let bar = all.add(ProgressBar::new(0).with_style(style("{bar:40} {pos}/{len} words  {msg}  {elapsed}")));
+        let bar = all.add(ProgressBar::new(0).with_style(style("{bar:40} {pos}/{len} words  {elapsed}")));
         View { all, bar, nodes, is_live }
     }
 
@@ -42,7 +42,6 @@ impl View {
     pub(super) fn count(&self, progress: &Progress) {
         self.bar.set_length(progress.total);
         self.bar.set_position(progress.done);
-        self.bar.set_message(format!("{:.0}/s", progress.ops_per_second));
     }
 
     /// Shows the state of the nodes.
@@ -85,7 +84,7 @@ mod tests {
 
     #[test]
     fn progress_templates_are_valid() {
-        for template in ["{msg}", "{bar:40} {pos}/{len} words  {msg}  {elapsed}"] {
+        for template in ["{msg}", "{bar:40} {pos}/{len} words  {elapsed}"] {
             assert!(ProgressStyle::with_template(template).is_ok());
         }
     }
