@@ -188,8 +188,6 @@ pub(crate) struct Scan {
     /// The prefix length in the current page.
     prefix_len: usize,
     page_len: usize,
-    /// Whether the caller [keeps](Db::keep) every row, so that copies would save no memory.
-    pub(super) is_kept: bool,
 }
 
 impl Scan {
@@ -208,7 +206,7 @@ impl Scan {
     /// Returns a scan that yields these suffixes and values.
     pub(super) fn over(rows: Vec<(Bytes, Bytes)>) -> Scan {
         let (page, ranges, page_len) = (rows.into_iter(), Vec::new(), PAGE_LENS.0);
-        Scan { proof: Proof::Head, is_new: true, ranges, reverse: false, page, prefix_len: 0, page_len, is_kept: false }
+        Scan { proof: Proof::Head, is_new: true, ranges, reverse: false, page, prefix_len: 0, page_len }
     }
 
     /// Sets the number of rows that the caller will probably need.
@@ -220,8 +218,7 @@ impl Scan {
     pub(crate) fn next(&mut self, db: &mut Db<'_>) -> Result<Option<(Bytes, Bytes)>> {
         loop {
             if let Some((mut key, mut value)) = self.page.next() {
-                // A procedure's own deletions can hide most of a page.
-                if db.spent() > SLICED_COST_MAX && !(self.is_kept && db.settings.is_read_only) {
+                if db.spent() > SLICED_COST_MAX {
                     key = Bytes::copy_from_slice(&key);
                     // A scan over keys looks at their values only for the type.
                     if self.proof != Proof::Ranges {
@@ -257,7 +254,6 @@ impl Scan {
     /// Returns the next `limit` rows, or all that remain, and counts them as [kept](Db::keep).
     pub(crate) fn take(&mut self, db: &mut Db<'_>, limit: usize) -> Result<Vec<(Bytes, Bytes)>> {
         let mut rows = Vec::new();
-        self.is_kept = true;
         while rows.len() < limit {
             // A generous limit says little about the range's size.
             self.page_len = (limit - rows.len()).min(self.page_len.max(128));

@@ -340,7 +340,6 @@ impl Members<'_> {
     /// Returns the next `limit` members, or all that remain, and counts them as [kept](Db::keep).
     pub(crate) fn take(&mut self, db: &mut Db<'_>, limit: u64) -> Result<Vec<Member>> {
         let mut members = Vec::new();
-        self.scan.is_kept = !self.may_be_stale;
         while (members.len() as u64) < limit
             && let Some(member) = self.next(db)?
         {
