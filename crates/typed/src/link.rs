@@ -158,7 +158,7 @@ impl Link {
 
     /// Returns whether the state has reached a version, so that the group accepts it from now on.
     #[inline]
-    pub fn accepts(&self, version: u32) -> bool {
+    pub fn has_reached(&self, version: u32) -> bool {
         version <= 1 || version <= self.status.borrow().versions.state
     }
 

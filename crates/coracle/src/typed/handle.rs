@@ -73,7 +73,7 @@ impl<M: Protocol> TypedHandle<M> {
         let (version, payloads) = (M::required_version(&command), self.encode(&command));
         async move {
             let (encoding, response) = match payloads {
-                Payloads { lossless: Ok(ref payload), legacy: None } if self.client.link.accepts(version) => {
+                Payloads { lossless: Ok(ref payload), legacy: None } if self.client.link.has_reached(version) => {
                     (Encoding::Lossless, self.client.propose(version, Encoding::Lossless, payload, &self.options).await)
                 }
                 // Boxing keeps the future small, because every call moves it.

@@ -16,6 +16,7 @@ use super::{
 };
 
 type Result<T> = std::result::Result<T, Error>;
+type Attempt<'de, T> = (std::result::Result<Decoded<T>, String>, Decoder<'de>);
 type Scalar<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
 
 /// Maximum number of nested options per container level. Options take no bytes, so they need their own limit.
@@ -42,23 +43,29 @@ where
         Ok(value) if decoder.bytes.is_empty() && decoder.marked.is_empty() => {
             Ok(Decoded { value, ignored: decoder.ignored })
         }
-        _ => decode_marked(bytes, depth_max),
+        result => decode_marked(bytes, depth_max, conclude(result, decoder)),
     }
 }
 
+/// Continues after a first attempt that has failed or met marks.
 #[cold]
-fn decode_marked<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Decoded<T>, String>
+fn decode_marked<'de, T>(
+    bytes: &'de [u8],
+    depth_max: usize,
+    mut latest: Attempt<'de, T>,
+) -> std::result::Result<Decoded<T>, String>
 where
     T: Serialize + DeserializeOwned,
 {
     let (mut unmarked, mut first_error) = (Vec::new(), None);
     let (decoded, marked) = loop {
-        match attempt::<T>(bytes, depth_max, &unmarked) {
+        match latest {
             (Ok(decoded), decoder) => break (decoded, decoder.marked),
             (Err(error), Decoder { blamed: None, .. }) => return Err(first_error.unwrap_or(error)),
             (Err(error), Decoder { blamed: Some(blamed), .. }) => {
                 first_error.get_or_insert(error);
                 unmarked.push(blamed);
+                latest = attempt(bytes, depth_max, &unmarked);
             }
         }
     };
@@ -77,13 +84,13 @@ where
         .unwrap_or(decoded))
 }
 
-fn attempt<'de, T: DeserializeOwned>(
-    bytes: &'de [u8],
-    depth_max: usize,
-    unmarked: &[&'static str],
-) -> (std::result::Result<Decoded<T>, String>, Decoder<'de>) {
+fn attempt<'de, T: DeserializeOwned>(bytes: &'de [u8], depth_max: usize, unmarked: &[&'static str]) -> Attempt<'de, T> {
     let mut decoder = Decoder::new(bytes, depth_max, unmarked);
-    let decoded = match T::deserialize(&mut decoder) {
+    conclude(T::deserialize(&mut decoder), decoder)
+}
+
+fn conclude<T>(result: Result<T>, mut decoder: Decoder<'_>) -> Attempt<'_, T> {
+    let decoded = match result {
         Ok(value) if decoder.bytes.is_empty() => Ok(Decoded { value, ignored: decoder.ignored.take() }),
         Ok(_) => Err("unexpected bytes follow the value".to_owned()),
         Err(error) => Err(error.to_string()),

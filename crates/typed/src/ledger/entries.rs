@@ -98,11 +98,14 @@ impl Ledger {
 
     /// Returns the context for a wake-up, if one is due.
     fn step_without_command(&mut self, index: Index, entry: &Entry, is_skipped: bool) -> Option<ApplyContext> {
-        if entry.kind == EntryKind::Membership {
-            self.set_members(index, &Membership::decode(entry.data.clone()).ok()?);
-            return None;
+        match entry.kind {
+            EntryKind::Noop if self.advance(entry.log_time()?) && !is_skipped => {
+                return Some(self.context(index, self.version()));
+            }
+            EntryKind::Membership => self.set_members(index, &Membership::decode(entry.data.clone()).ok()?),
+            EntryKind::Noop | EntryKind::Command => {}
         }
-        (self.advance(entry.log_time()?) && !is_skipped).then(|| self.context(index, self.version()))
+        None
     }
 
     #[inline]
