@@ -9,15 +9,17 @@ use anyhow::{Context, Result, bail};
 
 use crate::process::root;
 
-/// Number of words in the default text. An unoptimized build counts them in about 20 s, and an optimized one takes long
-/// enough for its leader to be killed.
-const WORDS: usize = 15_000;
+/// Number of words in the default text, which the unoptimized build counts in about 20 s.
+pub(super) const WORDS: usize = 15_000;
+/// The same for a binary that may be optimized, whose leader must still be killed in time.
+pub(super) const WORDS_FOR_ANY_BINARY: usize = 100_000;
 
 /// Returns the given files, or a new file with the start of the project's guides.
-pub(super) fn texts(given: &[PathBuf], folder: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn texts(given: &[PathBuf], words: usize, folder: &Path) -> Result<Vec<PathBuf>> {
     if given.is_empty() {
         let path = folder.join("words.txt");
-        fs::write(&path, first_words(&guides()?)?).with_context(|| format!("could not write {}", path.display()))?;
+        fs::write(&path, first_words(&guides()?, words)?)
+            .with_context(|| format!("could not write {}", path.display()))?;
         return Ok(vec![path]);
     }
     for path in given {
@@ -36,10 +38,10 @@ fn guides() -> Result<String> {
     Ok(paths.iter().map(read).collect::<Result<Vec<_>>>()?.join("\n"))
 }
 
-/// Returns the first [`WORDS`] words, one per line. A shorter text is repeated.
-fn first_words(text: &str) -> Result<String> {
+/// Returns the first `count` words, one per line. A shorter text is repeated.
+fn first_words(text: &str, count: usize) -> Result<String> {
     let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
-    let words: Vec<&str> = words.cycle().take(WORDS).collect();
+    let words: Vec<&str> = words.cycle().take(count).collect();
     if words.is_empty() {
         bail!("the project's guides contain no words; pass a text file with --input");
     }
@@ -53,14 +55,14 @@ mod tests {
     #[test]
     fn default_text_has_the_same_length_however_long_the_guides_are() {
         for text in ["one, two!\n".to_owned(), "three-four ".repeat(WORDS)] {
-            assert_eq!(first_words(&text).unwrap().lines().count(), WORDS);
+            assert_eq!(first_words(&text, WORDS).unwrap().lines().count(), WORDS);
         }
-        assert!(first_words(" - \n").is_err());
+        assert!(first_words(" - \n", WORDS).is_err());
     }
 
     #[test]
     fn missing_input_file_is_named() {
-        let error = texts(&[PathBuf::from("no/such/text")], Path::new(".")).unwrap_err();
+        let error = texts(&[PathBuf::from("no/such/text")], WORDS, Path::new(".")).unwrap_err();
         assert!(error.to_string().contains("no/such/text"), "{error}");
     }
 }

@@ -73,7 +73,7 @@ pub(crate) struct Options {
     /// closed
     #[arg(long, conflicts_with = "smoke")]
     tour: bool,
-    /// Text files to count words in [default: 15,000 words from the guides]
+    /// Text files to count words in [default: 15,000 words from the guides, or 100,000 with --binary]
     #[arg(long, num_args = 1.., value_name = "FILE")]
     input: Vec<PathBuf>,
     /// Use this `coracle` binary instead of building one
@@ -106,7 +106,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     }
     let folder = root().join("target/cluster");
     prepare(&folder, options.keep_data)?;
-    let texts = input::texts(&options.input, &folder)?;
+    let words = if options.binary.is_some() { input::WORDS_FOR_ANY_BINARY } else { input::WORDS };
+    let texts = input::texts(&options.input, words, &folder)?;
     let binary = match &options.binary {
         Some(binary) => binary.canonicalize().with_context(|| format!("could not find {}", binary.display()))?,
         None => {
