@@ -245,12 +245,14 @@ fn keys_that_are_derived_from_a_missing_key_are_named() {
     source.run(&["SET good 1"]);
     let (mut importer, pid, _lines) = follow(&source, &port);
     source.run(&["LMOVE list first LEFT LEFT", "COPY first second", "RENAME second third", "COPY good copy"]);
+    source.run(&["COPY third third DB 2", "MOVE third 3"]);
     kill_process(pid, Signal::INT).unwrap();
     let messages = BufReader::new(importer.0.stderr.take().unwrap()).lines().map(Result::unwrap);
     let subject = |line: String| Some(serde_json::from_str::<Json>(&line).ok()?["subject"].as_str()?.to_owned());
     let mut named: Vec<String> = messages.filter_map(subject).collect();
     named.dedup();
-    assert_eq!(named, ["list", "first", "second", "third"].map(|key| format!("key \"{key}\"")));
+    assert_eq!(named[..4], ["list", "first", "second", "third"].map(|key| format!("key \"{key}\"")));
+    assert_eq!(named[4..], [2, 3].map(|database| format!("key \"third\" in database {database}")));
     assert_eq!(importer.0.wait().unwrap().code(), Some(65));
 
     assert_eq!(port.query::<Vec<String>>("KEYS *"), ["copy", "good"]);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::connection::number;
 
-/// The hashes of the keys that differ. The database is ignored, so `MOVE` and `SWAPDB` need no tracking.
+/// The hashes of the keys that differ. The database is ignored, so `SWAPDB` needs no tracking.
 #[derive(Default)]
 pub(super) struct Differences {
     hashes: HashSet<u64>,
@@ -36,6 +36,18 @@ pub(super) fn written(request: &[Bytes]) -> Vec<&Bytes> {
     keys(request).1
 }
 
+/// Returns the database into which a `MOVE` or `COPY` writes, if it names one.
+pub(super) fn other_database(request: &[Bytes]) -> Option<u64> {
+    let database = match request {
+        [name, _, database] if name.eq_ignore_ascii_case(b"MOVE") => database,
+        [name, _, _, options @ ..] if name.eq_ignore_ascii_case(b"COPY") => {
+            &options.windows(2).rfind(|pair| pair[0].eq_ignore_ascii_case(b"DB"))?[1]
+        }
+        _ => return None,
+    };
+    number(database)
+}
+
 /// Returns the keys from which a change derives other keys, and the keys that it writes.
 fn keys(request: &[Bytes]) -> (&[Bytes], Vec<&Bytes>) {
     let words = |from: usize, len: usize| request.get(from..request.len().min(from.saturating_add(len))).unwrap_or(&[]);
@@ -43,6 +55,7 @@ fn keys(request: &[Bytes]) -> (&[Bytes], Vec<&Bytes>) {
     let name = request.first().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).unwrap_or_default();
     let (sources, written) = match &*name {
         "rename" | "renamenx" | "lmove" | "rpoplpush" | "smove" => (words(1, 1), words(1, 2)),
+        "move" => (words(1, 1), words(1, 1)),
         "copy" => (words(1, 1), words(2, 1)),
         "sinterstore" | "sunionstore" | "sdiffstore" | "pfmerge" => (words(2, usize::MAX), words(1, 1)),
         "zinterstore" | "zunionstore" | "zdiffstore" => (words(3, count()), words(1, 1)),

@@ -167,6 +167,9 @@ fn load(loader: &mut Loader, input: impl Read, share: impl Fn(u64) -> Option<(u6
             Record::Key(key, kind) => loader.key(&key, kind, |sink| reader.value(sink))?,
             Record::Function(source) => loader.library(source)?,
             Record::Module(module, key) => {
+                if let Some(key) = &key {
+                    loader.target.differences.insert(&key.name);
+                }
                 let subject = key.map_or_else(|| "module data".to_owned(), |key| key_name(key.database, &key.name));
                 loader.target.report.problem(subject, format_args!("not copied: it needs the module type {module}"))?;
             }

@@ -96,6 +96,9 @@ pub(super) fn port_address(text: &str) -> Result<String, String> {
     if text.starts_with("rediss://") {
         return Err("expected HOST:PORT; the --tls options enable TLS for the cluster".to_owned());
     }
+    if text.contains('@') {
+        return Err("expected HOST:PORT; put the user and the password in a file for --credentials".to_owned());
+    }
     parse::endpoint(text.strip_prefix("redis://").unwrap_or(text).trim_end_matches('/'))
 }
 

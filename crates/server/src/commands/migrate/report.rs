@@ -112,7 +112,7 @@ impl Report {
     pub(super) fn finish(&self, cluster: &ClusterArgs, mut json: Json, text: impl Display) -> Outcome {
         self.bar.finish_and_clear();
         (json["phase"], json["problems"]) = ("done".into(), self.problems.into());
-        // The exit code must describe the copy, even if Ctrl-C has ended the reader of a pipe.
+        // The exit code must describe the copy, even if the output is lost, as when Ctrl-C ends a pipe's reader.
         out::result(cluster, json, text).unwrap_or_default();
         if self.problems == 0 {
             return Ok(());

@@ -65,7 +65,7 @@ pub(super) struct Target {
     databases: HashMap<u64, bool>,
     /// Keys that could not be copied, and have not been deleted yet.
     failed: HashSet<(u64, Bytes)>,
-    differences: Differences,
+    pub(super) differences: Differences,
 }
 
 impl Target {
@@ -97,8 +97,9 @@ impl Target {
         };
         let failure = report::not_empty(&self.connection.server.name, &content);
         let overwrite =
-            if may_overwrite { ", or pass --overwrite to replace the keys with the same names" } else { "" };
-        Err(failure.hint(format!("Nothing was copied. Empty it with FLUSHALL and FUNCTION FLUSH{overwrite}.")))
+            if may_overwrite { ". Or pass --overwrite to replace the keys with the same names" } else { "" };
+        let advice = "Nothing was copied. Check the address. To delete all its data, run FLUSHALL and FUNCTION FLUSH";
+        Err(failure.hint(format!("{advice}{overwrite}.")))
     }
 
     /// Returns whether a database exists, and reports it the first time if not. A failed `SELECT` within a transaction
@@ -240,9 +241,10 @@ impl Target {
     fn name_derived_keys(&mut self, Command { database, request, .. }: &Command) -> Outcome {
         let Some(source) = self.differences.source(request) else { return Ok(()) };
         let (command, source) = (text::line(&request[0]).to_uppercase(), key_name(*database, source));
-        let mut keys = differences::written(request).into_iter().filter(|key| self.differences.insert(key));
+        let (other, keys) = (differences::other_database(request), differences::written(request));
+        let mut keys = keys.into_iter().filter(|key| self.differences.insert(key) || other.is_some());
         let problem = format!("may differ: {command} has derived it from {source}");
-        keys.try_for_each(|key| self.report.problem(key_name(*database, key), &problem))
+        keys.try_for_each(|key| self.report.problem(key_name(other.unwrap_or(*database), key), &problem))
     }
 
     fn reject(&mut self, command: &Command, reason: impl Display) -> Outcome {
