@@ -103,7 +103,8 @@ impl Collection {
             return Ok(false);
         }
         db.check_access(&self.key, true)?;
-        self.check_room(db, &key)?;
+        let shortest = placement.former_keys().iter().map(Bytes::len).fold(self.key.len(), usize::min);
+        self.check_room(db, key.len().saturating_sub(shortest))?;
         // Unlike `Db::delete`, this keeps the rows that the procedure has written.
         db.write_row(std::mem::replace(&mut self.key, key), Effect::Delete)?;
         for key in placement.former_keys().iter().chain([&self.key]) {
@@ -115,10 +116,10 @@ impl Collection {
         Ok(true)
     }
 
-    /// Fails if the rows would not fit under a longer key. The sweeper would fill the store with them, and then stall.
-    fn check_room(&mut self, db: &mut Db<'_>, key: &[u8]) -> Result<()> {
+    /// Fails if the rows would probably not fit under a longer key. The sweeper would fill the store, and then stall.
+    fn check_room(&mut self, db: &mut Db<'_>, added_bytes: usize) -> Result<()> {
         let rows = self.len(db)?.saturating_mul(if self.kind() == Kind::SortedSet { 2 } else { 1 });
-        let growth = rows.saturating_mul(key.len().saturating_sub(self.key.len()) as u64);
+        let growth = rows.saturating_mul(added_bytes as u64);
         if growth > (db.settings.room)(Margin::Half) {
             let problem =
                 format!("OOM the collection needs {growth} more bytes under the longer key, which do not fit");
