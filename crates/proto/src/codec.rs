@@ -13,7 +13,7 @@ use tonic::{
 };
 use tonic_prost::{ProstCodec, ProstEncoder};
 
-/// Encodes like [`ProstCodec`], and decodes with [`decode`].
+/// The codec for streaming calls. Encodes like [`ProstCodec`], and decodes with [`decode`].
 #[derive(Debug)]
 pub(crate) struct Bounded<T, U>(PhantomData<(T, U)>);
 

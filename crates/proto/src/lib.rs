@@ -23,6 +23,8 @@ mod item_limit;
 mod memory_limit;
 #[cfg(feature = "client")]
 mod roles;
+#[cfg(any(feature = "client", feature = "peer"))]
+mod unary;
 
 /// The services for applications and operators, generated from every proto file except `raft.proto`.
 #[cfg(feature = "client")]

@@ -1613,14 +1613,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/Get",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Get"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Reads several keys at the same revision.
         pub async fn get_many(
@@ -1638,14 +1638,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/GetMany",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetMany"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Checks whether keys exist, all at the same revision.
         pub async fn contains_many(
@@ -1663,14 +1663,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/ContainsMany",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ContainsMany"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns one page of a range scan.
         pub async fn scan(
@@ -1685,14 +1685,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/Scan",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Scan"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Counts the keys in a range.
         pub async fn count(
@@ -1707,14 +1707,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/Count",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Count"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Reads a key range with each key's revisions and lease, optionally filtered, sorted and counted.
         pub async fn query(
@@ -1729,14 +1729,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/Query",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Query"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns the remaining time to live (TTL) of keys.
         pub async fn get_ttl(
@@ -1751,14 +1751,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/GetTtl",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetTtl"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Writes one key, optionally with a TTL or a lease.
         pub async fn put(
@@ -1773,14 +1773,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/Put",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Put"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Deletes one key. Deleting a missing key is not an error.
         pub async fn delete(
@@ -1795,14 +1795,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/Delete",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Delete"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Runs an atomic transaction, such as a compare-and-swap or a batch of writes.
         pub async fn transact(
@@ -1820,14 +1820,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/Transact",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Transact"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Creates a lease. Keys attached to it are deleted when it expires or is revoked.
         pub async fn grant_lease(
@@ -1845,14 +1845,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/GrantLease",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GrantLease"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Resets each lease to its full TTL.
         pub async fn renew_leases(
@@ -1870,14 +1870,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/RenewLeases",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "RenewLeases"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Revokes a lease and deletes its keys. Revoking an unknown lease is not an error.
         pub async fn revoke_lease(
@@ -1895,14 +1895,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/RevokeLease",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "RevokeLease"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns a lease's TTL and keys.
         pub async fn get_lease(
@@ -1920,14 +1920,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/GetLease",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetLease"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns one page of the leases, in the order of their IDs.
         pub async fn list_leases(
@@ -1945,14 +1945,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/ListLeases",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ListLeases"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns the extent of the MVCC history.
         pub async fn get_history(
@@ -1970,14 +1970,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/GetHistory",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetHistory"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Enables, disables or compacts the MVCC history. Requires cluster format 9.
         /// Compaction requires write access to all keys, and the other changes require the admin role.
@@ -1996,14 +1996,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/ChangeHistory",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ChangeHistory"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns one page of past changes from the MVCC history, optionally with the previous values.
         pub async fn list_events(
@@ -2021,14 +2021,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/ListEvents",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ListEvents"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Opens a session, which an `IdempotencyKey` needs for exactly-once writes.
         pub async fn open_session(
@@ -2046,14 +2046,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/OpenSession",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "OpenSession"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Closes a session.
         pub async fn close_session(
@@ -2071,14 +2071,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/CloseSession",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "CloseSession"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Keeps the latest revision readable on this node. Read it with `CONSISTENCY_REVISION`.
         pub async fn open_snapshot(
@@ -2096,14 +2096,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/OpenSnapshot",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "OpenSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Releases a snapshot. Call it on the node that opened the snapshot.
         pub async fn release_snapshot(
@@ -2121,14 +2121,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/ReleaseSnapshot",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ReleaseSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Keeps a revision readable on every node. Unlike a snapshot, a pin is replicated, so it survives a failover.
         pub async fn pin_revision(
@@ -2146,14 +2146,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/PinRevision",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "PinRevision"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Removes a pin. Removing an unknown pin is not an error.
         pub async fn unpin_revision(
@@ -2171,14 +2171,14 @@ pub mod key_value_store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.KeyValueStore/UnpinRevision",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "UnpinRevision"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Streams the changes to a key range in log order, without gaps or duplicates.
         /// The first entry is a progress notification with the revision after which the watch starts.
@@ -2618,7 +2618,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2628,7 +2628,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2663,7 +2663,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetManySvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2673,7 +2673,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2708,7 +2708,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ContainsManySvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2718,7 +2718,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2752,7 +2752,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ScanSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2762,7 +2762,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2796,7 +2796,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CountSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2806,7 +2806,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2840,7 +2840,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = QuerySvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2850,7 +2850,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2885,7 +2885,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetTtlSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2895,7 +2895,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2928,7 +2928,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PutSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2938,7 +2938,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2973,7 +2973,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2983,7 +2983,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3018,7 +3018,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransactSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3028,7 +3028,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3063,7 +3063,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GrantLeaseSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3073,7 +3073,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3108,7 +3108,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RenewLeasesSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3118,7 +3118,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3153,7 +3153,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RevokeLeaseSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3163,7 +3163,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3198,7 +3198,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetLeaseSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3208,7 +3208,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3243,7 +3243,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListLeasesSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3253,7 +3253,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3288,7 +3288,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetHistorySvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3298,7 +3298,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3333,7 +3333,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ChangeHistorySvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3343,7 +3343,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3378,7 +3378,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListEventsSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3388,7 +3388,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3423,7 +3423,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OpenSessionSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3433,7 +3433,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3468,7 +3468,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CloseSessionSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3478,7 +3478,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3513,7 +3513,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OpenSnapshotSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3523,7 +3523,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3559,7 +3559,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReleaseSnapshotSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3569,7 +3569,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3604,7 +3604,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PinRevisionSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3614,7 +3614,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3649,7 +3649,7 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UnpinRevisionSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3659,7 +3659,7 @@ pub mod key_value_store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3957,11 +3957,11 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Kv/GetMany");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Kv", "GetMany"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.ContainsMany`.
         pub async fn contains_many(
@@ -3979,14 +3979,14 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Kv/ContainsMany",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Kv", "ContainsMany"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.Scan`.
         pub async fn page(
@@ -4001,11 +4001,11 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Kv/Page");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Kv", "Page"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.Transact`.
         pub async fn commit(
@@ -4020,11 +4020,11 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Kv/Commit");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Kv", "Commit"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.OpenSnapshot`.
         pub async fn snapshot(
@@ -4042,11 +4042,11 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Kv/Snapshot");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Kv", "Snapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.ReleaseSnapshot`.
         pub async fn release(
@@ -4064,11 +4064,11 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Kv/Release");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Kv", "Release"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.OpenSession`.
         pub async fn open_session(
@@ -4086,13 +4086,13 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Kv/OpenSession",
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Kv", "OpenSession"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.CloseSession`.
         pub async fn close_session(
@@ -4110,14 +4110,14 @@ pub mod kv_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Kv/CloseSession",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Kv", "CloseSession"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.Pipeline`.
         pub async fn exchange(
@@ -4328,7 +4328,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetManySvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4338,7 +4338,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4371,7 +4371,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ContainsManySvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4381,7 +4381,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4414,7 +4414,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PageSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4424,7 +4424,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4457,7 +4457,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CommitSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4467,7 +4467,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4500,7 +4500,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SnapshotSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4510,7 +4510,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4543,7 +4543,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReleaseSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4553,7 +4553,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4586,7 +4586,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OpenSessionSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4596,7 +4596,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4629,7 +4629,7 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CloseSessionSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4639,7 +4639,7 @@ pub mod kv_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5054,11 +5054,11 @@ pub mod store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Store/Update");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Store", "Update"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.Count`, `GetTtl`, `GetLease` and `Scan`.
         pub async fn lookup(
@@ -5073,11 +5073,11 @@ pub mod store_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Store/Lookup");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Store", "Lookup"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Replaced by `KeyValueStore.Watch`.
         pub async fn watch(
@@ -5316,7 +5316,7 @@ pub mod store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UpdateSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5326,7 +5326,7 @@ pub mod store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5359,7 +5359,7 @@ pub mod store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LookupSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5369,7 +5369,7 @@ pub mod store_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5917,13 +5917,13 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Cluster/Status",
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Cluster", "Status"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Lists the members as this node sees them. Only the leader reports replication progress.
         pub async fn members(
@@ -5941,14 +5941,14 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Cluster/Members",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Cluster", "Members"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Adds a waiting node, or changes a member's role. Leader only.
         /// Returns once the request is committed. A new voter is promoted when it has caught up; poll `Members` to see when.
@@ -5965,11 +5965,11 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Cluster/Join");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Cluster", "Join"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Removes a member, which may be the leader itself. Leader only.
         /// Returns once the request is committed. The removal is complete when `Members` no longer lists the node.
@@ -5986,11 +5986,11 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Cluster/Leave");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Cluster", "Leave"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Transfers leadership, and returns once another node has taken over. Leader only.
         pub async fn transfer(
@@ -6008,14 +6008,14 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Cluster/Transfer",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Cluster", "Transfer"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Makes this node avoid leadership for a while: a leader hands over, and a follower lets others campaign first.
         pub async fn weaken(
@@ -6030,13 +6030,13 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Cluster/Weaken",
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Cluster", "Weaken"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Makes this node snapshot its state and compact its log, keeping some entries for slow followers.
         pub async fn snapshot(
@@ -6054,14 +6054,14 @@ pub mod cluster_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Cluster/Snapshot",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Cluster", "Snapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -6235,7 +6235,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6245,7 +6245,7 @@ pub mod cluster_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6278,7 +6278,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MembersSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6288,7 +6288,7 @@ pub mod cluster_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6321,7 +6321,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6331,7 +6331,7 @@ pub mod cluster_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6364,7 +6364,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LeaveSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6374,7 +6374,7 @@ pub mod cluster_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6407,7 +6407,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransferSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6417,7 +6417,7 @@ pub mod cluster_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6450,7 +6450,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WeakenSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6460,7 +6460,7 @@ pub mod cluster_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6495,7 +6495,7 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SnapshotSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6505,7 +6505,7 @@ pub mod cluster_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6686,14 +6686,14 @@ pub mod bootstrap_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Bootstrap/Missing",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Bootstrap", "Missing"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Tells this node to bootstrap without a missing peer. Make the same call on every other node.
         /// This can cause a split brain if the missing peer already belongs to a cluster that another node has lost
@@ -6714,14 +6714,14 @@ pub mod bootstrap_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Bootstrap/LeaveOut",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Bootstrap", "LeaveOut"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -6862,7 +6862,7 @@ pub mod bootstrap_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MissingSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6872,7 +6872,7 @@ pub mod bootstrap_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6907,7 +6907,7 @@ pub mod bootstrap_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LeaveOutSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6917,7 +6917,7 @@ pub mod bootstrap_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7090,11 +7090,11 @@ pub mod metadata_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Metadata/List");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Metadata", "List"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -7227,7 +7227,7 @@ pub mod metadata_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7237,7 +7237,7 @@ pub mod metadata_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7482,11 +7482,11 @@ pub mod users_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Users/List");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Users", "List"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Creates or updates a user. The first user must be an admin.
         /// Safe to retry.
@@ -7505,11 +7505,11 @@ pub mod users_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Users/Set");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Users", "Set"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Removes a user. The last admin cannot be removed.
         /// Safe to retry: removing an unknown user is not an error.
@@ -7528,11 +7528,11 @@ pub mod users_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Users/Remove");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Users", "Remove"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -7686,7 +7686,7 @@ pub mod users_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7696,7 +7696,7 @@ pub mod users_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7729,7 +7729,7 @@ pub mod users_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7739,7 +7739,7 @@ pub mod users_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7772,7 +7772,7 @@ pub mod users_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7782,7 +7782,7 @@ pub mod users_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7935,14 +7935,14 @@ pub mod authentication_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Authentication/ChangePassword",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Authentication", "ChangePassword"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Removes all users, which disables authentication. Requires the admin role.
         pub async fn disable(
@@ -7960,14 +7960,14 @@ pub mod authentication_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Authentication/Disable",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Authentication", "Disable"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -8109,7 +8109,7 @@ pub mod authentication_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ChangePasswordSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8119,7 +8119,7 @@ pub mod authentication_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8154,7 +8154,7 @@ pub mod authentication_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DisableSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8164,7 +8164,7 @@ pub mod authentication_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8374,14 +8374,14 @@ pub mod maintenance_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Maintenance/LogEnd",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Maintenance", "LogEnd"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Changes this node's log filter until the process restarts.
         pub async fn set_log_level(
@@ -8399,14 +8399,14 @@ pub mod maintenance_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Maintenance/SetLogLevel",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Maintenance", "SetLogLevel"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -8606,7 +8606,7 @@ pub mod maintenance_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LogEndSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8616,7 +8616,7 @@ pub mod maintenance_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8651,7 +8651,7 @@ pub mod maintenance_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetLogLevelSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8661,7 +8661,7 @@ pub mod maintenance_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9290,14 +9290,14 @@ pub mod monitoring_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Monitoring/Measure",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Monitoring", "Measure"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -9429,7 +9429,7 @@ pub mod monitoring_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MeasureSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9439,7 +9439,7 @@ pub mod monitoring_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9591,14 +9591,14 @@ pub mod inspection_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Inspection/Inspect",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Inspection", "Inspect"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -9730,7 +9730,7 @@ pub mod inspection_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InspectSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9740,7 +9740,7 @@ pub mod inspection_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9892,14 +9892,14 @@ pub mod diagnostics_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Diagnostics/Diagnose",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Diagnostics", "Diagnose"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns the users and connections that load this node most. Requires the admin role, and works without a leader.
         pub async fn list_clients(
@@ -9917,14 +9917,14 @@ pub mod diagnostics_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Diagnostics/ListClients",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Diagnostics", "ListClients"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -10064,7 +10064,7 @@ pub mod diagnostics_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DiagnoseSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10074,7 +10074,7 @@ pub mod diagnostics_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10109,7 +10109,7 @@ pub mod diagnostics_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListClientsSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10119,7 +10119,7 @@ pub mod diagnostics_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10336,11 +10336,11 @@ pub mod space_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Space/Usage");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Space", "Usage"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Sets or removes the cluster's quota. Requires cluster format 9.
         /// A write that would grow the data beyond the quota fails with `LEVEL_QUOTA_EXCEEDED`.
@@ -10359,13 +10359,13 @@ pub mod space_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Space/SetQuota",
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Space", "SetQuota"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Releases this node's unused space to the file system while it keeps serving.
         /// May take minutes. Works without a leader.
@@ -10384,14 +10384,14 @@ pub mod space_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Space/Defragment",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Space", "Defragment"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -10539,7 +10539,7 @@ pub mod space_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UsageSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10549,7 +10549,7 @@ pub mod space_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10582,7 +10582,7 @@ pub mod space_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetQuotaSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10592,7 +10592,7 @@ pub mod space_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10625,7 +10625,7 @@ pub mod space_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DefragmentSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10635,7 +10635,7 @@ pub mod space_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10851,14 +10851,14 @@ pub mod verification_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Verification/Start",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Verification", "Start"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Returns the latest finished comparison that this node has applied. Any user can call it.
         pub async fn latest(
@@ -10876,14 +10876,14 @@ pub mod verification_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static(
                 "/coracle.v1.Verification/Latest",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.Verification", "Latest"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -11026,7 +11026,7 @@ pub mod verification_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StartSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11036,7 +11036,7 @@ pub mod verification_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11071,7 +11071,7 @@ pub mod verification_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LatestSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11081,7 +11081,7 @@ pub mod verification_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

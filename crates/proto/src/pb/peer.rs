@@ -642,11 +642,11 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::Bounded::default();
+            let codec = crate::unary::Encoded;
             let path = http::uri::PathAndQuery::from_static("/coracle.v1.Peer/Ask");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Peer", "Ask"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path, codec).await
         }
     }
 }
@@ -832,7 +832,7 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AskSvc(inner);
-                        let codec = crate::codec::Bounded::default();
+                        let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -842,7 +842,7 @@ pub mod peer_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
