@@ -3,7 +3,7 @@
 use std::{
     convert::Infallible,
     future::{Future, pending, ready},
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -255,7 +255,7 @@ impl Api {
         let arrival_time_max = Some(self.kv.limits.request_time_max).filter(|_| !is_stream);
         let request =
             request.map(|body| MeteredBody::new(body, BodyKind::Request, meter).arriving_within(arrival_time_max));
-        within(timeout, async move {
+        let respond = pin!(async move {
             let Ok(response) = match route {
                 Some(route) => (route.serve)(self, request).await,
                 None => self.standard.call(request).await,
@@ -263,8 +263,8 @@ impl Api {
             response_bytes.mark_answered();
             // The meter lives until both bodies and the call are complete.
             Ok(response.map(|body| ResponseBody::Metered(MeteredBody::new(body, kind, response_bytes))))
-        })
-        .await
+        });
+        within(timeout, respond).await
     }
 }
 
@@ -297,7 +297,7 @@ fn grpc_timeout(value: &str) -> Option<Duration> {
 /// Waits for a response until the client's deadline, and turns an error into a response.
 pub(super) async fn within(
     timeout: Option<Duration>,
-    response: impl Future<Output = Result<HttpResponse, Status>>,
+    response: Pin<&mut (dyn Future<Output = Result<HttpResponse, Status>> + Send + '_)>,
 ) -> HttpResponse {
     let timed_out = |_| Err(Status::deadline_exceeded("deadline exceeded"));
     let response = match timeout {

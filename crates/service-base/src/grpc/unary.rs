@@ -5,7 +5,7 @@
 
 use std::{
     mem,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
 };
@@ -62,12 +62,12 @@ fn serve<R: Rpc>(kv: &Arc<KvService>, request: Request<RequestBody>, activity: &
         MeteredBody::new(body, BodyKind::Request, Arc::clone(&meter)).arriving_within(Some(kv.limits.request_time_max));
     let kv = Arc::clone(kv);
     Box::pin(async move {
-        Ok(within(timeout, async move {
+        let respond = pin!(async {
             let message = Reader::new(body, &headers, kv.limits.message_bytes_max, too_large).only().await?;
             let request: R = wire::decode(message)?;
             Ok(response(&kv.execute(request, &headers).await?, meter)?.map(service::ResponseBody::Unary))
-        })
-        .await)
+        });
+        Ok(within(timeout, respond).await)
     })
 }
 

@@ -12,7 +12,7 @@ use coracle::storage::simulation::Bug;
 use coracle::transport::tls::Tls;
 use coracle::{BootstrapControl, Node};
 use coracle_listener::Budget;
-use futures_util::future::{join_all, select_all};
+use futures_util::future::{BoxFuture, join_all, select_all};
 use tokio::task::JoinSet;
 
 use self::grpc_port::GrpcPort;
@@ -323,6 +323,16 @@ impl Listeners {
     /// # Errors
     /// Fails if the system's random number generator does.
     pub async fn serve(self, node: &Node) -> Result<Server, Error> {
+        self.start_boxed(node).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it, along with every task that it spawns. Boxing it here
+    /// keeps the servers out of the application's build.
+    fn start_boxed(self, node: &Node) -> BoxFuture<'_, Result<Server, Error>> {
+        Box::pin(self.start(node))
+    }
+
+    async fn start(self, node: &Node) -> Result<Server, Error> {
         let (mut ports, mut feed) = (Vec::new(), JoinSet::new());
         let access = AccessControl::new(node.kv(), node.data_dir())?.follow(node, &mut feed);
         let (completeness, key) = (access.completeness.clone(), SigningKey::generate()?);
