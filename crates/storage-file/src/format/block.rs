@@ -99,6 +99,12 @@ impl Encoder {
         &self.block
     }
 
+    /// Returns the finished block, followed by `zeros` zero bytes.
+    pub(crate) fn padded(&mut self, zeros: usize) -> &[u8] {
+        self.block.resize(self.sectors() * SECTOR + zeros, 0);
+        &self.block
+    }
+
     /// Frees the buffers after an unusually large block.
     pub(crate) fn trim(&mut self) {
         if self.block.capacity() > KEPT_MAX {

@@ -12,7 +12,7 @@ use parking_lot::MutexGuard;
 use super::{FileLog, Groups, LogOptions, PlannedWrite};
 use crate::{
     allocator::SegmentAllocator,
-    disk::{Disk, ZeroFill},
+    disk::{Disk, PAGE_BYTES, ZeroFill},
     format::{
         SECTOR,
         block::Encoder,
@@ -226,9 +226,9 @@ impl Writer {
         records: impl Iterator<Item = RecordRef<'a>>,
     ) -> Result<(Arc<Segment>, u64)> {
         let segment = self.current().clone();
-        let block = encoder.finish(segment.header.salt, self.sequence, records);
-        let (len, name) = (block.len() as u64, || self.disk.path_of(&Segment::name(segment.header.number)));
-        if let Err(error) = segment.file.write_at(block, self.position) {
+        let len = encoder.finish(segment.header.salt, self.sequence, records).len() as u64;
+        let name = || self.disk.path_of(&Segment::name(segment.header.number));
+        if let Err(error) = segment.file.write_at(encoder.padded(self.padding(len)), self.position) {
             self.leftover = len;
             return Err(write_error(&*self.disk, &name(), len, error));
         }
@@ -247,6 +247,14 @@ impl Writer {
             self.is_next_requested = true;
         }
         Ok((segment, data))
+    }
+
+    /// Returns the number of zeros to write behind the next block, so that a page that it starts is written whole.
+    /// Otherwise the kernel first has to read that page, unless it has stayed cached since the segment was filled.
+    fn padding(&self, len: u64) -> usize {
+        let end = self.position + len;
+        let [written, page_end] = [self.position, end].map(|at| at.next_multiple_of(PAGE_BYTES as u64));
+        if page_end > written { (page_end.min(self.current().header.bytes) - end) as usize } else { 0 }
     }
 
     /// Deletes the oldest segments while they hold no live entries. The last segment must already have its first block,

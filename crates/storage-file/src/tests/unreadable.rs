@@ -83,3 +83,20 @@ fn c09_unreadable_page_damages_only_its_own_entries() {
     log.write(&[oracle.batch(GROUPS[0], Act::Append(1, 10))]).unwrap();
     assert_eq!(log.recover(GROUPS[0], 0).unwrap().damaged, [Index(5)]);
 }
+
+/// A write that covers only part of a page has to read it, which an unreadable page makes visible.
+#[test]
+fn appending_never_reads_an_unused_page() {
+    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let log = open(&disk).unwrap();
+    let (name, content) = disk.files().into_iter().find(|(name, _)| name.ends_with(".segment")).unwrap();
+    let used = content.iter().rposition(|byte| *byte != 0).unwrap();
+    (used + PAGE_BYTES..content.len()).step_by(PAGE_BYTES).for_each(|at| disk.lose_page(&name, at));
+    // These fill the segment.
+    for len in [10, 600, 1500, 5000].repeat(3) {
+        let batch = [oracle.batch(GROUPS[0], Act::Append(1, len))];
+        log.write(&batch).unwrap();
+        oracle.log.write(&batch).unwrap();
+    }
+    expect_same(&log, &oracle.state(), "after the writes");
+}
