@@ -298,6 +298,10 @@ impl KvStore for Handle {
         self.read().kv.is_quick(bytes)
     }
 
+    fn is_congested(&self) -> bool {
+        self.read().kv.is_congested()
+    }
+
     fn is_durable(&self) -> bool {
         true
     }

@@ -351,6 +351,12 @@ pub trait KvStore: Send + Sync {
         self.never_blocks()
     }
 
+    /// Returns whether writes are about to outpace the store's background work, and will then have to wait for it.
+    /// Writes that can be postponed should leave the remaining room to clients.
+    fn is_congested(&self) -> bool {
+        false
+    }
+
     /// Returns whether flushed data is as durable as this store's log. If not, a state machine built on this data is
     /// not durable either, and the log must not be compacted beyond a snapshot.
     fn is_durable(&self) -> bool {

@@ -144,6 +144,12 @@ impl Expiry {
         self.backlog.map(|_| self.time)
     }
 
+    /// Returns whether the next time entry should follow at once. A congested store would make all later commands wait
+    /// for it, so the backlog waits instead, unless new keys are making that entry larger.
+    pub(super) fn is_overdue(&self, kv: &dyn KvStore) -> bool {
+        self.backlog.is_some_and(|added| added >= EXPIRED_STEP as u64 || !kv.is_congested())
+    }
+
     /// Returns the index range for keys that are due at `time`, or `None` if there are certainly none.
     pub(super) fn due_rows(&self, time: LogTime) -> Option<ScanRange> {
         let (_, first) = self.next_key.as_ref().filter(|(deadline, _)| *deadline <= time)?;

@@ -349,7 +349,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn is_overdue(&self) -> bool {
-        self.expiry.expired_at().is_some() || self.garbage.is_overdue() || !self.past.hidden.is_empty()
+        self.expiry.is_overdue(&*self.kv) || self.garbage.is_overdue() || !self.past.hidden.is_empty()
     }
 
     fn set_current_time(&mut self, time: Option<LogTime>) {

@@ -28,6 +28,8 @@ use crate::{
 /// Maximum buffer bytes per byte of log entries. Small rows take more memory than their entries.
 const BYTES_FACTOR: usize = 3;
 
+/// A group is congested once it has room for less than 1 / `CONGESTED_DIVISOR` of a buffer.
+const CONGESTED_DIVISOR: usize = 8;
 /// Timeout for a background flush that waits for a staged batch to complete. A failed state machine never completes its
 /// batch.
 const STAGING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -408,6 +410,11 @@ impl KvStore for RedbKv {
         let layers = self.group.lock();
         let room = layers.room(shared.freeze_bytes(), shared.buffer_bytes());
         shared.is_cached() && layers.cold_from.is_none() && bytes.saturating_mul(BYTES_FACTOR) <= room
+    }
+
+    fn is_congested(&self) -> bool {
+        let shared = &self.engine.shared;
+        self.group.lock().room(shared.freeze_bytes(), shared.buffer_bytes()) < shared.freeze_bytes() / CONGESTED_DIVISOR
     }
 }
 

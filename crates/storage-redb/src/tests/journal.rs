@@ -117,6 +117,24 @@ proptest! {
 }
 
 #[test]
+fn congestion_begins_before_a_write_has_to_wait_and_ends_with_the_commit() {
+    let directory = tempfile::tempdir_in(conformance::temp_dir()).unwrap();
+    let Store { kv, group, engine } = Store::open(directory.path());
+    let stalled = engine.shared.database.writer();
+    let mut written = 0;
+    while !kv.is_congested() {
+        assert!(group.lock().room(4000, engine.shared.buffer_bytes()) > 0, "write {written} would wait");
+        kv.write(vec![put(key(written), "value")], Index(1)).unwrap();
+        written += 1;
+    }
+    assert!(written > 100, "congested after {written} writes");
+    kv.write(vec![put("client", "value")], Index(2)).unwrap();
+    drop(stalled);
+    kv.flush().unwrap();
+    assert!(!kv.is_congested());
+}
+
+#[test]
 fn flush_uses_the_journal_and_the_timer_merges_it() {
     let directory = tempfile::tempdir_in(conformance::temp_dir()).unwrap();
     let store = Store::open(directory.path());

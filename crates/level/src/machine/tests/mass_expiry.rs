@@ -27,6 +27,7 @@ const DUE: u64 = 1100;
 struct Observed {
     store: MapStore,
     scans: Mutex<Vec<Scan>>,
+    is_congested: Mutex<bool>,
 }
 
 struct Scan {
@@ -37,7 +38,7 @@ struct Scan {
 
 impl Observed {
     fn new() -> Arc<Observed> {
-        Arc::new(Observed { store: MapStore::new(), scans: Mutex::default() })
+        Arc::new(Observed { store: MapStore::new(), scans: Mutex::default(), is_congested: Mutex::default() })
     }
 
     fn read(&self, range: &ScanRange, count_max: usize, bytes_max: usize, is_copy: bool) -> Result<Page> {
@@ -69,6 +70,9 @@ impl KvStore for Observed {
     fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
         self.read(range, count_max, bytes_max, false)?.iter().for_each(|(key, value)| visit(key, value));
         Ok(())
+    }
+    fn is_congested(&self) -> bool {
+        *self.is_congested.lock()
     }
     fn flush(&self) -> Result<Index> {
         self.store.flush()
@@ -110,6 +114,19 @@ fn with_backlog(store: &Arc<Observed>) -> LevelMachine {
     pass(&mut machine, DUE);
     assert_eq!((machine.expiry.keys, machine.is_overdue()), (1500, true));
     machine
+}
+
+#[test]
+fn c27_backlog_waits_for_a_congested_store_unless_it_is_growing() {
+    let store = Observed::new();
+    let mut machine = with_backlog(&store);
+    *store.is_congested.lock() = true;
+    // The deadline still asks for time entries at the usual interval.
+    assert!(!machine.is_overdue() && machine.next_deadline() <= machine.log_time());
+    transact(&mut machine, puts("a", 999, TTL)).unwrap();
+    assert!(!machine.is_overdue());
+    transact(&mut machine, puts("b", 1, TTL)).unwrap();
+    assert!(machine.is_overdue());
 }
 
 #[test]
@@ -255,7 +272,11 @@ fn backlog_survives_a_restart_and_a_snapshot() {
     let mut original = with_backlog(&store);
     let lease = grant(&mut original);
     transact(&mut original, puts("leased", 300, Expiry::Lease(lease))).unwrap();
-    let copy = Arc::new(Observed { store: store.store.read().clone().into(), scans: Mutex::default() });
+    let copy = Arc::new(Observed {
+        store: store.store.read().clone().into(),
+        scans: Mutex::default(),
+        is_congested: Mutex::default(),
+    });
     let mut installed = machine();
     install(&mut installed, original.applied, &read_all(&mut *original.snapshot().unwrap(), 1 << 20)).unwrap();
     let mut machines = [original, open(&copy, 9), installed];
