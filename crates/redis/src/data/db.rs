@@ -269,7 +269,7 @@ impl<'a> Db<'a> {
         self.changes.events.truncate(savepoint.events);
     }
 
-    /// Fails unless the cluster format is at least 7. `what` is a plural noun, such as "streams".
+    /// Fails unless the cluster format is at least 9. `what` is a plural noun, such as "streams".
     pub(crate) fn require_format(&self, what: &str) -> Result<()> {
         match self.settings.layout {
             Layout::Versioned => Ok(()),

@@ -5,13 +5,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mlua::{Error, Result};
+use mlua::{Error, Lua, Result};
 
 use super::{Limits, TRIAL};
 use crate::{data::Failure, resp::Reply};
 
 /// Maximum stack that a run uses. A blocking thread has 2 MiB, and the rest is for the commands that it calls.
 const STACK_BYTES_MAX: usize = 1400 << 10;
+/// Maximum size of data that is converted without a memory limit.
+const SMALL_BYTES: usize = 8 << 10;
+/// More than the Lua values for such data take: MessagePack can describe a table with one byte.
+const SMALL_HEAP_BYTES: usize = 256 * SMALL_BYTES;
 
 /// The current run's remaining [`Limits`].
 ///
@@ -97,6 +101,20 @@ impl Budget {
     pub(super) fn check_size(&self, bytes: usize) -> Result<()> {
         if bytes > self.limits.get().memory_bytes_max { Err(self.out_of_memory()) } else { Ok(()) }
     }
+}
+
+/// Runs `create`, which makes Lua values from `bytes` bytes of data, and runs no Lua code.
+///
+/// While a memory limit is set, mlua protects each allocation with a call that costs more than a short string. The
+/// limit is therefore lifted if it is out of reach.
+pub(super) fn creating<T>(lua: &Lua, bytes: usize, create: impl FnOnce() -> Result<T>) -> Result<T> {
+    let limit = lua.set_memory_limit(0)?;
+    if bytes > SMALL_BYTES || lua.used_memory() + SMALL_HEAP_BYTES > limit {
+        lua.set_memory_limit(limit)?;
+    }
+    let created = create();
+    lua.set_memory_limit(limit)?;
+    created
 }
 
 fn aborted() -> Error {

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Digest, Host, Limits, SOURCE_BYTES_MAX, ScriptFlags, TRIAL_BYTES,
+    budget::creating,
     header::Header,
     library::{self, State},
     values::{self, Entry},
@@ -213,12 +214,13 @@ impl Sandbox {
             let is_packed = !limits.is_trial || limits.memory_bytes_max > TRIAL_BYTES;
             let host = &RefCell::new(host);
             let (is_done, result): (bool, Value) = lua.scope(|scope| {
-                let [call_fn, pcall_fn, check_fn] =
-                    [Entry::Call, Entry::ProtectedCall, Entry::CheckPermission].map(|entry| {
-                        scope.create_function(move |lua, words| {
-                            values::call(lua, state, *host.borrow_mut(), entry, (words, is_packed))
-                        })
-                    });
+                let function = |entry| {
+                    scope.create_function(move |lua, words| {
+                        values::call(lua, state, *host.borrow_mut(), entry, (words, is_packed))
+                    })
+                };
+                let entries = [Entry::Call, Entry::ProtectedCall, Entry::CheckPermission];
+                let [call_fn, pcall_fn, check_fn] = creating(lua, 0, || Ok(entries.map(function)))?;
                 let (run, name) = match program.kind {
                     Kind::Script => (&sandbox.run_script, None),
                     Kind::Library => (&sandbox.run_function, Some(lua.create_string(call.function)?)),

@@ -127,6 +127,9 @@ fn nothing_outgrows_the_memory_limit() {
         "local s = 'x' while true do s = s .. s end",
         "local t = {} while true do t[#t + 1] = ('x'):rep(1000) .. #t end",
         "('x'):rep(2^31 - 1)",
+        // Only the library allocates in the second loop.
+        "local t, s = {}, cmsgpack.pack({('x'):rep(200):byte(1, -1)}) for i = 1, 20000 do t[i] = 0 end \
+         for i = 1, #t do t[i] = cmsgpack.unpack(s) end",
         "local _ = ('x'):rep(1e4):gsub('x', ('y'):rep(1e4))",
         "local _ = ('x'):rep(1e6):find(('x?'):rep(1e6))",
         &format!("{shared} table.concat(t)"),

@@ -5,6 +5,7 @@ use mlua::{Error, IntoLua, Lua, LuaString, MultiValue, Result, Table, Value};
 
 use super::{
     Host,
+    budget::creating,
     library::{Rejection, State, as_number, number_text, truncate},
 };
 use crate::{number, resp::Reply};
@@ -16,7 +17,8 @@ const UNPACKED_WORDS_MAX: usize = 7900;
 
 /// Returns a Lua array of strings.
 pub(super) fn list(lua: &Lua, state: &State, words: &[Bytes]) -> Result<Table> {
-    array(lua, state, words.iter(), |word| lua.create_string(word))
+    let bytes = words.iter().map(|word| size_of::<Reply>() + word.len()).sum();
+    creating(lua, bytes, || array(lua, state, words.iter(), |word| lua.create_string(word)))
 }
 
 /// Length at which a status or an error is cut off.
@@ -70,7 +72,7 @@ pub(super) fn call(
     };
     match reply {
         Reply::Error(text) if entry != Entry::ProtectedCall => Err(Error::external(Rejection(text.to_string()))),
-        reply => value(lua, state, &reply),
+        reply => creating(lua, reply.bytes(), || value(lua, state, &reply)),
     }
 }
 
