@@ -101,23 +101,15 @@ impl History {
         }
     }
 
-    /// Searches for the oldest change to keep, so that the evicted ones need not be loaded into the CPU's cache.
     fn evict(&mut self, bytes_max: usize) {
-        let bytes_from = |at: usize| self.records.get(at).map_or(0, |(offset, _)| (self.end - offset) as usize);
-        let fits = |at: usize| bytes_from(at) + (self.records.len() - at) * size_of::<(u64, Record)>() <= bytes_max;
-        // Usually about one batch is evicted.
-        let (mut low, mut high) = (0, 0);
-        while !fits(high) {
-            (low, high) = (high + 1, self.records.len().min(4 * high + 1));
+        let mut evicted = 0;
+        while self.bytes.len() - evicted + self.records.len() * size_of::<(u64, Record)>() > bytes_max
+            && let Some((_, oldest)) = self.records.pop_front()
+        {
+            evicted += oldest.command_len + oldest.response_len;
+            self.known_from = oldest.index.next();
         }
-        while low < high {
-            let middle = low.midpoint(high);
-            (low, high) = if fits(middle) { (low, middle) } else { (middle + 1, high) };
-        }
-        let Some(last) = high.checked_sub(1) else { return };
-        self.known_from = self.records[last].1.index.next();
-        self.bytes.drain(..self.bytes.len() - bytes_from(high));
-        self.records.drain(..high);
+        self.bytes.drain(..evicted);
     }
 
     /// Returns a prefix of the changes in `from..below`, never splitting an entry. Fails with the first available

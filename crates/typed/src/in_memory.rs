@@ -122,15 +122,15 @@ impl<M: TypedMachine> Typed<M> {
                     versions.for_each(|version| self.machine.migrate(version));
                     replies.push(reply);
                 }
-                Step::Apply(command, mut call) => {
+                Step::Apply(command, call) => {
                     call.migrations.clone().for_each(|version| self.machine.migrate(version));
-                    let reply = self.machine.apply(command, &mut call.context);
+                    let reply = self.machine.apply(command, self.ledger.context());
                     latest = Some(call.payload).filter(|_| call.encoding == Encoding::Lossless).or(latest);
                     replies.push(self.ledger.finish(call, &reply, &mut buffer));
                 }
-                Step::Wake(mut context) => {
-                    self.machine.wake(&mut context);
-                    self.ledger.finish_wake(&context);
+                Step::Wake => {
+                    self.machine.wake(self.ledger.context());
+                    self.ledger.finish_wake();
                 }
             }
             self.applied.applied = index;

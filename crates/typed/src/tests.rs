@@ -246,9 +246,9 @@ fn c27_withdrawing_a_shared_deadline_keeps_the_other_request() {
         let mut ledger = Ledger::load(Link::new::<Diary<1>>(1), Rows::new(), false).unwrap();
         ledger.step::<u64>(Index(1), &members_in(format, &[1])).unwrap();
         let mut wake = |change: fn(&mut ApplyContext, LogTime)| {
-            let mut context = ApplyContext::new(Index(2), LogTime::ZERO, 1);
-            change(&mut context, at);
-            ledger.finish_wake(&context);
+            *ledger.context() = ApplyContext::new(Index(2), LogTime::ZERO, 1);
+            change(ledger.context(), at);
+            ledger.finish_wake();
             ledger.next_deadline()
         };
         assert_eq!([wake(ApplyContext::wake_at), wake(ApplyContext::wake_at)], [Some(at); 2]);
@@ -317,8 +317,8 @@ proptest! {
         for batch in [prelude().to_vec()].into_iter().chain(batches) {
             for entry in batch {
                 index = index.next();
-                if let Ok(Step::Apply(seconds, mut call)) = ledger.step(index, &entry) {
-                    call.context.wake_after(Duration::from_secs(seconds));
+                if let Ok(Step::Apply(seconds, call)) = ledger.step(index, &entry) {
+                    ledger.context().wake_after(Duration::from_secs(seconds));
                     ledger.finish(call, &"x".repeat(200 * (seconds % 3) as usize), &mut bytes::BytesMut::new());
                 }
             }

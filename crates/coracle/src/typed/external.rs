@@ -256,16 +256,16 @@ impl<S: TypedExternalState> Stored<S> {
                     }
                     replies.push(reply);
                 }
-                Ok(Step::Apply(command, mut call)) => {
+                Ok(Step::Apply(command, call)) => {
                     for version in call.migrations.clone() {
                         state.migrate(version).await?;
                     }
-                    let reply = state.apply(command, &mut call.context).await?;
+                    let reply = state.apply(command, ledger.context()).await?;
                     replies.push(ledger.finish(call, &reply, &mut buffer));
                 }
-                Ok(Step::Wake(mut context)) => {
-                    state.wake(&mut context).await?;
-                    ledger.finish_wake(&context);
+                Ok(Step::Wake) => {
+                    state.wake(ledger.context()).await?;
+                    ledger.finish_wake();
                 }
                 Err(error) => return Ok(Err(error)),
             }

@@ -27,18 +27,16 @@ pub enum Step<'a, C> {
     Reply(Bytes),
     /// Migrate the state to these versions, in order. The entry has this reply.
     Migrate(RangeInclusive<u32>, Bytes),
-    /// Migrate the state, execute the command, and pass its reply to [`Ledger::finish`].
+    /// Migrate the state, execute the command with [`Ledger::context`], and pass its reply to [`Ledger::finish`].
     Apply(C, Call<'a>),
-    /// Wake the state machine, and pass the context to [`Ledger::finish_wake`].
-    Wake(ApplyContext),
+    /// Wake the state machine with [`Ledger::context`], and call [`Ledger::finish_wake`].
+    Wake,
 }
 
 /// A command in progress.
 pub struct Call<'a> {
     /// The versions to migrate to first, in order.
     pub migrations: RangeInclusive<u32>,
-    /// The command's context.
-    pub context: ApplyContext,
     /// `None` for a command without a session.
     once: Option<IdempotencyKey>,
     pub(crate) encoding: Encoding,
@@ -55,35 +53,75 @@ impl Ledger {
     pub fn step<'a, C: Serialize + DeserializeOwned>(&mut self, index: Index, entry: &'a Entry) -> Result<Step<'a, C>> {
         let is_skipped = !self.options.skips.is_empty() && self.note_skip(index);
         if entry.kind != EntryKind::Command {
-            return Ok(self.step_without_command(index, entry, is_skipped).map_or(Step::Nothing, Step::Wake));
+            return Ok(self.step_without_command(index, entry, is_skipped));
         }
         let has_format = self.encoding == Encoding::Lossless;
+        let done = || Response::Done(&[]).encode();
         // Before its cluster format is active, a new entry kind gets the same response as in version 0.1.2.
-        let command = Command::decode(&entry.data).filter(|command| has_format || command.is_legacy());
-        let Some(Command::Apply { once, version, encoding, payload }) = command else {
-            return self.own_command(index, command, &entry.data, is_skipped);
-        };
-        let rejection = match once.and_then(|once| self.admit(index, once)) {
-            Some(reply) => reply,
-            None => match self.check_accepted(index, version, is_skipped)? {
-                Some(rejection) => self.reject(index, once, rejection),
-                None => match encoding.decode_command(payload) {
-                    Ok(Decoded { value, ignored }) => {
-                        if let Some(ignored) = ignored {
-                            self.note_ignored(index, "a committed command", ignored);
-                        }
-                        let (migrations, context) = (self.migrate(index, version), self.context(index, version));
-                        return Ok(Step::Apply(value, Call { migrations, context, once, encoding, payload }));
-                    }
-                    Err(why) => {
-                        self.note_undecodable(index, encoding, type_name::<C>(), &why)?;
-                        self.reject(index, once, Response::Undecodable)
-                    }
-                },
+        let reply = match Command::decode(&entry.data).filter(|command| has_format || command.is_legacy()) {
+            Some(Command::Apply { once, version, encoding, payload }) => {
+                if let Some(reply) = once.and_then(|once| self.admit(index, once)) {
+                    return Ok(self.without_effect(index, reply));
+                }
+                let call = Call { migrations: self.migrations(version), once, encoding, payload };
+                return self.begin(index, version, is_skipped, call);
+            }
+            Some(Command::Open(limits)) => {
+                self.sessions.open(index, limits);
+                done()
+            }
+            Some(Command::Touch(once)) => self.admit(index, once).unwrap_or_else(done),
+            Some(Command::Announce(node, version)) => {
+                self.status.versions.members.entry(node).and_modify(|recorded| *recorded = version);
+                self.note(Row::Versions);
+                done()
+            }
+            Some(Command::Migrate(version)) => match self.check_accepted(index, version, is_skipped)? {
+                Some(rejection) => rejection.encode(),
+                None => {
+                    let migrations = self.migrations(version);
+                    self.early_migration = Some(index);
+                    self.enter(index, version);
+                    return Ok(Step::Migrate(migrations, done()));
+                }
             },
+            Some(Command::Skip(skipped)) => self.confirm_skip(index, skipped).map(|()| done())?,
+            None => self.compare(index, &entry.data).unwrap_or_else(|| Response::Undecodable.encode()),
         };
-        self.note_ineffective(index);
-        Ok(Step::Reply(self.unless_unconfirmed(rejection)))
+        Ok(Step::Reply(reply))
+    }
+
+    /// Begins an application's command that its session has admitted.
+    #[inline]
+    fn begin<'a, C: Serialize + DeserializeOwned>(
+        &mut self,
+        index: Index,
+        version: u32,
+        is_skipped: bool,
+        call: Call<'a>,
+    ) -> Result<Step<'a, C>> {
+        if let Some(rejection) = self.check_accepted(index, version, is_skipped)? {
+            return Ok(self.reject(index, call.once, rejection));
+        }
+        match call.encoding.decode_command(call.payload) {
+            Ok(Decoded { value, ignored }) => {
+                if let Some(ignored) = ignored {
+                    self.note_ignored(index, "a committed command", ignored);
+                }
+                self.enter(index, version);
+                Ok(Step::Apply(value, call))
+            }
+            Err(why) => {
+                self.note_undecodable(index, call.encoding, type_name::<C>(), &why)?;
+                Ok(self.reject(index, call.once, Response::Undecodable))
+            }
+        }
+    }
+
+    /// Returns the context for the call that the last step has asked for.
+    #[inline]
+    pub fn context(&mut self) -> &mut ApplyContext {
+        &mut self.context
     }
 
     /// Returns whether the options skip an entry, and records that.
@@ -96,21 +134,17 @@ impl Ledger {
         is_skipped
     }
 
-    /// Returns the context for a wake-up, if one is due.
-    fn step_without_command(&mut self, index: Index, entry: &Entry, is_skipped: bool) -> Option<ApplyContext> {
-        match entry.kind {
-            EntryKind::Noop if self.advance(entry.log_time()?) && !is_skipped => {
-                return Some(self.context(index, self.version()));
-            }
-            EntryKind::Membership => self.set_members(index, &Membership::decode(entry.data.clone()).ok()?),
-            EntryKind::Noop | EntryKind::Command => {}
+    fn step_without_command<'a, C>(&mut self, index: Index, entry: &Entry, is_skipped: bool) -> Step<'a, C> {
+        if entry.kind == EntryKind::Membership
+            && let Ok(membership) = Membership::decode(entry.data.clone())
+        {
+            self.set_members(index, &membership);
         }
-        None
-    }
-
-    #[inline]
-    fn context(&self, index: Index, version: u32) -> ApplyContext {
-        ApplyContext::new(index, self.time, version).with_pending(self.deadlines.len())
+        if entry.log_time().is_some_and(|time| self.advance(time)) && !is_skipped {
+            self.enter(index, self.version());
+            return Step::Wake;
+        }
+        Step::Nothing
     }
 
     fn set_members(&mut self, index: Index, membership: &Membership) {
@@ -135,48 +169,12 @@ impl Ledger {
         self.deadlines.len() < pending
     }
 
-    /// Applies a command that is not the application's.
-    #[inline(never)]
-    fn own_command<'a, C>(
-        &mut self,
-        index: Index,
-        command: Option<Command<'_>>,
-        data: &[u8],
-        is_skipped: bool,
-    ) -> Result<Step<'a, C>> {
-        let done = || Response::Done(&[]).encode();
-        let has_format = self.encoding == Encoding::Lossless;
-        let reply = match command {
-            Some(Command::Open(limits)) => {
-                self.sessions.open(index, limits);
-                done()
-            }
-            Some(Command::Touch(once)) => self.admit(index, once).unwrap_or_else(done),
-            Some(Command::Announce(node, version)) => {
-                self.status.versions.members.entry(node).and_modify(|recorded| *recorded = version);
-                self.note(Row::Versions);
-                done()
-            }
-            Some(Command::Migrate(version)) => match self.check_accepted(index, version, is_skipped)? {
-                Some(rejection) => rejection.encode(),
-                None => {
-                    self.early_migration = Some(index);
-                    return Ok(Step::Migrate(self.migrate(index, version), done()));
-                }
-            },
-            Some(Command::Skip(skipped)) => self.confirm_skip(index, skipped).map(|()| done())?,
-            Some(Command::Apply { .. }) | None => {
-                match has_format.then(|| self.comparisons.apply(index, self.time, data)).flatten() {
-                    Some(reply) => {
-                        self.has_new_comparisons = true;
-                        self.note(Row::Comparisons);
-                        reply
-                    }
-                    None => Response::Undecodable.encode(),
-                }
-            }
-        };
-        Ok(Step::Reply(reply))
+    /// Applies a replica comparison's command, and returns its reply. Returns `None` for any other command.
+    fn compare(&mut self, index: Index, data: &[u8]) -> Option<Bytes> {
+        let reply = (self.encoding == Encoding::Lossless).then(|| self.comparisons.apply(index, self.time, data))??;
+        self.has_new_comparisons = true;
+        self.note(Row::Comparisons);
+        Some(reply)
     }
 
     /// Returns the reply to a command that must not be executed.
@@ -223,25 +221,36 @@ impl Ledger {
     }
 
     /// The session caches the rejection, so that every retry gets the same result.
-    fn reject(&mut self, index: Index, once: Option<IdempotencyKey>, response: Response<'_>) -> Bytes {
+    #[cold]
+    fn reject<'a, C>(&mut self, index: Index, once: Option<IdempotencyKey>, response: Response<'_>) -> Step<'a, C> {
         let reply = response.encode();
         if let Some(once) = once {
             self.sessions.keep_reply(index, once, &reply);
         }
-        reply
+        self.without_effect(index, reply)
     }
 
-    /// Raises the state's version, and returns the versions to migrate to.
+    #[cold]
+    fn without_effect<'a, C>(&mut self, index: Index, reply: Bytes) -> Step<'a, C> {
+        self.note_ineffective(index);
+        Step::Reply(self.unless_unconfirmed(reply))
+    }
+
+    /// Returns the versions to migrate to before an entry that requires `version`.
     #[inline]
-    fn migrate(&mut self, index: Index, version: u32) -> RangeInclusive<u32> {
-        let state = self.version();
-        if version > state {
+    fn migrations(&self, version: u32) -> RangeInclusive<u32> {
+        self.version().saturating_add(1)..=version
+    }
+
+    /// Prepares the context for an entry that calls the application, and raises the state to the entry's version.
+    #[inline]
+    fn enter(&mut self, index: Index, version: u32) {
+        self.context = ApplyContext::new(index, self.time, version).with_pending(self.deadlines.len());
+        if version > self.version() {
             self.status.versions.state = version;
             self.note(Row::Versions);
-            self.staged.push(&self.context(index, version), Cause::Migration, &[], &[]);
-            self.changed = index;
+            self.record(Cause::Migration, &[], &[]);
         }
-        state.saturating_add(1)..=version
     }
 
     fn confirm_skip(&mut self, index: Index, skipped: Index) -> Result<()> {
@@ -284,9 +293,9 @@ impl Ledger {
     /// Records an executed command, and returns its encoded reply. Replies in a batch share `buffer`.
     #[inline]
     pub fn finish(&mut self, call: Call<'_>, reply: &impl Serialize, buffer: &mut BytesMut) -> Bytes {
-        let (index, bytes_max) = (call.context.index(), call.once.map_or(DIRECT_REPLY_BYTES_MAX, |_| REPLY_BYTES_MAX));
+        let (index, bytes_max) = (self.context.index(), call.once.map_or(DIRECT_REPLY_BYTES_MAX, |_| REPLY_BYTES_MAX));
         let reply = self.respond(call.encoding, reply, bytes_max, buffer);
-        self.record(&call.context, Cause::Command(call.encoding), call.payload, &reply);
+        self.record(Cause::Command(call.encoding), call.payload, &reply);
         if let Some(once) = call.once {
             self.sessions.keep_reply(index, once, &reply);
             if let Some(observer) = self.link.observer.get() {
@@ -297,15 +306,22 @@ impl Ledger {
     }
 
     /// Records a wake-up.
-    pub fn finish_wake(&mut self, context: &ApplyContext) {
-        self.record(context, Cause::Wake, &[], &[]);
+    pub fn finish_wake(&mut self) {
+        self.record(Cause::Wake, &[], &[]);
     }
 
-    /// Records a call into the application, and the deadlines that it has requested and withdrawn.
+    /// Records a call into the application.
     #[inline]
-    fn record(&mut self, context: &ApplyContext, cause: Cause, command: &[u8], response: &[u8]) {
-        self.staged.push(context, cause, command, response);
-        self.changed = context.index();
+    fn record(&mut self, cause: Cause, command: &[u8], response: &[u8]) {
+        self.staged.push(&self.context, cause, command, response);
+        self.changed = self.context.index();
+        if !self.context.cancelled().is_empty() || !self.context.deadlines().is_empty() {
+            self.record_deadlines(&self.context.clone());
+        }
+    }
+
+    /// Records the deadlines that a call has requested and withdrawn.
+    fn record_deadlines(&mut self, context: &ApplyContext) {
         let is_counted = self.encoding == Encoding::Lossless;
         for at in context.cancelled().iter().map(|deadline| deadline.as_millis()) {
             match self.deadlines.entry(at) {

@@ -28,6 +28,7 @@ pub use self::{
     rows::Rows,
 };
 use crate::{
+    ApplyContext,
     codec::{Encoding, Ignored},
     history::Staged,
     link::{Link, Status},
@@ -67,6 +68,8 @@ pub struct Ledger {
     has_ignored_field: bool,
     /// The latest entry that only migrates. Skipping it would not help, because the node would propose another.
     early_migration: Option<Index>,
+    /// The context for the latest call into the application. It stays here because moving it is slow.
+    context: ApplyContext,
     scratch: Vec<u8>,
 }
 
@@ -92,6 +95,7 @@ impl Ledger {
             changed: Index::ZERO,
             has_ignored_field: false,
             early_migration: None,
+            context: ApplyContext::new(Index::ZERO, LogTime::ZERO, 1),
             scratch: Vec::new(),
         }
     }
