@@ -7,8 +7,7 @@ use std::{
     mem,
 };
 
-/// Maximum row size. The largest key and value fit, even if all their bytes are escaped.
-const ROW_BYTES_MAX: usize = 16 << 20;
+use super::LINE_BYTES_MAX;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Cell {
@@ -57,7 +56,7 @@ enum Place {
 
 impl<R: BufRead> Rows<R> {
     pub(super) fn new(input: R, separator: u8, is_trimmed: bool) -> Rows<R> {
-        Rows { input, separator, is_trimmed, row_bytes_max: ROW_BYTES_MAX, line: 1, previous: 0 }
+        Rows { input, separator, is_trimmed, row_bytes_max: LINE_BYTES_MAX, line: 1, previous: 0 }
     }
 
     pub(super) fn input(&self) -> &R {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum;
+use coracle::level::store::Limits;
 
 pub(crate) use self::{
     collections::{CollectionWriter, Written, warn_of_forged_head},
@@ -21,6 +22,10 @@ pub(crate) use self::{
     load::{LoadArgs, load},
     spool::Spool,
 };
+
+/// Maximum size of an NDJSON line or a CSV row. The largest key and value fit, even if each byte becomes `\u0000`.
+const LINE_BYTES_MAX: usize =
+    (6 * (Limits::CEILING.key_bytes_max + Limits::CEILING.value_bytes_max)).next_power_of_two();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {

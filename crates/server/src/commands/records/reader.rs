@@ -14,7 +14,7 @@ use serde::{
 use serde_json::value::RawValue;
 
 use super::{
-    Format, LoadArgs, Record,
+    Format, LINE_BYTES_MAX, LoadArgs, Record,
     csv::{Cell, Row, Rows},
 };
 use crate::{
@@ -73,8 +73,6 @@ pub(super) fn parse_separator(text: &str) -> Result<u8, String> {
     }
 }
 
-/// Maximum NDJSON line length: the longest key and value, with every byte escaped.
-const LINE_BYTES_MAX: usize = 16 << 20;
 /// Number of leading rows to search for the header.
 const ROWS_SEARCHED: u64 = 50;
 /// Name for the optional TTL column.
@@ -349,7 +347,7 @@ fn next_object(text: &mut impl BufRead, number: &mut u64) -> io::Result<Parsed> 
         *number += 1;
         if line.len() == LINE_BYTES_MAX && line.last() != Some(&b'\n') {
             text.skip_until(b'\n')?;
-            return Ok(Some((*number, Err("line too long: maximum 16 MiB".to_owned()))));
+            return Ok(Some((*number, Err(format!("line too long: maximum {} MiB", LINE_BYTES_MAX >> 20)))));
         }
         if !line.trim_ascii().is_empty() {
             let fields = parse_object(&line).map_err(|error| {

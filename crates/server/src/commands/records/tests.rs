@@ -287,6 +287,13 @@ fn dumped_records_are_restored_exactly() {
     assert_eq!(literal[0].1.as_ref().unwrap().value, r"\x42");
 }
 
+#[test]
+fn large_value_is_restored_although_every_byte_is_escaped() {
+    let record = Record { key: "zeros".into(), value: vec![0; 3 << 20].into(), ttl: None };
+    let restored = read(line(Format::Ndjson, &record).as_bytes(), "").unwrap().remove(0).1.unwrap();
+    assert!(restored == record);
+}
+
 /// Characters with a meaning in a format, a notation or a spreadsheet.
 const SPECIAL: &[&str] = &[
     "\"", ",", ";", "\t", "\r", "\n", " ", "\u{a0}", "\u{feff}", "\0", "{", "[", "}", "=", "-", "@", "\\", "\\x", "3d",
