@@ -65,7 +65,8 @@ pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome
     let existing: pb::RangeResponse = client.call("kv/range", request).await.map_err(failed)?;
     if existing.count > 0 && !args.overwrite {
         let keys = text::count(existing.count.unsigned_abs(), "key", "keys");
-        return Err(report::not_empty(&format!("etcd at {}", args.address), &keys));
+        let advice = "Empty it first, or pass --overwrite to replace the keys with the same names";
+        return Err(report::not_empty(&format!("etcd at {}", args.address), &keys, advice));
     }
     let level = connect::level(cluster)?;
     let snapshot = level.snapshot().await?;

@@ -131,9 +131,9 @@ pub(super) fn key_name(database: u64, key: &[u8]) -> String {
 }
 
 /// Returns the failure for a target that has data.
-pub(super) fn not_empty(name: &str, content: &str) -> Failure {
+pub(super) fn not_empty(name: &str, content: &str, advice: &str) -> Failure {
     Failure::new(Code::NotHeld, format!("{name} is not empty: it has {content}"))
-        .hint("Nothing was copied. Empty it first, or pass --overwrite to replace the keys with the same names.")
+        .hint(format!("Nothing was copied. {advice}."))
 }
 
 /// Adds the state of the target to a failure in the middle of a move.

@@ -95,11 +95,10 @@ impl Target {
             Value::Array(libraries) if !libraries.is_empty() => "functions".to_owned(),
             _ => return Ok(()),
         };
-        let failure = report::not_empty(&self.connection.server.name, &content);
         let overwrite =
             if may_overwrite { ". Or pass --overwrite to replace the keys with the same names" } else { "" };
-        let advice = "Nothing was copied. Check the address. To delete all its data, run FLUSHALL and FUNCTION FLUSH";
-        Err(failure.hint(format!("{advice}{overwrite}.")))
+        let advice = format!("Check the address. To delete all its data, run FLUSHALL and FUNCTION FLUSH{overwrite}");
+        Err(report::not_empty(&self.connection.server.name, &content, &advice))
     }
 
     /// Returns whether a database exists, and reports it the first time if not. A failed `SELECT` within a transaction
