@@ -73,7 +73,7 @@ pub trait StateMachine: Send {
 
     /// Returns whether the last time entry left work unfinished because the state machine limits the work per entry. If
     /// so, the leader writes the next time entry as soon as it has applied the last one, instead of waiting for
-    /// [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION).
+    /// [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION). Return false if that work should yield to commands for now.
     fn is_overdue(&self) -> bool {
         false
     }

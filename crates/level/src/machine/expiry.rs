@@ -144,10 +144,12 @@ impl Expiry {
         self.backlog.map(|_| self.time)
     }
 
-    /// Returns whether the next time entry should follow at once. A congested store would make all later commands wait
-    /// for it, so the backlog waits instead, unless new keys are making that entry larger.
+    /// Returns whether the next time entry should follow at once. In a congested store, it would make all later
+    /// commands wait, so a backlog of keys waits instead, unless new keys are making that entry larger. Leases never
+    /// wait, because locks depend on them.
     pub(super) fn is_overdue(&self, kv: &dyn KvStore) -> bool {
-        self.backlog.is_some_and(|added| added >= EXPIRED_STEP as u64 || !kv.is_congested())
+        let has_due_lease = self.leases.next_deadline().is_some_and(|next| next <= self.time);
+        self.backlog.is_some_and(|added| has_due_lease || added >= EXPIRED_STEP as u64 || !kv.is_congested())
     }
 
     /// Returns the index range for keys that are due at `time`, or `None` if there are certainly none.

@@ -121,11 +121,27 @@ fn c27_backlog_waits_for_a_congested_store_unless_it_is_growing() {
     let store = Observed::new();
     let mut machine = with_backlog(&store);
     *store.is_congested.lock() = true;
+    assert!(!machine.is_overdue());
     // The deadline still asks for time entries at the usual interval.
-    assert!(!machine.is_overdue() && machine.next_deadline() <= machine.log_time());
+    assert!(machine.next_deadline().unwrap() <= machine.log_time().unwrap());
+    pass(&mut machine, DUE + 100);
+    assert_eq!((machine.expiry.keys, machine.is_overdue()), (500, false));
+    *store.is_congested.lock() = false;
+    assert!(machine.is_overdue());
+    *store.is_congested.lock() = true;
     transact(&mut machine, puts("a", 999, TTL)).unwrap();
     assert!(!machine.is_overdue());
     transact(&mut machine, puts("b", 1, TTL)).unwrap();
+    assert!(machine.is_overdue());
+}
+
+#[test]
+fn c27_leases_never_wait_for_a_congested_store() {
+    let store = Observed::new();
+    let mut machine = open(&store, 9);
+    *store.is_congested.lock() = true;
+    (0..1001).for_each(|_| _ = grant(&mut machine));
+    pass(&mut machine, DUE);
     assert!(machine.is_overdue());
 }
 
