@@ -73,9 +73,9 @@ where
 }
 
 /// A server's method, for encoded messages.
-pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> Responding + Send>);
+pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture + Send>);
 
-type Responding = BoxFuture<Response<Bytes>, Status>;
+type ResponseFuture = BoxFuture<Response<Bytes>, Status>;
 
 impl Method {
     pub(crate) fn new<Q: Message + Default + 'static>(
@@ -91,9 +91,9 @@ impl Method {
 
 impl UnaryService<Bytes> for Method {
     type Response = Bytes;
-    type Future = Responding;
+    type Future = ResponseFuture;
 
-    fn call(&mut self, request: Request<Bytes>) -> Responding {
+    fn call(&mut self, request: Request<Bytes>) -> ResponseFuture {
         self.0(request)
     }
 }

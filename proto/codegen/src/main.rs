@@ -145,6 +145,14 @@ mod tests {
     }
 
     #[test]
+    fn no_unary_call_instantiates_tonic() {
+        for interface in &INTERFACES {
+            let code = fs::read_to_string(root().join(interface.code)).unwrap();
+            assert_eq!(code.matches(".unary(").count(), code.matches(".unary(crate::unary::").count());
+        }
+    }
+
+    #[test]
     fn stubs_for_go_and_java_have_packages() {
         // etcd's clients bring their own stubs.
         for interface in INTERFACES.iter().filter(|interface| interface.packages.is_empty()) {
