@@ -1,6 +1,6 @@
 //! Applies log entries, except for the part that needs the application.
 
-use std::{any::type_name, collections::btree_map, ops::RangeInclusive, sync::atomic::Ordering};
+use std::{any::type_name, collections::btree_map, mem, ops::RangeInclusive, sync::atomic::Ordering};
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::{Entry, EntryKind, Index, LogTime, Membership};
@@ -316,7 +316,8 @@ impl Ledger {
         self.staged.push(&self.context, cause, command, response);
         self.changed = self.context.index();
         if !self.context.cancelled().is_empty() || !self.context.deadlines().is_empty() {
-            self.record_deadlines(&self.context.clone());
+            let context = mem::replace(&mut self.context, ApplyContext::new(self.changed, self.time, 1));
+            self.record_deadlines(&context);
         }
     }
 
