@@ -14,7 +14,8 @@ use crate::{data::Failure, resp::Reply};
 const STACK_BYTES_MAX: usize = 1400 << 10;
 /// Maximum size of data that is converted without a memory limit.
 const SMALL_BYTES: usize = 8 << 10;
-/// More than the Lua values for such data take: MessagePack can describe a table with one byte.
+/// More than the Lua values for such data take: MessagePack can describe a table with one byte. Only a growing
+/// string table can exceed it, and the next allocation then fails.
 const SMALL_HEAP_BYTES: usize = 256 * SMALL_BYTES;
 
 /// The current run's remaining [`Limits`].
@@ -107,7 +108,7 @@ impl Budget {
 ///
 /// While a memory limit is set, mlua protects each allocation with a call that costs more than a short string. The
 /// limit is therefore lifted if it is out of reach.
-pub(super) fn creating<T>(lua: &Lua, bytes: usize, create: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(super) fn allocate<T>(lua: &Lua, bytes: usize, create: impl FnOnce() -> Result<T>) -> Result<T> {
     let limit = lua.set_memory_limit(0)?;
     if bytes > SMALL_BYTES || lua.used_memory() + SMALL_HEAP_BYTES > limit {
         lua.set_memory_limit(limit)?;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Digest, Host, Limits, SOURCE_BYTES_MAX, ScriptFlags, TRIAL_BYTES,
-    budget::creating,
+    budget::allocate,
     header::Header,
     library::{self, State},
     values::{self, Entry},
@@ -220,7 +220,7 @@ impl Sandbox {
                     })
                 };
                 let entries = [Entry::Call, Entry::ProtectedCall, Entry::CheckPermission];
-                let [call_fn, pcall_fn, check_fn] = creating(lua, 0, || Ok(entries.map(function)))?;
+                let [call_fn, pcall_fn, check_fn] = allocate(lua, 0, || Ok(entries.map(function)))?;
                 let (run, name) = match program.kind {
                     Kind::Script => (&sandbox.run_script, None),
                     Kind::Library => (&sandbox.run_function, Some(lua.create_string(call.function)?)),

@@ -5,7 +5,7 @@ use mlua::{Error, IntoLua, Lua, LuaString, MultiValue, Result, Table, Value};
 
 use super::{
     Host,
-    budget::creating,
+    budget::allocate,
     library::{Rejection, State, as_number, number_text, truncate},
 };
 use crate::{number, resp::Reply};
@@ -18,7 +18,7 @@ const UNPACKED_WORDS_MAX: usize = 7900;
 /// Returns a Lua array of strings.
 pub(super) fn list(lua: &Lua, state: &State, words: &[Bytes]) -> Result<Table> {
     let bytes = words.iter().map(|word| size_of::<Reply>() + word.len()).sum();
-    creating(lua, bytes, || array(lua, state, words.iter(), |word| lua.create_string(word)))
+    allocate(lua, bytes, || array(lua, state, words.iter(), |word| lua.create_string(word)))
 }
 
 /// Length at which a status or an error is cut off.
@@ -72,7 +72,7 @@ pub(super) fn call(
     };
     match reply {
         Reply::Error(text) if entry != Entry::ProtectedCall => Err(Error::external(Rejection(text.to_string()))),
-        reply => creating(lua, reply.bytes(), || value(lua, state, &reply)),
+        reply => allocate(lua, reply.bytes(), || value(lua, state, &reply)),
     }
 }
 

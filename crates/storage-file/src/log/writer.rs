@@ -249,7 +249,7 @@ impl Writer {
         Ok((segment, data))
     }
 
-    /// Returns the number of zeros to write behind the next block, so that a page that it starts is written whole.
+    /// Returns the number of zeros to write after the next block, so that a page that it starts is written whole.
     /// Otherwise the kernel first has to read that page, unless it has stayed cached since the segment was filled.
     fn padding(&self, len: u64) -> usize {
         let end = self.position + len;

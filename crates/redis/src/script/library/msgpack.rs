@@ -4,7 +4,7 @@ use mlua::{Error, MultiValue, Result, Table, Value};
 use rmp::{Marker, encode};
 
 use super::{Args, Module, NESTING_MAX, RESULTS_MAX, array_shape, as_number};
-use crate::script::budget::creating;
+use crate::script::budget::allocate;
 
 /// Depth at which tables are packed as `nil`, which also breaks cycles.
 const DEPTH_MAX: usize = 16;
@@ -70,7 +70,7 @@ fn unpack(args: &Args<'_>, limit: i32, offset: i32) -> Result<MultiValue> {
         if values.len() == RESULTS_MAX {
             return Err(Error::runtime("too many return values at once; use unpack_one or unpack_limit instead."));
         }
-        values.push_back(creating(args.lua, reader.rest.len(), || reader.value())?);
+        values.push_back(allocate(args.lua, reader.rest.len(), || reader.value())?);
     }
     if !is_all {
         let next = if reader.rest.is_empty() { -1.0 } else { (input.len() - reader.rest.len()) as f64 };
