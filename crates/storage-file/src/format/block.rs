@@ -39,6 +39,11 @@ impl Encoder {
         self.body.clear();
         record::encode(records.clone(), &mut self.body);
         self.lay_out(records.map(|record| record.data_len()).sum());
+        self.block_bytes()
+    }
+
+    /// Returns the size of the block that [`Encoder::begin`] laid out.
+    pub(crate) fn block_bytes(&self) -> u64 {
         (self.sectors() * SECTOR) as u64
     }
 
@@ -63,19 +68,23 @@ impl Encoder {
         (self.parts * SECTOR) as u64
     }
 
-    /// Encodes the complete block. The changes must be those that were passed to [`Encoder::begin`].
+    /// Encodes the complete block, followed by `zeros` zero bytes. The changes must be those that were passed to
+    /// [`Encoder::begin`].
     pub(crate) fn finish<'a>(
         &mut self,
         salt: u64,
         sequence: u64,
         records: impl Iterator<Item = RecordRef<'a>>,
+        zeros: usize,
     ) -> &[u8] {
         self.block.clear();
         self.block.resize(self.parts * SECTOR, 0);
         for record in records {
             record.runs().for_each(|run| record::encode_entries(record.group, run, &mut self.block));
         }
-        self.seal(salt, sequence)
+        self.seal(salt, sequence);
+        self.block.resize(self.block.len() + zeros, 0);
+        &self.block
     }
 
     /// Adds the checksums and both headers to the data that is already in the block.
@@ -96,12 +105,6 @@ impl Encoder {
                 frame.write(salt, payload, &mut self.block[at..at + SECTOR]);
             }
         }
-        &self.block
-    }
-
-    /// Returns the finished block, followed by `zeros` zero bytes.
-    pub(crate) fn padded(&mut self, zeros: usize) -> &[u8] {
-        self.block.resize(self.sectors() * SECTOR + zeros, 0);
         &self.block
     }
 

@@ -226,9 +226,10 @@ impl Writer {
         records: impl Iterator<Item = RecordRef<'a>>,
     ) -> Result<(Arc<Segment>, u64)> {
         let segment = self.current().clone();
-        let len = encoder.finish(segment.header.salt, self.sequence, records).len() as u64;
+        let len = encoder.block_bytes();
+        let block = encoder.finish(segment.header.salt, self.sequence, records, self.padding(len));
         let name = || self.disk.path_of(&Segment::name(segment.header.number));
-        if let Err(error) = segment.file.write_at(encoder.padded(self.padding(len)), self.position) {
+        if let Err(error) = segment.file.write_at(block, self.position) {
             self.leftover = len;
             return Err(write_error(&*self.disk, &name(), len, error));
         }

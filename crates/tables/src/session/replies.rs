@@ -79,12 +79,7 @@ impl Replies {
     fn keep(&mut self, kept: Kept) -> bool {
         let Err(place) = self.find(kept.sequence) else { return false };
         self.bytes += kept.reply.len();
-        // Replies mostly arrive in order, and `insert` is slow even at the end.
-        if place == self.kept.len() {
-            self.kept.push_back(kept);
-        } else {
-            self.kept.insert(place, kept);
-        }
+        self.kept.insert(place, kept);
         true
     }
 
