@@ -1,7 +1,7 @@
 //! A fast path for unary key-value calls, which bypasses tonic's layers for streaming, compression and middleware.
 //!
 //! It is only an optimization: without [`fast_path`], the generated servers pass the same calls to the same handler.
-//! In `bench cluster`, they need 12 % more server CPU per get, and 14 % more per put with 512 clients.
+//! They need over a tenth more server CPU time per call.
 
 use std::{
     mem,
