@@ -46,6 +46,24 @@ jobs:
       - run: cargo xtask check-alone --exact
       - run: cargo test --locked --package coracle --no-default-features --features file-redb,memory --test integration without_sled
 
+  documentation:
+    name: API documentation
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+
+  server-bugs:
+    name: Deliberate bugs in the server
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: cargo xtask sim --server --bugs
+
   upgrade:
     name: Upgrade from released versions
     runs-on: ubuntu-latest

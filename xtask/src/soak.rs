@@ -25,7 +25,7 @@ use crate::{
 /// Sets the duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Duration in minutes, not counting builds, release compatibility checks and the greedy test
+    /// Duration in minutes, not counting builds, release compatibility checks, deliberate bugs and the greedy test
     ///
     /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds, the model
     /// checker and the server simulator, and the rest to the Raft simulator.
@@ -33,6 +33,7 @@ pub(crate) struct Options {
     minutes: u64,
 }
 
+const HAS_SERVER_SIMULATOR: bool = cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"));
 /// Tests whose clusters lose random nodes for a given time.
 const KILLS: &str = "resilience";
 /// Number of these tests.
@@ -56,7 +57,7 @@ const REPEATED_TESTS: [&str; 11] = [
 /// Part of the name of every test that uses a released binary.
 const UPGRADE_TESTS: &str = "_0_1_";
 /// Tests whose rounds `CORACLE_TEST_FACTOR` multiplies. With 31, those of storage-file try every case.
-const ROUNDS: [Rounds; 7] = [
+const ROUNDS: [Rounds; 8] = [
     Rounds {
         binary: ("storage-file coracle_storage_file", "coracle-storage-file --lib"),
         filter: "tests::",
@@ -71,6 +72,7 @@ const ROUNDS: [Rounds; 7] = [
     Rounds { binary: ("model integration", "coracle-model --test integration"), filter: "canonical::", factor: 4 },
     Rounds { binary: PROCESSES, filter: "redis_queues::", factor: 50 },
     Rounds { binary: PROCESSES, filter: "redis_histories::", factor: 10 },
+    Rounds { binary: PROCESSES, filter: "redis_handovers::", factor: 5 },
     Rounds { binary: ("redis integration", "coracle-redis --test integration"), filter: "differential::", factor: 30 },
 ];
 /// Tests of real processes.
@@ -116,6 +118,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     println!("== building all programs");
     let built = test::build()?;
     alone::run(&alone::Options::default())?;
+    let documentation = ["doc", "--locked", "--quiet", "--workspace", "--no-deps"];
+    step("documentation", cargo().args(documentation).env("RUSTDOCFLAGS", "-D warnings"))?;
+    // The simulator's build would otherwise take the time of later checks.
+    let bugs = find_server_bugs()?;
     let mut released = Vec::new();
     let has_history = Release::value_variants().iter().all(|release| release.is_in_history());
     if has_history {
@@ -140,6 +146,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     // planned.
     let results = [
         compatibility,
+        bugs,
         greedy,
         soak.kill_nodes()?,
         soak.repeat_tests()?,
@@ -152,9 +159,18 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the server simulator finds each deliberate bug.
+fn find_server_bugs() -> Result<String> {
+    if !HAS_SERVER_SIMULATOR {
+        return Ok("SKIPPED the deliberate bugs in the server, which need its simulator".to_owned());
+    }
+    step("deliberate bugs in the server", cargo().args(sim::RUN_SERVER_SIMULATOR).arg("--bugs"))?;
+    Ok("every deliberate bug in the server was found".to_owned())
+}
+
 /// Runs the server simulator with new seeds.
 fn simulate_servers(minutes: u64) -> Result<String> {
-    if !cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")) {
+    if !HAS_SERVER_SIMULATOR {
         return Ok("SKIPPED the server simulator, which needs 64-bit Linux with the GNU C library".to_owned());
     }
     let arguments = ["--minutes", &minutes.to_string(), "--from", &(now().as_secs() * 1000).to_string()];

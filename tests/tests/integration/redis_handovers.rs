@@ -233,14 +233,14 @@ fn exercise(cluster: &mut Cluster, ports: &[(usize, String)], plan: &Plan) {
 #[test]
 fn c33_collections_are_exact_through_transfers_and_restarts() {
     let (mut cluster, addresses) = start(|_| {});
-    let plan = Plan { transfers: 200, restarts: 50, leaders: &[0, 1, 2] };
+    let plan = Plan { transfers: 40, restarts: 10, leaders: &[0, 1, 2] };
     exercise(&mut cluster, &Vec::from_iter(addresses.into_iter().enumerate()), &plan);
 }
 
 #[test]
 fn c33_collections_are_exact_if_the_leader_has_no_redis_port() {
     let (mut cluster, addresses) = start(|nodes| nodes[..2].iter_mut().for_each(|node| node.extra.clear()));
-    let plan = Plan { transfers: 40, restarts: 10, leaders: &[0, 1] };
+    let plan = Plan { transfers: 20, restarts: 5, leaders: &[0, 1] };
     exercise(&mut cluster, &vec![(2, addresses[2].clone()); 3], &plan);
 }
 
@@ -251,6 +251,6 @@ fn c33_collections_are_exact_if_a_follower_applies_slowly() {
     // A replica applies only the entries that it has synced.
     let delay = std::time::Duration::from_millis(20);
     let _slow = coracle_tests::inject::slow_syncs(cluster.nodes[2].pid(), delay).unwrap();
-    let plan = Plan { transfers: 40, restarts: 10, leaders: &[0, 1] };
+    let plan = Plan { transfers: 20, restarts: 5, leaders: &[0, 1] };
     exercise(&mut cluster, &Vec::from_iter(addresses.into_iter().enumerate()), &plan);
 }
