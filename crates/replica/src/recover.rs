@@ -61,8 +61,11 @@ pub fn recover(
         return Err(StorageError::damaged("the log", what));
     }
     if applied.applied < found.base.index && !has_peers(&found) {
-        let what =
+        let mut what =
             format!("the log is compacted up to {}, and no intact snapshot reaches that index", found.base.index);
+        if !machine.is_durable() {
+            what += "; if the state was on disk until now, start with it again, stop all writes, and take a snapshot";
+        }
         let none = || StorageError::damaged("the state", what);
         return Err(damaged.into_iter().next().unwrap_or_else(none));
     }

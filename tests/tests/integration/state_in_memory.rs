@@ -3,7 +3,12 @@
 
 use std::{fs, path::Path};
 
-use coracle_tests::{cluster::Cluster, ledger::Ledger, wait::eventually};
+use coracle_tests::{
+    cluster::Cluster,
+    ledger::Ledger,
+    node::Node,
+    wait::{eventually, wait_until},
+};
 
 fn in_memory(extra: &[&str]) -> Cluster {
     Cluster::configured(3, extra, |nodes| {
@@ -69,4 +74,29 @@ async fn c07_state_in_memory_is_rebuilt_from_a_snapshot_and_the_log() {
         });
     }
     survives_kills(cluster, ledger).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_node_without_a_snapshot_explains_how_to_move_its_state_to_memory() {
+    let mut cluster = Cluster::with_nodes(1, &["--log-entries-max", "100", "--log-entries-kept", "10"]);
+    let ledger = Ledger::start(&cluster);
+    wait_until("the log is compacted", || cluster.status(0)["base"].as_u64().unwrap() > 0);
+    let written = ledger.stop().await;
+    let start = |node: &mut Node, query: &str| {
+        node.store_in_files(node.data.clone(), query);
+        node.start();
+    };
+    cluster.kill_all();
+    start(&mut cluster.nodes[0], "?state=memory");
+    assert_eq!(cluster.nodes[0].wait().code(), Some(65));
+    cluster.nodes[0].wait_for_log("start with it again, stop all writes, and take a snapshot");
+
+    start(&mut cluster.nodes[0], "");
+    cluster.nodes[0].expect_ready();
+    written.check_cluster(&cluster).await;
+    cluster.cli(&["snapshot"]).expect(0);
+    cluster.kill_all();
+    start(&mut cluster.nodes[0], "?state=memory");
+    cluster.nodes[0].expect_ready();
+    written.check_cluster(&cluster).await;
 }
