@@ -12,7 +12,7 @@ use tokio::{task::JoinSet, time};
 use super::{
     Failure,
     meter::{self, Recorder, Sample, Timing},
-    system::{Client, System},
+    system::{Client, Kind, System},
 };
 
 /// Maximum number of connections that the clients share.
@@ -172,6 +172,8 @@ pub(crate) async fn fill(
     const CLIENTS: usize = 256;
     const BULK_KEYS: u64 = 100_000;
     const ETCD_BULK_PUTS: u64 = 100;
+    /// With more transactions in flight, they time out in etcd once it has millions of keys.
+    const ETCD_BULK_CLIENTS: usize = 8;
     const UNDER_WAY_BYTES: usize = 16 << 20;
     let clients = CLIENTS.min((UNDER_WAY_BYTES / filling.value_bytes.max(1)).max(1));
     let leader = system.wait_until_ready().await?;
@@ -181,6 +183,7 @@ pub(crate) async fn fill(
     // Many keys are loaded in the fastest way that the system has, unless later puts are part of a measurement.
     let is_bulk = filling.puts == filling.keys && filling.keys >= BULK_KEYS && filling.value_bytes <= 1024;
     let clients = if is_bulk {
+        let clients = if system.kind == Kind::Etcd { ETCD_BULK_CLIENTS } else { clients };
         system.stream_clients(leader, clients, CONNECTIONS).await?
     } else {
         system.clients(leader, clients, CONNECTIONS).await?
