@@ -40,6 +40,8 @@ const KILLS: &str = "resilience";
 const KILLED_CLUSTERS: u32 = 4;
 /// Tests in which one user sends the most expensive requests.
 const GREEDY: &str = "greedy";
+/// Tests of Redis collections through leader changes.
+const HANDOVERS: &str = "redis_handovers";
 /// Other tests of real processes with faults at random moments. Each repetition has different faults.
 const REPEATED_TESTS: [&str; 11] = [
     "crashes",
@@ -57,7 +59,7 @@ const REPEATED_TESTS: [&str; 11] = [
 /// Part of the name of every test that uses a released binary.
 const UPGRADE_TESTS: &str = "_0_1_";
 /// Tests whose rounds `CORACLE_TEST_FACTOR` multiplies. With 31, those of storage-file try every case.
-const ROUNDS: [Rounds; 8] = [
+const ROUNDS: [Rounds; 7] = [
     Rounds {
         binary: ("storage-file coracle_storage_file", "coracle-storage-file --lib"),
         filter: "tests::",
@@ -72,7 +74,6 @@ const ROUNDS: [Rounds; 8] = [
     Rounds { binary: ("model integration", "coracle-model --test integration"), filter: "canonical::", factor: 4 },
     Rounds { binary: PROCESSES, filter: "redis_queues::", factor: 50 },
     Rounds { binary: PROCESSES, filter: "redis_histories::", factor: 10 },
-    Rounds { binary: PROCESSES, filter: "redis_handovers::", factor: 5 },
     Rounds { binary: ("redis integration", "coracle-redis --test integration"), filter: "differential::", factor: 30 },
 ];
 /// Tests of real processes.
@@ -149,6 +150,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         bugs,
         greedy,
         soak.kill_nodes()?,
+        soak.hand_over()?,
         soak.repeat_tests()?,
         soak.multiply_rounds()?,
         soak.check_model()?,
@@ -202,6 +204,12 @@ impl Soak {
         let (filter, numbers) = (format!("{KILLS}::"), [("CORACLE_RESILIENCE_SECONDS", seconds)]);
         let tests = self.run_tests(PROCESSES, &filter, &numbers, &["--test-threads=1"])?;
         Ok(format!("{tests} clusters under random kills, for {seconds} s each"))
+    }
+
+    /// Runs the handover tests at their full scale, however short the soak is.
+    fn hand_over(&self) -> Result<String> {
+        let tests = self.run_tests(PROCESSES, &format!("{HANDOVERS}::"), &[("CORACLE_TEST_FACTOR", 5)], &[])?;
+        Ok(format!("{tests} clusters with Redis clients through leader changes"))
     }
 
     /// Repeats the other tests of real processes until their time is over.
@@ -347,7 +355,7 @@ mod tests {
 
     #[test]
     fn each_group_of_tests_has_a_module() {
-        for module in REPEATED_TESTS.into_iter().chain([KILLS, GREEDY]) {
+        for module in REPEATED_TESTS.into_iter().chain([KILLS, GREEDY, HANDOVERS]) {
             let file = root().join(format!("tests/tests/integration/{module}.rs"));
             assert!(file.is_file(), "{} is missing", file.display());
         }
