@@ -23,7 +23,11 @@ use std::{
 };
 
 use coracle_tests::{cluster::Cluster, http, skip::skip, wait::eventually_correct};
-use tokio::{runtime::Builder, task::JoinSet, time};
+use tokio::{
+    runtime::{Builder, Handle},
+    task::JoinSet,
+    time,
+};
 
 use self::{
     connection::Connection,
@@ -151,20 +155,21 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
     if cluster.nodes[0].peak_bytes().is_none() {
         return skip("proc", "the memory cap reads /proc");
     }
-    // The greedy connections run on the worker, so that they do not delay the small requests on this thread.
-    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    // Parsing the greedy user's replies can keep a runtime from its sockets for seconds, so each user has one.
+    let greedy = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let (site, failures) = thread::scope(|scope| {
         let cap = Cap::enforce(scope, &cluster.nodes);
         runtime.block_on(async {
             let site = Arc::new(Site::prepare(&cluster, scale).await);
-            let failures = run_all(&site, &entries, &cap).await;
+            let failures = run_all(&site, &entries, &cap, greedy.handle()).await;
             (site, failures)
         })
     });
     // A starved machine causes timeouts and elections too. The test is then rerun alone, and must pass.
     let marker = if failures.iter().all(|failure| is_late(failure)) { "deadline missed" } else { "wrong result" };
     assert!(failures.is_empty(), "{marker}: {}", failures.join("\n"));
-    drop(runtime);
+    drop((greedy, runtime));
     for node in &cluster.nodes {
         eventually_correct("the reserved memory is released", || match site.reserved_bytes(node) {
             bytes if bytes <= RESERVED_BYTES_MAX => Ok(()),
@@ -180,13 +185,13 @@ fn is_late(failure: &str) -> bool {
 }
 
 /// Runs the entries until a node is lost, and prints each one's peak memory. Returns the failures.
-async fn run_all(site: &Arc<Site>, entries: &[Entry], cap: &Cap) -> Vec<String> {
+async fn run_all(site: &Arc<Site>, entries: &[Entry], cap: &Cap, greedy: &Handle) -> Vec<String> {
     let mut modest = Modest::default();
     let (mut failures, mut terms) = (Vec::new(), site.terms().await);
     eprintln!("{:5} MiB after seeding", cap.take_peak() >> 20);
     for entry in entries {
         let started = Instant::now();
-        let mut problems = run(site, entry, &mut modest).await;
+        let mut problems = run(site, entry, &mut modest, greedy).await;
         let before = std::mem::replace(&mut terms, site.terms().await);
         if terms != before {
             problems.push(format!("{ELECTION} from {before:?} to {terms:?}"));
@@ -206,9 +211,9 @@ async fn run_all(site: &Arc<Site>, entries: &[Entry], cap: &Cap) -> Vec<String> 
 }
 
 /// Runs one entry beside the small requests. Returns the problems.
-async fn run(site: &Arc<Site>, entry: &Entry, modest: &mut Modest) -> Vec<String> {
+async fn run(site: &Arc<Site>, entry: &Entry, modest: &mut Modest, runtime: &Handle) -> Vec<String> {
     let (own_site, entry) = (Arc::clone(site), entry.clone());
-    let mut greedy = tokio::spawn(async move { (probe(&own_site, &entry).await, flood(&own_site, &entry).await) });
+    let mut greedy = runtime.spawn(async move { (probe(&own_site, &entry).await, flood(&own_site, &entry).await) });
     let mut problems = Vec::new();
     let (probed, open) = loop {
         match time::timeout(PAUSE, &mut greedy).await {
