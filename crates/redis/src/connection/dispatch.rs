@@ -166,7 +166,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Next::Work(work) => work,
             Next::Connection(group, spec, request) if self.flow.is_idle() || spec.name == "multi" => {
                 // The command may change the encoding of later replies.
-                self.encode_replies(usize::MAX);
+                self.encode_replies(usize::MAX).await;
                 self.calls.sending();
                 let replies = match spec.name {
                     "exec" => {

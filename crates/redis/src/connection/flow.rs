@@ -26,7 +26,7 @@ use std::{
     collections::VecDeque,
     mem,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
@@ -39,9 +39,9 @@ use tokio::time::Instant;
 
 use crate::{
     command::direct::{Direct, Read, Write, Written},
-    error,
+    cpu, error,
     node::Node,
-    procedure::{Invocation, Outcome, Wait},
+    procedure::{Invocation, Outcome, Wait, outcome_cost},
     resp::Reply,
 };
 
@@ -79,7 +79,7 @@ pub(crate) struct Flow {
     pipeline: Box<dyn Pipeline>,
     /// Pipeline for everything that goes through the log.
     writes: Box<dyn Pipeline>,
-    /// Scratch buffer for pipeline answers. Empty between polls.
+    /// Pipeline answers. They stay between polls only while the task moves to a blocking thread to decode them.
     answers: Vec<(u64, Result<Answer, Error>)>,
     /// Reply slots, in request order.
     slots: VecDeque<Slot>,
@@ -151,6 +151,10 @@ impl Flow {
 
     pub(crate) fn has_room(&self) -> bool {
         self.slots.len() < COMMANDS_MAX && self.ready_bytes < READY_BYTES_MAX
+    }
+
+    pub(super) fn ready_bytes(&self) -> usize {
+        self.ready_bytes
     }
 
     /// Returns the memory held by ready replies and by any blocking command.
@@ -347,7 +351,12 @@ impl Flow {
         let mut progress = Poll::Pending;
         let has_written = self.writes_in_flight > 0 && self.writes.poll_answers(cx, &mut self.answers).is_ready();
         let has_read = self.reads_in_flight > 0 && self.pipeline.poll_answers(cx, &mut self.answers).is_ready();
-        if has_written || has_read {
+        if has_written || has_read || !self.answers.is_empty() {
+            let cost = self.answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).map(outcome_cost).sum();
+            if cost > cpu::BUDGET {
+                cpu::charge(cost);
+                ready!(cpu::poll_offloaded(cx));
+            }
             progress = Poll::Ready(());
             let mut answers = mem::take(&mut self.answers);
             answers.drain(..).for_each(|(number, answer)| self.complete(number, answer));

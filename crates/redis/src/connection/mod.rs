@@ -182,7 +182,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn send_last_replies(&mut self) -> io::Result<()> {
         // A non-empty buffer may have been partially written.
         if self.output.is_empty() {
-            self.encode_replies(WRITE_BYTES);
+            self.encode_replies(WRITE_BYTES).await;
             // Blocked clients reconnect and block again on their own.
             let is_owed = self.calls.oldest().is_some_and(|spec| !spec.has(Flags::BLOCKING));
             if is_owed && self.output.len() < WRITE_BYTES {
@@ -323,6 +323,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Starts commands until one has to wait, or the input is exhausted.
     async fn dispatch(&mut self) -> Result<(), DecodeError> {
+        // The flow may have charged for answers that it has yet to decode.
+        cpu::spend(0).await;
         if let Some(next) = self.waiting.take() {
             self.waiting = self.start(next).await;
         }
@@ -347,7 +349,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Encodes the replies that are ready, up to a size.
-    fn encode_replies(&mut self, bytes_max: usize) {
+    async fn encode_replies(&mut self, bytes_max: usize) {
+        // A reply is encoded in one piece, and a small request can have a huge one.
+        if self.flow.ready_bytes() > cpu::BUDGET {
+            cpu::spend(self.flow.ready_bytes()).await;
+        }
         let mut now = None;
         while self.output.len() < bytes_max
             && let Some(reply) = self.flow.pop()
@@ -367,7 +373,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let mut has_progress = false;
         loop {
-            self.encode_replies(WRITE_BYTES);
+            self.encode_replies(WRITE_BYTES).await;
             if self.output.is_empty() {
                 return Ok(has_progress);
             }

@@ -74,6 +74,7 @@ async fn only_expensive_requests_leave_the_runtime_thread() {
     let members: String = (0..8000).map(|number| format!(" {number}")).collect();
     let (long, slow) = ("a".repeat(1000), format!("*[{}]", "b".repeat(1000)));
     is_offloaded(&node, format!("SADD s {members}\r\nSADD one {long}\r\nSET {long} 1\r\n").as_bytes()).await;
+    is_offloaded(&node, b"SETRANGE big 1200000 x\r\n").await;
     let mut mailbox = Mailbox::new(node.services.hub.clone(), 0);
     for topic in [Topic::Pattern(slow.clone().into()), Topic::Channel(long.clone().into())] {
         mailbox.subscribe(&node.caller.access, topic).await.unwrap();
@@ -83,10 +84,11 @@ async fn only_expensive_requests_leave_the_runtime_thread() {
         "MULTI\r\nGETSET a 1\r\nINCR n\r\nEXEC".to_owned(),
         "EVAL \"if redis.call('get', KEYS[1]) == ARGV[1] then redis.call('del', KEYS[1]) end\" 1 a 1".to_owned(),
         "KEYS a*\r\nPUBLISH news x".to_owned(),
+        "GET big".to_owned(),
     ] {
         assert!(!is_offloaded(&node, format!("{cheap}\r\n").as_bytes()).await, "{cheap}");
     }
-    for expensive in [format!("PUBSUB CHANNELS {slow}"), format!("HMGET {long} {members}")] {
+    for expensive in [format!("PUBSUB CHANNELS {slow}"), format!("HMGET {long} {members}"), "MGET big big".into()] {
         assert!(is_offloaded(&node, format!("{expensive}\r\n").as_bytes()).await, "{expensive:.40}");
     }
 }

@@ -52,6 +52,7 @@ use self::{
 use crate::{
     access::Access,
     command::{Services, direct::Context},
+    cpu,
     discovery::Topology,
 };
 
@@ -191,7 +192,9 @@ impl Caller {
             }
             // Checking watched keys takes a log entry, and a user who cannot write has no session for the executor.
             Some(_) if self.access.is_writer() => {
-                self.outcome(Answer::Updated(self.writer.update(invocation.request()).await?))
+                let answer = Answer::Updated(self.writer.update(invocation.request()).await?);
+                cpu::spend(outcome_cost(&answer)).await;
+                self.outcome(answer)
             }
             _ => Box::pin(portable::run(self, invocation)).await,
         }
@@ -250,6 +253,11 @@ impl Caller {
         }
         Ok(outcome)
     }
+}
+
+/// Returns the [cost](cpu) of [`Caller::outcome`].
+pub(crate) fn outcome_cost(answer: &Answer) -> usize {
+    if let Answer::Updated(WriteResponse::Completed(_, reply)) = answer { reply.len() } else { 0 }
 }
 
 impl Invocation {
