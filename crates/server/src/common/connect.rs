@@ -39,7 +39,7 @@ pub(crate) struct ClusterArgs {
         default_value = "127.0.0.1:9590,127.0.0.1:9591,127.0.0.1:9592"
     )]
     pub(crate) endpoints: Vec<String>,
-    /// Timeout per operation, including retries [default: 10s; 60s for join, leave, import and export]
+    /// Timeout per operation, including retries [default: 10s; 60s for join, leave, import and export; none for defrag]
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse::duration)]
     timeout: Option<Duration>,
     /// File containing a token or USER:PASSWORD
