@@ -1,7 +1,6 @@
 //! A fast path for unary key-value calls, which bypasses tonic's layers for streaming, compression and middleware.
 //!
 //! It is only an optimization: without [`fast_path`], the generated servers pass the same calls to the same handler.
-//! They need over a tenth more server CPU time per call.
 
 use std::{
     mem,
