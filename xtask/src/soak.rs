@@ -28,7 +28,7 @@ pub(crate) struct Options {
     /// Duration in minutes, not counting builds, release compatibility checks, deliberate bugs and the greedy test
     ///
     /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds, the model
-    /// checker and the server simulator, and the rest to the Raft simulator.
+    /// checker and the server simulator, and the rest to leader handovers and the Raft simulator.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=10_080))]
     minutes: u64,
 }
