@@ -172,7 +172,7 @@ pub(crate) async fn fill(
     const CLIENTS: usize = 256;
     const BULK_KEYS: u64 = 100_000;
     const ETCD_BULK_PUTS: u64 = 100;
-    /// Each client's transaction has many puts, and more of them would only queue in etcd.
+    /// Number of transactions in flight, each with `ETCD_BULK_PUTS` puts.
     const ETCD_BULK_CLIENTS: usize = 8;
     const UNDER_WAY_BYTES: usize = 16 << 20;
     let clients = CLIENTS.min((UNDER_WAY_BYTES / filling.value_bytes.max(1)).max(1));
