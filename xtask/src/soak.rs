@@ -2,7 +2,7 @@
 
 use std::{
     env::consts::EXE_SUFFIX,
-    mem,
+    fmt, mem,
     num::NonZero,
     path::PathBuf,
     process::{Command, Stdio},
@@ -10,27 +10,66 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::{
     alone, examples,
-    process::{build_binary, cargo, root, shown, stdout_of, step},
+    process::{build_binary, builder, cargo, root, shown, stdout_of, step},
     released::Release,
     semver, sim,
     test::{self, Counts, Suite, failed, skips},
     tools,
 };
 
-/// Sets the duration.
+/// Options of `cargo xtask soak`.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Duration in minutes, not counting builds, release compatibility checks, deliberate bugs and the greedy test
-    ///
-    /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds, the model
-    /// checker and the server simulator, and the rest to leader handovers and the Raft simulator.
+    /// Total duration of the timed stages in minutes, not counting builds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=10_080))]
     minutes: u64,
+    /// Run only the stages in this comma-separated list [default: all]
+    #[arg(long, value_name = "STAGES", value_delimiter = ',')]
+    only: Vec<Stage>,
+}
+
+/// The stages, in the order in which they run. The timed ones come first, because they need the fewest builds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Stage {
+    /// Random kills, for a sixth of the time
+    Kills,
+    /// Leader handovers under Redis clients, at full scale
+    Handovers,
+    /// Other process faults, for a quarter of the time
+    Faults,
+    /// Randomized tests with extra rounds, for a tenth of the time
+    Rounds,
+    /// The model checker, for a tenth of the time
+    Model,
+    /// The server simulator, for a tenth of the time
+    ServerSim,
+    /// The Raft simulator, for the time that the stages above have left
+    Sim,
+    /// The server's deliberate bugs (not timed)
+    Bugs,
+    /// Each crate on its own (not timed)
+    Alone,
+    /// The API documentation (not timed)
+    Docs,
+    /// The public API against every release (not timed)
+    Semver,
+    /// Every release's examples (not timed)
+    Examples,
+    /// Upgrades from every release (not timed)
+    Upgrades,
+    /// The greedy user at full scale (not timed)
+    Greedy,
+}
+
+impl fmt::Display for Stage {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
 }
 
 const HAS_SERVER_SIMULATOR: bool = cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"));
@@ -100,13 +139,14 @@ struct Rounds {
 
 /// Programs, and the time that they share.
 struct Soak {
+    /// Start of the first stage, moved forward by the time that builds have taken since.
     start: Instant,
     whole: Duration,
     /// Folder of the programs.
     programs: PathBuf,
     /// The binary `coracle`.
     binary: PathBuf,
-    /// Environment variables and paths of the released binaries.
+    /// Environment variables and paths of the released binaries, once a stage has needed them.
     released: Vec<(String, PathBuf)>,
     /// All test binaries.
     suites: Vec<Suite>,
@@ -118,76 +158,95 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     println!("== building all programs");
     let built = test::build()?;
-    alone::run(&alone::Options::default())?;
-    let documentation = ["doc", "--locked", "--quiet", "--workspace", "--no-deps"];
-    step("documentation", cargo().args(documentation).env("RUSTDOCFLAGS", "-D warnings"))?;
-    // The simulator's build would otherwise take the time of later checks.
-    let bugs = find_server_bugs()?;
-    let mut released = Vec::new();
-    let has_history = Release::value_variants().iter().all(|release| release.is_in_history());
-    if has_history {
-        semver::run(&semver::Options::default())?;
-        examples::run()?;
-        for release in Release::value_variants() {
-            released.push((release.variable(), release.binary()?));
-        }
-    }
     let programs = built.binary.parent().context("the binary has no parent directory")?.to_owned();
-    let whole = Duration::from_secs(60 * options.minutes);
-    let mut soak =
-        Soak { start: Instant::now(), whole, programs, binary: built.binary, released, suites: built.suites };
-    let compatibility = if has_history {
-        format!("API, examples and {} upgrade tests of all releases", soak.upgrade()?)
-    } else {
-        "SKIPPED release compatibility, which needs the full git history".to_owned()
+    let mut soak = Soak {
+        start: Instant::now(),
+        whole: Duration::from_secs(60 * options.minutes),
+        programs,
+        binary: built.binary,
+        released: Vec::new(),
+        suites: built.suites,
     };
-    let greedy = soak.send_greedy_requests()?;
-    soak.start = Instant::now();
-    // The Raft simulator comes last, because it can stop at any time. It makes up for checks that took longer than
-    // planned.
-    let results = [
-        compatibility,
-        bugs,
-        greedy,
-        soak.kill_nodes()?,
-        soak.hand_over()?,
-        soak.repeat_tests()?,
-        soak.multiply_rounds()?,
-        soak.check_model()?,
-        simulate_servers(options.minutes / 10)?,
-        soak.simulate()?,
-    ];
-    println!("== all checks passed in {} s:\n   {}", soak.start.elapsed().as_secs(), results.join("\n   "));
+    run_stages(options, |stage| soak.run(stage))
+}
+
+/// Runs the selected stages and prints a summary. A failure does not stop the run, which usually is unattended.
+fn run_stages(options: &Options, mut run: impl FnMut(Stage) -> Result<String>) -> Result<()> {
+    let (mut summary, mut failures) = (Vec::new(), Vec::new());
+    let is_selected = |stage: &Stage| options.only.is_empty() || options.only.contains(stage);
+    for stage in Stage::value_variants().iter().copied().filter(is_selected) {
+        let start = Instant::now();
+        let outcome = run(stage).unwrap_or_else(|error| {
+            failures.push(stage.to_string());
+            format!("FAILED: {error:#}")
+        });
+        let line = format!("{:5} s  {stage:10}  {outcome}", start.elapsed().as_secs());
+        println!("== {line}");
+        summary.push(line);
+    }
+    println!("\n{}", summary.join("\n"));
+    let rerun = format!("cargo xtask soak --minutes {} --only {}", options.minutes, failures.join(","));
+    ensure!(failures.is_empty(), "{} of {} stages failed; to rerun them: {rerun}", failures.len(), summary.len());
     Ok(())
 }
 
-/// Checks that the server simulator finds each deliberate bug.
-fn find_server_bugs() -> Result<String> {
-    if !HAS_SERVER_SIMULATOR {
-        return Ok("SKIPPED the deliberate bugs in the server, which need its simulator".to_owned());
-    }
-    step("deliberate bugs in the server", cargo().args(sim::RUN_SERVER_SIMULATOR).arg("--bugs"))?;
-    Ok("every deliberate bug in the server was found".to_owned())
-}
-
-/// Runs the server simulator with new seeds.
-fn simulate_servers(minutes: u64) -> Result<String> {
-    if !HAS_SERVER_SIMULATOR {
-        return Ok("SKIPPED the server simulator, which needs 64-bit Linux with the GNU C library".to_owned());
-    }
-    let arguments = ["--minutes", &minutes.to_string(), "--from", &(now().as_secs() * 1000).to_string()];
-    step("server simulator", cargo().args(sim::RUN_SERVER_SIMULATOR).args(arguments))?;
-    Ok(format!("{minutes} minutes of simulated servers"))
-}
-
 impl Soak {
-    fn announce(&self, step: &str) {
-        println!("== {} of {} s: {step}", self.start.elapsed().as_secs(), self.whole.as_secs());
+    /// Runs a stage, and describes what has passed.
+    fn run(&mut self, stage: Stage) -> Result<String> {
+        let passed = |()| "passed".to_owned();
+        match stage {
+            Stage::ServerSim | Stage::Bugs if !HAS_SERVER_SIMULATOR => {
+                Ok("SKIPPED: needs 64-bit Linux with the GNU C library".to_owned())
+            }
+            Stage::Semver | Stage::Examples | Stage::Upgrades if !has_history() => {
+                Ok("SKIPPED: needs the full git history".to_owned())
+            }
+            Stage::Kills => self.kill_nodes(),
+            Stage::Handovers => self.hand_over(),
+            Stage::Faults => self.repeat_tests(),
+            Stage::Rounds => self.multiply_rounds(),
+            Stage::Model => self.check_model(),
+            Stage::ServerSim => self.simulate_servers(),
+            Stage::Sim => self.simulate(),
+            Stage::Bugs => {
+                step("deliberate bugs in the server", cargo().args(sim::RUN_SERVER_SIMULATOR).arg("--bugs")).map(passed)
+            }
+            Stage::Alone => alone::run(&alone::Options::default()).map(passed),
+            Stage::Docs => {
+                let arguments = ["doc", "--locked", "--quiet", "--workspace", "--no-deps"];
+                step("documentation", cargo().args(arguments).env("RUSTDOCFLAGS", "-D warnings")).map(passed)
+            }
+            Stage::Semver => semver::run(&semver::Options::default()).map(passed),
+            Stage::Examples => examples::run().map(passed),
+            Stage::Upgrades => self.upgrade(),
+            Stage::Greedy => self.send_greedy_requests(),
+        }
     }
 
-    /// Runs every test that uses a released binary once, however short the soak is. Returns the number of tests.
-    fn upgrade(&self) -> Result<u64> {
-        self.run_tests(PROCESSES, UPGRADE_TESTS, &[], &[])
+    fn announce(&self, step: &str) {
+        println!("== after {} s: {step}", self.start.elapsed().as_secs());
+    }
+
+    /// Runs a build without taking its time from the timed stages.
+    fn untimed<T>(&mut self, build: impl FnOnce() -> T) -> T {
+        let begin = Instant::now();
+        let built = build();
+        self.start += begin.elapsed();
+        built
+    }
+
+    fn build_releases(&mut self) -> Result<()> {
+        if has_history() {
+            let build = |release: &Release| Ok((release.variable(), release.binary()?));
+            self.released = self.untimed(|| Release::value_variants().iter().map(build).collect::<Result<_>>())?;
+        }
+        Ok(())
+    }
+
+    /// Runs every test that uses a released binary once, however short the soak is.
+    fn upgrade(&mut self) -> Result<String> {
+        self.build_releases()?;
+        Ok(format!("{} tests with released binaries", self.run_tests(PROCESSES, UPGRADE_TESTS, &[], &[])?))
     }
 
     /// Runs the greedy test at its full scale, on a release build: a debug build is too slow for such requests.
@@ -213,7 +272,8 @@ impl Soak {
     }
 
     /// Repeats the other tests of real processes until their time is over.
-    fn repeat_tests(&self) -> Result<String> {
+    fn repeat_tests(&mut self) -> Result<String> {
+        self.build_releases()?;
         let end = self.start.elapsed() + self.whole / 4;
         let mut runs = 0;
         // A short call does not reach all groups, so each call begins with another one.
@@ -307,6 +367,15 @@ impl Soak {
         Ok(format!("{} of {} model scopes: {}", checked.len(), scopes.len(), checked.join(", ")))
     }
 
+    /// Runs the server simulator with new seeds.
+    fn simulate_servers(&mut self) -> Result<String> {
+        let simulator = self.untimed(|| build_binary("coracle-server-sim", "coracle-server-sim", "server-sim"))?;
+        let minutes = (self.whole / 10).as_secs() / 60;
+        let arguments = ["--minutes", &minutes.to_string(), "--from", &(now().as_secs() * 1000).to_string()];
+        step("server simulator", builder(simulator).args(arguments))?;
+        Ok(format!("{minutes} minutes of simulated servers"))
+    }
+
     /// Runs the simulator until the end, with seeds that no earlier call has used.
     fn simulate(&self) -> Result<String> {
         let jobs = thread::available_parallelism().map_or(2, NonZero::get).min(256).to_string();
@@ -328,6 +397,10 @@ impl Soak {
         }
         Ok(format!("{} simulated clusters", next - first))
     }
+}
+
+fn has_history() -> bool {
+    Release::value_variants().iter().all(|release| release.is_in_history())
 }
 
 /// Returns the time since 1970.
@@ -359,6 +432,29 @@ mod tests {
             let file = root().join(format!("tests/tests/integration/{module}.rs"));
             assert!(file.is_file(), "{} is missing", file.display());
         }
+    }
+
+    /// Returns the stages that ran, and the error, if `failing` fail.
+    fn attempt(only: &[Stage], failing: &[Stage]) -> (Vec<Stage>, Option<String>) {
+        let mut ran = Vec::new();
+        let result = run_stages(&Options { minutes: 10, only: only.to_vec() }, |stage| {
+            ran.push(stage);
+            ensure!(!failing.contains(&stage));
+            Ok(String::new())
+        });
+        (ran, result.err().map(|error| error.to_string()))
+    }
+
+    #[test]
+    fn failed_stage_fails_the_soak_without_hiding_later_stages() {
+        let (ran, error) = attempt(&[], &[Stage::Kills, Stage::ServerSim]);
+        assert_eq!(ran, Stage::value_variants());
+        assert!(error.unwrap().ends_with("--minutes 10 --only kills,server-sim"));
+    }
+
+    #[test]
+    fn selected_stages_run_in_their_usual_order() {
+        assert_eq!(attempt(&[Stage::Sim, Stage::Model], &[Stage::Kills]), (vec![Stage::Model, Stage::Sim], None));
     }
 
     #[test]
