@@ -155,21 +155,21 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
     if cluster.nodes[0].peak_bytes().is_none() {
         return skip("proc", "the memory cap reads /proc");
     }
-    // Parsing the greedy user's replies can keep a runtime from its sockets for seconds, so each user has one.
-    let greedy = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    // Parsing the greedy user's replies can starve a runtime's I/O for seconds, so each user has a separate runtime.
+    let greedy_runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let modest_runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let (site, failures) = thread::scope(|scope| {
         let cap = Cap::enforce(scope, &cluster.nodes);
-        runtime.block_on(async {
+        modest_runtime.block_on(async {
             let site = Arc::new(Site::prepare(&cluster, scale).await);
-            let failures = run_all(&site, &entries, &cap, greedy.handle()).await;
+            let failures = run_all(&site, &entries, &cap, greedy_runtime.handle()).await;
             (site, failures)
         })
     });
     // A starved machine causes timeouts and elections too. The test is then rerun alone, and must pass.
     let marker = if failures.iter().all(|failure| is_late(failure)) { "deadline missed" } else { "wrong result" };
     assert!(failures.is_empty(), "{marker}: {}", failures.join("\n"));
-    drop((greedy, runtime));
+    drop((greedy_runtime, modest_runtime));
     for node in &cluster.nodes {
         eventually_correct("the reserved memory is released", || match site.reserved_bytes(node) {
             bytes if bytes <= RESERVED_BYTES_MAX => Ok(()),
