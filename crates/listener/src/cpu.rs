@@ -45,6 +45,8 @@ struct Turn {
     spent: usize,
     /// Whether the next poll belongs on a blocking thread.
     is_heavy: bool,
+    /// Whether this poll runs on a blocking thread.
+    is_offloaded: bool,
 }
 
 /// Charges for work that cannot wait. The next [`spend`] takes it into account.
@@ -68,7 +70,7 @@ pub async fn spend(cost: usize) {
 
 /// Offloads the task unless it is offloaded already. Returns whether it is, and otherwise wakes it.
 pub fn poll_offloaded(cx: &Context<'_>) -> Poll<()> {
-    let Some(turn) = TURN.get().filter(|turn| !turn.is_heavy) else { return Poll::Ready(()) };
+    let Some(turn) = TURN.get().filter(|turn| !(turn.is_heavy && turn.is_offloaded)) else { return Poll::Ready(()) };
     TURN.set(Some(Turn { is_heavy: true, ..turn }));
     cx.waker().wake_by_ref();
     Poll::Pending
@@ -205,7 +207,7 @@ fn take_turn(task: &mut Task, cx: &mut Context<'_>, is_heavy: bool) -> (Poll<()>
         }
     }
 
-    TURN.set(Some(Turn { spent: 0, is_heavy }));
+    TURN.set(Some(Turn { spent: 0, is_heavy, is_offloaded: is_heavy }));
     let (_end, began) = (End, Instant::now());
     let poll = task.work.as_mut().poll(cx);
     let nanos = began.elapsed().as_nanos() as u64;

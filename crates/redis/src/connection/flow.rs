@@ -203,7 +203,8 @@ impl Flow {
     /// be pipelined and that the caller must run alone.
     pub(super) fn start(&mut self, work: Work) -> Option<Work> {
         match work {
-            work if self.wait.is_some() => return Some(work),
+            // An undecoded answer may be a failure, which rejects the commands behind it.
+            work if self.wait.is_some() || !self.answers.is_empty() => return Some(work),
             Work::Reply(reply) => self.reply(reply),
             // Check permissions here, because one denied key would fail every read in a merged request.
             Work::Direct(Direct::Read(read)) => match self.node.caller.access.check_keys(&read.keys) {
@@ -352,9 +353,9 @@ impl Flow {
         let has_written = self.writes_in_flight > 0 && self.writes.poll_answers(cx, &mut self.answers).is_ready();
         let has_read = self.reads_in_flight > 0 && self.pipeline.poll_answers(cx, &mut self.answers).is_ready();
         if has_written || has_read || !self.answers.is_empty() {
-            let cost = self.answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).map(outcome_cost).sum();
+            let cost: usize =
+                self.answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).map(outcome_cost).sum();
             if cost > cpu::BUDGET {
-                cpu::charge(cost);
                 ready!(cpu::poll_offloaded(cx));
             }
             progress = Poll::Ready(());
@@ -480,4 +481,48 @@ fn values(answer: Answer, keys: usize) -> Result<Vec<Option<Bytes>>, Error> {
         }
     };
     if values.len() == keys { Ok(values) } else { Err(Error::Protocol("unexpected number of values".to_owned())) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::poll_fn, thread};
+
+    use coracle_kv::{Revision, store::WriteResponse};
+    use coracle_level::MemoryKv;
+
+    use super::*;
+    use crate::Options;
+
+    /// Returns a flow that has received a procedure's outcome, but has not decoded it.
+    fn with_outcome(bytes: usize) -> Flow {
+        let mut flow = Flow::new(Arc::new(Node::new(Arc::new(MemoryKv::new()), Options::default())));
+        let number = flow.add(Slot::Procedure);
+        (flow.writes_in_flight, flow.procedures_in_flight) = (1, 1);
+        flow.answers.push((number, Ok(Answer::Updated(WriteResponse::Completed(Revision(1), vec![0; bytes].into())))));
+        flow
+    }
+
+    #[tokio::test]
+    async fn c34_only_huge_outcomes_are_decoded_on_a_blocking_thread() {
+        let runtime = thread::current().id();
+        for bytes in [cpu::BUDGET, cpu::BUDGET + 1] {
+            let mut flow = with_outcome(bytes);
+            let scheduler = flow.node.budget.scheduler().clone();
+            let task = async move {
+                // A stalled socket write polls the flow twice in one turn.
+                poll_fn(|cx| if flow.poll(cx).is_ready() { Poll::Ready(()) } else { flow.poll(cx) }).await;
+                assert_eq!(thread::current().id() != runtime, bytes > cpu::BUDGET);
+                assert!(flow.pop().is_some());
+            };
+            scheduler.run(Box::pin(task)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn no_command_starts_before_earlier_answers_are_decoded() {
+        let mut flow = with_outcome(1);
+        let work = flow.start(Work::Reply(Reply::NullArray)).expect("the command has to wait");
+        poll_fn(|cx| flow.poll(cx)).await;
+        assert!(flow.start(work).is_none());
+    }
 }

@@ -323,8 +323,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Starts commands until one has to wait, or the input is exhausted.
     async fn dispatch(&mut self) -> Result<(), DecodeError> {
-        // The flow may have charged for answers that it has yet to decode.
-        cpu::spend(0).await;
         if let Some(next) = self.waiting.take() {
             self.waiting = self.start(next).await;
         }
@@ -352,6 +350,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn encode_replies(&mut self, bytes_max: usize) {
         // A reply is encoded in one piece, and a small request can have a huge one.
         if self.flow.ready_bytes() > cpu::BUDGET {
+            self.count_buffers();
             cpu::spend(self.flow.ready_bytes()).await;
         }
         let mut now = None;

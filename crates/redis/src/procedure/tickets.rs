@@ -105,13 +105,15 @@ impl Tickets {
         let Some(Receiver { inbox, number, .. }) = tickets.get_mut(&key).and_then(|it| it.receiver.take()) else {
             return;
         };
-        let replies = tickets.remove(&key).map(|ticket| ticket.replies).unwrap_or_default();
+        let Some(Ticket { replies, memory, .. }) = tickets.remove(&key) else { return };
         drop(tickets);
         let reply = match kept.split_first_chunk() {
             Some((attempt, [])) => {
                 let mut held = replies.into_iter().filter(|(held, _)| *held == u64::from_le_bytes(*attempt));
                 // If a snapshot has skipped the reply, the empty one fails to decode, and the outcome is unknown.
-                held.next().unwrap_or_default().1.into()
+                let (_, reply) = held.next().unwrap_or_default();
+                // The connection may have to wait for a thread before it can decode the reply (C34).
+                memory.attach(reply.into())
             }
             reply => kept.slice_ref(reply.map_or(&[], |(_, reply)| reply)),
         };
@@ -130,5 +132,24 @@ impl Tickets {
     /// Returns the calls that wait for the leader, each with the term in which it was sent and its deadline.
     pub(super) fn forwarded(&self) -> Vec<(TicketKey, (u64, Instant))> {
         self.0.lock().iter().filter_map(|(key, ticket)| Some((*key, ticket.receiver.as_ref()?.forwarded?))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_listener::Budget;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn c34_large_reply_stays_reserved_until_it_is_dropped() {
+        let account = Budget::new(1 << 30).account("Redis", None);
+        let (tickets, inbox, key) = (Tickets::default(), Arc::new(Inbox::default()), TicketKey::default());
+        tickets.open(key, Receiver { inbox: inbox.clone(), number: 0, forwarded: None }, &account);
+        tickets.hold(key, 7, vec![0; 1 << 20].into());
+        tickets.complete(key, Revision(1), &Bytes::copy_from_slice(&7_u64.to_le_bytes()));
+        assert_eq!(account.bytes(), 1 << 20);
+        drop(inbox);
+        assert_eq!(account.bytes(), 0);
     }
 }
