@@ -16,6 +16,7 @@ use clap::{Args, ValueEnum};
 use crate::{
     alone, examples,
     process::{build_binary, builder, cargo, root, shown, stdout_of, step},
+    redis,
     released::Release,
     semver, sim,
     test::{self, Counts, Suite, failed, skips},
@@ -153,7 +154,8 @@ struct Soak {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    if let Err(error) = tools::run() {
+    // The tests that need these programs fail with the same reason.
+    for error in [tools::run(), redis::run()].into_iter().filter_map(Result::err) {
         println!("== {error:#}");
     }
     println!("== building all programs");
