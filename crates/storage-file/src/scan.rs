@@ -89,7 +89,11 @@ impl Scanner<'_> {
     fn read(&mut self, number: u64, place: &str) -> Result<(SegmentHeader, Arc<dyn DiskFile>)> {
         let io = |error| StorageError::io(format!("read {place}"), error);
         let file = self.disk.open(&Segment::name(number)).map_err(io)?;
-        self.buffer.resize(file.bytes().map_err(io)? as usize, 0);
+        let len = file.bytes().map_err(io)? as usize;
+        if len != self.buffer.len() {
+            // In a debug build, `resize` would write each zero separately.
+            self.buffer = vec![0; len];
+        }
         self.unreadable = read_with_gaps(&*file, &mut self.buffer, 0).map_err(io)?;
         if !self.unreadable.is_empty() {
             let bytes: usize = self.unreadable.iter().map(Range::len).sum();
