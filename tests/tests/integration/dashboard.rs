@@ -27,6 +27,8 @@ const BUTTONS: [(&str, &str); 10] = [
     ("Fill disk", "Repair disk"),
     ("Repair disk", "Fill disk"),
 ];
+/// The step of the tour that kills the leader.
+const ELECTION_STEP: usize = 5;
 /// Counts the frames of two seconds.
 const FRAMES_PER_SECOND: &str = "
     const [done, begin] = [arguments[0], performance.now()];
@@ -82,13 +84,14 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
     let cluster = XtaskCluster::start();
     browser.open(&cluster.address);
     for step in 1..=10 {
+        animate(&browser, step == ELECTION_STEP);
         browser.wait_for(&format!("#tour[data-step=\"{step}\"]"));
         if browser.evaluate("return !document.getElementById('tour-act').hidden") == true {
             browser.click("#tour-act:enabled");
         }
         browser.wait_for("#tour[data-done=\"true\"]");
         screenshot(&format!("tour-{step}"));
-        if step == 5 {
+        if step == ELECTION_STEP {
             watch_election(&browser);
         }
         if step < 10 {
@@ -100,7 +103,9 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
     screenshot("keys");
     check_verdicts(&browser);
     wait_for_text(&browser, "#charts .u-legend", "/s");
+    animate(&browser, true);
     let frames = browser.evaluate_async(FRAMES_PER_SECOND);
+    animate(&browser, false);
     // This depends on the machine, so that it is no condition of the test.
     let _ = writeln!(io::stderr(), "the dashboard shows {frames} frames per second");
     lose_quorum(&browser);
@@ -130,6 +135,13 @@ fn dashboard_of_a_node_lists_its_heaviest_clients() {
     browser.open(&format!("http://{}/", http::address_of(&cluster.nodes[0])));
     wait_for_text(&browser, "#clients:not([hidden]) #client-rows", "Redis 127.0.0.1:");
     wait_for_text(&browser, "#client-memory", "reserved");
+}
+
+/// Enables or disables the message animations, which are expensive without a GPU.
+fn animate(browser: &Browser, is_enabled: bool) {
+    let value = if is_enabled { "no-preference" } else { "reduce" };
+    let media = json!({ "features": [{ "name": "prefers-reduced-motion", "value": value }] });
+    browser.execute("Emulation.setEmulatedMedia", media);
 }
 
 /// Presses the buttons of the node that the tour has added, and those of the links.

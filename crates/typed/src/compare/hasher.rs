@@ -113,7 +113,10 @@ fn mix(first: u64, second: u64) -> u64 {
 mod tests {
     use std::collections::HashMap;
 
-    use proptest::prelude::*;
+    use proptest::{
+        collection::{hash_map, vec},
+        prelude::*,
+    };
     use serde::Serialize;
 
     use super::*;
@@ -136,7 +139,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hash_depends_neither_on_map_order_nor_on_pauses(map: HashMap<u8, Vec<(u8, Option<()>)>>, budget in 0..9usize) {
+        fn hash_depends_neither_on_map_order_nor_on_pauses(
+            map in hash_map(any::<u8>(), vec(any::<(u8, Option<()>)>(), 0..20), 0..20),
+            budget in 0..9usize,
+        ) {
             let (bytes, mut hasher) = (encode_comparable(&map).unwrap(), ValueHasher::default());
             let in_pieces = std::iter::repeat_with(|| hasher.advance(&bytes, budget)).flatten().next();
             prop_assert_eq!(in_pieces, Some(of(map.into_iter().collect::<HashMap<_, _>>())));
