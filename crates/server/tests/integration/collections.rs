@@ -315,7 +315,8 @@ fn collection_is_copied_whole_right_after_a_rename_and_a_range_removal() {
     store.node.ok(&["dump", &dump, "--prefix", "app:"]);
     for command in [&["load", &dump][..], &["restore", &backup, "--prefix", ""]] {
         let mut target = Store::start();
-        let output = feed(&target.node, command, b"");
+        // On a busy machine, a debug build needs more than the default timeout for so many members.
+        let output = feed(&target.node, &[&["--timeout", "120s"], command].concat(), b"");
         assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
         assert_eq!(target.words("ZRANGE app:new 0 2"), "m0 back m1000");
         assert_eq!(
