@@ -55,13 +55,14 @@ jobs:
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
 
-  server-bugs:
-    name: Deliberate bugs in the server
+  bugs:
+    name: Deliberate bugs
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: cargo test --locked --package coracle-sim --features bugs --test bugs --test schedules
       - run: cargo xtask sim --server --bugs
 
   upgrade:

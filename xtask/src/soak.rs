@@ -51,8 +51,10 @@ enum Stage {
     ServerSim,
     /// The Raft simulator, for the time that the stages above have left
     Sim,
+    /// The core's deliberate bugs (not timed)
+    CoreBugs,
     /// The server's deliberate bugs (not timed)
-    Bugs,
+    ServerBugs,
     /// Each crate on its own (not timed)
     Alone,
     /// The API documentation (not timed)
@@ -182,7 +184,7 @@ fn run_stages(options: &Options, mut run: impl FnMut(Stage) -> Result<String>) -
             failures.push(stage.to_string());
             format!("FAILED: {error:#}")
         });
-        let line = format!("{:5} s  {stage:10}  {outcome}", start.elapsed().as_secs());
+        let line = format!("{:5} s  {stage:11}  {outcome}", start.elapsed().as_secs());
         println!("== {line}");
         summary.push(line);
     }
@@ -197,7 +199,7 @@ impl Soak {
     fn run(&mut self, stage: Stage) -> Result<String> {
         let passed = |()| "passed".to_owned();
         match stage {
-            Stage::ServerSim | Stage::Bugs if !HAS_SERVER_SIMULATOR => {
+            Stage::ServerSim | Stage::ServerBugs if !HAS_SERVER_SIMULATOR => {
                 Ok("SKIPPED: needs 64-bit Linux with the GNU C library".to_owned())
             }
             Stage::Semver | Stage::Examples | Stage::Upgrades if !has_history() => {
@@ -210,7 +212,13 @@ impl Soak {
             Stage::Model => self.check_model(),
             Stage::ServerSim => self.simulate_servers(),
             Stage::Sim => self.simulate(),
-            Stage::Bugs => {
+            Stage::CoreBugs => {
+                // A separate build: all other tests use the product's code without these switches.
+                let packages = ["test", "--package", "coracle-sim", "--package", alone::SHARED];
+                let tests = ["--no-default-features", "--features", "bugs", "--test", "bugs", "--test", "schedules"];
+                step("deliberate bugs in the core", cargo().args(packages).args(tests)).map(passed)
+            }
+            Stage::ServerBugs => {
                 step("deliberate bugs in the server", cargo().args(sim::RUN_SERVER_SIMULATOR).arg("--bugs")).map(passed)
             }
             Stage::Alone => alone::run(&alone::Options::default()).map(passed),

@@ -1,10 +1,11 @@
 //! Recorded schedules still show their bugs: each fails with its bug, and passes without it.
 //!
-//! A schedule for a fixed bug of the product has `bug = none`, and must not fail.
+//! A schedule for a fixed bug of the product has `bug = none`, and must not fail. The core's bugs are injected only
+//! with the `bugs` feature.
 
 use std::{fs, path::PathBuf};
 
-use coracle_sim::Plan;
+use coracle_sim::{Bug, Plan};
 
 /// Number of seeds with which a schedule may show its bug. A change to the product changes the delays and other random
 /// details.
@@ -40,7 +41,9 @@ fn recorded_schedules_fail_with_their_bug_and_pass_without_it() {
         if let Err(failure) = with(&text, "bug", "none").run() {
             panic!("{name} fails without its bug: {failure}");
         }
-        if value(&text, "bug") == "none" {
+        let bug = value(&text, "bug");
+        let is_compiled_out = !cfg!(feature = "bugs") && Bug::all().all(|known| known.name != bug);
+        if bug == "none" || is_compiled_out {
             continue;
         }
         let seed: u64 = value(&text, "seed").parse().unwrap();

@@ -17,7 +17,6 @@ pub(crate) use self::{
     suite::{Suite, build},
 };
 use crate::{
-    alone,
     process::{cargo, step},
     redis, tools,
 };
@@ -63,9 +62,5 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let mut suites = built.suites;
     suites.push(Suite::command("doctests", &["test", "--workspace", "--doc"]));
-    // A build of its own: the other tests use the product's code without these switches.
-    let packages = ["test", "--package", "coracle-sim", "--package", alone::SHARED];
-    let bugs = ["--no-default-features", "--features", "bugs", "--test", "bugs", "--test", "schedules"];
-    suites.push(Suite::command("deliberate bugs in the simulator", &[&packages[..], &bugs].concat()));
     runner::run_all(suites, &variables, options.jobs.get(), options.allow_skips.as_deref()).context("tests failed")
 }
