@@ -70,6 +70,7 @@ pub async fn spend(cost: usize) {
 
 /// Offloads the task unless it is offloaded already. Returns whether it is, and otherwise wakes it.
 pub fn poll_offloaded(cx: &Context<'_>) -> Poll<()> {
+    // A task that has settled is about to leave its blocking thread, and has to ask again.
     let Some(turn) = TURN.get().filter(|turn| !(turn.is_heavy && turn.is_offloaded)) else { return Poll::Ready(()) };
     TURN.set(Some(Turn { is_heavy: true, ..turn }));
     cx.waker().wake_by_ref();

@@ -350,7 +350,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn encode_replies(&mut self, bytes_max: usize) {
         // A reply is encoded in one piece, and a small request can have a huge one.
         if self.flow.ready_bytes() > cpu::BUDGET {
-            self.count_buffers();
             cpu::spend(self.flow.ready_bytes()).await;
         }
         let mut now = None;

@@ -36,7 +36,7 @@ use coracle_kv::{
     procedure::{LocalReplica, StateReader},
     store::{Answer, Call, Kv, OrderedWriter, WriteRequest, WriteResponse},
 };
-use coracle_listener::{Account, Budget};
+use coracle_listener::{Account, Budget, Purpose};
 
 pub(crate) use self::{
     blocking::Wait,
@@ -251,7 +251,9 @@ impl Caller {
         if matches!(outcome, Outcome::Replies { has_messages: true, .. }) {
             self.procedures.services.hub.record(revision);
         }
-        Ok(outcome)
+        // The decoded copy takes the place of the encoded one in the budget (C34).
+        drop(reply);
+        Ok(outcome.attach(self.account.reservation(Purpose::Write)))
     }
 }
 

@@ -137,19 +137,31 @@ impl Tickets {
 
 #[cfg(test)]
 mod tests {
-    use coracle_listener::Budget;
+    use coracle_level::MemoryKv;
 
     use super::*;
+    use crate::{
+        Options,
+        node::Node,
+        procedure::{Outcome, message},
+    };
 
     #[tokio::test]
-    async fn c34_large_reply_stays_reserved_until_it_is_dropped() {
-        let account = Budget::new(1 << 30).account("Redis", None);
+    async fn c34_large_reply_is_charged_once_until_it_is_dropped() {
+        let node = Node::new(Arc::new(MemoryKv::new()), Options::default());
+        let account = &node.caller.account;
+        let outcome = Outcome::Replies { replies: vec![vec![0; 1 << 20].into()], database: 0, has_messages: false };
+        let encoded = message::encode(&Ok::<_, Error>(outcome));
         let (tickets, inbox, key) = (Tickets::default(), Arc::new(Inbox::default()), TicketKey::default());
-        tickets.open(key, Receiver { inbox: inbox.clone(), number: 0, forwarded: None }, &account);
-        tickets.hold(key, 7, vec![0; 1 << 20].into());
+        tickets.open(key, Receiver { inbox: inbox.clone(), number: 0, forwarded: None }, account);
+        tickets.hold(key, 7, encoded.clone());
         tickets.complete(key, Revision(1), &Bytes::copy_from_slice(&7_u64.to_le_bytes()));
+        assert_eq!(account.bytes(), encoded.len());
+
+        let (_, answer) = inbox.answers.lock().remove(0);
+        let decoded = node.caller.outcome(answer.unwrap()).unwrap();
         assert_eq!(account.bytes(), 1 << 20);
-        drop(inbox);
+        drop(decoded);
         assert_eq!(account.bytes(), 0);
     }
 }
