@@ -79,7 +79,7 @@ pub(crate) fn metadata_of(folder: &Path) -> Result<Value> {
     serde_json::from_str(&text).context("`cargo metadata` did not print JSON")
 }
 
-/// Builds a binary of the workspace with this profile (`demo`, `release` or `dist`), and returns its path.
+/// Builds a binary of the workspace with a cargo profile, and returns its path.
 pub(crate) fn build_binary(package: &str, name: &str, profile: &str) -> Result<PathBuf> {
     let mut command = cargo();
     executable_of(command.args(["build", "--package", package, "--bin", name, "--profile", profile]), name)

@@ -2,6 +2,7 @@
 
 use std::{
     env::consts::EXE_SUFFIX,
+    ffi::OsStr,
     fmt, mem,
     num::NonZero,
     path::PathBuf,
@@ -34,7 +35,7 @@ pub(crate) struct Options {
     only: Vec<Stage>,
 }
 
-/// The stages, in the order in which they run. The timed ones come first, because they need the fewest builds.
+/// The stages, in the order in which they run. The timed ones come first, and share one clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Stage {
     /// Random kills, for a sixth of the time
@@ -49,7 +50,7 @@ enum Stage {
     Model,
     /// The server simulator, for a tenth of the time
     ServerSim,
-    /// The Raft simulator, for the time that the stages above have left
+    /// The Raft simulator, for the remaining time
     Sim,
     /// The core's deliberate bugs (not timed)
     CoreBugs,
@@ -157,7 +158,7 @@ struct Soak {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     // The tests that need these programs fail with the same reason.
-    for error in [tools::run(), redis::run()].into_iter().filter_map(Result::err) {
+    for error in [tools::run(), redis::server().map(drop)].into_iter().filter_map(Result::err) {
         println!("== {error:#}");
     }
     println!("== building all programs");
@@ -174,7 +175,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     run_stages(options, |stage| soak.run(stage))
 }
 
-/// Runs the selected stages and prints a summary. A failure does not stop the run, which usually is unattended.
+/// Runs the selected stages and prints a summary. A failure does not stop the run, which is usually unattended.
 fn run_stages(options: &Options, mut run: impl FnMut(Stage) -> Result<String>) -> Result<()> {
     let (mut summary, mut failures) = (Vec::new(), Vec::new());
     let is_selected = |stage: &Stage| options.only.is_empty() || options.only.contains(stage);
@@ -213,7 +214,7 @@ impl Soak {
             Stage::ServerSim => self.simulate_servers(),
             Stage::Sim => self.simulate(),
             Stage::CoreBugs => {
-                // A separate build: all other tests use the product's code without these switches.
+                // A separate build: all other tests run without the `bugs` feature, as the product does.
                 let packages = ["test", "--package", "coracle-sim", "--package", alone::SHARED];
                 let tests = ["--no-default-features", "--features", "bugs", "--test", "bugs", "--test", "schedules"];
                 step("deliberate bugs in the core", cargo().args(packages).args(tests)).map(passed)
@@ -333,7 +334,10 @@ impl Soak {
             println!("{output}");
             let names = failed(&output);
             let selection = if names.is_empty() { filter.to_owned() } else { format!("--exact {}", names.join(" ")) };
-            let variables: String = numbers.iter().map(|(name, number)| format!("{name}={number} ")).collect();
+            let assign =
+                |(name, value): (&OsStr, Option<&OsStr>)| Some(format!("{}={} ", name.display(), value?.display()));
+            let variables: String =
+                command.get_envs().filter_map(assign).filter(|it| it.starts_with("CORACLE_")).collect();
             bail!("a test failed; to reproduce: {variables}cargo test --package {package} -- {selection}");
         }
         let Counts { passed, .. } = Counts::read(&output);
