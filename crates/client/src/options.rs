@@ -14,6 +14,7 @@ pub struct ClientOptions {
     pub deadline: Duration,
     /// Timeout for one attempt, if the request can safely be retried on another node. Default 3 s.
     /// Counts, scans and other large reads wait longer, as long as the node answers small reads within this time.
+    /// It does not apply to setting a password, which the node must hash.
     pub attempt: Duration,
     /// Connection timeout. Default 1 s.
     pub connect: Duration,

@@ -3,6 +3,7 @@
 mod certificates;
 mod etcd_tokens;
 mod probes;
+mod slow_hash;
 mod user_table;
 
 use std::{fs, sync::Arc};

@@ -113,7 +113,7 @@ impl Single {
         redis::Client::open(format!("redis://{login}{}", self.redis_port)).unwrap().get_connection().unwrap()
     }
 
-    /// Does not use the CLI, which abandons each attempt after 3 s. A busy machine may need longer for the hashes.
+    /// Does not use the CLI, whose released versions abandon each attempt after 3 s, too soon for a busy machine.
     async fn add_user(&self, caller: Option<&str>, name: &str, (right, prefix): (&str, &'static str)) {
         let roles = Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.into(), prefix: prefix.into() }] });
         let user =

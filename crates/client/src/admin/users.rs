@@ -40,7 +40,9 @@ impl Client {
     }
 
     async fn set_user_at(&self, target: Target, request: pb::SetUserRequest) -> Result<(), ClusterError> {
-        let changed = self.operate(RequestKind::Idempotent, target, |node| {
+        // The node hashes the password for each attempt, which takes seconds on a busy machine.
+        let kind = if request.password.is_some() { RequestKind::SlowIdempotent } else { RequestKind::Idempotent };
+        let changed = self.operate(kind, target, |node| {
             let request = request.clone();
             async move { node.users().set(request).await }
         });

@@ -22,6 +22,9 @@ pub(crate) enum RequestKind {
     SlowRead,
     /// Sending the request twice has the same effect as sending it once.
     Idempotent,
+    /// Like [`RequestKind::Idempotent`], but another attempt would restart slow work. Retried only after a failure or
+    /// a leader change.
+    SlowIdempotent,
     /// The request has an effect each time.
     NonIdempotent,
 }

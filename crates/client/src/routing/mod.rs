@@ -266,8 +266,9 @@ impl Inner {
         request: impl Future<Output = AttemptResult<T>>,
     ) -> AttemptResult<T> {
         // Giving up early on a request that cannot be retried would only make its outcome unknown.
-        let may_give_up = matches!(kind, RequestKind::Read | RequestKind::Idempotent);
-        let end = Instant::now().checked_add(self.options.attempt).filter(|_| may_give_up);
+        let has_timeout = matches!(kind, RequestKind::Read | RequestKind::Idempotent);
+        let may_give_up = has_timeout || kind == RequestKind::SlowIdempotent;
+        let end = Instant::now().checked_add(self.options.attempt).filter(|_| has_timeout);
         let until = end.map_or(deadline, |end| end.min(deadline));
         let mut request = pin!(request);
         loop {
