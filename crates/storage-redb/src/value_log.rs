@@ -25,7 +25,7 @@ use crate::{
         disk::{Disk, with_suffix},
     },
     row::Pointer,
-    value_starts::Starts,
+    value_starts::{Starts, VALUE_BYTES_MIN},
 };
 
 /// Values of at least this size go to the value log.
@@ -208,7 +208,9 @@ impl ValueLog {
             Some(start) => start[..].clone_into(buffer),
             None => self.look_up(key, pointer, |value| {
                 self.starts.lock().add(pointer, value);
-                ValueStart::of(value).bytes.clone_into(buffer);
+                // The caller may want the rest of a small value next.
+                let start = if value.len() < VALUE_BYTES_MIN { value } else { ValueStart::of(value).bytes };
+                start.clone_into(buffer);
             })?,
         }
         Ok(ValueStart { bytes: buffer, len: pointer.len as usize })

@@ -10,7 +10,7 @@ use coracle_storage::ValueStart;
 use crate::row::Pointer;
 
 /// A smaller value takes no longer to read than a few pages of the database.
-const VALUE_BYTES_MIN: usize = 16 << 10;
+pub(crate) const VALUE_BYTES_MIN: usize = 16 << 10;
 /// Number of entries per generation, which fills a table of 2 MiB.
 const ENTRIES_MAX: usize = if cfg!(test) { 4 } else { 14_336 };
 

@@ -211,12 +211,12 @@ pub trait KvStore: Send + Sync {
     }
 
     /// Like [`KvStore::inspect`], for a caller that needs only the value's start. A store that keeps large values apart
-    /// from their keys can avoid reading them.
+    /// from their keys can avoid reading them. If it has read a value anyway, passing all of it can save a second read.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
     fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
-        self.inspect(key, &mut |value| visit(value.map(ValueStart::of)))
+        self.inspect(key, &mut |value| visit(value.map(ValueStart::whole)))
     }
 
     /// Returns the first keys in the range along with their values. Stops after `count_max` keys or once `bytes_max` is
@@ -249,7 +249,7 @@ pub trait KvStore: Send + Sync {
         bytes_max: usize,
         visit: &mut VisitStart<'_>,
     ) -> Result<()> {
-        self.visit(range, count_max, bytes_max, &mut |key, value| visit(key, ValueStart::of(value)))
+        self.visit(range, count_max, bytes_max, &mut |key, value| visit(key, ValueStart::whole(value)))
     }
 
     /// Calls `visit` with the first keys in the range: at most `count_max`, and at least one if the range has any.

@@ -77,8 +77,9 @@ pub enum Call {
     OpenSession,
     /// Closes a session. Returns [`Answer::Done`].
     CloseSession(SessionId),
-    /// Runs a read only if its answer fits in memory that the caller has reserved. Otherwise it fails with
-    /// [`Error::LimitExceeded`] for [`Call::CAP`], which names the size to reserve. Only a local replica supports this.
+    /// Runs a read only if its answer, and each value that it loads, fits in memory that the caller has reserved.
+    /// Otherwise it fails with [`Error::LimitExceeded`] for [`Call::CAP`], which names the size to try next. Only a
+    /// local replica supports this.
     #[doc(hidden)]
     Capped {
         /// Maximum encoded answer size.

@@ -92,12 +92,12 @@ struct LongRead {
 
 impl LevelMachine {
     /// Starts a read at `at`, which must be readable.
-    pub(super) fn begin_read(&self, at: Option<Revision>, task: Task) -> Result<Queried> {
+    pub(super) fn begin_read(&self, at: Option<Revision>, task: Task, cap: usize) -> Fallible<Queried> {
         let revision = at.unwrap_or(Revision(self.applied.0));
         let (kv, pins, expired_at) = (self.kv.clone(), self.past.pins.clone(), self.view(at).expired_at);
         let hidden = self.past.hidden.clears.clone();
         let mut read = LongRead { kv, pins, at, revision, expired_at, hidden, pin: None, task };
-        if let Some(answer) = read.run(FIRST_STEP)? {
+        if let Some(answer) = self.with_cap(cap, |kv| read.run(kv, FIRST_STEP))? {
             return Ok(Queried::Answer(answer));
         }
         let changes = match &read.task {
@@ -111,16 +111,16 @@ impl LevelMachine {
 }
 
 impl LongRead {
-    fn run(&mut self, budget: Budget) -> Result<Option<Bytes>> {
-        Ok(separate(self.advance(budget))?.unwrap_or_else(|error| Some(self.task.encode_error(error))))
+    fn run(&mut self, kv: &dyn KvStore, budget: Budget) -> Result<Option<Bytes>> {
+        Ok(separate(self.advance(kv, budget))?.unwrap_or_else(|error| Some(self.task.encode_error(error))))
     }
 
     /// Reads until the budget is spent. Returns the encoded answer once it is complete.
-    fn advance(&mut self, mut budget: Budget) -> Fallible<Option<Bytes>> {
+    fn advance(&mut self, kv: &dyn KvStore, mut budget: Budget) -> Fallible<Option<Bytes>> {
         let revision = self.revision;
         let is_pinned = self.at.is_some() || self.pin.is_some();
         let pinned = is_pinned.then_some(PinnedRevision { revision: revision.0, pins: &self.pins });
-        let view = View { kv: &*self.kv, pinned, expired_at: self.expired_at, hidden: &self.hidden };
+        let view = View { kv, pinned, expired_at: self.expired_at, hidden: &self.hidden };
         let reply = |reply| Some(encode_answer(&Ok(reply)));
         let found = |value| Some(encode_found(&Ok(Versioned { value, revision })));
         Ok(match &mut self.task {
@@ -179,7 +179,7 @@ impl LongRead {
 
 impl QueryJob for LongRead {
     fn step(&mut self) -> Result<Option<Bytes>> {
-        let answer = self.run(LATER_STEP);
+        let answer = self.run(&*self.kv.clone(), LATER_STEP);
         if self.pin.as_ref().is_some_and(SnapshotPin::is_valid) {
             return answer;
         }

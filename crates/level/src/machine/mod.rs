@@ -4,6 +4,7 @@
 
 pub(crate) mod backup;
 mod backup_writer;
+mod capped_store;
 mod collections;
 pub(crate) mod command;
 mod commit;
@@ -365,11 +366,12 @@ impl StateMachine for LevelMachine {
 
     fn begin_query(&mut self, query: &[u8]) -> Result<Queried> {
         let (cap, query) = command::split_cap(query);
+        let cap = cap.unwrap_or(usize::MAX);
         let queried = match command::read_key(query) {
-            Some(key) => Queried::Answer(self.get(key)?),
-            None => self.answer(query)?,
+            Some(key) => Queried::Answer(self.get(key, cap)?),
+            None => self.answer(query, cap)?,
         };
-        Ok(command::apply_cap(queried, query, cap.unwrap_or(usize::MAX), self.options.limits.answer_bytes_max))
+        Ok(command::apply_cap(queried, query, cap, self.options.limits.answer_bytes_max))
     }
 
     fn flush(&mut self) -> Result<Index> {

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     api::{
         Error, KeyRange, LeaseId, LeaseStatus, ReadRequest, ReadResponse, Revision, ScanSpec, UserId, Versioned,
-        history::{EventQuery, RangePage, RangeQuery},
+        history::{RangePage, RangeQuery},
         limits::within,
     },
     machine::command::{self, Query, QueryReply, ValueRef, decode_query, encode_answer},
@@ -27,7 +27,7 @@ use crate::{
 
 impl LevelMachine {
     /// Fast path for single-key reads at the latest revision. It copies only the value, and allocates once.
-    pub(super) fn get(&mut self, key: &[u8]) -> Result<Bytes> {
+    pub(super) fn get(&mut self, key: &[u8], cap: usize) -> Result<Bytes> {
         if let Err(error) = self.options.limits.check_read(&[key]) {
             return Ok(encode_answer(&Err(error)));
         }
@@ -35,7 +35,7 @@ impl LevelMachine {
         layout::write_data_key(key, &mut row);
         let revision = Revision(self.applied.0);
         let (mut answer, view) = (Ok(Bytes::new()), self.view(None));
-        let read = self.kv.inspect(&row, &mut |bytes| {
+        let mut encode = |bytes: Option<&[u8]>| {
             let found = bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose();
             let found = found.map(|found| found.filter(|(head, _)| view.shows(key, *head)));
             answer = found.map(|found| {
@@ -47,13 +47,14 @@ impl LevelMachine {
                 });
                 command::encode_value(value, revision)
             });
-        });
+        };
+        let read = self.with_cap(cap, |kv| kv.inspect(&row, &mut encode));
         self.row = row;
-        read.and(answer)
+        separate(read)?.map_or_else(|error| Ok(encode_answer(&Err(error))), |()| answer)
     }
 
     /// Answers an encoded query or lookup, or starts a long read.
-    pub(super) fn answer(&self, query: &[u8]) -> Result<Queried> {
+    pub(super) fn answer(&self, query: &[u8], cap: usize) -> Result<Queried> {
         if let Some(receiver) = self.backups.take(query) {
             // An error means that the caller has given up.
             let _ = receiver.send(self.backup());
@@ -63,14 +64,14 @@ impl LevelMachine {
         let user = user.unwrap_or(UserId::PROGRAM);
         if command::is_update(query) {
             let found = command::decode_lookup(query).map_err(Failure::from);
-            let found = found.and_then(|(at, lookup)| self.look_up(user, at, lookup));
+            let found = found.and_then(|(at, lookup)| self.look_up(user, at, lookup, cap));
             return Ok(separate(found)?.unwrap_or_else(|error| Queried::Answer(command::encode_found(&Err(error)))));
         }
-        let answer = decode_query(query).map_err(Failure::from).and_then(|query| self.answer_query(user, query));
+        let answer = decode_query(query).map_err(Failure::from).and_then(|query| self.answer_query(user, query, cap));
         Ok(separate(answer)?.unwrap_or_else(|error| Queried::Answer(encode_answer(&Err(error)))))
     }
 
-    fn answer_query(&self, user: UserId, query: Query) -> Fallible<Queried> {
+    fn answer_query(&self, user: UserId, query: Query, cap: usize) -> Fallible<Queried> {
         let limits = &self.options.limits;
         let reply = |reply| Ok(Queried::Answer(encode_answer(&Ok(reply))));
         let (at, task) = match query {
@@ -96,7 +97,7 @@ impl LevelMachine {
             }
         };
         self.read_revision(at)?;
-        Ok(self.begin_read(at, task)?)
+        self.begin_read(at, task, cap)
     }
 
     /// Returns the revision that a read at `at` sees, or `SnapshotGone` if it is neither pinned nor in the history.
@@ -133,26 +134,28 @@ impl LevelMachine {
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: ReadRequest) -> Fallible<Queried> {
+    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: ReadRequest, cap: usize) -> Fallible<Queried> {
         if self.format < V0_1_1 {
             return Err(command::unsupported().into());
         }
         let revision = self.read_revision(at)?;
+        let read_events =
+            |query, bytes_max| self.begin_read(at, Task::Events(Box::new(self.event_read(query, bytes_max)?)), cap);
         let value = match lookup {
             ReadRequest::Count(range) if self.past.history.is_enabled() => {
                 let query = RangeQuery { revision: at, limit: 0, values: false, count: true, ..RangeQuery::new(range) };
                 let answer = |page: RangePage| ReadResponse::Count(page.count);
-                return Ok(self.begin_read(at, Task::Range(Box::new(self.range_read(query)?), answer))?);
+                return self.begin_read(at, Task::Range(Box::new(self.range_read(query)?), answer), cap);
             }
-            ReadRequest::Count(range) => return Ok(self.begin_read(at, Task::count(range))?),
+            ReadRequest::Count(range) => return self.begin_read(at, Task::count(range), cap),
             ReadRequest::Range(mut query) => {
                 query.revision.map_or(Ok(()), |revision| self.past.history.check(revision, self.applied.0))?;
                 query.revision = query.revision.or(at).or_else(|| self.revision_with_due_keys());
                 let (at, read) = (query.revision, Box::new(self.range_read(*query)?));
-                return Ok(self.begin_read(at, Task::Range(read, ReadResponse::Range))?);
+                return self.begin_read(at, Task::Range(read, ReadResponse::Range), cap);
             }
-            ReadRequest::Events(query) => return self.read_events(at, query, EVENT_PAGE_BYTES),
-            ReadRequest::ManyEvents { query, bytes_max } => return self.read_events(at, query, bytes_max as usize),
+            ReadRequest::Events(query) => return read_events(query, EVENT_PAGE_BYTES),
+            ReadRequest::ManyEvents { query, bytes_max } => return read_events(query, bytes_max as usize),
             ReadRequest::History => ReadResponse::History(self.past.history.status()),
             ReadRequest::Leases { from, limit } => {
                 let leases = self.expiry.leases.live_from(from.0, self.expiry.time());
@@ -171,19 +174,15 @@ impl LevelMachine {
                 now: self.expiry.probable_time().since(LogTime::ZERO),
                 keys: self.times_to_live(at, &keys, LogTime::ZERO)?,
             },
-            ReadRequest::Lease(lease) => ReadResponse::Lease(self.lease(lease)?),
+            ReadRequest::Lease(lease) => ReadResponse::Lease(self.lease(lease, cap)?),
             ReadRequest::Open { scan, hold: _ } => {
                 let at = at.or_else(|| self.revision_with_due_keys());
                 let (pager, actor, holds_max) = (self.pager(scan), self.users.actor(user), self.options.holds_max);
-                return Ok(self.begin_read(at, Task::Open { pager, user, actor, holds_max })?);
+                return self.begin_read(at, Task::Open { pager, user, actor, holds_max }, cap);
             }
             _ => unknown_variant(),
         };
         Ok(Queried::Answer(command::encode_found(&Ok(Versioned { value, revision }))))
-    }
-
-    fn read_events(&self, at: Option<Revision>, query: EventQuery, bytes_max: usize) -> Fallible<Queried> {
-        Ok(self.begin_read(at, Task::Events(Box::new(self.event_read(query, bytes_max)?)))?)
     }
 
     /// Returns the time from `since` until each key expires.
@@ -210,7 +209,7 @@ impl LevelMachine {
         Ok(keys.iter().map(remaining).collect::<Result<_>>()?)
     }
 
-    fn lease(&self, lease: LeaseId) -> Fallible<Option<LeaseStatus>> {
+    fn lease(&self, lease: LeaseId, cap: usize) -> Fallible<Option<LeaseStatus>> {
         let Some(live) = self.expiry.leases.live(lease.0, self.expiry.time()) else { return Ok(None) };
         let remaining = live.deadline.since(self.expiry.probable_time());
         let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -221,6 +220,9 @@ impl LevelMachine {
             }
             bytes += key.len();
             within("answer_bytes_max", self.options.limits.answer_bytes_max, bytes)?;
+            if bytes > cap {
+                return Err(command::cap_exceeded(cap, self.options.limits.answer_bytes_max).into());
+            }
             keys.push(key);
         }
         Ok(Some(LeaseStatus { ttl: live.ttl, remaining, keys }))

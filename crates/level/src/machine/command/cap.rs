@@ -32,6 +32,11 @@ pub(crate) fn apply_cap(queried: Queried, query: &[u8], bytes_max: usize, job_by
     if bytes <= bytes_max {
         return queried;
     }
-    let error = Error::LimitExceeded { limit: Call::CAP.to_owned(), max: bytes_max as u64, got: bytes as u64 };
+    let error = cap_exceeded(bytes_max, bytes);
     Queried::Answer(if is_update(split_user(query).1) { encode_found(&Err(error)) } else { encode_answer(&Err(error)) })
+}
+
+/// Returns the error that tells the caller to reserve `bytes`, and to read again.
+pub(crate) fn cap_exceeded(bytes_max: usize, bytes: usize) -> Error {
+    Error::LimitExceeded { limit: Call::CAP.to_owned(), max: bytes_max as u64, got: bytes as u64 }
 }

@@ -25,7 +25,7 @@ mod user;
 use borrowed::{CommandRef, OpRef};
 pub(crate) use borrowed::{ValueRef, encode_value, read_command, read_key, read_put};
 pub use call::{Decode, EncodedCall, encode_call};
-pub(crate) use cap::{apply_cap, split_cap};
+pub(crate) use cap::{apply_cap, cap_exceeded, split_cap};
 pub use order::encode_ordered;
 pub(crate) use order::split_previous;
 pub(crate) use request::{Request, decode_request, put_step};

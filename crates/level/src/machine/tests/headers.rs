@@ -1,6 +1,9 @@
 //! Requests load only the values that they need.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 
 use coracle_storage::{KvBatch, Page, ScanRange, ValueStart, VisitStart};
 
@@ -10,14 +13,15 @@ use super::{
     *,
 };
 use crate::api::{
-    Condition, Expiry, KeyRange, ReadRequest, Step, Transaction, WriteRequest, WriteResponse,
+    Answer, Call, Condition, Expiry, KeyRange, LeaseId, ReadAt, ReadRequest, Step, Transaction, UserId, WriteRequest,
+    WriteResponse,
     history::{EventPage, EventQuery, HistoryCommand, Operand, Position, RangePage, RangeQuery, Relation, Retention},
 };
 
 const VALUE_BYTES: usize = 1000;
 
-/// Counts the large values that are read whole.
-struct Loads(MapStore, AtomicUsize);
+/// Counts the large values that are read whole. If the flag is set, it must read a value to return its start.
+struct Loads(MapStore, AtomicUsize, bool);
 
 impl Loads {
     fn count(&self, value: &Bytes) {
@@ -39,6 +43,9 @@ impl KvStore for Loads {
     }
 
     fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
+        if self.2 {
+            return self.inspect(key, &mut |value| visit(value.map(ValueStart::whole)));
+        }
         self.0.inspect_start(key, visit)
     }
 
@@ -47,6 +54,9 @@ impl KvStore for Loads {
     }
 
     fn visit_starts(&self, range: &ScanRange, count: usize, bytes: usize, visit: &mut VisitStart<'_>) -> Result<()> {
+        if self.2 {
+            return self.visit(range, count, bytes, &mut |key, value| visit(key, ValueStart::whole(value)));
+        }
         self.0.visit_starts(range, count, bytes, visit)
     }
 
@@ -69,7 +79,7 @@ impl KvStore for Loads {
 
 #[test]
 fn requests_that_need_only_headers_load_no_value() {
-    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0)));
+    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0), false));
     let machine = &mut LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
     apply(machine, vec![membership(9)]);
     let keys = ["a", "b", "c"].map(key).to_vec();
@@ -112,7 +122,7 @@ fn with_history(store: Arc<Loads>) -> (LevelMachine, EventQuery) {
 
 #[test]
 fn page_of_large_events_is_filled_with_few_loads_whatever_their_key_order() {
-    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0)));
+    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0), false));
     let (mut machine, query) = with_history(store.clone());
     for number in (0..40_u8).rev() {
         let len = if number == 39 { 1 } else { 1_000_000 };
@@ -126,7 +136,7 @@ fn page_of_large_events_is_filled_with_few_loads_whatever_their_key_order() {
 
 #[test]
 fn deletion_loads_no_later_value() {
-    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0)));
+    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0), false));
     let (mut machine, query) = with_history(store.clone());
     let large = Step::put("a", vec![0; VALUE_BYTES]);
     let steps = [Step::put("a", vec![0; VALUE_BYTES]), Step::del("a"), large.clone(), large];
@@ -135,4 +145,74 @@ fn deletion_loads_no_later_value() {
     let query = EventQuery { from: Position::before(revisions[1]), ..query };
     assert_eq!(look_up::<EventPage>(&mut machine, ReadRequest::Events(query)).unwrap().events.len(), 3);
     assert_eq!(store.1.load(Relaxed), 3, "each value is loaded once");
+}
+
+fn capped(machine: &mut LevelMachine, read: &Call, bytes_max: usize) -> crate::api::Result<Answer> {
+    let call = Call::Capped { bytes_max, read: Box::new(read.clone()) };
+    match command::encode_call(call, None, UserId::PROGRAM, SessionLimits::default()).unwrap() {
+        command::EncodedCall::Query(query, _, decode) => decode(&machine.query(&query).unwrap()),
+        other => panic!("expected a query, got {other:?}"),
+    }
+}
+
+#[test]
+fn capped_read_loads_no_value_above_its_cap_and_names_the_size_to_reserve() {
+    let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0), false));
+    let (mut machine, events) = with_history(store.clone());
+    let mut write = |byte| transact(&mut machine, vec![Step::put("a", vec![byte; VALUE_BYTES])]).unwrap().revision;
+    let (old, _) = (write(1), write(2));
+    let scan = ScanSpec { from: Bound::Unbounded, to: Bound::Unbounded, reverse: false, limit: 1, values: true };
+    let range = |range| ReadRequest::Range(Box::new(RangeQuery::new(range)));
+    for at in [ReadAt::Stale, ReadAt::Revision(old)] {
+        for read in [
+            Call::GetMany { at, keys: vec![key("a")] },
+            Call::GetMany { at, keys: vec![key("absent"), key("a")] },
+            Call::Page { at, scan: scan.clone() },
+            Call::Lookup { at, lookup: range(KeyRange::key(key("a"))) },
+            Call::Lookup { at, lookup: range(KeyRange::all()) },
+            Call::Lookup { at: ReadAt::Stale, lookup: ReadRequest::Events(events.clone()) },
+        ] {
+            store.1.store(0, Relaxed);
+            let mut answer = capped(&mut machine, &read, VALUE_BYTES / 2);
+            assert_eq!(store.1.load(Relaxed), 0, "{read:?}");
+            // The first error names the value's size, and the second the answer's.
+            for _ in 0..2 {
+                if let Err(Error::LimitExceeded { limit, got, .. }) = answer {
+                    assert_eq!(limit, Call::CAP);
+                    answer = capped(&mut machine, &read, got as usize);
+                }
+            }
+            assert_eq!(answer.unwrap(), capped(&mut machine, &read, usize::MAX).unwrap(), "{read:?}");
+        }
+    }
+}
+
+#[test]
+fn read_within_its_cap_loads_each_value_once() {
+    for loads_for_start in [false, true] {
+        let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0), loads_for_start));
+        let (mut machine, _) = with_history(store.clone());
+        transact(&mut machine, vec![Step::put("a", vec![1; VALUE_BYTES]), Step::put("b", "small")]).unwrap();
+        let (at, lookup) = (ReadAt::Stale, ReadRequest::Range(Box::new(RangeQuery::new(KeyRange::all()))));
+        for read in [Call::GetMany { at, keys: vec![key("a")] }, Call::Lookup { at, lookup }] {
+            let expected = capped(&mut machine, &read, usize::MAX).unwrap();
+            store.1.store(0, Relaxed);
+            assert_eq!(capped(&mut machine, &read, 2 * VALUE_BYTES), Ok(expected));
+            assert_eq!(store.1.load(Relaxed), 1, "{read:?}");
+        }
+    }
+}
+
+#[test]
+fn capped_read_of_a_lease_stops_listing_keys_at_its_cap() {
+    let (machine, lease) = (&mut machine(), LeaseId(7));
+    apply(machine, vec![membership(9)]);
+    update(machine, WriteRequest::GrantWithId(lease, Duration::from_secs(60))).unwrap();
+    let put = |byte| Step::Put { key: vec![byte; 100].into(), value: Bytes::new(), expiry: Expiry::Lease(lease) };
+    transact(machine, (0..10).map(put).collect()).unwrap();
+    let read = Call::Lookup { at: ReadAt::Stale, lookup: ReadRequest::Lease(lease) };
+    // Only a complete listing would know the exact size.
+    let bytes_max = machine.options.limits.answer_bytes_max;
+    assert_eq!(capped(machine, &read, 150), Err(command::cap_exceeded(150, bytes_max)));
+    assert!(capped(machine, &read, bytes_max).is_ok());
 }

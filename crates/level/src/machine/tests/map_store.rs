@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, ScanRange};
+use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitStart};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The rows, and the last batch's log index. The index is `None` while the rows are being replaced.
@@ -74,6 +74,15 @@ impl KvStore for MapStore {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         Ok(self.read().rows.get(key).cloned())
+    }
+
+    // These two pass as little as the trait allows, so that tests notice a caller that relies on more.
+    fn inspect_start(&self, key: &[u8], see: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
+        self.inspect(key, &mut |value| see(value.map(ValueStart::of)))
+    }
+
+    fn visit_starts(&self, range: &ScanRange, count: usize, bytes: usize, see: &mut VisitStart<'_>) -> Result<()> {
+        self.visit(range, count, bytes, &mut |key, value| see(key, ValueStart::of(value)))
     }
 
     fn inspect(&self, key: &[u8], see: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
