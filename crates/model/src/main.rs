@@ -32,7 +32,7 @@ struct Cli {
     /// Check paths of any length
     #[arg(long, conflicts_with = "depth")]
     deep: bool,
-    /// Number of threads [default: all CPUs]
+    /// Number of threads [default: all CPUs, or 1 with --steps]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     threads: Option<u16>,
     /// Inject a driver bug that the checker must find
@@ -49,11 +49,13 @@ struct Cli {
 impl Cli {
     fn limits(&self, scope: &Scope) -> Limits {
         let defaults = Limits::default();
-        // With a limit on steps, the result must not depend on the speed or the load of the machine.
-        let default_time = if self.steps.is_some() { defaults.time } else { TIME_LIMIT_DEFAULT };
+        // With a limit on steps, the result must not depend on the speed or the load of the machine. With several
+        // threads, scheduling would decide which states are explored before the limit.
+        let (threads, time) =
+            if self.steps.is_some() { (1, defaults.time) } else { (defaults.threads, TIME_LIMIT_DEFAULT) };
         Limits {
-            threads: self.threads.map_or(defaults.threads, usize::from),
-            time: self.seconds.map_or(default_time, Duration::from_secs),
+            threads: self.threads.map_or(threads, usize::from),
+            time: self.seconds.map_or(time, Duration::from_secs),
             steps: self.steps.map(|steps| steps.max(scope.steps_min)),
         }
     }
@@ -145,6 +147,14 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn limit_on_steps_defaults_to_one_thread() {
+        let threads = |line: &str| Cli::parse_from(line.split(' ')).limits(&Scope::elections()).threads;
+        assert_eq!(threads("model"), Limits::default().threads);
+        assert_eq!(threads("model --steps 1000"), 1);
+        assert_eq!(threads("model --steps 1000 --threads 3"), 3);
     }
 
     #[test]

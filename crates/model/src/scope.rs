@@ -47,7 +47,7 @@ pub struct Scope {
     pub depth_max: Option<usize>,
     /// Goals that must be reached.
     pub goals: &'static [Goal],
-    /// Number of steps needed to reach the goals. Lower step limits are raised to this.
+    /// Number of steps that one thread needs to reach the goals. Lower step limits are raised to this.
     pub steps_min: usize,
 }
 
@@ -229,7 +229,7 @@ impl Scope {
             heartbeats: 1,
             is_ordered: true,
             goals: &[Goal::Elected, Goal::Committed, Goal::Installed],
-            steps_min: 1_400_000,
+            steps_min: 1_700_000,
             ..NOTHING
         }
     }
