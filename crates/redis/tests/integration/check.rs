@@ -9,7 +9,7 @@ use coracle_redis::check::{check, repair};
 
 use crate::{
     common::{Client, start},
-    lists::{ask_long, expect},
+    lists::expect,
 };
 
 async fn serve(kv: Arc<dyn Kv>) -> (Level, Client) {
@@ -69,7 +69,7 @@ async fn repair_all(db: &Level) -> Vec<Bytes> {
 }
 
 async fn add_members(client: &mut Client, count: usize) {
-    ask_long(client, "ZADD z", (0..count).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
+    client.ask_long("ZADD z", (0..count).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
 }
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn no_sequence_of_commands_counts_as_damage() {
     for (kv, rounds) in [(Arc::new(MemoryKv::new()) as Arc<dyn Kv>, 30), (old.node(0).kv(), 5)] {
         let ((db, mut client), mut random) = (serve(kv).await, fastrand::Rng::with_seed(1));
         add_members(&mut client, 300).await;
-        ask_long(&mut client, "SADD s", ["x".repeat(50_000)]).await;
+        client.ask_long("SADD s", ["x".repeat(50_000)]).await;
         for _ in 0..rounds {
             for _ in 0..25 {
                 let request = random.choice(&requests).unwrap().chars();
@@ -192,7 +192,7 @@ async fn first_layout_is_repaired_before_and_after_the_switch() {
 async fn repair_in_several_transactions_loses_no_concurrent_write() {
     let cluster = TestCluster::start(1).await;
     let (db, mut client) = serve(cluster.node(0).kv()).await;
-    ask_long(&mut client, "RPUSH l", (0..4500).map(|number| number.to_string())).await;
+    client.ask_long("RPUSH l", (0..4500).map(|number| number.to_string())).await;
     write(&db, [Step::del(rows(&db, "l").await[1].0.clone())]).await;
     let (name, _) = check(&db).await.unwrap().damaged.remove(0);
     let mut changes = db.watch(coracle_level::KeyRange::key("l")).await.unwrap();
@@ -224,7 +224,7 @@ async fn command_on_a_damaged_collection_names_the_check() {
 #[tokio::test]
 async fn list_with_gaps_keeps_them_and_gets_a_new_index() {
     let (db, mut client) = serve(Arc::new(MemoryKv::new())).await;
-    ask_long(&mut client, "RPUSH l", (0..300).map(|number| number.to_string())).await;
+    client.ask_long("RPUSH l", (0..300).map(|number| number.to_string())).await;
     run(&mut client, "LREM l 1 100; LINSERT l AFTER 200 new").await;
     assert_eq!(check(&db).await.unwrap().damaged, []);
     write(&db, [Step::del(rows(&db, "l").await[5].0.clone())]).await;

@@ -65,6 +65,15 @@ impl Client {
         self.reply().await
     }
 
+    /// Sends a request that would not fit into a line, and returns the reply.
+    pub(crate) async fn ask_long(&mut self, start: &str, rest: impl IntoIterator<Item = String>) -> String {
+        let words = start.split(' ').map(str::to_owned).chain(rest);
+        let words: Vec<String> = words.map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+        self.send(format!("*{}\r\n{}", words.len(), words.concat())).await;
+        // The longest requests take ten CPU seconds in a debug build, and other tests share the cores.
+        timeout(6 * DEADLINE, self.read()).await.expect("there is no reply")
+    }
+
     /// Repeats a request until it has the expected reply.
     pub(crate) async fn ask_until(&mut self, request: &str, expected: &str) {
         let repeated = async { while self.ask(request).await != expected {} };

@@ -8,7 +8,7 @@ use tokio::{net::TcpListener, task::yield_now, time::timeout};
 
 use crate::{
     common::{Client, DEADLINE, new_client, start},
-    lists::{ask_long, expect},
+    lists::expect,
 };
 
 /// Serves a store as a follower, whose sweeper does nothing.
@@ -81,7 +81,7 @@ async fn c27_due_fields_are_gone_for_every_reader_and_a_new_leader_purges_them()
     let mut client = Client::connect(start_follower(kv.clone()).await).await;
     client.ask("HSET h kept 1").await;
     let fields = (0..1500).flat_map(|number| [number.to_string(), "5".to_owned()]);
-    assert_eq!(ask_long(&mut client, "HSETEX h PX 1 FIELDS 1500", fields).await, ":1");
+    assert_eq!(client.ask_long("HSETEX h PX 1 FIELDS 1500", fields).await, ":1");
     client.ask_until("HLEN h", ":1").await;
     let script = r#"
         HGETALL h -> ["kept", "1"]

@@ -13,7 +13,7 @@ use coracle_level::{
 use crate::{
     common::{Client, RedisServer, new_client, start},
     hashes::{start_follower, wait_for_no_rows},
-    lists::{ask_long, expect},
+    lists::expect,
 };
 
 const LEN: usize = 1500;
@@ -22,7 +22,7 @@ const LEN: usize = 1500;
 async fn with_large_set() -> (Arc<MemoryKv>, Level, Client) {
     let kv = Arc::new(MemoryKv::new());
     let mut client = Client::connect(start_follower(kv.clone()).await).await;
-    ask_long(&mut client, "ZADD old", (0..LEN).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
+    client.ask_long("ZADD old", (0..LEN).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
     (kv.clone(), Level::new(kv), client)
 }
 
@@ -40,8 +40,8 @@ async fn small_collections_have_the_order_of_redis() {
         assert_eq!(ours.ask(request).await, redis.ask(request).await, "{request}");
     }
     for client in [&mut ours, &mut redis] {
-        ask_long(client, "SADD s", (11..400).map(|number| number.to_string())).await;
-        ask_long(client, "HSET h", (0..1000).rev().map(|number| format!("f{number}"))).await;
+        client.ask_long("SADD s", (11..400).map(|number| number.to_string())).await;
+        client.ask_long("HSET h", (0..1000).rev().map(|number| format!("f{number}"))).await;
     }
     for request in ["SSCAN s 0", "HKEYS h", "HSCAN h 0"] {
         assert_eq!(ours.ask(request).await, redis.ask(request).await, "{request}");
@@ -69,12 +69,12 @@ async fn small_collection_has_no_rows() {
 async fn range_that_exceeds_a_log_entry_is_removed() {
     let mut client = new_client().await;
     for first in (0..8000).step_by(1000) {
-        ask_long(
-            &mut client,
-            "ZADD z",
-            (first..first + 1000).flat_map(|it| [it.to_string(), format!("{:0<1000}", format!("{it}:"))]),
-        )
-        .await;
+        client
+            .ask_long(
+                "ZADD z",
+                (first..first + 1000).flat_map(|it| [it.to_string(), format!("{:0<1000}", format!("{it}:"))]),
+            )
+            .await;
     }
     expect(&mut client, "ZREMRANGEBYSCORE z 1 7000 -> :7000\nZCOUNT z -inf +inf -> :1000").await;
 }
@@ -85,7 +85,7 @@ async fn renamed_collection_survives_a_new_value_under_its_old_key_and_moves_hom
     let rows = count_rows(&db, "old").await;
     expect(&mut client, "EXPIRE old 1000 -> :1\nRENAME old new -> +OK\nSET old text -> +OK").await;
     // The store collects garbage in order, so it has passed the old key once these rows are gone.
-    ask_long(&mut client, "SADD later", (0..200).map(|number| number.to_string())).await;
+    client.ask_long("SADD later", (0..200).map(|number| number.to_string())).await;
     client.ask("DEL later").await;
     wait_for_no_rows(&db, "!redis!s+5:later").await;
     assert_eq!((count_rows(&db, "old").await, count_rows(&db, "new").await), (rows, 0));
@@ -110,7 +110,7 @@ async fn collection_that_is_deleted_before_it_has_moved_leaves_no_rows() {
 async fn clients_that_add_and_trim_cannot_outrun_the_sweeper() {
     let (_, db, mut client) = with_large_set().await;
     for _ in 0..10 {
-        ask_long(&mut client, "RPUSH l", (0..1000).map(|number| number.to_string())).await;
+        client.ask_long("RPUSH l", (0..1000).map(|number| number.to_string())).await;
         expect(&mut client, "LTRIM l -200 -1 -> +OK").await;
     }
     assert_eq!(count_rows(&db, "l").await, 1200);
@@ -165,7 +165,7 @@ async fn c30_move_that_finds_no_room_does_not_hold_up_deletions() {
     let (kv, long) = (cluster.node(0).kv(), "k".repeat(3000));
     let (db, mut client) = (Level::new(kv.clone()), Client::connect(start_follower(kv.clone()).await).await);
     for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
-        ask_long(&mut client, &format!("RPUSH {key}"), (0..LEN).map(|number| number.to_string())).await;
+        client.ask_long(&format!("RPUSH {key}"), (0..LEN).map(|number| number.to_string())).await;
     }
     for key in ["a", "b", "c", "d"] {
         expect(&mut client, &format!("RENAME {key} {key}{long} -> +OK")).await;
@@ -198,7 +198,7 @@ async fn small_value_limit_restricts_only_the_elements() {
     let long = "k".repeat(1100);
     assert!(client.ask(&format!("HSET new field {long}")).await.starts_with("-ERR value too large"));
     // The new head and the claims contain the long key.
-    assert_eq!(ask_long(&mut client, &format!("SADD {long}"), (0..300).map(|it| it.to_string())).await, ":300");
+    assert_eq!(client.ask_long(&format!("SADD {long}"), (0..300).map(|it| it.to_string())).await, ":300");
     expect(&mut client, &format!("RENAME {long} {long}2 -> +OK\nSCARD {long}2 -> :300\nHLEN h -> :100")).await;
     wait_for_no_rows(&Level::new(kv), "!redis!s+1100:").await;
 }
@@ -208,7 +208,7 @@ async fn c30_rename_is_refused_if_the_rows_would_not_fit_under_the_new_key() {
     let cluster = TestCluster::start(1).await;
     let (node, long) = (cluster.node(0), "k".repeat(4000));
     let mut client = Client::connect(start(node.kv()).await).await;
-    ask_long(&mut client, "RPUSH list", (0..LEN).map(|number| number.to_string())).await;
+    client.ask_long("RPUSH list", (0..LEN).map(|number| number.to_string())).await;
     node.set_quota(node.data_size().map(|size| size.bytes)).await.unwrap();
     let reply = client.ask(&format!("RENAME list {long}")).await;
     assert!(reply.starts_with("-OOM the collection needs"), "{reply}");

@@ -10,14 +10,6 @@ pub(crate) async fn expect(client: &mut Client, script: &str) {
     }
 }
 
-/// Sends a request that would not fit into a line.
-pub(crate) async fn ask_long(client: &mut Client, start: &str, rest: impl IntoIterator<Item = String>) -> String {
-    let words = start.split(' ').map(str::to_owned).chain(rest);
-    let words: Vec<String> = words.map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
-    client.send(format!("*{}\r\n{}", words.len(), words.concat())).await;
-    client.reply().await
-}
-
 #[tokio::test]
 async fn searches_start_at_the_chosen_end() {
     let script = r#"
@@ -64,7 +56,7 @@ async fn pops_take_the_first_list_with_elements() {
 async fn changes_larger_than_an_entry_keep_the_elements_and_the_expiry() {
     let (mut client, element) = (new_client().await, |number: usize| format!("{number:0>4000}"));
     for part in 0..8 {
-        ask_long(&mut client, "RPUSH l", (500 * part..500 * (part + 1)).map(element)).await;
+        client.ask_long("RPUSH l", (500 * part..500 * (part + 1)).map(element)).await;
     }
     let script = format!(
         r#"

@@ -7,7 +7,7 @@ use coracle_level::{Level, procedure::CollectionHead};
 use crate::{
     common::{Client, new_client, start},
     hashes::wait_for_no_rows,
-    lists::{ask_long, expect},
+    lists::expect,
 };
 
 /// Starts a cluster with format 3.
@@ -35,8 +35,8 @@ async fn both_layouts_give_the_same_replies() {
 #[tokio::test]
 async fn c26_collections_are_converted_after_the_switch_and_dead_rows_are_deleted() {
     let (cluster, mut client) = start_old_cluster().await;
-    ask_long(&mut client, "ZADD z", (0..300).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
-    ask_long(&mut client, "SADD dead", (0..2500).map(|number| number.to_string())).await;
+    client.ask_long("ZADD z", (0..300).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
+    client.ask_long("SADD dead", (0..2500).map(|number| number.to_string())).await;
     for request in ["HSET h a 1 b 2", "EXPIRE h 1000", "RPUSH l b c", "LPUSH l a", "SET dead text"] {
         client.ask(request).await;
     }

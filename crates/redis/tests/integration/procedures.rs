@@ -31,13 +31,6 @@ async fn start_cluster() -> (TestCluster, Vec<SocketAddr>) {
     (cluster, addresses)
 }
 
-/// Sends a request with many words, which would not fit into a line.
-async fn ask_words(client: &mut Client, words: impl IntoIterator<Item = String>) -> String {
-    let words: Vec<String> = words.into_iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
-    client.send(format!("*{}\r\n{}", words.len(), words.concat())).await;
-    client.reply().await
-}
-
 #[tokio::test]
 async fn c22_forwarded_procedures_run_exactly_once_while_the_leader_crashes() {
     const EACH: usize = 40;
@@ -161,7 +154,7 @@ async fn large_effects_and_replies_span_several_entries() {
     let mut client = Client::connect(addresses[1]).await;
     let value = |number: usize| format!("{number}").repeat(900_000);
     for number in 0..8 {
-        let reply = ask_words(&mut client, ["RPUSH".to_owned(), "big".to_owned(), value(number)]).await;
+        let reply = client.ask_long("RPUSH big", [value(number)]).await;
         assert_eq!(reply, format!(":{}", number + 1));
     }
     assert_eq!(client.ask("RENAME big renamed").await, "+OK");
@@ -202,7 +195,7 @@ async fn nothing_is_popped_for_a_client_whose_node_has_crashed() {
 async fn command_takes_a_hundred_thousand_arguments() {
     let mut client = new_client().await;
     let members = (0..100_000).map(|number| format!("member:{number}"));
-    assert_eq!(ask_words(&mut client, ["SADD", "s"].map(str::to_owned).into_iter().chain(members)).await, ":100000");
+    assert_eq!(client.ask_long("SADD s", members).await, ":100000");
     assert_eq!(client.ask("SCARD s").await, ":100000");
 }
 
@@ -247,8 +240,8 @@ async fn flush_takes_effect_at_one_point_among_concurrent_writes() {
 async fn follower_runs_a_procedure_that_is_too_large_to_forward() {
     let (_cluster, addresses) = start_cluster().await;
     let mut client = Client::connect(addresses[1]).await;
-    let words = ["EVAL", "return redis.call('INCRBY', 'count', #ARGV)", "0"].map(str::to_owned);
-    assert_eq!(ask_words(&mut client, words.into_iter().chain(vec!["x".repeat(1 << 20); 8])).await, ":8");
+    let words = ["return redis.call('INCRBY', 'count', #ARGV)", "0"].map(str::to_owned);
+    assert_eq!(client.ask_long("EVAL", words.into_iter().chain(vec!["x".repeat(1 << 20); 8])).await, ":8");
 }
 
 #[tokio::test]

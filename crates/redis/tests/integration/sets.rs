@@ -2,10 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    common::new_client,
-    lists::{ask_long, expect},
-};
+use crate::{common::new_client, lists::expect};
 
 fn members(reply: &str) -> Vec<String> {
     reply.split('"').skip(1).step_by(2).map(str::to_owned).collect()
@@ -51,8 +48,8 @@ async fn move_of_a_member_that_the_target_has_keeps_its_watch() {
 #[tokio::test]
 async fn long_members_differ_in_their_last_byte() {
     let (mut client, long) = (new_client().await, |end| format!("{}{end}", "m".repeat(100_000)));
-    assert_eq!(ask_long(&mut client, "SADD s", [long(1), long(2), long(1)]).await, ":2");
-    assert_eq!(ask_long(&mut client, "SREM s", [long(1), long(3)]).await, ":1");
+    assert_eq!(client.ask_long("SADD s", [long(1), long(2), long(1)]).await, ":2");
+    assert_eq!(client.ask_long("SREM s", [long(1), long(3)]).await, ":1");
     assert_eq!(client.ask("SUNIONSTORE copy s").await, ":1");
     assert!(members(&client.ask("SPOP copy").await) == [long(2)]);
 }
@@ -73,7 +70,7 @@ async fn repetitions_cover_a_small_set_evenly_and_have_a_limit() {
 #[tokio::test]
 async fn pops_from_a_large_set_are_distinct_and_spread_out() {
     let (mut client, mut popped) = (new_client().await, Vec::new());
-    ask_long(&mut client, "SADD s user:", (0..5000).map(|number| format!("user:{number:04}"))).await;
+    client.ask_long("SADD s user:", (0..5000).map(|number| format!("user:{number:04}"))).await;
     for request in ["SPOP s"; 100].into_iter().chain(["SPOP s 200"]) {
         popped.extend(members(&client.ask(request).await));
     }

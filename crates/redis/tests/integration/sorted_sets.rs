@@ -33,13 +33,6 @@ pub(crate) async fn compare(requests: &str) {
     }
 }
 
-/// Sends a request that is too long for a line, and returns the reply.
-async fn ask_long(client: &mut Client, request: &str) -> String {
-    let words: Vec<String> = request.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
-    client.send(format!("*{}\r\n{}", words.len(), words.concat())).await;
-    client.reply().await
-}
-
 /// Returns two clients of a new, empty store.
 pub(crate) async fn two_clients() -> (Client, Client) {
     let address = start(Arc::new(MemoryKv::new())).await;
@@ -151,10 +144,10 @@ async fn members_can_be_longer_than_keys() {
     let mut client = new_client().await;
     for len in [5000, 100_000] {
         let name = "x".repeat(len);
-        assert_eq!(ask_long(&mut client, &format!("ZADD z 1 {name}a 2 {name}b")).await, ":2");
-        assert_eq!(ask_long(&mut client, &format!("ZINCRBY z 2 {name}a")).await, "\"3\"");
+        assert_eq!(client.ask_long(&format!("ZADD z 1 {name}a 2 {name}b"), []).await, ":2");
+        assert_eq!(client.ask_long(&format!("ZINCRBY z 2 {name}a"), []).await, "\"3\"");
         assert_eq!(client.ask("ZINTERSTORE y 2 z z").await, ":2");
-        assert_eq!(ask_long(&mut client, &format!("ZRANK y {name}a")).await, ":1");
+        assert_eq!(client.ask_long(&format!("ZRANK y {name}a"), []).await, ":1");
         assert!(client.ask("ZPOPMAX z 2").await == format!(r#"["{name}a", "3", "{name}b", "2"]"#));
     }
 }
@@ -162,7 +155,7 @@ async fn members_can_be_longer_than_keys() {
 #[tokio::test]
 async fn commands_take_a_hundred_thousand_arguments() {
     let mut client = new_client().await;
-    assert_eq!(ask_long(&mut client, &zadd("z", 50_000, |number| 50_000 - number)).await, ":50000");
+    assert_eq!(client.ask_long(&zadd("z", 50_000, |number| 50_000 - number), []).await, ":50000");
     assert_eq!(client.ask("ZRANK z m20000").await, ":29999");
     assert_eq!(client.ask("ZREMRANGEBYSCORE z 1000 (11000").await, ":10000");
     assert_eq!(client.ask("ZRANGE z 19999 19999").await, r#"["m20000"]"#);
