@@ -67,7 +67,7 @@ impl Budget {
     /// Hands out the free places.
     pub(super) fn advance_line(&self) {
         let (mut state, mut granted, mut at) = (self.0.line.0.lock(), Vec::new(), 0);
-        while self.gauge(Pool::LargeCalls).bytes.load(SeqCst) <= LARGE_CALLS_BYTES_MAX
+        while self.gauge(Pool::LargeCalls).bytes.load(SeqCst) < LARGE_CALLS_BYTES_MAX
             && let Some(first) = state.owners.get_mut(at).and_then(|(_, waiters)| waiters.first_entry())
         {
             let mut place = first.get().account.reservation(Purpose::LargeCall);

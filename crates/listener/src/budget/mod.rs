@@ -43,10 +43,11 @@ const POSSIBLE_BYTES: usize = 24 << 20;
 /// Ceiling for small calls in the node's queue. A follower forwards 8 MiB at a time, and rejects everybody's commands
 /// that wait 2 s behind those. One owner's shares of both kinds therefore stay below twice that.
 const SMALL_CALLS_BYTES_MAX: usize = 8 << 20;
-/// Ceiling for large calls in the node's queue. An owner gets half of it, and one further call.
+/// Ceiling for large calls in the node's queue. An owner may add a call while it holds less than half of this.
 const LARGE_CALLS_BYTES_MAX: usize = 10 << 20;
-/// No call counts for more, so that one owner's calls cannot reach [`LARGE_CALLS_BYTES_MAX`].
-const CALL_BYTES_MAX: usize = 4 << 20;
+/// No call counts for more, so that one owner's calls cannot reach [`LARGE_CALLS_BYTES_MAX`]. A call this large may
+/// stand for any amount of work, so it fills its owner's share.
+const CALL_BYTES_MAX: usize = LARGE_CALLS_BYTES_MAX / 2;
 
 /// The use of reserved memory, which determines how much of the budget it can take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,8 +199,9 @@ impl Budget {
     fn threshold(&self, purpose: Purpose, is_small: bool, own: usize, (held, bytes): (usize, usize)) -> Option<usize> {
         let rule = self.rule(purpose, is_small);
         match purpose {
-            // If a call had to fit, a steady flow of smaller ones would starve it.
-            Purpose::LargeCall => rule.threshold(own, 0),
+            // If a call had to fit, a steady flow of smaller ones would starve it. The extra byte makes both the
+            // ceiling and the share exclusive.
+            Purpose::LargeCall => rule.threshold(own + 1, 0),
             Purpose::Read if self.may_use_read_reserve(own, held, bytes) => {
                 rule.threshold(own, bytes).max(Rule { ceiling: self.sixteenths(11), ratio: 4 }.threshold(own, bytes))
             }

@@ -54,7 +54,7 @@ async fn c34_user_leaves_room_for_others_however_many_connections_it_has() {
         let budget = Budget::new(256 * MIB);
         let greedy = Vec::from_iter((0..10).map(|_| connect(&budget, Some(1), false)));
         let held = Vec::from_iter(greedy.iter().map(|client| fill(&client.account, purpose, MIB)));
-        assert!(held[0].len() >= 6 && held[1].is_empty(), "{purpose:?}");
+        assert!(held[0].len() >= 5 && held[1].is_empty(), "{purpose:?}");
         assert!(connect(&budget, Some(2), false).account.try_reserve(purpose, 4 * MIB).is_ok(), "{purpose:?}");
         drop(held);
         assert_eq!(budget.bytes(), 0);
@@ -207,7 +207,7 @@ fn fill_queue(account: &Account, call_bytes: usize) -> Vec<Reservation> {
 
 #[tokio::test(start_paused = true)]
 async fn c34_small_and_large_calls_do_not_wait_for_each_other() {
-    for (first, second) in [(4 << 10, 12 * MIB), (12 * MIB, 4 << 10)] {
+    for (first, second) in [(4 << 10, 4 * MIB), (12 * MIB, 4 << 10)] {
         let budget = Budget::new(256 * MIB);
         let clients = Vec::from_iter((0..40).map(|_| connect(&budget, None, false)));
         let _calls = Vec::from_iter(clients.iter().flat_map(|it| fill_queue(&it.account, first)));
@@ -216,12 +216,19 @@ async fn c34_small_and_large_calls_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn c34_call_as_large_as_a_users_share_fills_it() {
+    let greedy = connect(&Budget::new(256 * MIB), Some(1), false);
+    let places = [5 * MIB - 1, 5 * MIB, 100 * MIB].map(|bytes| fill_queue(&greedy.account, bytes).len());
+    assert_eq!(places, [2, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn c34_one_users_calls_leave_room_for_the_largest_call() {
     let budget = Budget::new(256 * MIB);
     let greedy = connect(&budget, Some(1), false);
-    let mut calls = fill_queue(&greedy.account, 100 << 10);
-    calls.pop();
-    calls.extend(fill_queue(&greedy.account, 12 * MIB));
+    let _almost_its_share = greedy.account.try_reserve(Purpose::LargeCall, CALL_BYTES_MAX - 1).unwrap();
+    let largest = fill_queue(&greedy.account, 12 * MIB);
+    assert_eq!(largest.len(), 1);
     assert_eq!(fill_queue(&connect(&budget, Some(2), false).account, 12 * MIB).len(), 1);
 }
 
