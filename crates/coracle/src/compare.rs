@@ -150,7 +150,7 @@ impl Node {
     /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
     ///
     /// # Errors
-    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (13 for a typed one),
+    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (15 for a typed one),
     /// [`Error::Unavailable`] if the request was not committed in time, and [`Error::Closed`] if the node has stopped.
     pub async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision> {
         let format = self.comparison_feed()?.format();

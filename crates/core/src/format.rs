@@ -22,9 +22,9 @@ pub enum ClusterFormat {
     V0_1_2 = 9,
     /// Adds checked commands, a lossless encoding, skips, early migrations, withdrawn deadlines and replica comparison
     /// to typed state machines. The key-value store gains unlimited range deletes, and limits the bytes that one entry
-    /// reads. It also gains a margin above the quota, history that expires without writes, given-up states, and
-    /// the third collection layout.
-    V0_1_3 = 14,
+    /// reads. It also gains a margin above the quota, history that expires without writes, given-up states, the third
+    /// collection layout, and smaller expiry steps for long keys.
+    V0_1_3 = 15,
 }
 
 impl ClusterFormat {
@@ -38,7 +38,7 @@ impl ClusterFormat {
             1 => Some(ClusterFormat::V0_1_0),
             3 => Some(ClusterFormat::V0_1_1),
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
-            14 => Some(ClusterFormat::V0_1_3),
+            15 => Some(ClusterFormat::V0_1_3),
             _ => None,
         }
     }

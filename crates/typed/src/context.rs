@@ -64,7 +64,7 @@ impl ApplyContext {
     }
 
     /// Withdraws one request for `deadline`. Other requests for the same time remain, so call this once for each
-    /// request. Does nothing if the deadline has passed, or was requested before cluster format 14.
+    /// request. Does nothing if the deadline has passed, or was requested before cluster format 15.
     pub fn cancel_wake(&mut self, deadline: LogTime) {
         match self.deadlines.iter().position(|requested| *requested == deadline) {
             Some(at) => _ = self.deadlines.remove(at),

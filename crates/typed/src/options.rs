@@ -59,7 +59,7 @@ macro_rules! option_setters {
         /// is the last resort for an entry that stops the group, and that no fixed release can apply.
         ///
         /// Restart each stopped node with this option. Such a node answers nothing until it has recorded the skip in
-        /// the log, which needs a quorum and cluster format 14. A replica that has applied the entry then rebuilds its
+        /// the log, which needs a quorum and cluster format 15. A replica that has applied the entry then rebuilds its
         /// state without it, or stops and explains how to do so.
         ///
         /// A node refuses to start if its log does not reach `index`, unless it is empty and joins a cluster. Remove
@@ -69,7 +69,7 @@ macro_rules! option_setters {
             self.configure(|options| options.skips.extend([index]))
         }
 
-        /// Accepts losing the data up to `index` that this code has skipped: commands from before cluster format 14
+        /// Accepts losing the data up to `index` that this code has skipped: commands from before cluster format 15
         /// that it cannot decode, and fields that seem to have been renamed. Until then, such data raises an alarm, and
         /// blocks log compaction.
         #[must_use]

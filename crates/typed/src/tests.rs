@@ -53,7 +53,7 @@ impl<const VERSION: u32> TypedMachine for Diary<VERSION> {
 }
 
 fn members(ids: &[u64]) -> Entry {
-    members_in(14, ids)
+    members_in(15, ids)
 }
 
 fn members_in(format: u32, ids: &[u64]) -> Entry {
@@ -182,7 +182,7 @@ fn c20_only_a_checked_command_stops_the_replica() {
 }
 
 #[test]
-fn c26_entries_and_rows_of_format_10_do_not_appear_before_it() {
+fn c26_entries_and_rows_of_format_15_do_not_appear_before_it() {
     let mut machine = Typed::new(Diary::<2>::default());
     apply(&mut machine, [members_in(9, &[1]), prelude()[1].clone(), announce(1, 2)]).unwrap();
     let newer = [Command::Migrate(2).encode(), Command::Skip(Index(2)).encode(), encode_comparison_start(false)];
@@ -242,7 +242,7 @@ fn store(ledger: &mut Ledger, rows: &mut Rows) {
 #[test]
 fn c27_withdrawing_a_shared_deadline_keeps_the_other_request() {
     let at = LogTime::from_millis(5);
-    for (format, remaining) in [(14, [Some(at), None]), (9, [Some(at); 2])] {
+    for (format, remaining) in [(15, [Some(at), None]), (9, [Some(at); 2])] {
         let mut ledger = Ledger::load(Link::new::<Diary<1>>(1), Rows::new(), false).unwrap();
         ledger.step::<u64>(Index(1), &members_in(format, &[1])).unwrap();
         let mut wake = |change: fn(&mut ApplyContext, LogTime)| {

@@ -46,7 +46,7 @@ pub enum Command<'a> {
 }
 
 impl<'a> Command<'a> {
-    /// Returns whether the command exists before cluster format 14.
+    /// Returns whether the command exists before cluster format 15.
     #[inline]
     pub fn is_legacy(&self) -> bool {
         !matches!(self, Command::Apply { encoding: Encoding::Lossless, .. } | Command::Migrate(_) | Command::Skip(_))

@@ -25,7 +25,7 @@ use super::{TypedError, chores};
 
 /// Backoff before retrying a command whose session was full: about the time to commit the earlier commands.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
-pub(super) const UNCONFIRMED: &str = "a skipped entry is not recorded in the log yet, which needs a quorum and cluster format 14; upgrade or remove members that run 0.1.2 or are lost";
+pub(super) const UNCONFIRMED: &str = "a skipped entry is not recorded in the log yet, which needs a quorum and cluster format 15; upgrade or remove members that run 0.1.2 or are lost";
 
 /// State that all typed handles on a node share.
 pub(crate) struct TypedClient {

@@ -79,7 +79,7 @@ pub enum Call {
     CloseSession(SessionId),
     /// Runs a read only if its answer, and each value that it loads, fits in memory that the caller has reserved.
     /// Otherwise it fails with [`Error::LimitExceeded`] for [`Call::CAP`], which names the size to try next. Only a
-    /// local replica supports this.
+    /// local replica supports this. Values are not checked if the cap is at least `answer_bytes_max`.
     #[doc(hidden)]
     Capped {
         /// Maximum encoded answer size.

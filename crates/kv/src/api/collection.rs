@@ -21,7 +21,7 @@ pub const SPACES: &[u8] = b"!redis!d";
 /// the elements until the collection's key takes over.
 pub const GUARDS: &[u8] = b"!redis!g";
 
-/// Prefix for claims, from cluster format 14 on. A claim holds a head, and owns the elements under one key and version,
+/// Prefix for claims, from cluster format 15 on. A claim holds a head, and owns the elements under one key and version,
 /// also after their collection was renamed.
 #[doc(hidden)]
 pub const CLAIMS: &[u8] = b"!redis!tw";

@@ -19,8 +19,8 @@ pub mod unsupported {
     pub const ACCOUNTS: &str = "this change requires cluster format 9; upgrade all members";
     pub const FIRST_LAYOUT: &str = "cannot write a Redis collection in the layout from before cluster format 7; \
                                     use the Redis port or a current version of `coracle load`";
-    /// Follows [`FIRST_LAYOUT`] from cluster format 14 on, which tells `coracle load` that heads may hold elements.
-    pub const PACKED_LAYOUT: &str = " (cluster format 14 or later)";
+    /// Follows [`FIRST_LAYOUT`] from cluster format 15 on, which tells `coracle load` that heads may hold elements.
+    pub const PACKED_LAYOUT: &str = " (cluster format 15 or later)";
 }
 
 /// An error from a key-value operation.

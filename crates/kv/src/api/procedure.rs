@@ -39,7 +39,7 @@ fn program() -> UserId {
     UserId::PROGRAM
 }
 
-/// The part of the margin above the quota that [`Effects`] may fill, from cluster format 14 on (C30).
+/// The part of the margin above the quota that [`Effects`] may fill, from cluster format 15 on (C30).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Margin {
     /// The quota applies.
@@ -224,12 +224,12 @@ pub trait StateReader: Send + Sync {
     /// Returns whether the replica has applied the switch to cluster format 9.
     fn is_supported(&self) -> bool;
 
-    /// Returns whether the replica has applied the switch to cluster format 14, which adds the [`Margin`].
+    /// Returns whether the replica has applied the switch to cluster format 15, which adds the [`Margin`].
     fn has_margin(&self) -> bool {
         false
     }
 
-    /// Returns whether the replica has applied the switch to cluster format 14, which adds the third collection
+    /// Returns whether the replica has applied the switch to cluster format 15, which adds the third collection
     /// layout.
     fn has_third_layout(&self) -> bool {
         false

@@ -88,7 +88,7 @@ pub enum Step {
     Clear {
         /// The range.
         range: KeyRange,
-        /// Maximum number of keys to delete, in key order, or `None` for all. Before cluster format 14, a transaction
+        /// Maximum number of keys to delete, in key order, or `None` for all. Before cluster format 15, a transaction
         /// can delete at most 100,000 keys this way.
         limit: Option<u32>,
         /// Whether `limit` counts from the upper bound.

@@ -85,7 +85,7 @@ impl LevelMachine {
         }
         Ok(Some(match Message::decode(data) {
             Ok(Message::Claim { .. } | Message::Start(Trigger::Room { .. })) if self.format < V0_1_3 => {
-                encode_reply(&Err(Error::Protocol("giving up a state requires cluster format 14".to_owned())))
+                encode_reply(&Err(Error::Protocol("giving up a state requires cluster format 15".to_owned())))
             }
             Ok(Message::Claim { round, node }) => {
                 comparison::encode_reply(self.comparisons.table.claim(round, node, self.expiry.time()))

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::api::{KeyRange, limits::within};
 
-/// Maximum number of bytes that a command reads, from cluster format 14 on. Like the costs below, it is part of the
+/// Maximum number of bytes that a command reads, from cluster format 15 on. Like the costs below, it is part of the
 /// format.
 pub(super) const READ_BYTES_MAX: usize = 256 << 20;
 /// Cost per key found in a range, besides its key and value.

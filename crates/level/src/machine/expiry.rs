@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | time | `t` | version byte, log time as of the last time entry |
 //! | expiring key | `e`, deadline, key | version byte |
-//! | summary, from format 9 on | `x` | version byte, number of expiring keys, and during a backlog the number added since the last time entry |
+//! | summary, from format 9 on | `x` | version byte, number of expiring keys, and during a backlog the cost of those added since the last time entry |
 //!
 //! A value's header holds its key's expiry. The rows for expiring and leased keys are only secondary indexes, so
 //! snapshots omit them.
@@ -51,12 +51,14 @@ const LEASED_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys and leases deleted per time entry before format 9. From then on, it applies to each lease's
 /// keys.
 const EXPIRED_MAX: usize = 10_000;
-/// Number of keys with a deadline deleted per time entry, from format 9 on. Leases have a separate budget of the same
-/// size.
+/// A time entry's budget for keys with a deadline, in short keys, from format 9 on. Leases have a separate budget of
+/// the same size.
 pub(super) const EXPIRED_STEP: usize = 1000;
-/// Size of the values with a deadline after which a time entry stops deleting them, from format 14 on.
+/// Key bytes per unit of [cost](Expiry::key_cost). Deleting a key changes up to five rows that contain it.
+const KEY_UNIT_BYTES: usize = 128;
+/// Size of the values with a deadline after which a time entry stops deleting them, from format 15 on.
 const EXPIRED_BYTES: usize = 16 << 20;
-/// Maximum number of extra keys that a time entry deletes to keep up with writes since the previous time entry.
+/// Maximum extra budget for a time entry to keep up with writes since the previous time entry.
 const CATCH_UP_MAX: u64 = 100_000;
 
 /// Counters that cluster format 9 stores.
@@ -100,11 +102,13 @@ pub(super) struct Expiry {
     next_key: Option<(LogTime, Bytes)>,
     /// A lease whose keys the last time entry only partly deleted, and the last key deleted.
     ending_lease: Option<(u64, Bytes)>,
-    /// The number of expiring keys added since the last time entry, if that entry left due keys or leases behind. The
-    /// next time entry deletes that many more, so clients cannot add keys faster than they are deleted.
+    /// The cost of the expiring keys added since the last time entry, if that entry left due keys or leases behind. The
+    /// next time entry deletes that much more, so clients cannot add keys faster than they are deleted.
     backlog: Option<u64>,
     /// Whether cluster format 9 is active.
     is_unlimited: bool,
+    /// Whether a key's cost depends on its length, as it does from format 15 on.
+    weighs_keys: bool,
     /// The summary as last written to the store.
     written: Option<Summary>,
     pub(super) leases: Leases,
@@ -216,13 +220,18 @@ impl Expiry {
         })
     }
 
+    /// Returns a key's cost against a time entry's budget.
+    fn key_cost(&self, key: &[u8]) -> usize {
+        if self.weighs_keys { (key.len() / KEY_UNIT_BYTES).max(1) } else { 1 }
+    }
+
     /// Replaces a key's expiry.
     pub(super) fn set_key(&mut self, key: &[u8], before: KeyExpiry, after: KeyExpiry, batch: &mut Batch) {
         if before == after {
             return;
         }
         if before == KeyExpiry::Never {
-            self.backlog = self.backlog.map(|added| CATCH_UP_MAX.min(added.saturating_add(1)));
+            self.backlog = self.backlog.map(|added| CATCH_UP_MAX.min(added.saturating_add(self.key_cost(key) as u64)));
         }
         for (expiry, is_added) in [(before, false), (after, true)] {
             let Some(row) = index_row(key, expiry) else { continue };
@@ -242,24 +251,25 @@ impl Expiry {
         }
     }
 
-    /// Returns the index rows for up to `max` keys whose deadline has passed. The caller deletes the keys.
-    fn take_due_rows(&mut self, kv: &dyn KvStore, max: usize) -> Result<Vec<Bytes>> {
+    /// Returns the index rows for due keys, until their cost uses up `room`. The caller deletes the keys.
+    fn take_due_rows(&mut self, kv: &dyn KvStore, mut room: usize) -> Result<Vec<Bytes>> {
         let mut due = Vec::new();
         let Some((_, first)) = self.next_key.take_if(|(next, _)| *next <= self.time) else { return Ok(due) };
         let rows = ScanRange { from: Bound::Included(first), ..layout::all(EXPIRING_KEY) };
         layout::visit(kv, rows, FIRST_SCAN_ROWS, |row, _| {
-            if parse_numbered(row)?.0 > self.time.as_millis() || due.len() == max {
+            let (deadline, key) = parse_numbered(row)?;
+            if deadline > self.time.as_millis() || room == 0 {
                 self.next_key = Some(position(row)?);
                 return Ok(false);
             }
+            room = room.saturating_sub(self.key_cost(key));
             due.push(Bytes::copy_from_slice(row));
             Ok(true)
         })?;
         Ok(due)
     }
 
-    /// Adds expired leases' keys to `keys`, until about `room` keys and leases are taken. Returns the leases that have
-    /// no keys left.
+    /// Adds expired leases' keys to `keys`, until their cost uses up `room`. Returns the leases that have no keys left.
     fn take_due_leases(&mut self, kv: &dyn KvStore, mut room: usize, keys: &mut Vec<Bytes>) -> Result<Vec<u64>> {
         let mut ended = Vec::new();
         for (id, owned) in self.leases.expired(self.time) {
@@ -270,15 +280,18 @@ impl Expiry {
             let max = if self.is_unlimited { EXPIRED_MAX } else { room };
             // No key can be attached to an expired lease, so none can precede the keys already deleted.
             let first = self.ending_lease.take().filter(|(ending, _)| *ending == id).unwrap_or_default().1;
+            let mut cost = 0;
             for key in leases::keys_from(kv, id, &first).take(max.min(owned)) {
-                keys.push(key?);
+                let key = key?;
+                cost += self.key_cost(&key);
+                keys.push(key);
             }
             if owned <= max {
                 ended.push(id);
             } else {
                 self.ending_lease = keys.last().map(|last| (id, last.clone()));
             }
-            room = room.saturating_sub(owned.max(1));
+            room = room.saturating_sub(cost.max(1));
         }
         Ok(ended)
     }
@@ -289,7 +302,8 @@ impl Table for Expiry {
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
         let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
-        let is_unlimited = format::load(kv)?.0 >= V0_1_2;
+        let format = format::load(kv)?.0;
+        let is_unlimited = format >= V0_1_2;
         let written = kv.get(&[SUMMARY])?.map(|value| Summary::decode(&value)).transpose()?;
         if written.is_some() && !is_unlimited {
             return Err(damaged(&[SUMMARY], "it needs cluster format 9"));
@@ -310,6 +324,7 @@ impl Table for Expiry {
             ending_lease: None,
             backlog: written.and_then(|summary| summary.backlog),
             is_unlimited,
+            weighs_keys: format >= V0_1_3,
             written,
             leases,
         };
@@ -324,6 +339,7 @@ impl Table for Expiry {
     }
 
     fn set_format(&mut self, format: ClusterFormat, batch: &mut Batch) {
+        self.weighs_keys = format >= V0_1_3;
         if format >= V0_1_2 && !std::mem::replace(&mut self.is_unlimited, true) {
             self.leases.store_keys(batch);
         }
@@ -445,12 +461,15 @@ impl LevelMachine {
         let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - due.len() };
         let ended = expiry.take_due_leases(&*self.kv, room, &mut leased)?;
         let (mut transaction, mut left) = (Transaction::new(self.values(), Revision(index), None), None);
-        for (deleted, row) in due.iter().enumerate() {
-            if self.format >= V0_1_3 && deleted > catch_up && self.meter.used() >= EXPIRED_BYTES {
+        let mut cost = 0;
+        for row in &due {
+            if self.format >= V0_1_3 && cost > catch_up && self.meter.used() >= EXPIRED_BYTES {
                 left = Some(position(row)?);
                 break;
             }
-            transaction.delete(parse_numbered(row)?.1)?;
+            let (_, key) = parse_numbered(row)?;
+            cost += self.expiry.key_cost(key);
+            transaction.delete(key)?;
         }
         let changes = delete_keys(transaction, &leased)?;
         self.expiry.next_key = left.or(self.expiry.next_key.take());

@@ -57,7 +57,7 @@ pub(super) fn check<'a>(
         Ok(Request::Update(WriteRequest::History(HistoryCommand::Shrink { .. }), _))
             if format < ClusterFormat::V0_1_3 =>
         {
-            "shrinking the history requires cluster format 14"
+            "shrinking the history requires cluster format 15"
         }
         _ => return request,
     };

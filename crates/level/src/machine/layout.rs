@@ -9,7 +9,7 @@
 //! | cluster format | `f` | version byte, format |
 //!
 //! The rows added by format 3 are described in `expiry`, `leases`, `pins`, `deletions`, `users` and `owners`, and those
-//! added by format 9 in `size`, `comparison`, `garbage`, `key_counts` and `history`. Format 14 adds `hidden`.
+//! added by format 9 in `size`, `comparison`, `garbage`, `key_counts` and `history`. Format 15 adds `hidden`.
 //!
 //! Integers are big-endian, so that rows sort numerically. Value headers use varints; see `head`. In an escaped key,
 //! each 0 byte is followed by 255, and two 0 bytes terminate the key. Escaped keys therefore sort like the originals,

@@ -45,7 +45,7 @@ pub struct ProcedureFeed {
     pins: Arc<Pins>,
     users: UserFeed,
     is_supported: AtomicBool,
-    /// Whether the cluster format is at least 14.
+    /// Whether the cluster format is at least 15.
     is_v0_1_3: AtomicBool,
     /// Odd while the state is incomplete.
     epoch: AtomicU64,

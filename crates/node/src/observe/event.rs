@@ -36,7 +36,7 @@ pub enum NodeEvent {
         /// The cause, and how to fix it.
         reason: String,
     },
-    /// A typed state machine has skipped a committed command from before cluster format 14, because it cannot decode
+    /// A typed state machine has skipped a committed command from before cluster format 15, because it cannot decode
     /// it. The log is not compacted past the command until the application accepts that.
     CommandSkipped {
         /// The command's log index.

@@ -29,7 +29,7 @@ const UNINDEXED_LEN_MAX: u64 = 128;
 pub struct Destination {
     /// Whether the cluster has format 9, and so requires the versioned layout.
     pub is_versioned: bool,
-    /// Whether the cluster has format 14, and so stores a small collection in its head.
+    /// Whether the cluster has format 15, and so stores a small collection in its head.
     pub is_packing: bool,
     /// Whether the user may write only its own keys, and no guards or timers.
     pub is_restricted: bool,

@@ -4,7 +4,7 @@
 //! not contain its collections' rows, and may contain rows from unrelated collections. Before cluster format 9, the key
 //! holds a marker instead of a head, and the rows have another layout.
 //!
-//! From cluster format 14 on, a small collection has no rows. Shortly after a rename or a large range removal, a
+//! From cluster format 15 on, a small collection has no rows. Shortly after a rename or a large range removal, a
 //! collection's rows lie in [several ranges](Collection::parts).
 
 mod copier;

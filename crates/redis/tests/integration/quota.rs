@@ -41,7 +41,7 @@ async fn is_refused(client: &mut Client, request: &str) -> bool {
 
 #[tokio::test]
 async fn c30_quota_refuses_what_redis_refuses_above_maxmemory() {
-    let (server, (_cluster, mut client)) = (RedisServer::start(), full_store(14).await);
+    let (server, (_cluster, mut client)) = (RedisServer::start(), full_store(15).await);
     let mut redis = server.connect().await;
     set_up(&mut redis).await;
     assert_eq!(redis.ask("CONFIG SET maxmemory 1").await, "+OK");
@@ -82,7 +82,7 @@ async fn c30_quota_refuses_what_redis_refuses_above_maxmemory() {
 
 #[tokio::test]
 async fn c30_strictest_command_decides_for_a_transaction() {
-    let (_cluster, mut client) = full_store(14).await;
+    let (_cluster, mut client) = full_store(15).await;
     let allowed = r##"EVAL "#!lua flags=allow-oom\nreturn redis.call('SET', 'a', 'v')" 0"##;
     for (second, expected) in [("SET b v", true), ("XREADGROUP GROUP workers one STREAMS jobs >", false)] {
         for request in ["MULTI", allowed, second] {
@@ -94,7 +94,7 @@ async fn c30_strictest_command_decides_for_a_transaction() {
 
 #[tokio::test]
 async fn c30_greedy_script_stops_neither_consumers_nor_new_scripts() {
-    let (cluster, mut client) = full_store(14).await;
+    let (cluster, mut client) = full_store(15).await;
     let mut key = 0;
     for bytes in (0..20).rev().map(|power| 1 << power) {
         let script = r##""#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], string.rep('x', ARGV[1]))""##;

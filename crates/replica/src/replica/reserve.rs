@@ -21,7 +21,7 @@ const COST: u64 = 3;
 const OVERDRAFT_BYTES: u64 = 4 << 20;
 /// Marks the nonce of a report. The other bits hold the applied index.
 const REPORT: u64 = 1 << 63;
-/// Marks a report of the margin, from a node that has no room. Only sent from cluster format 14 on.
+/// Marks a report of the margin, from a node that has no room. Only sent from cluster format 15 on.
 const MARGIN: u64 = 1 << 62;
 /// Minimum time between two reports of a room that has barely changed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);

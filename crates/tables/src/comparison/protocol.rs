@@ -39,7 +39,7 @@ pub enum Message {
         leader: u64,
         members: Vec<Member>,
     },
-    /// Asks whether a round has allowed `node` to give up its state (C35). Needs cluster format 14.
+    /// Asks whether a round has allowed `node` to give up its state (C35). Needs cluster format 15.
     Claim {
         round: u64,
         node: u64,
@@ -53,7 +53,7 @@ pub enum Trigger {
     /// Joins an operator's open round, and replaces a periodic one, which hashes slowly.
     Operator { trusts_majority: bool },
     /// Verifies the other replicas, so that `node` may give up its state. Replaces only a periodic round, and needs
-    /// cluster format 14.
+    /// cluster format 15.
     Room { node: u64 },
 }
 

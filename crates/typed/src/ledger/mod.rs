@@ -58,7 +58,7 @@ pub struct Ledger {
     /// An entry that this replica applied, although the log records it as skipped.
     wrongly_applied: Option<Index>,
     comparisons: AlarmOnlyComparisons,
-    /// The last entry that has called the application, or else the switch to cluster format 14.
+    /// The last entry that has called the application, or else the switch to cluster format 15.
     changed: Index,
     /// Changed rows, or `None` if the ledger is stored only in snapshots.
     changes: Option<BTreeMap<Bytes, Option<Bytes>>>,

@@ -3,8 +3,8 @@
 //! | Key | Value |
 //! |---|---|
 //! | `C` | log time (u64), first index covered by the `K` rows (u64) |
-//! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 14 |
-//! | `F` | last index that has changed the application's state (u64); exists from cluster format 14 on |
+//! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 15 |
+//! | `F` | last index that has changed the application's state (u64); exists from cluster format 15 on |
 //! | `K`, index (u64) at which a command had no effect | empty |
 //! | `R` | the table of replica comparisons |
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |

@@ -71,7 +71,7 @@ fn events(machine: &mut LevelMachine, range: &KeyRange, first: u64) -> crate::ap
 }
 
 #[test]
-fn clear_of_over_100_000_keys_needs_format_11() {
+fn clear_of_over_100_000_keys_needs_format_15() {
     let mut machine = in_format(9);
     transact(&mut machine, puts("a", 60_000, Expiry::Never)).unwrap();
     transact(&mut machine, puts("b", 40_500, Expiry::Never)).unwrap();
@@ -252,7 +252,7 @@ async fn watch_on_a_store_yields_one_event_per_hidden_key() {
 }
 
 #[test]
-fn entry_that_reads_too_much_changes_nothing_from_format_11_on() {
+fn entry_that_reads_too_much_changes_nothing_from_format_15_on() {
     const LARGE: usize = 7 << 20;
     let compare = |range| Condition::Compare(range, Relation::Greater, Operand::Version(0));
     let repeated = |it: Condition| {
@@ -302,7 +302,7 @@ fn large_values_are_hidden_rather_than_copied_into_the_history() {
 }
 
 #[test]
-fn time_entry_expires_few_large_values_from_format_11_on() {
+fn time_entry_expires_few_large_values_from_format_15_on() {
     for (format, left) in [(9, 0), (FORMAT, 2)] {
         let mut machine = in_format(format);
         for key in (0..5).map(|number| Bytes::from(vec![number])) {

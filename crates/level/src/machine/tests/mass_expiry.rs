@@ -116,6 +116,18 @@ fn with_backlog(store: &Arc<Observed>) -> LevelMachine {
     machine
 }
 
+/// Returns a machine, a restarted copy, and a copy from its snapshot.
+fn with_copies(mut original: LevelMachine, store: &Observed) -> [LevelMachine; 3] {
+    let copy = Arc::new(Observed {
+        store: store.store.read().clone().into(),
+        scans: Mutex::default(),
+        is_congested: Mutex::default(),
+    });
+    let mut installed = machine();
+    install(&mut installed, original.applied, &read_all(&mut *original.snapshot().unwrap(), 1 << 20)).unwrap();
+    [original, open(&copy, 9), installed]
+}
+
 #[test]
 fn c27_backlog_waits_for_a_congested_store_unless_it_is_growing() {
     let store = Observed::new();
@@ -165,6 +177,63 @@ fn c26_time_entry_before_format_9_deletes_as_many_keys_as_it_always_did() {
     transact(&mut machine, puts("k", 10_500, TTL)).unwrap();
     pass(&mut machine, DUE);
     assert_eq!((count(&mut machine, None), machine.is_overdue()), (ReadResponse::Count(500), false));
+}
+
+/// Returns puts whose keys each count ten times toward a time entry's budget.
+fn long_puts(kind: &str, count: usize, expiry: Expiry) -> Vec<Step> {
+    puts(&format!("{kind:.<1300}"), count, expiry)
+}
+
+#[test]
+fn c26_c34_time_entry_deletes_fewer_long_keys_from_format_15_on() {
+    for (format, left) in [(3, 0), (9, 0), (15, 150)] {
+        let mut machine = open(&Observed::new(), format);
+        transact(&mut machine, long_puts("k", 250, TTL)).unwrap();
+        pass(&mut machine, DUE);
+        assert_eq!((machine.expiry.keys, count(&mut machine, None)), (left, ReadResponse::Count(0)), "{format}");
+    }
+}
+
+#[test]
+fn c26_c34_time_entry_ends_fewer_leases_with_long_keys_but_splits_none() {
+    for (format, left) in [(3, [0; 3]), (9, [0; 3]), (15, [300, 150, 0])] {
+        let mut machine = open(&Observed::new(), format);
+        for kind in ["a", "b", "c"] {
+            let lease = grant(&mut machine);
+            transact(&mut machine, long_puts(kind, 150, Expiry::Lease(lease))).unwrap();
+        }
+        for (time, left) in (DUE..).zip(left) {
+            pass(&mut machine, time);
+            assert_eq!((machine.expiry.keys, machine.expiry.leases.len()), (left, left / 150), "{format}");
+        }
+    }
+}
+
+#[test]
+fn c34_time_entry_catches_up_by_the_cost_of_the_added_keys() {
+    for (added, deleted) in [(long_puts("more", 40, TTL), 140), (puts("more", 40, TTL), 104)] {
+        let mut machine = open(&Observed::new(), 15);
+        transact(&mut machine, long_puts("k", 300, TTL)).unwrap();
+        pass(&mut machine, DUE);
+        transact(&mut machine, added).unwrap();
+        pass(&mut machine, DUE + 1);
+        assert_eq!(machine.expiry.keys, 240 - deleted);
+    }
+}
+
+#[test]
+fn key_costs_are_the_same_after_a_format_switch_a_restart_and_a_snapshot() {
+    let store = Observed::new();
+    let mut original = open(&store, 9);
+    transact(&mut original, long_puts("k", 1200, TTL)).unwrap();
+    pass(&mut original, DUE);
+    apply(&mut original, vec![membership(15)]);
+    let hashes = with_copies(original, &store).map(|mut machine| {
+        pass(&mut machine, DUE + 1);
+        assert_eq!(machine.expiry.keys, 100);
+        machine.state_hash()
+    });
+    assert_eq!(hashes, [hashes[0]; 3]);
 }
 
 #[test]
@@ -288,14 +357,7 @@ fn backlog_survives_a_restart_and_a_snapshot() {
     let mut original = with_backlog(&store);
     let lease = grant(&mut original);
     transact(&mut original, puts("leased", 300, Expiry::Lease(lease))).unwrap();
-    let copy = Arc::new(Observed {
-        store: store.store.read().clone().into(),
-        scans: Mutex::default(),
-        is_congested: Mutex::default(),
-    });
-    let mut installed = machine();
-    install(&mut installed, original.applied, &read_all(&mut *original.snapshot().unwrap(), 1 << 20)).unwrap();
-    let mut machines = [original, open(&copy, 9), installed];
+    let mut machines = with_copies(original, &store);
     for (time, left) in [(DUE + 1, 500), (DUE + 2, 300), (3 * DUE, 0)] {
         let hashes = machines.each_mut().map(|machine| {
             assert_eq!(count(machine, None), ReadResponse::Count(300));

@@ -40,14 +40,14 @@ fn old_values(machine: &mut LevelMachine) -> usize {
 
 #[test]
 fn c30_history_expires_without_writes() {
-    for (format, is_compacted, left) in [(9, false, 1), (14, false, 0), (14, true, 0)] {
+    for (format, is_compacted, left) in [(9, false, 1), (15, false, 0), (15, true, 0)] {
         let mut machine = with_history(format);
         run(&mut machine, vec![set("key".into(), 2 << 20), set("key".into(), 1)]);
         if is_compacted {
             run(&mut machine, vec![change(HistoryCommand::Compact(Revision(4))), Entry::time(LogTime::ZERO)]);
         }
         run(&mut machine, vec![Entry::time(LogTime::from_millis(HOUR - 1))]);
-        assert_eq!((old_values(&mut machine), machine.next_deadline().is_some()), (1, format == 14));
+        assert_eq!((old_values(&mut machine), machine.next_deadline().is_some()), (1, format == 15));
         run(&mut machine, vec![Entry::time(LogTime::from_millis(2 * HOUR))]);
         assert_eq!((old_values(&mut machine), machine.next_deadline()), (left, None));
     }
@@ -55,7 +55,7 @@ fn c30_history_expires_without_writes() {
 
 #[test]
 fn c30_changes_expire_after_the_size_limit_has_taken_the_last_mark() {
-    let mut machine = with_history(14);
+    let mut machine = with_history(15);
     run(&mut machine, vec![change(HistoryCommand::Enable(Retention { bytes: 1 << 20, ..Retention::default() }))]);
     run(&mut machine, (0..3).map(|_| set("key".into(), 2 << 20)).collect());
     while let Some(deadline) = machine.next_deadline() {
@@ -67,13 +67,13 @@ fn c30_changes_expire_after_the_size_limit_has_taken_the_last_mark() {
 
 #[test]
 fn c30_size_hint_includes_the_history() {
-    let mut machine = with_history(14);
+    let mut machine = with_history(15);
     run(&mut machine, vec![Entry::time(LogTime::ZERO), set("key".into(), 1 << 20), set("key".into(), 1)]);
     assert!(machine.size_hint() > Some(1 << 20));
 }
 
 #[test]
-fn c26_requests_to_give_up_a_state_are_invalid_before_format_13() {
+fn c26_requests_to_give_up_a_state_are_invalid_before_format_15() {
     let mut machine = with_history(9);
     for message in [Message::Start(Trigger::Room { node: 1 }), Message::Claim { round: 1, node: 1 }] {
         let reply = machine.execute_comparison(3, &message.encode()).unwrap().unwrap();
@@ -83,7 +83,7 @@ fn c26_requests_to_give_up_a_state_are_invalid_before_format_13() {
 
 #[test]
 fn c30_shrinking_drops_the_oldest_history_first_and_leaves_pins_readable() {
-    let mut machine = with_history(14);
+    let mut machine = with_history(15);
     for round in 1..=4 {
         let time = LogTime::ZERO.after(Duration::from_secs(300 * round));
         run(&mut machine, vec![Entry::time(time), set("key".into(), 1000)]);
@@ -100,7 +100,7 @@ fn c30_shrinking_drops_the_oldest_history_first_and_leaves_pins_readable() {
 
 #[test]
 fn c08_every_pass_over_a_pinned_state_yields_the_same_bytes() {
-    let mut machine = with_history(14);
+    let mut machine = with_history(15);
     run(&mut machine, (0..60).map(|number| set(format!("key {}", number % 40), 10 * number)).collect());
     let origin = machine.snapshot().unwrap();
     let first = read_all(&mut *origin.duplicate().unwrap(), 700);

@@ -1,4 +1,4 @@
-//! Changes in the middle of a list before cluster format 14, when its positions have to stay consecutive.
+//! Changes in the middle of a list before cluster format 15, when its positions have to stay consecutive.
 
 use bytes::Bytes;
 

@@ -129,7 +129,7 @@ fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
 
 #[test]
 fn c30_small_additions_end_with_the_margin() {
-    let (mut cluster, [leader, a, b]) = cluster(14);
+    let (mut cluster, [leader, a, b]) = cluster(15);
     cluster.call(leader, |replica| replica.set_margin_check(|command| command.len() == 5));
     for (margin, is_admitted) in [(1 << 20, true), (0, false)] {
         NODES.into_iter().for_each(|id| cluster.call(id, |replica| replica.set_disk_margin(Some(margin))));
@@ -141,7 +141,7 @@ fn c30_small_additions_end_with_the_margin() {
 
 #[test]
 fn c30_one_full_disk_is_no_majority_even_if_another_node_is_silent() {
-    let (mut cluster, [leader, a, b]) = cluster(14);
+    let (mut cluster, [leader, a, b]) = cluster(15);
     cluster.set_rooms(&[(leader, AMPLE), (a, 0)]);
     assert_eq!(cluster.replica(leader).majority_room(), Some(AMPLE));
     cluster.set_rooms(&[(b, 9)]);

@@ -1,4 +1,4 @@
-//! Large range deletes, from cluster format 14 on.
+//! Large range deletes, from cluster format 15 on.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|

@@ -280,7 +280,7 @@ impl Table for History {
 
 impl Past {
     /// Compacts the changes that are older than the retention, at the end of the time entry at `index`. Needs cluster
-    /// format 14.
+    /// format 15.
     pub(crate) fn expire_history(&mut self, index: u64, time: LogTime, batch: &mut Batch) {
         let history = &mut self.history;
         while history.next_expiry().is_some_and(|at| at <= time) {

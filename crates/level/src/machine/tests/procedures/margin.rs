@@ -25,7 +25,7 @@ fn with_quota(format: u32, quota: usize) -> LevelMachine {
 
 #[test]
 fn c30_margin_has_two_exact_bounds() {
-    let mut machine = with_quota(14, 10);
+    let mut machine = with_quota(15, 10);
     for (margin, bytes, names) in [(Margin::None, 10, "a"), (Margin::Half, MIB, "bc"), (Margin::Full, MIB, "de")] {
         for at in 0..names.len() {
             assert!(fits(&mut machine, grow(&names[at..=at], bytes, margin)), "{margin:?}");
@@ -35,14 +35,14 @@ fn c30_margin_has_two_exact_bounds() {
     let rooms =
         |machine: &LevelMachine| [Margin::None, Margin::Half, Margin::Full].map(|it| machine.procedures().room(it));
     assert_eq!(rooms(&machine), [0; 3]);
-    assert_eq!(rooms(&with_quota(14, 160 * MIB)).map(|room| room >> 20), [160, 165, 170]);
+    assert_eq!(rooms(&with_quota(15, 160 * MIB)).map(|room| room >> 20), [160, 165, 170]);
 }
 
 #[test]
 fn c26_margin_does_not_exist_in_format_9() {
     let mut machine = with_quota(9, 10);
     assert!(!machine.procedures().has_margin() && !fits(&mut machine, grow("a", 11, Margin::Full)));
-    run(&mut machine, vec![membership(14)]);
+    run(&mut machine, vec![membership(15)]);
     assert!(machine.procedures().has_margin() && fits(&mut machine, grow("a", 11, Margin::Full)));
 }
 
@@ -51,7 +51,7 @@ fn c30_transaction_cannot_claim_the_margin() {
     let WriteRequest::Effects(marked) = grow("a", 11, Margin::Full) else { unreachable!() };
     assert_eq!(marked.writes[1], (key("!redis!q2"), Effect::Release));
     let imitation = steps(vec![Step::put("a", vec![0; 10]), Step::del("!redis!q2")]);
-    assert!(!fits(&mut with_quota(14, 10), imitation));
+    assert!(!fits(&mut with_quota(15, 10), imitation));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn c30_effects_with_a_margin_use_that_of_the_disk_reserve() {
 
 #[test]
 fn store_is_full_until_the_refused_write_would_fit() {
-    let mut machine = with_quota(14, 100);
+    let mut machine = with_quota(15, 100);
     let mut is_full_after = |request| {
         fits(&mut machine, request);
         machine.size().get().unwrap().is_full
