@@ -224,7 +224,7 @@ impl Replica {
         let Leading { last_entry, retry_at, .. } = self.times.leading;
         let clock = self.running_clock().filter(|_| self.applying.applied.applied >= last_entry)?;
         let deadline = self.times.state.deadline()?;
-        // Only one such entry is in flight, so that they cannot pile up in front of commands.
+        // Only one is in flight, so that time entries cannot pile up in front of commands.
         let due_at = if self.times.state.is_overdue() { clock.next_tick() } else { clock.due_at(deadline) };
         Some(due_at.max(retry_at))
     }
