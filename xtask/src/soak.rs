@@ -1,6 +1,7 @@
 //! `cargo xtask soak`: runs the long checks for changes to the protocol or a store.
 
 use std::{
+    collections::BTreeSet,
     env::consts::EXE_SUFFIX,
     ffi::OsStr,
     fmt, mem,
@@ -11,7 +12,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::{
@@ -154,6 +155,8 @@ struct Soak {
     released: Vec<(String, PathBuf)>,
     /// All test binaries.
     suites: Vec<Suite>,
+    /// The tests that the current stage has skipped, with the reasons.
+    skipped: BTreeSet<String>,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -171,8 +174,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         binary: built.binary,
         released: Vec::new(),
         suites: built.suites,
+        skipped: BTreeSet::new(),
     };
-    run_stages(options, |stage| soak.run(stage))
+    run_stages(options, |stage| {
+        let outcome = soak.run(stage);
+        let skipped = String::from_iter(mem::take(&mut soak.skipped).iter().map(|skip| format!("\nSKIPPED  {skip}")));
+        outcome.map(|passed| passed + &skipped).map_err(|error| anyhow!("{error:#}{skipped}"))
+    })
 }
 
 /// Runs the selected stages and prints a summary. A failure does not stop the run, which is usually unattended.
@@ -269,7 +277,7 @@ impl Soak {
     }
 
     /// Kills random nodes of one cluster after the other. Other work on the machine would make their pauses longer.
-    fn kill_nodes(&self) -> Result<String> {
+    fn kill_nodes(&mut self) -> Result<String> {
         let seconds = (self.whole / 6 / KILLED_CLUSTERS).as_secs();
         let (filter, numbers) = (format!("{KILLS}::"), [("CORACLE_RESILIENCE_SECONDS", seconds)]);
         let tests = self.run_tests(PROCESSES, &filter, &numbers, &["--test-threads=1"])?;
@@ -277,7 +285,7 @@ impl Soak {
     }
 
     /// Runs the handover tests at their full scale, however short the soak is.
-    fn hand_over(&self) -> Result<String> {
+    fn hand_over(&mut self) -> Result<String> {
         let tests = self.run_tests(PROCESSES, &format!("{HANDOVERS}::"), &[("CORACLE_TEST_FACTOR", 5)], &[])?;
         Ok(format!("{tests} clusters with Redis clients through leader changes"))
     }
@@ -299,7 +307,7 @@ impl Soak {
     }
 
     /// Runs tests with many times their usual rounds, until the time for them is over.
-    fn multiply_rounds(&self) -> Result<String> {
+    fn multiply_rounds(&mut self) -> Result<String> {
         let end = self.start.elapsed() + self.whole / 10;
         let mut runs = 0;
         for Rounds { binary, filter, factor } in rotated(&ROUNDS) {
@@ -315,7 +323,7 @@ impl Soak {
     /// Runs the tests of a binary whose names contain `filter`, with these numbers as environment variables, and
     /// returns the number of tests that passed.
     fn run_tests(
-        &self,
+        &mut self,
         (name, package): Binary,
         filter: &str,
         numbers: &[(&str, u64)],
@@ -345,9 +353,7 @@ impl Soak {
             bail!("no tests in {name} match {filter}");
         }
         let skipped = skips(&output);
-        for skip in &skipped {
-            println!("SKIPPED  {name}: {skip}");
-        }
+        self.skipped.extend(skipped.iter().map(|skip| format!("{name}: {skip}")));
         Ok(passed.saturating_sub(skipped.len() as u64))
     }
 
