@@ -15,7 +15,7 @@ mod template;
 
 use std::{
     collections::BTreeSet,
-    env,
+    env, mem,
     pin::pin,
     sync::Arc,
     thread,
@@ -184,7 +184,7 @@ fn is_late(failure: &str) -> bool {
     failure.split(SEPARATOR).skip(1).all(|problem| is_timeout(problem) || follows_election(problem))
 }
 
-/// Runs the entries until a node is lost, and prints each one's peak memory. Returns the failures.
+/// Runs the entries until a node is lost, and prints each one's peak memory and timings. Returns the failures.
 async fn run_all(site: &Arc<Site>, entries: &[Entry], cap: &Cap, greedy: &Handle) -> Vec<String> {
     let mut modest = Modest::default();
     let (mut failures, mut terms) = (Vec::new(), site.terms().await);
@@ -192,11 +192,12 @@ async fn run_all(site: &Arc<Site>, entries: &[Entry], cap: &Cap, greedy: &Handle
     for entry in entries {
         let started = Instant::now();
         let mut problems = run(site, entry, &mut modest, greedy).await;
-        let before = std::mem::replace(&mut terms, site.terms().await);
+        let before = mem::replace(&mut terms, site.terms().await);
         if terms != before {
             problems.push(format!("{ELECTION} from {before:?} to {terms:?}"));
         }
-        eprintln!("{:5} MiB {:6.2} s  {entry}", cap.take_peak() >> 20, started.elapsed().as_secs_f64());
+        let [total, slowest] = [started.elapsed(), mem::take(&mut modest.slowest)].map(|time| time.as_secs_f64());
+        eprintln!("{:5} MiB {total:6.2} s, slowest round {slowest:5.2} s  {entry}", cap.take_peak() >> 20);
         if let Some(violation) = cap.violation() {
             failures.push(format!("{entry}{SEPARATOR}{violation}"));
             break;

@@ -200,7 +200,9 @@ impl Http {
             outcome.bytes = io::copy_buf(&mut (&mut stream).take(bytes_max as u64), &mut io::sink()).await? as usize;
         } else {
             stream.read_to_string(&mut text).await?;
-            outcome.fail(text.split_once("\r\n\r\n").ok_or("the response is incomplete")?.1);
+            let (_, body) = text.split_once("\r\n\r\n").ok_or("the response is incomplete")?;
+            // A chunked body has several lines, but a report has one per entry.
+            outcome.fail(body.lines().find(|line| line.starts_with('{')).unwrap_or(body));
         }
         Ok(Box::new(stream))
     }

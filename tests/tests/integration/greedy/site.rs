@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
 };
 
 use coracle::client::{Client, ClientOptions, Credentials};
@@ -170,6 +171,8 @@ fn add_users(cluster: &Cluster) -> BTreeMap<&'static str, [String; 2]> {
 pub(super) struct Modest {
     connections: [[Option<Connection>; SMALL.len()]; 2],
     node: usize,
+    /// Duration of the slowest round, which shows how close a passing entry came to a timeout.
+    pub(super) slowest: Duration,
 }
 
 impl Modest {
@@ -187,7 +190,10 @@ impl Modest {
             *kept = Some(connection);
             Ok::<(), String>(())
         });
+        let started = Instant::now();
         let errors = join_all(requests).await.into_iter().filter_map(Result::err);
-        errors.map(|error| format!("a small request failed: {error}")).collect()
+        self.slowest = self.slowest.max(started.elapsed());
+        let role = ["leader", "follower"][node];
+        errors.map(|error| format!("a small request to the {role} failed: {error}")).collect()
     }
 }
