@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use coracle_storage::Result;
 
-use super::{Shared, rewrite::MARGIN_BYTES};
+use super::{Shared, deferral::Deferral, rewrite::MARGIN_BYTES};
 use crate::{
     database::reader::Position,
     row::{self, Pointer},
@@ -27,15 +27,23 @@ const ROOM_DIVISOR: u64 = 4;
 impl Shared {
     /// Runs a pass if it is worthwhile, and returns whether it ran. Unless the pass was requested or the disk is nearly
     /// full, it waits until half the value log is garbage.
+    /// Unless requested, it may also be [deferred](super::deferral).
     ///
     /// Fails with [`StorageError::Full`](coracle_storage::StorageError::Full) if the values to move do not fit on the
     /// disk.
     pub(crate) fn collect(&self, is_requested: bool) -> Result<bool> {
-        let _one = self.maintenance.rewriting.lock();
+        let _one = self.maintenance.begin_job();
         let Some((victims, tables)) = self.plan_collection(is_requested)? else { return Ok(false) };
-        let mut position = Position::over(tables);
-        while self.move_next_values(&victims, &mut position)? {}
-        tracing::debug!(place = self.database.place(), segments = victims.len(), "collected value log segments");
+        let paused_before = self.maintenance.paused();
+        let (mut position, mut deferral) = (Position::over(tables), Deferral::new(self));
+        while self.move_next_values(&victims, &mut position)? {
+            while !is_requested && deferral.should_wait(self) {
+                self.database.close_replaced();
+                self.maintenance.pause();
+            }
+        }
+        let (place, paused_ms) = (self.database.place(), (self.maintenance.paused() - paused_before).as_millis());
+        tracing::debug!(place, segments = victims.len(), paused_ms, "collected value log segments");
         Ok(true)
     }
 

@@ -75,6 +75,7 @@ impl RedbKv {
             {
                 break;
             } else {
+                shared.maintenance.note_stall(Instant::now());
                 layers = self.group.wait(layers);
                 shared.check()?;
             }

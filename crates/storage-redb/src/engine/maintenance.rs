@@ -4,15 +4,15 @@ use std::{
     mem,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use coracle_storage::{Result, StorageError};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::{Shared, group::Group};
+use super::{Shared, deferral::QUIET_TIME, group::Group};
 use crate::database::{
     Writer,
     reader::{Commit, Position},
@@ -20,6 +20,8 @@ use crate::database::{
 
 /// Polling interval while there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Polling interval while a job is deferred.
+const DEFERRED_INTERVAL: Duration = Duration::from_millis(100);
 /// Row bytes that one scrub step reads.
 const SCRUB_BYTES: u64 = 1 << 20;
 /// Minimum cost charged per table in a scrub step. Opening a table reads several pages, however few rows it has.
@@ -48,13 +50,53 @@ const SMALL_BYTES: u64 = 16 << 20;
 pub(crate) struct Maintenance {
     pub(crate) wants_checksums: AtomicBool,
     /// Held during a rewrite, and while the value log is collected.
-    pub(crate) rewriting: Mutex<()>,
+    job: Mutex<()>,
+    /// Number of threads that wait for `job`.
+    waiting_jobs: AtomicUsize,
+    /// The last time that a write had to wait for the commit thread.
+    last_stall: Mutex<Option<Instant>>,
+    /// Total time that deferred jobs have paused.
+    paused: Mutex<Duration>,
     is_closing: Arc<AtomicBool>,
     is_woken: Mutex<bool>,
     wake: Condvar,
 }
 
 impl Maintenance {
+    /// Waits for the current rewrite or collection to finish, and excludes others until the guard is dropped.
+    pub(crate) fn begin_job(&self) -> MutexGuard<'_, ()> {
+        self.waiting_jobs.fetch_add(1, Ordering::Relaxed);
+        let guard = self.job.lock();
+        self.waiting_jobs.fetch_sub(1, Ordering::Relaxed);
+        guard
+    }
+
+    pub(crate) fn note_stall(&self, now: Instant) {
+        *self.last_stall.lock() = Some(now);
+    }
+
+    /// Returns whether a write has stalled recently, and no other job waits for the current one.
+    pub(crate) fn should_yield(&self) -> bool {
+        self.last_stall.lock().is_some_and(|stall| stall.elapsed() < QUIET_TIME)
+            && self.waiting_jobs.load(Ordering::Relaxed) == 0
+    }
+
+    /// Pauses a deferred job briefly.
+    pub(super) fn pause(&self) {
+        let begun = Instant::now();
+        self.sleep(DEFERRED_INTERVAL);
+        *self.paused.lock() += begun.elapsed();
+    }
+
+    pub(crate) fn paused(&self) -> Duration {
+        *self.paused.lock()
+    }
+
+    /// Reads a clock that excludes pauses, which must not lengthen a backoff or the time between scrubs.
+    fn now(&self) -> Instant {
+        Instant::now() - self.paused()
+    }
+
     /// Requests the migration to page checksums.
     pub(crate) fn enable_checksums(&self) {
         if !self.wants_checksums.swap(true, Ordering::SeqCst) {
@@ -92,13 +134,14 @@ struct Backoff {
 
 impl Backoff {
     /// Runs `job` unless it is backing off. Returns only the first error in a series of failures.
-    fn run<T>(&mut self, job: impl FnOnce() -> Result<T>) -> Option<StorageError> {
-        let begun = Instant::now();
+    fn run<T>(&mut self, maintenance: &Maintenance, job: impl FnOnce() -> Result<T>) -> Option<StorageError> {
+        let begun = maintenance.now();
         if self.not_before.is_some_and(|time| begun < time) {
             return None;
         }
         let error = job().err();
-        let next = error.as_ref().map(|_| Instant::now() + RETRY_MIN.max(begun.elapsed() * PAUSE_FACTOR));
+        let now = maintenance.now();
+        let next = error.as_ref().map(|_| now + RETRY_MIN.max((now - begun) * PAUSE_FACTOR));
         let has_failed = mem::replace(&mut self.not_before, next).is_some();
         error.filter(|_| !has_failed)
     }
@@ -115,7 +158,8 @@ impl Shared {
     /// Runs the maintenance thread, until the engine stops or closes.
     pub(crate) fn maintain(&self) {
         let (mut rewrites, mut collections) = (Rewrites::default(), Backoff::default());
-        let (mut position, mut pass_start) = (Position::default(), Instant::now() + SCRUB_PAUSE_MIN);
+        let now = || self.maintenance.now();
+        let (mut position, mut pass_start) = (Position::default(), now() + SCRUB_PAUSE_MIN);
         let mut next_merge = Instant::now();
         while self.check().is_ok() {
             // A node that stops right after the format switch still migrates a small file.
@@ -129,15 +173,16 @@ impl Shared {
                 self.merge_deletes();
                 next_merge = Instant::now() + IDLE_INTERVAL;
             }
-            if let Some(error) = collections.run(|| self.collect(false)).filter(|_| self.check_open().is_ok()) {
+            let error = collections.run(&self.maintenance, || self.collect(false));
+            if let Some(error) = error.filter(|_| self.check_open().is_ok()) {
                 tracing::warn!(%error, "cannot shrink the value log yet; will keep trying");
             }
             // An error has stopped the engine.
-            if Instant::now() >= pass_start && self.scrub(&mut position, SCRUB_BYTES).unwrap_or(false) {
+            if now() >= pass_start && self.scrub(&mut position, SCRUB_BYTES).unwrap_or(false) {
                 tracing::debug!(place = self.database.place(), "scrubbed the key-value data");
-                pass_start = Instant::now() + SCRUB_PAUSE_MIN.max(pass_start.elapsed() * PAUSE_FACTOR);
+                pass_start = now() + SCRUB_PAUSE_MIN.max((now() - pass_start) * PAUSE_FACTOR);
             }
-            self.maintenance.sleep(if Instant::now() >= pass_start { SCRUB_INTERVAL } else { IDLE_INTERVAL });
+            self.maintenance.sleep(if now() >= pass_start { SCRUB_INTERVAL } else { IDLE_INTERVAL });
         }
     }
 
@@ -151,7 +196,7 @@ impl Shared {
         if !(is_shrink_due || is_migration_due) {
             return;
         }
-        let error = rewrites.backoff.run(|| {
+        let error = rewrites.backoff.run(&self.maintenance, || {
             rewrites.wasteful_since = None;
             // A shrink may use the reserve, because it frees space.
             if is_wasteful { self.rewrite() } else { self.migrate() }
@@ -261,5 +306,24 @@ impl Shared {
                 self.stop(error);
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_do_not_lengthen_a_backoff() {
+        let (maintenance, mut backoff) = (Maintenance::default(), Backoff::default());
+        let begun = Instant::now();
+        backoff.run(&maintenance, || {
+            while maintenance.paused() * PAUSE_FACTOR < 2 * RETRY_MIN {
+                maintenance.pause();
+            }
+            Err::<(), _>(StorageError::Invalid("a test".into()))
+        });
+        let worked = begun.elapsed() - maintenance.paused();
+        assert!(backoff.not_before.unwrap() - maintenance.now() <= RETRY_MIN.max(worked * PAUSE_FACTOR));
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod aside;
 mod collect;
 pub(crate) mod commit;
+pub(crate) mod deferral;
 mod delete;
 pub(crate) mod group;
 mod incoming;
@@ -415,7 +416,7 @@ impl Shared {
         self.close();
         self.notify_groups();
         // A rewrite deletes its copy when it ends, and the next engine uses the same name.
-        drop(self.maintenance.rewriting.lock());
+        drop(self.maintenance.begin_job());
         Ok(())
     }
 

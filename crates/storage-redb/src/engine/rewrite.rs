@@ -45,7 +45,7 @@ impl Shared {
 
     /// Rewrites the database, and leaves at least `reserve` bytes free.
     pub(crate) fn rewrite_leaving(&self, reserve: u64) -> Result<()> {
-        let _one = self.maintenance.rewriting.lock();
+        let _one = self.maintenance.begin_job();
         let (begun, bytes_before) = (Instant::now(), self.file_bytes());
         let mut rewrite = Rewrite::begin(self, reserve)?;
         while !rewrite.step()? {

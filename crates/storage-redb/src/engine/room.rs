@@ -29,7 +29,12 @@ impl Shared {
 
     /// Returns whether the disk is so full that garbage is worth collecting at once.
     pub(super) fn is_low_on_space(&self) -> Result<bool> {
-        Ok(self.database.disk.available_bytes(&self.path)? < 2 * self.reserve_bytes()?)
+        self.is_low_on_space_after(0)
+    }
+
+    /// Returns whether writing `bytes` more would leave the disk low on space.
+    pub(super) fn is_low_on_space_after(&self, bytes: u64) -> Result<bool> {
+        Ok(self.database.disk.available_bytes(&self.path)? < 2 * self.reserve_bytes()? + bytes)
     }
 
     /// Checks that new rows fit into the free pages and the free space beyond `margin`. Otherwise returns

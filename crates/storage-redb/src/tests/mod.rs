@@ -1,5 +1,6 @@
 mod aside;
 mod crash;
+mod deferral;
 mod disk;
 mod flips;
 mod groups;

@@ -42,16 +42,16 @@ fn write(kv: &dyn KvStore, batch: impl Iterator<Item = KvOp>) {
     kv.flush().unwrap();
 }
 
-fn fill(kv: &dyn KvStore, keys: impl Iterator<Item = u64>, byte: u8) {
+pub(super) fn fill(kv: &dyn KvStore, keys: impl Iterator<Item = u64>, byte: u8) {
     write(kv, keys.map(|number| put(key(number), vec![byte; VALUE_BYTES])));
 }
 
-fn delete(kv: &dyn KvStore, keys: impl Iterator<Item = u64>) {
+pub(super) fn delete(kv: &dyn KvStore, keys: impl Iterator<Item = u64>) {
     write(kv, keys.map(|number| KvOp::Delete(key(number).into())));
 }
 
 /// Returns the first byte of each value.
-fn first_bytes(kv: &dyn KvStore) -> Vec<u8> {
+pub(super) fn first_bytes(kv: &dyn KvStore) -> Vec<u8> {
     let rows = kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap();
     assert!(rows.iter().all(|(_, value)| value[..] == [value[0]; VALUE_BYTES]));
     rows.iter().map(|(_, value)| value[0]).collect()
@@ -65,7 +65,7 @@ fn segments(image: &Image) -> Image {
         .collect()
 }
 
-fn segment_bytes(disk: &SimDisk) -> usize {
+pub(super) fn segment_bytes(disk: &SimDisk) -> usize {
     segments(&disk.lock().image()).values().map(Vec::len).sum()
 }
 
