@@ -24,6 +24,15 @@ const WALK_DIVISOR: u64 = 4;
 /// A pass frees little until it finishes, so it normally moves at most 1 / `ROOM_DIVISOR` times the free space.
 const ROOM_DIVISOR: u64 = 4;
 
+/// The reason for a pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pass {
+    Automatic,
+    /// An operator's request, which covers the segments up to this number. Clients may keep adding garbage to later
+    /// ones.
+    Requested(u32),
+}
+
 impl Shared {
     /// Runs a pass if it is worthwhile, and returns whether it ran. Unless the pass was requested or the disk is nearly
     /// full, it waits until half the value log is garbage.
@@ -31,13 +40,13 @@ impl Shared {
     ///
     /// Fails with [`StorageError::Full`](coracle_storage::StorageError::Full) if the values to move do not fit on the
     /// disk.
-    pub(crate) fn collect(&self, is_requested: bool) -> Result<bool> {
+    pub(crate) fn collect(&self, pass: Pass) -> Result<bool> {
         let _one = self.maintenance.begin_job();
-        let Some((victims, tables)) = self.plan_collection(is_requested)? else { return Ok(false) };
+        let Some((victims, tables)) = self.plan_collection(pass)? else { return Ok(false) };
         let paused_before = self.maintenance.paused();
         let (mut position, mut deferral) = (Position::over(tables), Deferral::new(self));
         while self.move_next_values(&victims, &mut position)? {
-            while !is_requested && deferral.should_wait(self) {
+            while pass == Pass::Automatic && deferral.should_wait(self) {
                 self.database.close_replaced();
                 self.maintenance.pause();
             }
@@ -54,7 +63,7 @@ impl Shared {
     }
 
     /// Returns the segments to collect, and the tables that reference them.
-    fn plan_collection(&self, is_requested: bool) -> Result<Option<(BTreeSet<u32>, BTreeSet<String>)>> {
+    fn plan_collection(&self, pass: Pass) -> Result<Option<(BTreeSet<u32>, BTreeSet<String>)>> {
         let (values, disk) = (&self.database.values, &self.database.disk);
         if values.bytes() == 0 {
             return Ok(None);
@@ -63,19 +72,19 @@ impl Shared {
         let writer = self.database.writer();
         let references = &writer.usage.references;
         let garbage = values.bytes().saturating_sub(references.totals().values().sum());
-        let is_routine = !is_requested && available.saturating_sub(reserve) >= garbage.max(reserve);
+        let is_routine = pass == Pass::Automatic && available.saturating_sub(reserve) >= garbage.max(reserve);
         if garbage < self.pacing.garbage_bytes || (is_routine && garbage < values.bytes() / 2) {
             return Ok(None);
         }
-        let percent_max = match (is_requested, is_routine) {
-            (true, _) => REQUESTED_LIVE_PERCENT,
-            (false, false) => LOW_SPACE_LIVE_PERCENT,
-            (false, true) => ROUTINE_LIVE_PERCENT,
+        let (percent_max, number_max) = match pass {
+            Pass::Requested(number_max) => (REQUESTED_LIVE_PERCENT, number_max),
+            Pass::Automatic if is_routine => (ROUTINE_LIVE_PERCENT, u32::MAX),
+            Pass::Automatic => (LOW_SPACE_LIVE_PERCENT, u32::MAX),
         };
         let (unsettled, mut sparse) = (references.unsettled(), Vec::new());
         for segment in values.segments().iter().filter(|segment| !unsettled.contains(&segment.number)) {
             let live = references.totals().get(&segment.number).copied().unwrap_or_default();
-            if live * 100 <= segment.len() * percent_max {
+            if segment.number <= number_max && live * 100 <= segment.len() * percent_max {
                 sparse.push((live, segment.len() - live, segment.number));
             }
         }

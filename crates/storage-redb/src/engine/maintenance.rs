@@ -12,7 +12,7 @@ use std::{
 use coracle_storage::{Result, StorageError};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::{Shared, deferral::QUIET_TIME, group::Group};
+use super::{Shared, collect::Pass, deferral::QUIET_TIME, group::Group};
 use crate::database::{
     Writer,
     reader::{Commit, Position},
@@ -173,7 +173,7 @@ impl Shared {
                 self.merge_deletes();
                 next_merge = Instant::now() + IDLE_INTERVAL;
             }
-            let error = collections.run(&self.maintenance, || self.collect(false));
+            let error = collections.run(&self.maintenance, || self.collect(Pass::Automatic));
             if let Some(error) = error.filter(|_| self.check_open().is_ok()) {
                 tracing::warn!(%error, "cannot shrink the value log yet; will keep trying");
             }
@@ -256,7 +256,8 @@ impl Shared {
         dirty.iter().for_each(|group| self.request_merge(group, &mut group.lock()));
         dirty.iter().try_for_each(|group| self.merge_all(group))?;
         self.check_open()?;
-        let last_pass = (0..DEFRAGMENT_PASSES_MAX).map(|_| self.collect(true)).find(|pass| !matches!(pass, Ok(true)));
+        let pass = Pass::Requested(self.database.values.segments().iter().map(|it| it.number).max().unwrap_or(0));
+        let last_pass = (0..DEFRAGMENT_PASSES_MAX).map(|_| self.collect(pass)).find(|ran| !matches!(ran, Ok(true)));
         // There may be space for a rewrite even if there was none for the values.
         self.check_open()?;
         let live = self.database.writer().usage.live_bytes();

@@ -1,7 +1,7 @@
 //! The database of all groups, and the thread that commits to it.
 
 pub(crate) mod aside;
-mod collect;
+pub(crate) mod collect;
 pub(crate) mod commit;
 pub(crate) mod deferral;
 mod delete;

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     database::{Mode, reader::Position},
-    engine::{kv::RedbKv, rewrite::Rewrite},
+    engine::{collect::Pass, kv::RedbKv, rewrite::Rewrite},
 };
 
 const SEEDS: u64 = 5;
@@ -113,7 +113,7 @@ fn work(disk: &SimDisk, history: &mut History, is_migrating: bool) -> Outcome {
     history.advance(disk, &kv, 5)?;
     engine.shared.merge_all(&engine.group(GROUP)?)?;
     disk.lock().phase = "collecting";
-    engine.shared.collect(true)?;
+    engine.shared.collect(Pass::Requested(u32::MAX))?;
     history.advance(disk, &kv, 2)?;
     disk.lock().phase = "closing";
     Ok(())

@@ -20,6 +20,7 @@ use crate::{
     database::Mode,
     engine::{
         Engine, Shared,
+        collect::Pass,
         deferral::{Deferral, QUIET_TIME},
         kv::RedbKv,
     },
@@ -63,7 +64,7 @@ fn with_garbage() -> (SimDisk, Arc<Engine>, RedbKv) {
 }
 
 fn collect(shared: &Shared) {
-    assert!(shared.collect(false).unwrap());
+    assert!(shared.collect(Pass::Automatic).unwrap());
 }
 
 #[test]
@@ -126,7 +127,7 @@ fn defragmentation_neither_yields_nor_waits_for_a_deferred_collection() {
 #[test]
 fn closing_ends_a_deferral() {
     let (_disk, engine, _kv) = with_garbage();
-    let job = start_deferred(&engine, |shared| assert!(shared.collect(false).is_err()));
+    let job = start_deferred(&engine, |shared| assert!(shared.collect(Pass::Automatic).is_err()));
     engine.shared.maintenance.close();
     finish(job);
 }

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     RedbEngine, RedbOptions,
     database::{FORMAT_WITH_VALUE_LOG, METADATA, Mode, journal, reader::Position, transaction::Transaction},
-    engine::{kv::RedbKv, rewrite::MARGIN_BYTES},
+    engine::{collect::Pass, kv::RedbKv, rewrite::MARGIN_BYTES},
     file::checksums::PAGE,
     row::{self, Stored},
     value_log,
@@ -93,10 +93,24 @@ fn overwrites_take_at_most_twice_the_live_space_after_a_collection() {
     }
     engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
     assert!(segment_bytes(&disk) > 10 * 60 * VALUE_BYTES);
-    assert!(engine.shared.collect(false).unwrap());
+    assert!(engine.shared.collect(Pass::Automatic).unwrap());
     assert!(segment_bytes(&disk) <= 2 * 60 * VALUE_BYTES, "{}", segment_bytes(&disk));
-    assert!(!engine.shared.collect(false).unwrap());
+    assert!(!engine.shared.collect(Pass::Automatic).unwrap());
     assert_eq!(first_bytes(&kv), (0..60).map(|number| number.min(39)).collect::<Vec<u8>>());
+}
+
+#[test]
+fn requested_collection_ignores_garbage_in_later_segments() {
+    let (engine, kv) = SimDisk::default().start(Mode::Checksums, CACHE_BYTES).unwrap();
+    let overwrite = || {
+        (0..10).for_each(|round| fill(&kv, round..60, 1));
+        engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
+        Pass::Requested(engine.shared.database.values.segments().last().unwrap().number)
+    };
+    let first = overwrite();
+    assert!(engine.shared.collect(first).unwrap());
+    let second = overwrite();
+    assert_eq!([first, second].map(|pass| engine.shared.collect(pass).unwrap()), [false, true]);
 }
 
 #[test]
@@ -105,8 +119,8 @@ fn collection_of_many_small_groups_comes_to_rest() {
     let (engine, _kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
     let groups: Vec<_> = (2..42).map(|id| RedbKv::new(engine.clone(), engine.group(GroupId(id)).unwrap())).collect();
     groups.iter().for_each(|kv| write(kv, [put("a", vec![1; value_log::LARGE_BYTES])].into_iter()));
-    assert!(engine.shared.collect(false).unwrap());
-    assert!(!engine.shared.collect(true).unwrap());
+    assert!(engine.shared.collect(Pass::Automatic).unwrap());
+    assert!(!engine.shared.collect(Pass::Requested(u32::MAX)).unwrap());
     assert!(segment_bytes(&disk) <= 44 * value_log::LARGE_BYTES, "{}", segment_bytes(&disk));
     assert!(groups.iter().all(|kv| kv.get(b"a").unwrap().unwrap() == vec![1; value_log::LARGE_BYTES]));
 }
@@ -118,7 +132,7 @@ fn scattered_deletes_free_space_on_a_nearly_full_disk() {
     (0..10).for_each(|batch| fill(&kv, batch * 20..(batch + 1) * 20, 1));
     delete(&kv, (0..200).step_by(3));
     engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
-    assert!(!engine.shared.collect(false).unwrap());
+    assert!(!engine.shared.collect(Pass::Automatic).unwrap());
     let (before, used) = (segment_bytes(&disk), disk.lock().occupied_pages());
     let leave = |pages: usize| {
         disk.lock().capacity = Some(used + (MARGIN_BYTES + 2 * engine.shared.pacing.copy_bytes) as usize / PAGE + pages)
@@ -128,7 +142,7 @@ fn scattered_deletes_free_space_on_a_nearly_full_disk() {
     assert!(matches!(engine.shared.defragment(), Err(StorageError::Full { .. })));
     // One segment's live values fit, but not twice.
     leave(25);
-    assert!(engine.shared.collect(false).unwrap());
+    assert!(engine.shared.collect(Pass::Automatic).unwrap());
     engine.shared.defragment().unwrap();
     assert!(segment_bytes(&disk) <= before * 3 / 4, "{} of {before}", segment_bytes(&disk));
     assert_eq!(first_bytes(&kv), [1; 133]);
@@ -145,7 +159,7 @@ fn c30_collection_starts_early_near_the_configured_reserve() {
     disk.lock().capacity = Some(used + (1 << 30) / PAGE);
     for (reserve, is_collected) in [(100 << 20, false), (900 << 20, true)] {
         engine.shared.set_reserve(reserve);
-        assert_eq!(engine.shared.collect(false).unwrap(), is_collected);
+        assert_eq!(engine.shared.collect(Pass::Automatic).unwrap(), is_collected);
     }
 }
 
@@ -186,7 +200,7 @@ fn deletes_snapshots_and_group_deletion_free_their_segments() {
     let other = RedbKv::new(engine.clone(), engine.group(GroupId(2)).unwrap());
     fill(&other, 0..50, 4);
     engine.shared.delete_group(GroupId(2)).unwrap();
-    assert!(engine.shared.collect(false).unwrap());
+    assert!(engine.shared.collect(Pass::Automatic).unwrap());
     assert_eq!((segment_bytes(&disk), first_bytes(&kv)), (VALUE_BYTES, vec![3]));
 }
 
@@ -220,7 +234,7 @@ fn readers_see_whole_values_while_segments_are_collected() {
                 step();
             }
         };
-        scope.spawn(move || repeat(&|| engine.shared.collect(true).map(drop).unwrap()));
+        scope.spawn(move || repeat(&|| engine.shared.collect(Pass::Requested(u32::MAX)).map(drop).unwrap()));
         let kv = &kv;
         scope.spawn(move || repeat(&|| assert!(first_bytes(kv).len() <= 40 && kv.get(b"0007").unwrap().is_some())));
         let written = scope.spawn(|| (1..=100).for_each(|round| fill(kv, (round % 3..40).step_by(3), round as u8)));
