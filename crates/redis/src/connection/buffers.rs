@@ -1,12 +1,15 @@
 //! Charges a connection's buffers to the node's budget, and pauses its input while memory is short (C34).
 
-use std::{io, sync::atomic::Ordering};
+use std::{io, pin::pin, sync::atomic::Ordering};
 
 use bytes::BytesMut;
 use coracle_listener::{Account, Purpose, Reservation};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::timeout,
+};
 
-use super::{AHEAD_BYTES, Connection, KEPT_BYTES};
+use super::{AHEAD_BYTES, Connection, KEPT_BYTES, reset};
 use crate::pubsub::Mailbox;
 
 /// No further command starts while the requests in flight total at least this size.
@@ -77,7 +80,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// hold a part of a request could otherwise wait for each other.
     ///
     /// # Errors
-    /// If memory stays short. The connection cannot skip the request, and must close.
+    /// If the client has reset the connection, or memory stays short. The connection cannot skip the request, and
+    /// must close.
     pub(super) async fn admit_large_input(&mut self) -> io::Result<()> {
         if self.input.len() < AHEAD_BYTES {
             if std::mem::take(&mut self.buffers.is_admitted) {
@@ -85,7 +89,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
         } else if self.flow.is_empty() && !self.buffers.is_admitted {
             self.client.usage.record_progress(false);
-            let room = self.client.usage.account.reserve(Purpose::Write, ROOM_BYTES).await.map_err(io::Error::other)?;
+            let account = self.client.usage.account.clone();
+            let mut reserving = pin!(account.reserve(Purpose::Write, ROOM_BYTES));
+            let room = loop {
+                match timeout(reset::CHECK_INTERVAL, &mut reserving).await {
+                    Ok(room) => break room.map_err(io::Error::other)?,
+                    Err(_) => reset::check(&mut self.stream).await?,
+                }
+            };
             self.client.usage.record_progress(!self.is_subscribed());
             self.buffers.is_admitted = true;
             drop(room);

@@ -12,6 +12,7 @@ mod login;
 mod modes;
 mod monitor;
 mod replication;
+mod reset;
 mod sentinel;
 mod sentinel_events;
 mod server;
@@ -246,7 +247,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if self.denied.is_some() {
                 self.wait_for_login().await?;
             } else {
-                poll_fn(|cx| self.poll_event(cx)).await?;
+                self.wait_for_event().await?;
             }
             // Some commands do not use the flow.
             self.client.usage.record_progress(false);
@@ -416,6 +417,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Waits for replies, messages, further input, or a shutdown.
+    async fn wait_for_event(&mut self) -> io::Result<()> {
+        while !self.wants_input() {
+            match timeout(reset::CHECK_INTERVAL, poll_fn(|cx| self.poll_event(cx))).await {
+                Ok(event) => return event,
+                Err(_) => reset::check(&mut self.stream).await?,
+            }
+        }
+        poll_fn(|cx| self.poll_event(cx)).await
+    }
+
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // A blocking command must not pop for a client that has disconnected.
         if self.flow.is_waiting() && self.poll_input(cx)?.is_ready() {

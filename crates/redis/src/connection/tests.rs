@@ -3,7 +3,7 @@
 use std::{sync::atomic::AtomicBool, thread};
 
 use coracle_level::MemoryKv;
-use coracle_listener::Activity;
+use coracle_listener::{Activity, Purpose};
 use futures_util::FutureExt;
 use tokio::{
     io::{DuplexStream, duplex},
@@ -50,6 +50,16 @@ async fn client_that_does_not_read_its_replies_gives_way() {
     usage.evict();
     let error = running.await.unwrap().unwrap_err();
     assert!(error.to_string().contains("does not read its replies"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn c34_large_request_stops_waiting_for_memory_when_its_client_is_gone() {
+    let (mut client, connection) = connect(1 << 20);
+    let budget = &connection.node.budget;
+    let _held = budget.account("test", None).try_reserve(Purpose::Write, budget.bytes_max() / 8 * 5).unwrap();
+    client.write_all(format!("*2\r\n$4\r\nECHO\r\n$900000\r\n{}", "x".repeat(500_000)).as_bytes()).await.unwrap();
+    drop(client);
+    assert_eq!(connection.run().await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
 }
 
 /// Sends requests on a new connection, and reads all replies. Returns whether the connection was offloaded.

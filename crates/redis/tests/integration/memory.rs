@@ -83,6 +83,20 @@ async fn c34_subscriber_and_blocked_reader_outlast_a_flush_that_hides_its_keys()
 }
 
 #[tokio::test]
+#[cfg(target_os = "linux")]
+async fn c34_reset_ends_a_connection_that_has_stopped_reading() {
+    let address = serve(&Budget::default()).await;
+    let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+    stream.set_zero_linger().unwrap();
+    let (mut departing, mut client) = (Client::new(stream), Client::connect(address).await);
+    departing.send(format!("BLPOP jobs 0\r\n{}", "GET a\r\n".repeat(15_000))).await;
+    wait_for_clients(&mut client, "blocked_clients", 1).await;
+    drop(departing);
+    wait_for_clients(&mut client, "connected_clients", 1).await;
+    assert_eq!([client.ask("RPUSH jobs a").await, client.ask("LLEN jobs").await], [":1", ":1"]);
+}
+
+#[tokio::test]
 async fn c34_burst_of_large_writes_waits_instead_of_losing_connections() {
     let address = serve(&Budget::new(64 << 20)).await;
     let value = "x".repeat(1_000_000);
