@@ -4,6 +4,7 @@ cfg_if::cfg_if! {
     if #[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))] {
         mod application;
         mod batch;
+        mod bulk_writes;
         mod clients;
         mod cluster;
         mod efficiency;

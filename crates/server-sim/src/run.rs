@@ -14,6 +14,7 @@ use fastrand::Rng;
 use tokio::{runtime, sync::mpsc};
 
 use crate::{
+    bulk_writes,
     clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, eventually},
     cluster::Cluster,
     efficiency,
@@ -100,6 +101,9 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
         }
         if let Some(first_term) = first_term {
             or_violation(efficiency::check(&clients, &network, first_term, &mut rng));
+        }
+        if shape.profile == Profile::SlowState {
+            or_violation(bulk_writes::check(&clients, &mut rng));
         }
         check_replicas(&clients);
         drop((client, workloads));

@@ -25,6 +25,8 @@ pub(crate) enum Profile {
     FullDisks,
     /// Disks that hold the data once, but not twice
     TinyDisks,
+    /// No faults, but bulk writes that one follower cannot apply fast enough
+    SlowState,
 }
 
 impl Profile {
@@ -125,6 +127,9 @@ impl Shape {
             faults: Vec::new(),
             workloads: Vec::new(),
         };
+        if profile == Profile::SlowState {
+            return shape.for_bulk_writes();
+        }
         let is_steady = matches!(profile, Profile::SlowLinks | Profile::SlowDisks) && rng.u8(..3) == 0;
         let shape = if is_steady { shape.steady() } else { shape };
         let shape = Shape { workloads: workloads::choose(&shape, &mut rng.fork()), ..shape };
@@ -149,8 +154,29 @@ impl Shape {
         }
     }
 
+    /// Selects buffers that bulk writes fill quickly, and removes all other bottlenecks.
+    fn for_bulk_writes(self) -> Shape {
+        let (has_users, has_small_limits, without_redis, memory_bytes) = (true, true, None, 1 << 20);
+        // A node does not request throttling in its first 10 s.
+        let (duration, sync_time_max, link_delay_max) = (Duration::from_secs(10), millis(2), millis(2));
+        Shape {
+            has_users,
+            has_small_limits,
+            without_redis,
+            memory_bytes,
+            duration,
+            sync_time_max,
+            link_delay_max,
+            ..self.steady()
+        }
+    }
+
     pub(crate) fn disk_bytes(&self) -> u64 {
-        if self.profile == Profile::TinyDisks { 54 << 20 } else { 128 << 20 }
+        match self.profile {
+            Profile::TinyDisks => 54 << 20,
+            Profile::SlowState => 1 << 30,
+            _ => 128 << 20,
+        }
     }
 
     /// Returns whether a write may be refused for lack of space.

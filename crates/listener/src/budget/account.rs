@@ -39,6 +39,8 @@ const THREADS_MAX: usize = 4;
 pub(super) struct Owner {
     pub(super) name: Option<String>,
     pub(super) held: [AtomicUsize; POOLS],
+    /// The earliest time for a bulk write during a throttled period.
+    pub(super) next_bulk_write: Mutex<Option<Instant>>,
     connections: AtomicUsize,
     /// Queues the owner's waiting reservations by purpose, so that only the first competes with other owners.
     turns: [tokio::sync::Mutex<()>; PURPOSES],
@@ -49,8 +51,9 @@ pub(super) struct Owner {
 
 impl Owner {
     fn new(name: Option<String>) -> Arc<Owner> {
-        let (held, connections, turns, offloading) = Default::default();
-        Arc::new(Owner { name, held, connections, turns, offloading, threads: Arc::new(Semaphore::new(THREADS_MAX)) })
+        let (held, next_bulk_write, connections, turns, offloading) = Default::default();
+        let threads = Arc::new(Semaphore::new(THREADS_MAX));
+        Arc::new(Owner { name, held, next_bulk_write, connections, turns, offloading, threads })
     }
 }
 

@@ -12,6 +12,7 @@ mod line;
 mod reservation;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod usage;
 
 use std::{
@@ -128,6 +129,8 @@ struct Shared {
     /// The part of the messages' pool that is reserved for [`Purpose::Read`].
     read_bytes: AtomicUsize,
     line: Line,
+    throttled: Mutex<Option<throttle::Period>>,
+    throttle_log: LogLimit,
     registry: Mutex<Registry>,
     scheduler: Arc<Scheduler>,
     cut_off_log: LogLimit,
@@ -155,6 +158,8 @@ impl Budget {
             gauges: Default::default(),
             read_bytes: AtomicUsize::new(0),
             line: Line::default(),
+            throttled: Mutex::default(),
+            throttle_log: LogLimit::new(1, LOG_INTERVAL),
             registry: Mutex::default(),
             scheduler: Arc::default(),
             cut_off_log: LogLimit::new(10, LOG_INTERVAL),

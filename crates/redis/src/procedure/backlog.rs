@@ -46,11 +46,13 @@ impl<J> Backlog<J> {
     }
 
     /// Takes the next job among those that may run.
-    pub(super) fn pop(&mut self, may_run: impl Fn(&J) -> bool) -> Option<J> {
+    pub(super) fn pop(&mut self, mut may_run: impl FnMut(&J) -> bool) -> Option<J> {
         self.lanes.retain(|lane| !lane.jobs.is_empty() || lane.turn > self.clock);
-        let ready = self.lanes.iter_mut().filter_map(|lane| Some((lane.jobs.iter().position(&may_run)?, lane)));
+        let ready = self.lanes.iter_mut().filter_map(|lane| Some((lane.jobs.iter().position(&mut may_run)?, lane)));
         let (at, lane) = ready.min_by_key(|(_, lane)| lane.turn)?;
         self.clock = self.clock.max(lane.turn);
+        // Like idle time, time for which its jobs were skipped earns no credit.
+        lane.turn = self.clock;
         lane.jobs.remove(at)
     }
 

@@ -49,6 +49,7 @@ use super::{
     recent::Recent,
     runner::{Runner, as_retryable},
     speculation::Speculation,
+    throttled::Throttled,
     tickets::Tickets,
     turns::{PROMISE_TIME, Turns},
     waiting::Waiting,
@@ -191,8 +192,9 @@ impl Executor {
                 continue;
             }
             let remaining = self.group.map_or(GROUP_TIME, |started| GROUP_TIME.saturating_sub(started.elapsed()));
+            let mut throttled = Throttled::default();
             if !remaining.is_zero() {
-                if let Some(job) = self.next_job() {
+                if let Some(job) = self.next_job(&mut throttled) {
                     self.execute(job);
                     continue;
                 }
@@ -202,9 +204,10 @@ impl Executor {
                     continue;
                 }
             }
-            match (self.group, &self.yielding) {
+            let yield_time = self.yielding.as_ref().map(|(_, until)| until.saturating_duration_since(Instant::now()));
+            match (self.group, yield_time.into_iter().chain(throttled.delay()).min()) {
                 (Some(_), _) => self.submit(),
-                (None, Some((_, until))) => thread::park_timeout(until.saturating_duration_since(Instant::now())),
+                (None, Some(delay)) => thread::park_timeout(delay),
                 (None, None) => thread::park(),
             }
         }
@@ -230,7 +233,7 @@ impl Executor {
         self.backlog.push_back(job.author, job);
     }
 
-    fn next_job(&mut self) -> Option<Job> {
+    fn next_job(&mut self, throttled: &mut Throttled) -> Option<Job> {
         if self.is_draining || self.speculation.is_full() {
             // Clear an expired deadline, which would keep waking the thread.
             self.yielding.take_if(|(_, until)| Instant::now() >= *until);
@@ -238,7 +241,8 @@ impl Executor {
         }
         self.yielding.take_if(|(key, until)| self.turns.promised(key, None) == 0 || Instant::now() >= *until);
         // A blocking command is alone on its connection, so it can overtake others.
-        self.backlog.pop(|job| self.yielding.is_none() || job.invocation.waiter.is_some())
+        self.backlog
+            .pop(|job| (self.yielding.is_none() || job.invocation.waiter.is_some()) && !throttled.skips(&job.account))
     }
 
     fn execute(&mut self, job: Job) {
@@ -364,7 +368,9 @@ impl Executor {
         if Bug::StagedRowsHidden.is_on() {
             self.runner.outbox().stage(&mut changes).ok();
         }
-        self.proposed_work += self.speculation.add(number, &changes.writes) as u64;
+        let work = self.speculation.add(number, &changes.writes);
+        self.proposed_work += work as u64;
+        job.account.charge_write(work);
         let staged = self.runner.outbox().stage(&mut changes);
         let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
             Ok(reply) => reply,

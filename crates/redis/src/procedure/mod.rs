@@ -24,6 +24,7 @@ mod router;
 mod runner;
 mod speculation;
 mod threads;
+mod throttled;
 mod tickets;
 mod turns;
 mod waiting;

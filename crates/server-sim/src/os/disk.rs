@@ -10,7 +10,7 @@ use std::{
         fd::{AsRawFd, BorrowedFd},
         unix::fs::{FileExt, MetadataExt},
     },
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -32,6 +32,8 @@ pub(crate) struct Disk {
     pub(crate) taken: u64,
     /// Most syncs take much less.
     pub(crate) sync_time_max: Duration,
+    /// Limits the rate at which the value log is synced, which slows down the state machine but not the Raft log.
+    pub(crate) value_bytes_per_second: Option<u64>,
     /// The number of writes and syncs before one fails.
     pub(crate) failure_after: Option<u32>,
     /// Whether a bit has been flipped.
@@ -86,7 +88,19 @@ impl Disk {
         }
         fs::create_dir(&root)?;
         let (taken, failure_after, is_damaged, files, directories, changes) = Default::default();
-        Ok(Disk { root, rng, capacity, taken, sync_time_max, failure_after, is_damaged, files, directories, changes })
+        Ok(Disk {
+            root,
+            rng,
+            capacity,
+            taken,
+            sync_time_max,
+            value_bytes_per_second: None,
+            failure_after,
+            is_damaged,
+            files,
+            directories,
+            changes,
+        })
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
@@ -150,11 +164,18 @@ impl Disk {
             return Err(error);
         }
         self.changes += 1;
+        let mut time = self.sync_time_max.mul_f64(0.05 + 0.95 * self.rng.f64().powi(8));
+        if let Some((rate, (_, undos))) = self.value_bytes_per_second.zip(self.files.get(&metadata.ino()))
+            && fs::read_link(path_of(&fd))?.parent().and_then(Path::extension).is_some_and(|it| it == "values")
+        {
+            time +=
+                Duration::from_secs_f64(undos.iter().map(|undo| undo.bytes.len() as f64).sum::<f64>() / rate as f64);
+        }
         let syncing = match metadata.is_dir() {
             true => Syncing::Directory(Synced { number: self.changes, names: list(&file)?, directory: file }),
             false => Syncing::File { inode: metadata.ino(), changes: self.changes },
         };
-        Ok((syncing, self.sync_time_max.mul_f64(0.05 + 0.95 * self.rng.f64().powi(8))))
+        Ok((syncing, time))
     }
 
     pub(super) fn end_sync(&mut self, syncing: Syncing) -> io::Result<()> {

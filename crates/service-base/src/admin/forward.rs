@@ -1,4 +1,4 @@
-//! Requests between two members' services: member lists, measurements, notes and Redis addresses.
+//! Requests between two members' services: member lists, measurements, notes, throttling and Redis addresses.
 //!
 //! The node forwards membership changes and transfers by itself. Version 0.1.1 forwards them here instead, so they are
 //! still answered, and still sent to a 0.1.1 leader.
@@ -46,6 +46,7 @@ const INSPECT: u8 = 7;
 pub(super) const NOTES: u8 = 8;
 const DIAGNOSE: u8 = 9;
 const REDIS_NOTE: u8 = 10;
+const THROTTLE: u8 = 11;
 
 // Response tags.
 const DONE: u8 = 0;
@@ -199,6 +200,11 @@ impl LocalNode {
         }
     }
 
+    /// Asks a member to throttle its clients' bulk writes briefly. Older versions reject the request.
+    pub(super) async fn request_throttling(self: Arc<Self>, member: NodeId) {
+        let _ = self.ask(member, vec![THROTTLE], READ_TIMEOUT).await;
+    }
+
     fn describe(&self) -> Description {
         let ((redis_host, port), status) = (self.redis.lock().clone().unwrap_or_default(), self.node.raft_status());
         let has_leader = status.leader.is_some() && self.node.is_running();
@@ -245,6 +251,10 @@ impl LocalNode {
             REDIS_NOTE => {
                 // An error means that this node executes no Redis commands.
                 let _ = self.redis_notes.send(Bytes::copy_from_slice(message));
+                Vec::new()
+            }
+            THROTTLE => {
+                self.budget().throttle();
                 Vec::new()
             }
             NOTES => self.answer_notes(decode(message)?).encode_to_vec(),

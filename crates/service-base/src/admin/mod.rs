@@ -2,6 +2,7 @@
 
 #[cfg(feature = "etcd")]
 pub(crate) mod alarms;
+mod apply_lag;
 mod completeness;
 mod control;
 mod diagnosis;

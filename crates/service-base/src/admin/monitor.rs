@@ -59,6 +59,7 @@ impl LocalNode {
         tasks.spawn(Arc::clone(self).exchange_notes());
         tasks.spawn(Arc::clone(self).ping_members());
         tasks.spawn(Arc::clone(self).follow_catch_ups());
+        tasks.spawn(Arc::clone(self).limit_apply_lag());
         let local = Arc::clone(self);
         tasks.spawn(async move { quorum::follow(&local.node, &local.diagnostics, &local.leader_status).await });
     }

@@ -72,7 +72,8 @@ impl MeteredKv {
             }
         };
         let (purpose, bytes) = Purpose::of_call(need.queue_bytes);
-        Some(Permit { queue: self.try_reserve(purpose, bytes)?, answer, is_writing: false })
+        let queue = self.try_reserve(purpose, bytes)?;
+        self.account.try_charge_write(need.written_bytes).then_some(Permit { queue, answer, is_writing: false })
     }
 
     async fn wait_for_permit(self, need: Need) -> Result<Permit> {
@@ -81,8 +82,8 @@ impl MeteredKv {
             AnswerSize::AtMost(bytes) => Some(self.account.reserve(Purpose::Write, bytes).await?),
             AnswerSize::Capped(_) => Some(self.account.reserve(Purpose::Read, FIRST_CAP).await?),
         };
-        let (purpose, bytes) = Purpose::of_call(need.queue_bytes);
-        Ok(Permit { queue: self.account.reserve(purpose, bytes).await?, answer, is_writing: false })
+        let queue = self.account.admit_call(need.queue_bytes, need.written_bytes).await?;
+        Ok(Permit { queue, answer, is_writing: false })
     }
 
     /// Runs a read again, after its answer turned out to need `bytes`.

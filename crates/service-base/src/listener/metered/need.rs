@@ -26,6 +26,8 @@ const RANGE_BYTES: usize = 128 << 10;
 pub(super) struct Need {
     /// The call's share of the node's queue, which stands for its size and its work.
     pub(super) queue_bytes: usize,
+    /// The part of that share that counts toward the write throttle.
+    pub(super) written_bytes: usize,
     pub(super) answer: AnswerSize,
 }
 
@@ -70,25 +72,38 @@ impl Need {
             Call::Update { update, .. } => (size(update), AnswerSize::Negligible),
             _ => (0, AnswerSize::Negligible),
         };
-        Need { queue_bytes: CALL_BYTES + bytes, answer }
+        // A single range is usually short, as when a lock is taken or released.
+        let written_bytes = match call {
+            Call::Update { update: WriteRequest::Revoke(_), .. } => 0,
+            Call::Update { update: WriteRequest::Transaction(transaction), .. } if bytes > RANGE_BYTES => {
+                bytes - share(0, ranges(transaction).min(1))
+            }
+            Call::Commit { .. } | Call::Update { .. } => bytes,
+            _ => 0,
+        };
+        Need { queue_bytes: CALL_BYTES + bytes, written_bytes, answer }
     }
 }
 
 /// Returns the share of the queue for applying a transaction, which all later writes wait for.
 fn work(transaction: &Transaction) -> usize {
-    let steps = || transaction.then.iter().chain(&transaction.otherwise);
+    let steps = transaction.then.len() + transaction.otherwise.len();
+    share(transaction.all_conditions().count() + steps, ranges(transaction))
+}
+
+/// Counts the key ranges that a transaction reads or clears.
+fn ranges(transaction: &Transaction) -> usize {
     let compared = transaction.all_conditions().filter_map(|condition| match condition {
         Condition::Unchanged(range, _) | Condition::Compare(range, ..) => Some(range),
         _ => None,
     });
-    let stepped = steps().filter_map(|step| match step {
+    let stepped = transaction.then.iter().chain(&transaction.otherwise).filter_map(|step| match step {
         Step::Clear { range, .. } => Some(range),
         Step::Range(query) => Some(&query.range),
         _ => None,
     });
     let is_wide = |range: &&KeyRange| !range.is_empty() && range.single_key().is_none();
-    let ranges = compared.chain(stepped).filter(is_wide).count();
-    share(transaction.all_conditions().count() + steps().count(), ranges)
+    compared.chain(stepped).filter(is_wide).count()
 }
 
 fn share(operations: usize, ranges: usize) -> usize {

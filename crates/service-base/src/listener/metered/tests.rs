@@ -80,6 +80,23 @@ async fn c34_writes_wait_in_order_for_their_share_of_the_queue() {
     assert_eq!(len(kv.call(get("key")).await), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn c34_throttle_delays_large_writes_but_neither_small_ones_nor_reads() {
+    let (kv, held) = short_of_memory().await;
+    held.account().budget().throttle();
+    let mut large = kv.call(Call::write(vec![Step::put("key", vec![0; MIB])], None));
+    assert!(large.as_mut().now_or_never().is_none());
+    assert_eq!(held.account().budget().bytes(), held.bytes(), "a throttled write holds no place in the queue");
+    let clear = Step::Clear { range: KeyRange::prefix("lock/"), limit: None, reverse: false };
+    let read = Call::ContainsMany { at: ReadAt::Linearizable, keys: vec![vec![1; 1000].into(); 100] };
+    for call in [read, Call::write(vec![clear, Step::put("key", "1")], None)] {
+        kv.call(call).now_or_never().unwrap().unwrap();
+    }
+    large.await.unwrap();
+    drop(held);
+    assert_eq!(len(kv.call(get("key")).await), MIB);
+}
+
 /// A store that answers one call for each permit.
 struct Slow(Arc<Semaphore>);
 
