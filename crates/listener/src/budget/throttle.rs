@@ -16,7 +16,7 @@ const BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 const PERIOD_MIN: Duration = Duration::from_millis(600);
 /// Maximum length of a period, which is well below the usual request timeout.
 const PERIOD_MAX: Duration = Duration::from_secs(4);
-/// Minimum time between two periods, so that a stuck member cannot starve writes.
+/// Time without throttling after which a new period may start, so that a stuck member cannot starve writes.
 const PERIOD_GAP: Duration = Duration::from_secs(1);
 
 /// A time during which bulk writes are throttled.

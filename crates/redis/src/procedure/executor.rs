@@ -207,7 +207,10 @@ impl Executor {
             let yield_time = self.yielding.as_ref().map(|(_, until)| until.saturating_duration_since(Instant::now()));
             match (self.group, yield_time.into_iter().chain(throttled.delay()).min()) {
                 (Some(_), _) => self.submit(),
-                (None, Some(delay)) => thread::park_timeout(delay),
+                (None, Some(delay)) => {
+                    thread::park_timeout(delay);
+                    self.sweep(Instant::now());
+                }
                 (None, None) => thread::park(),
             }
         }
@@ -240,9 +243,13 @@ impl Executor {
             return None;
         }
         self.yielding.take_if(|(key, until)| self.turns.promised(key, None) == 0 || Instant::now() >= *until);
-        // A blocking command is alone on its connection, so it can overtake others.
-        self.backlog
-            .pop(|job| (self.yielding.is_none() || job.invocation.waiter.is_some()) && !throttled.skips(&job.account))
+        self.backlog.pop(|job| match job.invocation.waiter {
+            // A blocking command is alone on its connection, so it can overtake others. Throttling a woken one would
+            // let its promise lapse.
+            Some(waiter) if self.turns.is_queued(waiter) => true,
+            None if self.yielding.is_some() => false,
+            _ => !throttled.skips(&job.account, job.attempts > 0 || job.verdict.is_some()),
+        })
     }
 
     fn execute(&mut self, job: Job) {
@@ -271,6 +278,11 @@ impl Executor {
         self.attempt(job);
         let now = Instant::now();
         self.backlog.charge(author, now - began + Duration::from_nanos((self.proposed_work - bytes) * NANOS_PER_BYTE));
+        self.sweep(now);
+    }
+
+    /// Drops abandoned jobs, if that is due.
+    fn sweep(&mut self, now: Instant) {
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.backlog.retain(|job| !job.is_abandoned(now, &self.tickets));

@@ -12,9 +12,10 @@ pub(super) struct Throttled(BTreeMap<u64, Duration>);
 
 impl Throttled {
     /// Returns whether to skip a job. An account stays skipped even if its delay ends, so its jobs keep their order.
-    pub(super) fn skips(&mut self, account: &Account) -> bool {
+    /// A retry does not wait for its own earlier attempt's charge.
+    pub(super) fn skips(&mut self, account: &Account, is_retry: bool) -> bool {
         self.0.contains_key(&account.id())
-            || account.throttle_delay().inspect(|delay| _ = self.0.insert(account.id(), *delay)).is_some()
+            || !is_retry && account.throttle_delay().inspect(|delay| _ = self.0.insert(account.id(), *delay)).is_some()
     }
 
     /// Returns the time after which to search again.
@@ -35,8 +36,9 @@ mod tests {
         let [greedy, modest] = [(); 2].map(|()| budget.account("test", None));
         greedy.charge_write(256 << 10);
         budget.throttle();
-        assert!(throttled.skips(&greedy) && !throttled.skips(&modest));
+        assert!(!throttled.skips(&greedy, true));
+        assert!(throttled.skips(&greedy, false) && !throttled.skips(&modest, false));
         tokio::time::advance(throttled.delay().unwrap()).await;
-        assert!(throttled.skips(&greedy) && !Throttled::default().skips(&greedy));
+        assert!(throttled.skips(&greedy, true) && !Throttled::default().skips(&greedy, false));
     }
 }

@@ -49,6 +49,10 @@ impl Turns {
         Turns { clients: HashMap::new(), queues: HashMap::new(), pruned: Instant::now() }
     }
 
+    pub(super) fn is_queued(&self, client: u64) -> bool {
+        self.clients.contains_key(&client)
+    }
+
     /// Returns how many elements under a key are promised to the clients ahead of `client`.
     pub(super) fn promised(&self, key: &[u8], client: Option<u64>) -> u64 {
         let Some(queue) = self.queues.get(key) else { return 0 };

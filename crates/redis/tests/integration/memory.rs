@@ -97,6 +97,22 @@ async fn c34_reset_ends_a_connection_that_has_stopped_reading() {
 }
 
 #[tokio::test]
+async fn c34_throttled_client_keeps_its_turn_among_blocked_clients() {
+    let budget = Budget::default();
+    let address = serve(&budget).await;
+    let [mut first, mut second, mut producer] =
+        [Client::connect(address).await, Client::connect(address).await, Client::connect(address).await];
+    first.ask_long("SADD bulk", (0..10_000).map(|member| format!("m{member}"))).await;
+    for (count, consumer) in [(1, &mut first), (2, &mut second)] {
+        consumer.send("BLPOP jobs 0\r\n").await;
+        wait_for_clients(&mut producer, "blocked_clients", count).await;
+    }
+    budget.throttle();
+    producer.ask("RPUSH jobs one two").await;
+    assert!(first.reply().await.contains("one") && second.reply().await.contains("two"));
+}
+
+#[tokio::test]
 async fn c34_burst_of_large_writes_waits_instead_of_losing_connections() {
     let address = serve(&Budget::new(64 << 20)).await;
     let value = "x".repeat(1_000_000);
