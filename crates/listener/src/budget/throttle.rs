@@ -54,7 +54,10 @@ impl Account {
     pub fn charge_write(&self, bytes: usize) {
         if bytes > SMALL_BYTES {
             let due = Instant::now() + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
-            *self.owner().next_bulk_write.lock() = Some(due);
+            let owner = self.owner();
+            let mut next = owner.next_bulk_write.lock();
+            // A write that is exempt from the throttle must not cancel an earlier write's delay.
+            *next = next.max(Some(due));
         }
     }
 
@@ -108,6 +111,15 @@ mod tests {
         assert_eq!(modest.throttle_delay(), Some(Duration::from_millis(125)));
         advance(PERIOD_MIN).await;
         assert!(greedy.try_charge_write(4 << 20));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn c34_smaller_write_does_not_shorten_the_delay() {
+        let account = Budget::default().account("test", None);
+        account.budget().throttle();
+        account.charge_write(512 << 10);
+        account.charge_write(128 << 10);
+        assert_eq!(account.throttle_delay(), Some(Duration::from_millis(500)));
     }
 
     #[tokio::test(start_paused = true)]
