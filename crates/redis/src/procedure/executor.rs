@@ -65,7 +65,7 @@ const STACK_BYTES: usize = 16 << 20;
 const GROUP_TIME: Duration = Duration::from_millis(1);
 /// A job's cost for each byte that it writes, which later entries wait for. That assumes a log of 100 MB/s.
 const NANOS_PER_BYTE: u64 = 10;
-/// Interval at which a busy executor drops abandoned jobs.
+/// Interval at which the executor drops abandoned jobs.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum attempts per procedure. After that, the client's node backs off and resends it.
 const ATTEMPTS_MAX: u32 = 32;

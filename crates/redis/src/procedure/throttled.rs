@@ -2,7 +2,10 @@
 //!
 //! A job's effects are unknown until it has run, so the throttle delays the jobs that follow a bulk write.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    time::Duration,
+};
 
 use coracle_listener::Account;
 
@@ -11,11 +14,16 @@ use coracle_listener::Account;
 pub(super) struct Throttled(BTreeMap<u64, Duration>);
 
 impl Throttled {
-    /// Returns whether to skip a job. An account stays skipped even if its delay ends, so its jobs keep their order.
-    /// A retry does not wait for its own earlier attempt's charge.
+    /// Returns whether to skip a job. An account stays skipped for the rest of this search even if its delay ends, so
+    /// its jobs keep their order. A retry does not wait for its own earlier attempt's charge.
     pub(super) fn skips(&mut self, account: &Account, is_retry: bool) -> bool {
+        if !is_retry
+            && let Entry::Vacant(entry) = self.0.entry(account.id())
+            && let Some(delay) = account.throttle_delay()
+        {
+            entry.insert(delay);
+        }
         self.0.contains_key(&account.id())
-            || !is_retry && account.throttle_delay().inspect(|delay| _ = self.0.insert(account.id(), *delay)).is_some()
     }
 
     /// Returns the time after which to search again.
