@@ -22,8 +22,16 @@ use crate::{
 const DATABASES: u8 = 16;
 const PIPELINE_LEN: usize = 10;
 /// These commands read a key's value, whatever its type is.
-const READS: [&str; 5] = ["GET @", "HGETALL @", "LRANGE @ 0 -1", "SMEMBERS @", "ZRANGE @ 0 -1 WITHSCORES"];
-const READS_WITH_TIMES: [&str; 2] = ["PTTL @", "XINFO STREAM @ FULL COUNT 0"];
+const READS: [(&str, Rule); 7] = [
+    ("GET @", Rule::Equal),
+    ("HGETALL @", Rule::Equal),
+    ("LRANGE @ 0 -1", Rule::Equal),
+    // A script pops a random member and adds it again, which changes a small set's order.
+    ("SMEMBERS @", Rule::Unordered),
+    ("ZRANGE @ 0 -1 WITHSCORES", Rule::Equal),
+    ("PTTL @", Rule::Time),
+    ("XINFO STREAM @ FULL COUNT 0", Rule::Time),
+];
 
 /// The last database whose content is known. The other workloads use database 0.
 pub(super) struct Commands(Mutex<u8>);
@@ -68,13 +76,11 @@ impl Workload for Commands {
             let mut units = vec![vec![Command::new(&["KEYS", "*"], Rule::Equal)]];
             for key in keys {
                 let Reply::Text(key) = key else { violation("key is not a string") };
-                let read = |words: &str, rule| Command {
+                let read = |(words, rule): (&str, Rule)| Command {
                     words: words.split(' ').map(|word| word.replace('@', &key)).collect(),
                     rule,
                 };
-                let (exact, timed) =
-                    (READS.map(|it| read(it, Rule::Equal)), READS_WITH_TIMES.map(|it| read(it, Rule::Time)));
-                units.push(vec![Command::script([&exact[..], &timed].concat(), "2")]);
+                units.push(vec![Command::script(READS.map(read).into(), "2")]);
             }
             Ok(compare(client, &mut pair, &units)?)
         });
