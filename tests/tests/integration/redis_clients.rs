@@ -66,8 +66,13 @@ fn replace_leader(cluster: &mut Cluster) {
 }
 
 pub(crate) fn connect(address: &str) -> RedisResult<Connection> {
-    let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(TIMEOUT)?;
-    connection.set_read_timeout(Some(TIMEOUT))?;
+    connect_with_timeout(address, TIMEOUT)
+}
+
+/// Connects with a timeout for the handshake and for each reply.
+pub(crate) fn connect_with_timeout(address: &str, timeout: Duration) -> RedisResult<Connection> {
+    let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(timeout)?;
+    connection.set_read_timeout(Some(timeout))?;
     Ok(connection)
 }
 

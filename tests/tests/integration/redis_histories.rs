@@ -23,7 +23,7 @@ use coracle_tests::{
 use redis::{Connection, RedisResult, Value};
 
 use super::{
-    redis_clients::{connect, start_behind},
+    redis_clients::{connect, connect_with_timeout, start_behind},
     redis_queues::factor,
 };
 
@@ -251,10 +251,9 @@ fn run_client(addresses: &[String], record: &Mutex<Record>, is_over: &AtomicBool
     while !is_over.load(Ordering::Relaxed) {
         // Without pauses, the clients would take the processors from the nodes.
         thread::sleep(Duration::from_millis(rng.below(8) as u64));
-        let Ok(mut connected) = connection.take().map_or_else(|| connect(addresses.next().unwrap()), Ok) else {
-            continue;
-        };
-        connected.set_read_timeout(Some(DEADLINE)).unwrap();
+        // A stopped node accepts connections but never answers the handshake, and all clients soon move there.
+        let reconnect = || connect_with_timeout(addresses.next().unwrap(), DEADLINE);
+        let Ok(mut connected) = connection.take().map_or_else(reconnect, Ok) else { continue };
         let input = record.lock().unwrap().choose(&mut rng);
         let call = record.lock().unwrap().begin(input);
         let result = execute(&mut connected, input);
