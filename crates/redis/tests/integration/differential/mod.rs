@@ -66,7 +66,8 @@ impl Pair {
         for command in commands {
             let [mut ours, mut theirs] = self.clients.each_mut().map(Connection::read);
             self.log.push(command.clone());
-            normalize(&command.rule, &mut ours, &mut theirs);
+            let is_script = command.words[0].eq_ignore_ascii_case("EVAL");
+            normalize(&command.rule, is_script, &mut ours, &mut theirs);
             compare("reply", &command, &ours, &theirs)?;
             last = theirs;
         }
@@ -94,8 +95,9 @@ impl Pair {
                 let first = if way == 7 { 0 } else { 1 };
                 commands.push(Command::new(&["EXEC"], rules(&commands[first..])));
                 commands.insert(first, plain(&["MULTI"]));
-                // Unlike in Redis, a change to a stream's groups or last ID counts too.
-                if way == 8 && !commands[0].words[0].starts_with(['X', 'x']) {
+                // Unlike in Redis, a change to a stream's groups or last ID counts too, and `PFCOUNT` never does.
+                let name = commands[0].words[0].to_uppercase();
+                if way == 8 && !name.starts_with('X') && name != "PFCOUNT" {
                     let key = commands[0].words.iter().find(|word| word.ends_with("-1") && word.len() > 4).cloned();
                     commands.insert(0, plain(&["WATCH", &key.unwrap_or_else(|| generator.value("any"))]));
                 }

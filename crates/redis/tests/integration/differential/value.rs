@@ -20,30 +20,32 @@ pub(super) enum Value {
 }
 
 /// Removes the unspecified differences between two replies.
-pub(super) fn normalize(rule: &Rule, ours: &mut Value, theirs: &mut Value) {
+pub(super) fn normalize(rule: &Rule, is_script: bool, ours: &mut Value, theirs: &mut Value) {
     match (rule, ours, theirs) {
         (Rule::Each(rules), Value::Items(_, ours), Value::Items(_, theirs)) => {
-            rules.iter().zip(ours).zip(theirs).for_each(|((rule, ours), theirs)| normalize(rule, ours, theirs));
+            for ((rule, ours), theirs) in rules.iter().zip(ours).zip(theirs) {
+                normalize(rule, is_script, ours, theirs);
+            }
         }
         (Rule::Unordered, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(1)),
         (Rule::Pairs, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(2)),
         (Rule::Random, ours, theirs) => [ours, theirs].into_iter().for_each(Value::mask),
-        (Rule::Time, ours, theirs) => align_times(ours, theirs, false),
+        (Rule::Time, ours, theirs) => align_times(ours, theirs, is_script, false),
         _ => {}
     }
 }
 
 /// Makes two times equal if they are close. An integer below 5,000 is a time only if `is_idle` says so.
-fn align_times(ours: &mut Value, theirs: &mut Value, is_idle: bool) {
+fn align_times(ours: &mut Value, theirs: &mut Value, is_script: bool, is_idle: bool) {
     if let (Some(our), Some(their)) = (ours.integer(), theirs.integer()) {
         // This allows for a pause of a minute, whether the unit is seconds or milliseconds.
         let tolerance = if is_idle || their > 1_000_000_000_000 { 60_000 } else { (their / 100).min(60_000) };
         if (is_idle || their >= 5000) && (our - their).abs() <= tolerance {
             ours.clone_from(theirs);
         }
-    } else if let (Value::Items(kind, ours), Value::Items(_, theirs)) = (ours, theirs) {
+    } else if let (Value::Items(_, ours), Value::Items(_, theirs)) = (ours, theirs) {
         // One more field changes the order of the Lua table from which a script returns a map.
-        let is_reordered = *kind == '%' && ours.len() != theirs.len();
+        let is_reordered = is_script && ours.len() != theirs.len();
         for items in [&mut *ours, &mut *theirs] {
             while let Some(at) = items.iter().position(|item| IGNORED_FIELDS.iter().any(|field| item.is(field))) {
                 items.drain(at..at + 2);
@@ -56,7 +58,7 @@ fn align_times(ours: &mut Value, theirs: &mut Value, is_idle: bool) {
         let is_pending = matches!(theirs[..], [Value::Bulk(_), Value::Bulk(_), Value::Line(_), Value::Line(_)]);
         for at in 0..ours.len().min(theirs.len()) {
             let is_idle = is_pending && at == 2 || at > 0 && theirs[at - 1].is("idle");
-            align_times(&mut ours[at], &mut theirs[at], is_idle);
+            align_times(&mut ours[at], &mut theirs[at], is_script, is_idle);
         }
     }
 }
