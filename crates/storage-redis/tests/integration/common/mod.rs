@@ -6,7 +6,7 @@ pub(crate) mod writer;
 
 use std::{
     env, fs,
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -203,7 +203,11 @@ fn ask(socket: &Path, words: &[&str]) -> std::io::Result<String> {
     for word in words {
         request.push_str(&format!("${}\r\n{word}\r\n", word.len()));
     }
-    stream.write_all(request.as_bytes())?;
+    match stream.write_all(request.as_bytes()) {
+        // A full server replies and closes the connection without waiting for the request.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => {}
+        written => written?,
+    }
     let mut answer = vec![0; 64 << 10];
     let len = stream.read(&mut answer)?;
     Ok(String::from_utf8_lossy(&answer[..len]).into_owned())
