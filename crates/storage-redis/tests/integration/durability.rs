@@ -143,12 +143,11 @@ fn open_reports_connection_limit() {
     wait_until("a full server", || server.ask(&["PING"]).contains("max number of clients"));
     let url = format!("{}&password=secret", server.url("n1")).parse().unwrap();
     let short = RedisOptions { open_timeout: Duration::from_millis(100), ..options() };
-    match RedisStore::open(&url, short) {
-        Err(error @ StorageError::Io { .. }) => {
-            assert!(error.to_string().contains("max number of clients"), "{error}");
-        }
+    // If the server closes the connection before the store has written to it, the error is a broken pipe instead.
+    wait_until("an error that names the limit", || match RedisStore::open(&url, short.clone()) {
+        Err(error @ StorageError::Io { .. }) => error.to_string().contains("max number of clients"),
         opened => panic!("{opened:?}"),
-    }
+    });
     drop(other);
     write(&RedisStore::open(&url, options()).unwrap(), 1);
 }
