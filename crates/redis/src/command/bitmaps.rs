@@ -211,9 +211,13 @@ impl Field {
         (value - start).rem_euclid(end - start) + start
     }
 
+    fn read(&self, bitmap: &[u8]) -> i128 {
+        self.wrap(self.bits.clone().fold(0, |sum, at| sum << 1 | i128::from(bit(bitmap, at))))
+    }
+
     /// Executes the action. Returns `None` if it overflows and must fail.
     fn apply(&self, bitmap: &mut [u8]) -> Option<i64> {
-        let old = self.wrap(self.bits.clone().fold(0, |sum, at| sum << 1 | i128::from(bit(bitmap, at))));
+        let old = self.read(bitmap);
         let wanted = match self.action {
             Action::Get => return Some(old as i64),
             Action::Set(value) if !self.is_signed => value.cast_unsigned().into(),
@@ -253,16 +257,20 @@ fn bitfield(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     db.spend(cpu::ITEM * fields.len())?;
     let old = db.string(key)?.unwrap_or_default();
     let mut new = padded(db, &old, end.unwrap_or(0).div_ceil(8))?;
-    let replies: Vec<Reply> =
-        fields.iter().map(|field| field.apply(&mut new).map_or(Reply::Null, Reply::Integer)).collect();
-    if new != old {
+    let (has_grown, mut has_written, mut replies) = (new.len() > old.len(), false, Vec::new());
+    for field in &fields {
+        let (before, result) = (field.read(&new), field.apply(&mut new));
+        let is_write = result.is_some() && !matches!(field.action, Action::Get);
+        // As in Redis, a write counts even if a later one undoes it.
+        has_written |= is_write && (has_grown || field.read(&new) != before);
+        replies.push(result.map_or(Reply::Null, Reply::Integer));
+    }
+    // The string also grows for a write that overflows and fails, but that is not an event.
+    if has_grown || has_written {
         db.set_string(key, new, Expiry::Keep)?;
-        // The string also grows for a write that overflows and fails, but that is not an event.
-        let has_written =
-            |(field, reply): (&Field, &Reply)| !matches!(field.action, Action::Get) && *reply != Reply::Null;
-        if fields.iter().zip(&replies).any(has_written) {
-            db.notify(b'$', "setbit", key);
-        }
+    }
+    if has_written {
+        db.notify(b'$', "setbit", key);
     }
     Ok(Reply::Array(replies))
 }
