@@ -30,12 +30,34 @@ const LAG_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct Diagnostics {
-    pings: Mutex<BTreeMap<NodeId, VecDeque<pb::PeerTiming>>>,
+    pings: Mutex<BTreeMap<NodeId, RecentPings>>,
     /// Members for which this node has stopped keeping its log, and whether that was due to low disk space.
     abandoned: Mutex<BTreeMap<NodeId, bool>>,
     commits: Mutex<RecentCommits>,
     /// The term whose leader did not answer the last ping.
     silent_leader: Mutex<Option<Term>>,
+}
+
+/// A member's latest answers. They outlast its silence, because the first answer after a partition can be seconds late.
+#[derive(Default)]
+struct RecentPings {
+    answers: VecDeque<pb::PeerTiming>,
+    is_silent: bool,
+}
+
+impl RecentPings {
+    fn record(&mut self, answer: Option<pb::PeerTiming>) {
+        self.is_silent = answer.is_none();
+        if let Some(answer) = answer {
+            self.answers.truncate(PINGS_MAX - 1);
+            self.answers.push_front(answer);
+        }
+    }
+
+    /// Returns the fastest answer, unless the member missed the last ping.
+    fn timing(&self) -> Option<pb::PeerTiming> {
+        self.answers.iter().min_by_key(|answer| answer.round_trip_us).copied().filter(|_| !self.is_silent)
+    }
 }
 
 /// Samples of the commit index, back to the latest one that is older than [`LAG_MAX`].
@@ -63,7 +85,7 @@ fn micros(duration: Duration) -> u64 {
 
 impl Diagnostics {
     fn timing(&self, member: NodeId) -> Option<pb::PeerTiming> {
-        self.pings.lock().get(&member)?.iter().min_by_key(|ping| ping.round_trip_us).copied()
+        self.pings.lock().get(&member)?.timing()
     }
 
     /// Returns the round-trip time to the most distant of these members that responds.
@@ -99,13 +121,12 @@ impl LocalNode {
     }
 
     async fn ping(&self, member: NodeId) {
-        let ping = self.node.ping(member).await;
-        let mut pings = self.diagnostics.pings.lock();
-        let Some(ping) = ping else { return drop(pings.remove(&member)) };
-        let (round_trip_us, clock_skew_us) = (micros(ping.round_trip), ping.clock_skew_us);
-        let recent = pings.entry(member).or_default();
-        recent.truncate(PINGS_MAX - 1);
-        recent.push_front(pb::PeerTiming { node_id: member.0, round_trip_us, clock_skew_us });
+        let answer = self.node.ping(member).await.map(|ping| pb::PeerTiming {
+            node_id: member.0,
+            round_trip_us: micros(ping.round_trip),
+            clock_skew_us: ping.clock_skew_us,
+        });
+        self.diagnostics.pings.lock().entry(member).or_default().record(answer);
     }
 
     /// Records the members that cannot catch up.
@@ -226,6 +247,18 @@ mod tests {
     #[test]
     fn three_continents_cause_no_warning() {
         assert_eq!(warn(40_000, 300_000, -1_100_000, &[]), [""; 0]);
+    }
+
+    #[test]
+    fn a_late_answer_after_a_partition_does_not_count_as_distance() {
+        let mut pings = RecentPings::default();
+        let mut record = |round_trip_us: Option<u64>| {
+            pings.record(round_trip_us.map(|round_trip_us| pb::PeerTiming { round_trip_us, ..Default::default() }));
+            pings.timing().map(|timing| timing.round_trip_us)
+        };
+        assert_eq!([record(Some(200)), record(None), record(Some(2_500_000))], [Some(200), None, Some(200)]);
+        // A member that has moved away is measured anew.
+        assert_eq!([Some(90_000); 4].map(record), [200, 200, 200, 90_000].map(Some));
     }
 
     #[test]
