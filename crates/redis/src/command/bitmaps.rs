@@ -211,15 +211,11 @@ impl Field {
         (value - start).rem_euclid(end - start) + start
     }
 
-    fn read(&self, bitmap: &[u8]) -> i128 {
-        self.wrap(self.bits.clone().fold(0, |sum, at| sum << 1 | i128::from(bit(bitmap, at))))
-    }
-
-    /// Executes the action. Returns `None` if it overflows and must fail.
-    fn apply(&self, bitmap: &mut [u8]) -> Option<i64> {
-        let old = self.read(bitmap);
+    /// Executes the action, and returns the field's old and new value, or `None` if it overflows and must fail.
+    fn apply(&self, bitmap: &mut [u8]) -> Option<(i128, i128)> {
+        let old = self.wrap(self.bits.clone().fold(0, |sum, at| sum << 1 | i128::from(bit(bitmap, at))));
         let wanted = match self.action {
-            Action::Get => return Some(old as i64),
+            Action::Get => return Some((old, old)),
             Action::Set(value) if !self.is_signed => value.cast_unsigned().into(),
             Action::Set(value) => value.into(),
             Action::Add(amount) => old + i128::from(amount),
@@ -230,7 +226,7 @@ impl Field {
             Overflow::Fail => Some(wanted).filter(|wanted| self.values().contains(wanted))?,
         };
         self.bits.clone().rev().enumerate().for_each(|(shift, at)| put_bit(bitmap, at, new >> shift & 1 == 1));
-        Some(if matches!(self.action, Action::Set(_)) { old } else { new } as i64)
+        Some((old, new))
     }
 }
 
@@ -259,11 +255,13 @@ fn bitfield(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let mut new = padded(db, &old, end.unwrap_or(0).div_ceil(8))?;
     let (has_grown, mut has_written, mut replies) = (new.len() > old.len(), false, Vec::new());
     for field in &fields {
-        let (before, result) = (field.read(&new), field.apply(&mut new));
-        let is_write = result.is_some() && !matches!(field.action, Action::Get);
+        let Some((before, after)) = field.apply(&mut new) else {
+            replies.push(Reply::Null);
+            continue;
+        };
         // As in Redis, a write counts even if a later one undoes it.
-        has_written |= is_write && (has_grown || field.read(&new) != before);
-        replies.push(result.map_or(Reply::Null, Reply::Integer));
+        has_written |= before != after || (has_grown && !matches!(field.action, Action::Get));
+        replies.push(Reply::Integer(if matches!(field.action, Action::Set(_)) { before } else { after } as i64));
     }
     // The string also grows for a write that overflows and fails, but that is not an event.
     if has_grown || has_written {

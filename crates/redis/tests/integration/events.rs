@@ -53,13 +53,15 @@ async fn configured_events_are_named_after_their_commands() {
 }
 
 #[tokio::test]
-async fn bitfield_has_an_event_if_any_of_its_writes_changes_a_field() {
+async fn bitfield_notifies_if_any_write_changes_a_field() {
     let (mut subscriber, mut client) = two_clients().await;
     run(&mut client, "MSET same a undone a").await;
     run(&mut subscriber, "CONFIG SET notify-keyspace-events E$; PSUBSCRIBE __keyevent@*").await;
     run(&mut client, "BITFIELD same SET u8 0 97 GET u8 8; BITFIELD failed OVERFLOW FAIL INCRBY u2 0 4").await;
     run(&mut client, "BITFIELD undone INCRBY u8 0 1 INCRBY u8 0 -1; BITFIELD grown SET u8 0 0").await;
     expect(&mut subscriber, "0 setbit undone; 0 setbit grown").await;
+    run(&mut client, "WATCH undone; BITFIELD undone INCRBY u8 0 1 INCRBY u8 0 -1; MULTI").await;
+    assert_eq!(client.ask("EXEC").await, "nil array");
 }
 
 #[tokio::test]
