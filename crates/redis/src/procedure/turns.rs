@@ -49,7 +49,7 @@ impl Turns {
         Turns { clients: HashMap::new(), queues: HashMap::new(), pruned: Instant::now() }
     }
 
-    /// Returns whether a client has blocked before, so that its job comes from a wakeup.
+    /// Returns whether a client is queued for an element, so that its job comes from a wakeup.
     pub(super) fn is_queued(&self, client: u64) -> bool {
         self.clients.contains_key(&client)
     }

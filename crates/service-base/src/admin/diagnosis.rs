@@ -38,7 +38,8 @@ pub(crate) struct Diagnostics {
     silent_leader: Mutex<Option<Term>>,
 }
 
-/// A member's latest answers. They outlast its silence, because the first answer after a partition can be seconds late.
+/// A member's latest answers. They are kept across missed pings, because the first answer after a partition can be
+/// seconds late.
 #[derive(Default)]
 struct RecentPings {
     answers: VecDeque<pb::PeerTiming>,
@@ -257,7 +258,7 @@ mod tests {
             pings.timing().map(|timing| timing.round_trip_us)
         };
         assert_eq!([record(Some(200)), record(None), record(Some(2_500_000))], [Some(200), None, Some(200)]);
-        // A member that has moved away is measured anew.
+        // A lasting increase in latency replaces the old answers.
         assert_eq!([Some(90_000); 4].map(record), [200, 200, 200, 90_000].map(Some));
     }
 
