@@ -1,11 +1,23 @@
-//! Copies and damages files.
+//! Copies, inspects and damages files.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-use crate::rng::SeededRng;
+use crate::{rng::SeededRng, wait::eventually};
+
+/// Waits until another process can open a store that this one has closed. A child that another test is starting shares
+/// the store's lock until its `exec`.
+///
+/// # Panics
+/// Panics if the store stays locked.
+pub fn wait_until_unlocked(store: &Path) {
+    let file = fs::File::open(store.join("lock")).unwrap();
+    eventually("the store is unlocked", || file.try_lock().map_err(|error| error.to_string()));
+    // Unlike closing the file, this also releases the lock in such a child.
+    file.unlock().unwrap();
+}
 
 /// Returns all files below a folder that are not empty, in order.
 ///

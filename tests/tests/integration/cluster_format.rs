@@ -12,6 +12,7 @@ use coracle_core::FORMAT_MAX;
 use coracle_tests::{
     cli::coracle,
     cluster::Cluster,
+    files::wait_until_unlocked,
     ports,
     release::{Release, V0_1_0, V0_1_2},
     wait::eventually,
@@ -27,6 +28,8 @@ async fn create_switched(data: &Path) {
     let mut identity = store.identity().unwrap().unwrap();
     identity.raise_format(FORMAT_MAX + 1);
     store.set_identity(&identity).unwrap();
+    drop(store);
+    wait_until_unlocked(data);
 }
 
 fn arguments(data: &Path) -> [String; 6] {

@@ -12,7 +12,7 @@ use coracle::{
     open_store,
     storage::Identity,
 };
-use coracle_tests::{cli::coracle, cluster::Cluster, node::Node, ports};
+use coracle_tests::{cli::coracle, cluster::Cluster, files::wait_until_unlocked, node::Node, ports};
 
 #[test]
 fn changed_peers_of_a_bootstrapped_node_are_ignored_with_a_warning() {
@@ -178,5 +178,6 @@ fn directory_of_another_node_is_rejected() {
     // The membership in the log does not include the node in the identity.
     store.set_identity(&Identity { node: NodeId(7), clusters: Default::default(), ..identity }).unwrap();
     drop(store);
+    wait_until_unlocked(&cluster.nodes[0].data);
     coracle(cluster.nodes[0].arguments()).expect(78).stderr_has(&["is not in the log's initial membership", "7"]);
 }

@@ -12,6 +12,7 @@ use std::{
 
 use coracle::{StorageUrl, open_store};
 use coracle_tests::{
+    files::wait_until_unlocked,
     history::{self, Acknowledged},
     power::Rig,
     skip::skip,
@@ -85,6 +86,8 @@ fn survives_power_cuts(engine: &str, bytes_min: usize) {
         let store = store.unwrap_or_else(|error| panic!("cut {cut} after {count} lines, {acknowledged:?}: {error}"));
         let last = history::check(&store, bytes_min, &acknowledged);
         assert!(last >= acknowledged.log, "cut {cut} after {count} lines");
+        drop(store);
+        wait_until_unlocked(&rig.folder().join("store"));
     }
     assert!(acknowledged.log > cuts, "the writers made too little progress: {acknowledged:?}");
 }

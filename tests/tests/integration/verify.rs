@@ -5,6 +5,7 @@ use std::fs;
 use coracle::{open_store, storage::KvOp};
 use coracle_tests::{
     cluster::Cluster,
+    files::wait_until_unlocked,
     http,
     prometheus::Prometheus,
     release::{V0_1_1, V0_1_2},
@@ -27,6 +28,7 @@ fn diverge(cluster: &mut Cluster, node: usize) {
     kv.write(vec![row], kv.applied().unwrap().unwrap()).unwrap();
     kv.flush().unwrap();
     drop((kv, store));
+    wait_until_unlocked(&node.data);
     node.start();
     node.expect_ready();
 }
