@@ -247,7 +247,9 @@ impl Generator {
             "value" if self.rng.bool() => self.value("integer"),
             "value" => self.pick(&MEMBERS),
             "integer" if is_rare => self.pick(&["9223372036854775807", "-9223372036854775808", "4294967296"]),
-            "integer" => self.rng.i16(-20..300).to_string(),
+            // Redis 7.0 saturates a signed field upward if it is set to the lowest 64-bit integer.
+            "bit-integer" if is_rare => self.pick(&["9223372036854775807", "-9223372036854000000", "4294967296"]),
+            "integer" | "bit-integer" => self.rng.i16(-20..300).to_string(),
             "index" if is_rare => self.rng.i16(-700..700).to_string(),
             "index" => self.pick(&["0", "0", "0", "1", "2", "3", "7", "-1", "-1", "-1", "-2", "-3", "-8"]),
             "count" if is_rare => self.rng.u16(..400).to_string(),
