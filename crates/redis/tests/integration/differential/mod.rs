@@ -95,9 +95,11 @@ impl Pair {
                 let first = if way == 7 { 0 } else { 1 };
                 commands.push(Command::new(&["EXEC"], rules(&commands[first..])));
                 commands.insert(first, plain(&["MULTI"]));
-                // Unlike in Redis, a change to a stream's groups or last ID counts too, and `PFCOUNT` never does.
+                // Unlike in Redis, a change to a stream's groups or last ID counts too, as does a failed `BITFIELD`
+                // that extends its string. `PFCOUNT` never does.
                 let name = commands[0].words[0].to_uppercase();
-                if way == 8 && !name.starts_with('X') && name != "PFCOUNT" {
+                let may_fail = name == "BITFIELD" && commands[0].words.iter().any(|word| word == "FAIL");
+                if way == 8 && !name.starts_with('X') && name != "PFCOUNT" && !may_fail {
                     let key = commands[0].words.iter().find(|word| word.ends_with("-1") && word.len() > 4).cloned();
                     commands.insert(0, plain(&["WATCH", &key.unwrap_or_else(|| generator.value("any"))]));
                 }
