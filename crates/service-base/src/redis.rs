@@ -80,7 +80,8 @@ async fn serve(
     connections_max: usize,
 ) {
     let secure = |stream| -> Box<dyn Stream> { Box::new(security.accept("Redis", stream).0) };
-    let reject = |listener| coracle_redis::reject(listener, secure, "this node has not joined a cluster yet");
+    let reject =
+        |listener| coracle_redis::reject(listener, secure, "this node is starting, or has not joined a cluster yet");
     let node = tokio::select! {
         // A client that connects right after the `ready` line must not be rejected.
         biased;

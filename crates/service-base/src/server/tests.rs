@@ -45,7 +45,7 @@ async fn ports_answer_before_the_node_starts_and_the_node_outlives_them() {
     let listeners = Server::builder().redis(ANY_PORT).http(ANY_PORT).bind().await.unwrap();
     let [grpc, redis, http] = [Port::Grpc, Port::Redis, Port::Http].map(|port| listeners.address(port));
     assert_eq!(grpc, None);
-    assert!(exchange(redis, "").await.starts_with("-LOADING "));
+    assert_eq!(exchange(redis, "").await, "-LOADING this node is starting, or has not joined a cluster yet\r\n");
     assert!(exchange(http, "GET /health/live HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.0 200"));
     assert!(exchange(http, "GET /health/ready HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.0 503"));
 
