@@ -3,8 +3,9 @@
 use std::{thread, time::Duration};
 
 use bytes::Bytes;
+use mlua::Lua;
 
-use super::{Call, Host, Kind, Limits, SOURCE_BYTES_MAX, Sandbox};
+use super::{Call, Host, Kind, Limits, SOURCE_BYTES_MAX, Sandbox, budget::allocate};
 use crate::{
     data::{Failure, Result},
     resp::Reply,
@@ -142,6 +143,15 @@ fn nothing_outgrows_the_memory_limit() {
     }
     let reply = run(&format!("{shared} return t"));
     assert!(matches!(reply, Reply::Refusal(_)), "{:.200}", format!("{reply:?}"));
+}
+
+#[test]
+fn small_value_does_not_exceed_a_nearly_reached_memory_limit() {
+    let lua = Lua::new();
+    lua.gc_collect().unwrap();
+    lua.set_memory_limit(lua.used_memory() + 1000).unwrap();
+    let created = allocate(&lua, 4000, || lua.create_string([0; 4000]));
+    assert!(matches!(created, Err(mlua::Error::MemoryError(_))), "{:?}", created.map(drop));
 }
 
 #[test]
