@@ -21,6 +21,8 @@ pub const V0_1_0: Release = Release { version: "0.1.0", format: 1 };
 pub const V0_1_1: Release = Release { version: "0.1.1", format: 3 };
 /// Version 0.1.2.
 pub const V0_1_2: Release = Release { version: "0.1.2", format: 9 };
+/// Version 0.1.3.
+pub const V0_1_3: Release = Release { version: "0.1.3", format: 15 };
 
 impl Release {
     /// Returns the path in this version's variable, such as `CORACLE_BIN_0_1_2`, or reports the test as skipped.

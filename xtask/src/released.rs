@@ -21,6 +21,8 @@ pub(crate) enum Release {
     V0_1_1,
     #[value(name = "0.1.2", alias = "41b66b7d")]
     V0_1_2,
+    #[value(name = "0.1.3", alias = "99356d0d")]
+    V0_1_3,
 }
 
 impl fmt::Display for Release {
@@ -29,6 +31,7 @@ impl fmt::Display for Release {
             Release::V0_1_0 => "0.1.0",
             Release::V0_1_1 => "0.1.1",
             Release::V0_1_2 => "0.1.2",
+            Release::V0_1_3 => "0.1.3",
         })
     }
 }
@@ -39,6 +42,7 @@ impl Release {
             Release::V0_1_0 => "6fff390",
             Release::V0_1_1 => "62e287fd",
             Release::V0_1_2 => "41b66b7d",
+            Release::V0_1_3 => "99356d0d",
         }
     }
 

@@ -1,7 +1,7 @@
 //! The cluster formats that releases use (C26).
 
 /// Highest cluster format that this build supports.
-pub const FORMAT_MAX: u32 = ClusterFormat::V0_1_3.number();
+pub const FORMAT_MAX: u32 = ClusterFormat::V0_1_4.number();
 
 /// A cluster format, named after the release that introduced it.
 ///
@@ -25,6 +25,8 @@ pub enum ClusterFormat {
     /// reads. It also gains a margin above the quota, history that expires without writes, given-up states, the third
     /// collection layout, and smaller expiry steps for long keys.
     V0_1_3 = 15,
+    /// Adds long rows on `sled:` storage.
+    V0_1_4 = 16,
 }
 
 impl ClusterFormat {
@@ -39,6 +41,7 @@ impl ClusterFormat {
             3 => Some(ClusterFormat::V0_1_1),
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
+            16 => Some(ClusterFormat::V0_1_4),
             _ => None,
         }
     }
