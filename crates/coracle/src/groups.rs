@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{GroupId, NodeId};
+use coracle_core::{ClusterFormat, GroupId, NodeId};
 use coracle_node::{BootstrapMode, DeleteError, GroupOptions, GroupState, ProcessOptions, identify};
 use coracle_transport::Address;
 use parking_lot::Mutex;
@@ -59,6 +59,7 @@ pub struct Groups {
     nodes: Arc<Mutex<BTreeMap<u64, Started>>>,
     opening: Arc<Semaphore>,
     volume: Arc<Volume>,
+    format_hold: Option<ClusterFormat>,
 }
 
 /// A group's most recently started node.
@@ -86,7 +87,9 @@ impl Groups {
     pub fn group(&self, number: u64) -> GroupBuilder {
         let mut group = GroupSettings::default();
         group.start.hibernate_after = Some(HIBERNATE_AFTER);
-        GroupBuilder { process: self.clone(), group, options: GroupOptions::new(GroupId(number)), is_kept: false }
+        let mut options = GroupOptions::new(GroupId(number));
+        options.replica.format_hold = self.format_hold;
+        GroupBuilder { process: self.clone(), group, options, is_kept: false }
     }
 
     /// Returns a group's node if it is running.
@@ -245,6 +248,7 @@ impl GroupsBuilder {
             nodes: Arc::default(),
             opening: Arc::new(Semaphore::new(OPENING_MAX)),
             volume: Arc::default(),
+            format_hold: process.store_options.format_hold,
         })
     }
 }

@@ -81,6 +81,7 @@ mod groups;
 mod incomplete_restore;
 mod local_kv;
 mod local_users;
+mod long_keys;
 mod machine;
 #[cfg(feature = "machine-memory")]
 mod memory;
@@ -140,7 +141,7 @@ pub use coracle_node::{
     AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, GroupOptions, JoinError,
     JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError, NodeEvent,
     NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, Ping, PromotionError,
-    StartError, StopReason, TransferError,
+    StartError, StopReason, TransferError, UpgradeStatus,
 };
 pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
 pub use coracle_node::{DeleteError, GroupState};

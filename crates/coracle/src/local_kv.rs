@@ -31,7 +31,11 @@ use coracle_storage::SnapshotSource;
 use futures_util::FutureExt;
 use tokio::{sync::oneshot, time::Instant};
 
-use crate::pinned_revisions::{self, PinnedRevisions};
+use crate::{
+    long_keys,
+    open::compatible_key_bytes_max,
+    pinned_revisions::{self, PinnedRevisions},
+};
 
 /// Suggested backoff after `Busy`: about the time to commit the queued requests.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
@@ -57,6 +61,8 @@ pub struct LocalKv {
     /// Time of the first operation that needed a newer cluster format.
     awaited_since: Arc<OnceLock<Instant>>,
     limits: Limits,
+    /// Longest row key that earlier releases accept on this node's storage, if they have a limit.
+    compatible_key_bytes_max: Option<usize>,
     session_limits: SessionLimits,
     pinned: Arc<PinnedRevisions>,
     pub(crate) changes: Option<ChangeFeed>,
@@ -81,6 +87,7 @@ impl LocalKv {
         let (changes, backups, users, user) = (None, None, None, UserId::PROGRAM);
         let awaited_since = Arc::default();
         LocalKv {
+            compatible_key_bytes_max: compatible_key_bytes_max(&node.status().engine),
             node,
             procedures: None,
             awaited_since,
@@ -127,6 +134,9 @@ impl LocalKv {
             return self.encode_ordered(previous, *write);
         }
         self.limits.check_call(&call)?;
+        if let Some(bytes_max) = self.compatible_key_bytes_max {
+            long_keys::check(&call, bytes_max, &self.node)?;
+        }
         // Only commands name an author, and looking it up is not free.
         let author = if call.read_at().is_some() { None } else { self.author() };
         encode_call(call, author, self.user, self.session_limits)

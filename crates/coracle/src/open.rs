@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
+use coracle_core::ClusterFormat;
 use coracle_node::BootstrapMode;
 use coracle_storage::{Store, files::identity};
 #[cfg(feature = "redis")]
@@ -22,6 +23,8 @@ pub struct StoreOptions {
     /// Memory for the `file:` storage page cache and write buffers, in bytes. It is allocated on demand.
     /// Default: 1/32 of the machine's or container's memory, between 32 and 256 MiB.
     pub memory_budget: Option<u64>,
+    /// The held cluster format, whose release must stay able to open the store.
+    pub(crate) format_hold: Option<ClusterFormat>,
 }
 
 impl StoreOptions {
@@ -132,10 +135,17 @@ fn sled_store(path: &Path) -> Result<Arc<dyn Store>, BuildError> {
     Err(BuildError::NotCompiled { what: format!("storage sled:{}", path.display()), feature: "sled" })
 }
 
+/// Returns the longest row key that a storage engine can write without locking out releases before 0.1.4, or `None` if
+/// no key does that.
+pub(crate) fn compatible_key_bytes_max(engine: &str) -> Option<usize> {
+    (engine == "sled").then_some(6 << 10)
+}
+
 #[cfg(feature = "file-redb")]
 fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     use coracle_storage_file::{FileOptions, FileStore};
     let budget = options.memory_budget.unwrap_or_else(crate::memory::embedded_budget);
+    let hold = options.format_hold;
     let mut options = FileOptions::default();
     // The log holds about three segments even when it is short, which would be half a small volume.
     let absolute = std::path::absolute(path).unwrap_or_default();
@@ -145,7 +155,9 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
     }
     options.segment_bytes = coracle_storage::simulation::limit(options.segment_bytes, 256 << 10);
     Ok(Arc::new(match state {
-        StateEngine::Disk => FileStore::open_with(path, options, Arc::new(DirectoryState::new(path, Some(budget))?))?,
+        StateEngine::Disk => {
+            FileStore::open_with(path, options, Arc::new(DirectoryState::new(path, Some(budget), hold)?))?
+        }
         StateEngine::Memory => FileStore::open(path, options, memory_store()?)?,
     }))
 }

@@ -100,7 +100,30 @@ macro_rules! process_setters {
 
         /// Sets storage options that are not part of the URL.
         pub fn store_options(mut self, options: $crate::StoreOptions) -> Self {
-            self.process.store_options = options;
+            let format_hold = self.process.store_options.format_hold;
+            self.process.store_options = $crate::StoreOptions { format_hold, ..options };
+            self
+        }
+
+        /// Keeps the cluster from switching to a later cluster format than `format`, so that every node can go back to
+        /// the previous Coracle release with its data and backups. Pass the number that
+        /// [`Node::format`](coracle_node::Node::format) returns before the upgrade, which is 15 for version 0.1.3.
+        ///
+        /// The upgrade becomes final once no member sets a hold; until then,
+        /// [`Node::upgrade_status`](coracle_node::Node::upgrade_status) lists the features that wait for it. A hold
+        /// never keeps a node from starting or joining, and cannot undo a switch. Default: none.
+        ///
+        /// ```
+        /// # #[tokio::main(flavor = "current_thread")]
+        /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+        /// let builder = coracle::Node::builder().address("/memory/4715").storage("memory:");
+        /// let node = builder.hold_format(15).build().await?;
+        /// assert!(!node.upgrade_status().is_final());
+        /// # Ok(())
+        /// # }
+        /// ```
+        pub fn hold_format(mut self, format: u32) -> Self {
+            self.process.store_options.format_hold = Some(coracle_core::ClusterFormat::at_most(format));
             self
         }
 

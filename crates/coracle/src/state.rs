@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::GroupId;
+use coracle_core::{ClusterFormat, GroupId};
 use coracle_storage::{Durability, KvEngine, KvStore, Result, StorageError, files};
 use coracle_storage_file::Layout;
 use coracle_storage_redb::{RedbEngine, RedbOptions};
@@ -34,6 +34,7 @@ pub(crate) struct DirectoryState {
     path: PathBuf,
     /// Whether to leave old-format and corrupt data in place.
     is_kept: bool,
+    format_hold: Option<ClusterFormat>,
     options: RedbOptions,
     /// `None` until a group asks for its data.
     engine: Mutex<Option<Arc<dyn KvEngine>>>,
@@ -45,7 +46,11 @@ impl DirectoryState {
     ///
     /// Without sled, this rejects a directory that still needs migrating. Call it before opening the log, which writes
     /// to the directory.
-    pub(crate) fn new(path: &Path, budget: Option<u64>) -> std::result::Result<DirectoryState, BuildError> {
+    pub(crate) fn new(
+        path: &Path,
+        budget: Option<u64>,
+        format_hold: Option<ClusterFormat>,
+    ) -> std::result::Result<DirectoryState, BuildError> {
         if cfg!(not(feature = "sled")) && has_sled_data(path)? {
             let what = format!("reading the sled data that version 0.1.0 wrote to {}", path.display());
             return Err(BuildError::NotCompiled { what, feature: "sled" });
@@ -54,6 +59,7 @@ impl DirectoryState {
         Ok(DirectoryState {
             path: path.to_owned(),
             is_kept: false,
+            format_hold,
             options: options.unwrap_or_default(),
             engine: Mutex::default(),
         })
@@ -61,7 +67,7 @@ impl DirectoryState {
 
     /// Returns a stopped node's data, which is neither migrated nor replaced.
     pub(crate) fn of_stopped_node(path: &Path) -> std::result::Result<DirectoryState, BuildError> {
-        Ok(DirectoryState { is_kept: true, ..DirectoryState::new(path, None)? })
+        Ok(DirectoryState { is_kept: true, ..DirectoryState::new(path, None, None)? })
     }
 
     /// Returns whether a directory has key-value data. A node whose state is in memory has none.
@@ -71,7 +77,9 @@ impl DirectoryState {
     }
 
     fn open(&self) -> Result<Arc<dyn KvEngine>> {
-        if self.is_kept { open_kept(&self.path) } else { open(&self.path, &self.options) }
+        // Version 0.1.0 cannot open a migrated directory.
+        let is_held = self.format_hold == Some(ClusterFormat::V0_1_0) && has_sled_data(&self.path)?;
+        if self.is_kept || is_held { open_kept(&self.path) } else { open(&self.path, &self.options) }
     }
 }
 

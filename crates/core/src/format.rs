@@ -46,6 +46,12 @@ impl ClusterFormat {
         }
     }
 
+    /// Returns the latest format whose number is at most `number`, or else the first format.
+    pub fn at_most(number: u32) -> ClusterFormat {
+        let mut known = (1..=number.min(FORMAT_MAX)).rev().filter_map(ClusterFormat::of);
+        known.find(|format| format.number() <= number).unwrap_or_default()
+    }
+
     /// Returns the number that memberships, handshakes and stores record.
     pub const fn number(self) -> u32 {
         self as u32

@@ -91,7 +91,7 @@ pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
 pub use handle::{
     AppliedError, CommittedCommand, MemberRequestError, Node, Pipeline, StoredSnapshots, Subscription,
-    SubscriptionError, TransferError, WeakNode, ping::Ping,
+    SubscriptionError, TransferError, WeakNode, ping::Ping, upgrade::UpgradeStatus,
 };
 pub use host::Reservation;
 pub use io::disk_reserve::{DiskReserve, DiskRoom};

@@ -19,6 +19,7 @@ use crate::{
     },
     cluster::{
         background::Background,
+        format_support::FormatSupport,
         moves::texts,
         shared_state::{Activity, SharedNodeState},
     },
@@ -143,7 +144,8 @@ pub(crate) async fn start_group(
     let cluster = resources.identity.cluster(group).filter(|_| deletion.is_none());
     let observers = start.observers.list();
     let machine_id = MachineId::new(machine.kind(), start.machine_name.clone());
-    let state = Arc::new(SharedNodeState::new(founder(&options, &process), machine_id, cluster, supported, observers));
+    let formats = FormatSupport { max: supported, hold: options.replica.format_hold.map(ClusterFormat::number) };
+    let state = Arc::new(SharedNodeState::new(founder(&options, &process), machine_id, cluster, formats, observers));
     if let Some(metadata) = &start.metadata {
         state.metadata.set(metadata.clone());
     }
@@ -218,6 +220,13 @@ impl Starting {
         let (format, supported) = (replica.raft().format_at(Index::MAX), options.replica.format_max);
         if format < supported && ClusterFormat::of(format).is_none() {
             return Err(Configuration::from(ConfigError::Format { format, supported }).into());
+        }
+        if let Some(hold) = state.bootstrap.formats.hold.filter(|hold| *hold < format) {
+            tracing::warn!(
+                format,
+                hold,
+                "the cluster format is already above the held format; a hold cannot undo an upgrade"
+            );
         }
         let snapshots = identity::format_snapshots(&resources.store, &resources.identity, options.group)?;
         let storage = Storage::new(&resources.threads, options.group, snapshots, machine, inbox.clone())

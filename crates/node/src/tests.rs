@@ -8,7 +8,7 @@ use coracle_replica::Founder;
 use coracle_storage::{MachineId, MachineKind};
 
 use crate::{
-    cluster::shared_state::SharedNodeState,
+    cluster::{format_support::FormatSupport, shared_state::SharedNodeState},
     inbox::{Inbox, InboxLimits, Lifecycle},
 };
 
@@ -51,5 +51,6 @@ pub(crate) fn machine() -> MachineId {
 }
 
 pub(crate) fn node_state(group: u64, id: u64, cluster: Option<u64>) -> SharedNodeState {
-    SharedNodeState::new(founder(group, id), machine(), cluster.map(ClusterId), FORMAT_MAX, Arc::default())
+    let formats = FormatSupport { max: FORMAT_MAX, hold: None };
+    SharedNodeState::new(founder(group, id), machine(), cluster.map(ClusterId), formats, Arc::default())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{Recovered, SnapshotMeta};
+use coracle_core::{ClusterFormat, Recovered, SnapshotMeta};
 use coracle_storage::Applied;
 
 use crate::CompactionPolicy;
@@ -57,6 +57,9 @@ pub struct ReplicaOptions {
     /// Highest cluster format that this node supports. Override the build's default only to test format upgrades.
     #[doc(hidden)]
     pub format_max: u32,
+    /// Keeps the group from switching to a later cluster format than this, so that its members can go back to an
+    /// earlier release. The replica still follows a switch that has already happened. Default: none.
+    pub format_hold: Option<ClusterFormat>,
 }
 
 impl ReplicaOptions {
@@ -79,7 +82,13 @@ impl ReplicaOptions {
             forward_bytes_max: 4 << 20,
             leader_wait: Duration::from_secs(2),
             format_max: coracle_core::FORMAT_MAX,
+            format_hold: None,
         }
+    }
+
+    /// Returns the highest cluster format that this replica lets its group switch to.
+    pub fn format_target(&self) -> u32 {
+        self.format_hold.map_or(self.format_max, |hold| hold.number().min(self.format_max))
     }
 
     /// Checks that no limit is zero. The core checks its own options.

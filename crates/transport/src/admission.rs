@@ -69,6 +69,7 @@ pub fn check_introduction(host: &dyn Host, introduction: &Introduction) -> Resul
 pub(crate) struct Process {
     /// The highest cluster format that the process supports.
     pub(crate) format_max: u32,
+    pub(crate) format_hold: Option<u32>,
     pub(crate) boot_nonce: u64,
     /// The addresses that the process announces.
     pub(crate) addresses: Vec<Address>,
@@ -76,7 +77,12 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn new(hello: &Hello, addresses: &[Address]) -> Process {
-        Process { format_max: hello.format_max(), boot_nonce: hello.boot_nonce, addresses: addresses.to_vec() }
+        Process {
+            format_max: hello.format_max(),
+            format_hold: hello.format_hold(),
+            boot_nonce: hello.boot_nonce,
+            addresses: addresses.to_vec(),
+        }
     }
 }
 
@@ -100,7 +106,7 @@ fn check_process(host: &dyn Host, hello: &Hello, process: &Process) -> Result<()
 pub(crate) fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), Refusal> {
     host.admit(theirs)?;
     host.admit_process(theirs, process.boot_nonce, &process.addresses)?;
-    host.admit_format(theirs, process.format_max)
+    host.admit_format_with_hold(theirs, process.format_max, process.format_hold)
 }
 
 /// Validates a message whose sender's previous message was in `term`, and updates `term`.

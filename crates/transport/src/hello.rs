@@ -9,12 +9,18 @@ use crate::{Address, Host};
 /// that a node never installs a snapshot that it cannot read.
 pub const PROTOCOL_VERSION: u32 = 3;
 
+const HOLD_SHIFT: u32 = 48;
+const HOLD_BITS: u64 = u64::MAX << HOLD_SHIFT;
+/// The bits in [`Hello::features`] that a host sets.
+pub(crate) const HOST_BITS: u64 = HOLD_BITS | u32::MAX as u64;
+
 /// The first message that a process sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
     /// The highest cluster format that the process supports, in the lower 32 bits: read it with [`Hello::format_max`].
+    /// The upper 16 bits carry [`Hello::format_hold`].
     /// A host leaves the other bits 0; [`session`](crate::session) uses them to negotiate its features.
     pub features: u64,
     /// A random number generated at each process start.
@@ -27,6 +33,18 @@ impl Hello {
     /// Returns the highest cluster format that the process supports. Version 0.1.0 sends 0 and supports format 1.
     pub fn format_max(&self) -> u32 {
         (self.features as u32).max(1)
+    }
+
+    /// Returns the cluster format beyond which the process asks its groups not to switch, if any.
+    pub fn format_hold(&self) -> Option<u32> {
+        Some((self.features >> HOLD_SHIFT) as u32).filter(|hold| *hold > 0)
+    }
+
+    /// Sets [`Hello::format_hold`]. Versions before 0.1.4 ignore it.
+    #[must_use]
+    pub fn with_format_hold(self, hold: Option<u32>) -> Hello {
+        let hold = u16::try_from(hold.unwrap_or(0)).unwrap_or(u16::MAX);
+        Hello { features: (self.features & !HOLD_BITS) | (u64::from(hold) << HOLD_SHIFT), ..self }
     }
 }
 

@@ -69,6 +69,16 @@ pub trait Host: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Like [`admit_format`](Host::admit_format), and also passes the format that the process
+    /// [holds](Hello::format_hold). Transports call this method, so a host that wraps another must forward it.
+    ///
+    /// # Errors
+    /// As for `admit_format`. A hold is never a reason for a refusal.
+    fn admit_format_with_hold(&self, theirs: &GroupHello, format_max: u32, hold: Option<u32>) -> Result<(), Refusal> {
+        let _ = hold;
+        self.admit_format(theirs, format_max)
+    }
+
     /// Returns a member's addresses, or none if the node is not a member or they are unknown. With TLS, the member's
     /// certificate must match a host in these addresses.
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {

@@ -41,6 +41,15 @@ impl Client {
         self.read_once(node.diagnose(pb::DiagnoseRequest {})).await
     }
 
+    /// Asks the node at `endpoint` whether the upgrade to its version is final, without retrying.
+    ///
+    /// # Errors
+    /// As for [`measure`](Client::measure).
+    pub async fn upgrade_status(&self, endpoint: &str) -> Result<pb::UpgradeStatus> {
+        let mut node = self.endpoint(endpoint).map_err(read_error)?.upgrades();
+        self.read_once(node.get_upgrade_status(pb::GetUpgradeStatusRequest {})).await
+    }
+
     /// Fetches the users and connections that load the node at `endpoint` most, without retrying. Requires the admin
     /// role.
     ///

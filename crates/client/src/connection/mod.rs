@@ -36,7 +36,8 @@ use crate::{
         cluster_client::ClusterClient, diagnostics_client::DiagnosticsClient, inspection_client::InspectionClient,
         key_value_store_client::KeyValueStoreClient, maintenance_client::MaintenanceClient,
         metadata_client::MetadataClient, monitoring_client::MonitoringClient, space_client::SpaceClient,
-        stale_backup_client::StaleBackupClient, users_client::UsersClient, verification_client::VerificationClient,
+        stale_backup_client::StaleBackupClient, upgrades_client::UpgradesClient, users_client::UsersClient,
+        verification_client::VerificationClient,
     },
     wire,
 };
@@ -120,6 +121,7 @@ impl Endpoint {
         metadata: MetadataClient,
         monitoring: MonitoringClient,
         space: SpaceClient,
+        upgrades: UpgradesClient,
         stale_backup: StaleBackupClient,
         users: UsersClient,
         verification: VerificationClient,

@@ -86,7 +86,7 @@ struct Process {
     node: Node,
     disk: Arc<Disk>,
     transport: Arc<dyn Transport>,
-    format_max: u32,
+    format_target: u32,
 }
 
 impl TestCluster {
@@ -121,7 +121,7 @@ impl TestCluster {
             panic!("cannot start the test cluster: {error}");
         }
         // The switch needs every member, so a test that stopped one too early would lack the newer features.
-        let format = (0..nodes).map(|index| cluster.process(index).format_max).min().unwrap_or(1);
+        let format = (0..nodes).map(|index| cluster.process(index).format_target).min().unwrap_or(1);
         let has_switched = || cluster.nodes().iter().all(|node| node.format() >= format).then_some(());
         cluster.poll("the new cluster to switch to its format", has_switched).await;
         cluster.converge().await;
@@ -350,8 +350,8 @@ impl TestCluster {
                 link.set_rehearsing(state.checks_states);
                 state.rehearsing.push((index, link.clone()));
             }
-            let format_max = prepared.options.replica.format_max;
-            Ok::<_, BuildError>(Process { node: prepared.listen().await?, disk, transport, format_max })
+            let format_target = prepared.options.replica.format_target();
+            Ok::<_, BuildError>(Process { node: prepared.listen().await?, disk, transport, format_target })
         };
         let process = self.within_timeout(&format!("node {index} to start"), Box::pin(starting)).await?;
         self.slot(index, |slot| slot.process = Some(process.clone()));

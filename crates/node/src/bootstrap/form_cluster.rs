@@ -97,7 +97,7 @@ pub(super) fn ask(
 pub(super) fn first_entry(state: &BootstrapState, mut membership: Membership) -> (Bytes, Membership) {
     if membership.nodes.len() == 1 {
         // A multi-node cluster upgrades later, once its members have reported their supported formats.
-        membership = membership.with_format(state.format_max);
+        membership = membership.with_format(state.formats.target());
     }
     tracing::info!(cluster = %membership.cluster, nodes = membership.nodes.len(), "bootstrapped a new cluster");
     (membership.encode(), membership)

@@ -15,14 +15,13 @@ use coracle_storage::MachineId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::known_peers::MembershipHint;
+use crate::cluster::{format_support::FormatSupport, known_peers::MembershipHint};
 
 pub(crate) struct BootstrapState {
     /// This node's description, as sent to other nodes.
     pub(crate) own: Founder,
     pub(crate) machine: MachineId,
-    /// Highest cluster format that this node supports.
-    pub(crate) format_max: u32,
+    pub(crate) formats: FormatSupport,
     state: Mutex<State>,
     /// Caches `State::cluster.is_some()`, which is read for every frame.
     has_cluster: AtomicBool,
@@ -52,10 +51,15 @@ enum Phase {
 }
 
 impl BootstrapState {
-    pub(crate) fn new(own: Founder, machine: MachineId, cluster: Option<ClusterId>, format_max: u32) -> BootstrapState {
+    pub(crate) fn new(
+        own: Founder,
+        machine: MachineId,
+        cluster: Option<ClusterId>,
+        formats: FormatSupport,
+    ) -> BootstrapState {
         let state = Mutex::new(State { phase: Phase::Storing, cluster, hint: None });
         let has_cluster = AtomicBool::new(cluster.is_some());
-        BootstrapState { own, machine, format_max, state, has_cluster, invited: Notify::new() }
+        BootstrapState { own, machine, formats, state, has_cluster, invited: Notify::new() }
     }
 
     /// Returns the cluster ID, once it is persisted.
@@ -77,7 +81,7 @@ impl BootstrapState {
 
     /// Returns this node's member record.
     pub(crate) fn record(&self, role: MemberRole) -> NodeRecord {
-        with_format_max(self.own.record(role), self.format_max)
+        with_format_max(self.own.record(role), self.formats.max)
     }
 
     pub(crate) fn begin_forming(&self, founding: Founding) {
@@ -270,7 +274,7 @@ mod tests {
 
     #[test]
     fn c02_a_node_that_has_found_a_cluster_does_not_answer_as_a_founder() {
-        let state = BootstrapState::new(founder(1, 2), machine(), None, FORMAT_MAX);
+        let state = BootstrapState::new(founder(1, 2), machine(), None, FormatSupport { max: FORMAT_MAX, hold: None });
         state.begin_searching(Search::new(founder(1, 2), 2, ClusterId(1), Time::ZERO));
         assert!(state.answer(&question(4)).is_some());
         let addresses = BTreeSet::from(["/memory/3".to_owned()]);
@@ -283,7 +287,7 @@ mod tests {
 
     #[test]
     fn h54_a_node_that_persists_a_new_cluster_does_not_answer_as_one_without_a_cluster() {
-        let state = BootstrapState::new(founder(1, 2), machine(), None, FORMAT_MAX);
+        let state = BootstrapState::new(founder(1, 2), machine(), None, FormatSupport { max: FORMAT_MAX, hold: None });
         let peers = vec!["/memory/2".to_owned(), "/memory/3".to_owned()];
         state.begin_forming(Founding::new(founder(1, 2), peers.clone(), ClusterId(1), Time::ZERO));
         assert!(state.answer(&question(3)).is_some());

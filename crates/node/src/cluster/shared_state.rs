@@ -16,6 +16,7 @@ use crate::{
     cluster::{
         applied::AppliedQuestion,
         bootstrap_state::BootstrapState,
+        format_support::FormatSupport,
         member_requests::MemberRequests,
         metadata::OwnMetadata,
         moves::{Announced, Moves, texts},
@@ -91,8 +92,8 @@ struct State {
     no_space: Option<String>,
     /// Cluster format in effect at the log's end (C26).
     format: u32,
-    /// Highest cluster format that each peer supports, according to its latest handshake.
-    peer_formats: BTreeMap<NodeId, u32>,
+    /// The cluster formats that each peer supports and holds, according to its latest handshake.
+    peer_formats: BTreeMap<NodeId, FormatSupport>,
     /// The candidate that this node voted for in the current term.
     vote: Option<NodeId>,
     /// The replica's status, once it is running.
@@ -106,12 +107,12 @@ impl SharedNodeState {
         own: Founder,
         machine: MachineId,
         cluster: Option<ClusterId>,
-        format_max: u32,
+        formats: FormatSupport,
         observers: Arc<ObserverList>,
     ) -> SharedNodeState {
         let state = State { format: 1, ..State::default() };
         SharedNodeState {
-            bootstrap: BootstrapState::new(own, machine, cluster, format_max),
+            bootstrap: BootstrapState::new(own, machine, cluster, formats),
             connections: Connections::default(),
             observers,
             member_requests: MemberRequests::default(),
@@ -170,16 +171,17 @@ impl SharedNodeState {
         self.state.lock().format = format;
     }
 
-    pub(crate) fn peer_formats(&self) -> BTreeMap<NodeId, u32> {
+    pub(crate) fn peer_formats(&self) -> BTreeMap<NodeId, FormatSupport> {
         self.state.lock().peer_formats.clone()
     }
 
-    /// Records the highest cluster format that an admitted process supports, and refuses the process if a newer format
+    /// Records the cluster formats that an admitted process supports, and refuses the process if a newer format
     /// is in effect. Returns whether a peer's format has changed.
-    pub(crate) fn admit_format(&self, theirs: &GroupHello, format: u32) -> Result<bool, Refusal> {
+    pub(crate) fn admit_format(&self, theirs: &GroupHello, formats: FormatSupport) -> Result<bool, Refusal> {
         let mut state = self.state.lock();
         let is_peer = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&theirs.node));
-        let has_changed = is_peer && state.peer_formats.insert(theirs.node, format) != Some(format);
+        let has_changed = is_peer && state.peer_formats.insert(theirs.node, formats) != Some(formats);
+        let format = formats.max;
         let in_force = state.format;
         if format >= in_force {
             return Ok(has_changed);
@@ -408,13 +410,15 @@ mod tests {
     #[test]
     fn c26_a_peer_without_the_clusters_format_is_refused() {
         let state = member();
+        let up_to = |max| FormatSupport { max, hold: None };
         let (peer, other) = (hello(2, Some(5)), hello(3, Some(5)));
-        assert_eq!((state.admit_format(&peer, 2), state.admit_format(&peer, 2)), (Ok(true), Ok(false)));
-        assert_eq!((state.admit_format(&peer, 1), state.admit_format(&other, 2)), (Ok(true), Ok(false)));
-        assert_eq!(state.peer_formats(), [(NodeId(2), 1)].into());
+        assert_eq!((state.admit_format(&peer, up_to(2)), state.admit_format(&peer, up_to(2))), (Ok(true), Ok(false)));
+        assert_eq!((state.admit_format(&peer, up_to(1)), state.admit_format(&other, up_to(2))), (Ok(true), Ok(false)));
+        assert_eq!(state.peer_formats(), [(NodeId(2), up_to(1))].into());
         state.set_format(2);
-        assert_eq!(state.admit_format(&peer, 1), Err(Refusal::unsupported_format(2, 1)));
-        assert_eq!(state.admit_format(&peer, 2), Ok(true));
+        assert_eq!(state.admit_format(&peer, up_to(1)), Err(Refusal::unsupported_format(2, 1)));
+        assert_eq!(state.admit_format(&peer, up_to(2)), Ok(true));
+        assert_eq!(state.admit_format(&peer, FormatSupport { max: 2, hold: Some(1) }), Ok(true), "a late hold");
     }
 
     #[test]

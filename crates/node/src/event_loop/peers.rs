@@ -64,10 +64,10 @@ impl EventLoop {
         moved.iter().filter_map(|id| records.get(id)).for_each(|node| self.set_transport_peer(node));
     }
 
-    /// Tells the replica which cluster formats its peers support.
+    /// Tells the replica which cluster formats its peers are ready for.
     pub(super) fn update_peer_formats(&mut self) {
-        for (peer, format) in self.state.peer_formats() {
-            self.replica.set_peer_format(peer, format);
+        for (peer, formats) in self.state.peer_formats() {
+            self.replica.set_peer_format(peer, formats.target());
         }
     }
 

@@ -9,6 +9,7 @@ pub(crate) mod ping;
 pub(crate) mod pipeline;
 mod placement;
 mod subscription;
+pub(crate) mod upgrade;
 
 use std::{
     fmt,

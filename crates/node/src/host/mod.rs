@@ -20,6 +20,7 @@ use tokio::sync::{Notify, watch};
 use crate::{
     bootstrap::{join_requests::JoinRequests, tombstone::Deletion},
     cluster::{
+        format_support::FormatSupport,
         moves::Announced,
         neighbors::{Neighbors, PROCESS_GROUP},
         shared_state::SharedNodeState,
@@ -271,9 +272,11 @@ impl Host for GroupHost {
     fn hello_for(&self, groups: &[GroupId]) -> Hello {
         let process = groups.iter().find_map(|group| Some(self.process_group(*group)?.own.clone()));
         let groups: Vec<HostedGroup> = groups.iter().filter_map(|group| self.hosted(*group)).collect();
-        let format_max = groups.iter().map(|hosted| hosted.state.bootstrap.format_max).min().unwrap_or(FORMAT_MAX);
+        let format_max = groups.iter().map(|hosted| hosted.state.bootstrap.formats.max).min().unwrap_or(FORMAT_MAX);
+        let hold = groups.iter().filter_map(|hosted| hosted.state.bootstrap.formats.hold).min();
         let groups = groups.iter().map(|hosted| hosted.state.hello()).chain(process).collect();
         Hello { version: PROTOCOL_VERSION, features: u64::from(format_max), boot_nonce: self.boot_nonce, groups }
+            .with_format_hold(hold)
     }
 
     fn advertised(&self) -> Vec<Address> {
@@ -314,11 +317,15 @@ impl Host for GroupHost {
     }
 
     fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
+        self.admit_format_with_hold(theirs, format_max, None)
+    }
+
+    fn admit_format_with_hold(&self, theirs: &GroupHello, format_max: u32, hold: Option<u32>) -> Result<(), Refusal> {
         if self.process_group(theirs.group).is_some() {
             return Ok(());
         }
         let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
-        if hosted.state.admit_format(theirs, format_max)? {
+        if hosted.state.admit_format(theirs, FormatSupport { max: format_max, hold })? {
             hosted.inbox.push_control(Control::PeerFormatChanged);
         }
         hosted.state.peer_connected(theirs.node);

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use coracle_storage::{Durability, Store};
+use coracle_storage::{Durability, StorageError, Store};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -62,17 +62,31 @@ pub(crate) struct StoreInfo {
     store: Weak<dyn Store>,
     /// Last known durability, and the reason it may be weaker than stated.
     durability: Mutex<(Durability, Option<&'static str>)>,
+    /// Held while the identity is read, so that a stalled store blocks only one thread.
+    reading: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl StoreInfo {
     pub(crate) fn new(store: &Arc<dyn Store>) -> StoreInfo {
         let durability = Mutex::new((store.durability(), store.durability_doubt()));
-        StoreInfo { engine: store.engine(), store: Arc::downgrade(store), durability }
+        StoreInfo { engine: store.engine(), store: Arc::downgrade(store), durability, reading: Arc::default() }
     }
 
     /// Returns the store, unless it has been released.
     pub(crate) fn store(&self) -> Option<Arc<dyn Store>> {
         self.store.upgrade()
+    }
+
+    /// Reads the cluster format from the store's identity, which the store itself may have raised.
+    pub(crate) async fn format(&self) -> Result<u32, StorageError> {
+        let closed = || StorageError::Stopped("it is closed".into());
+        let turn = self.reading.clone().lock_owned().await;
+        let store = self.store().ok_or_else(closed)?;
+        let reading = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            Ok(store.identity()?.map_or(1, |identity| identity.format()))
+        });
+        reading.await.map_err(|_| closed())?
     }
 
     /// Returns the current durability, since a storage server's settings may change while the node runs.

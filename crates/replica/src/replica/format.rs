@@ -6,10 +6,10 @@ use coracle_core::{ClusterFormat, Index, NodeId};
 
 use super::Replica;
 
-/// Cluster formats that the members support.
+/// Cluster formats that the members are ready to switch to.
 #[derive(Debug)]
 pub(super) struct Formats {
-    /// Highest format that this node supports.
+    /// Highest format that this node supports and does not hold back.
     own: u32,
     /// Highest format of each peer that has completed a handshake since this node started.
     peers: BTreeMap<NodeId, u32>,
@@ -22,7 +22,8 @@ impl Formats {
 }
 
 impl Replica {
-    /// Records the highest cluster format that a peer reported in its latest handshake.
+    /// Records the highest cluster format that a peer reported in its latest handshake. For a peer that
+    /// [holds](crate::ReplicaOptions::format_hold) the format, pass the held format.
     ///
     /// The leader switches the group to a newer format once every member has reported support.
     pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {

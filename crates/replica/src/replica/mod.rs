@@ -176,7 +176,7 @@ impl Replica {
             sending: Sending::default(),
             pinned: pinned::Pinned::default(),
             receiving: Receiving::default(),
-            formats: Formats::new(options.format_max),
+            formats: Formats::new(options.format_target()),
             times,
             reserve: reserve::Reserve::default(),
             rebuilding: Rebuilding::default(),

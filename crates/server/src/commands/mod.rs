@@ -28,6 +28,7 @@ pub(crate) mod space;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod txn;
+mod upgrade;
 pub(crate) mod user;
 mod user_keys;
 pub(crate) mod verify;

@@ -6,14 +6,14 @@ use bytesize::ByteSize;
 use coracle::{
     client::{
         Client, NodeView,
-        pb::{Diagnosis, DiskUsage, MemberRole, NodeDetails, Role, StatusResponse, UsageResponse},
+        pb::{Diagnosis, DiskUsage, MemberRole, NodeDetails, Role, StatusResponse, UpgradeStatus, UsageResponse},
     },
     level::Error,
 };
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 
-use super::space;
+use super::{space, upgrade};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
@@ -50,6 +50,7 @@ struct Details {
     space: UsageResponse,
     node: NodeDetails,
     diagnosis: Option<Diagnosis>,
+    upgrade: Option<UpgradeStatus>,
 }
 
 impl Details {
@@ -58,14 +59,21 @@ impl Details {
             return Details::default();
         }
         let endpoint = &view.endpoint;
-        let (measured, space, node, diagnosis) = tokio::join!(
+        let (measured, space, node, diagnosis, upgrade) = tokio::join!(
             client.measure(endpoint),
             client.space_usage(endpoint),
             client.inspect(endpoint),
-            client.diagnose(endpoint)
+            client.diagnose(endpoint),
+            client.upgrade_status(endpoint)
         );
         let format = measured.ok().map(|measured| measured.format).filter(|format| *format > 0);
-        Details { format, space: space.unwrap_or_default(), node: node.unwrap_or_default(), diagnosis: diagnosis.ok() }
+        Details {
+            format,
+            space: space.unwrap_or_default(),
+            node: node.unwrap_or_default(),
+            diagnosis: diagnosis.ok(),
+            upgrade: upgrade.ok(),
+        }
     }
 
     /// Returns the node's disk if it is down to its reserve.
@@ -120,9 +128,12 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
     let last_backup = details.iter().filter_map(|details| details.node.last_backup_ms).max();
     lines.extend(last_backup.map(|ms| format!("Last backup: {}", humantime::format_rfc3339_seconds(time(ms)))));
     // A node that is behind may not have the latest format yet.
-    lines.extend(
-        details.iter().filter_map(|details| details.format).max().map(|format| format!("Cluster format: {format}")),
-    );
+    if let Some(format) = details.iter().filter_map(|details| details.format).max() {
+        lines.push(format!("Cluster format: {format}"));
+        let reports =
+            views.iter().zip(details).filter_map(|(view, details)| Some((&*view.endpoint, details.upgrade.as_ref()?)));
+        lines.extend(upgrade::lines(format, &reports.collect::<Vec<_>>()));
+    }
     lines.join("\n")
 }
 
@@ -272,6 +283,7 @@ fn as_json(view: &NodeView, details: &Details) -> Json {
         "durability": status.durability,
         "version": status.version,
         "format": details.format,
+        "upgrade": details.upgrade.as_ref().map(upgrade::as_json),
         "data_bytes": data.map(|data| data.bytes),
         "data_counting": data.map(|data| data.is_counting),
         "quota_bytes": data.and_then(|data| data.quota_bytes),

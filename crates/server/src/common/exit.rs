@@ -138,7 +138,7 @@ impl From<Error> for Failure {
             Error::PermissionDenied(_) => failure.hint("An admin can grant roles with `coracle user change`."),
             // The error has no field for its cause, and released nodes store its text.
             Error::Unsupported(why) if why.contains("format") => failure.hint(
-                "Check the cluster format with `coracle status`. It is upgraded a few seconds after all members run this version; retry then.",
+                "Check the cluster format with `coracle status`. It is upgraded a few seconds after all members run this version without --hold-format; retry then.",
             ),
             Error::Protocol(_) => failure.hint("Check that --endpoints lists client addresses from a single cluster (see `coracle status`), that --tls-ca is the CA that signed their certificates, and that the client and node versions are compatible."),
             _ => failure,

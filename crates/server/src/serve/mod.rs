@@ -230,6 +230,9 @@ async fn start(
     if let Some(storage) = &args.storage {
         builder = builder.storage_url(storage.clone());
     }
+    if let Some(format) = args.hold_format {
+        builder = builder.hold_format(format);
+    }
     if let Some(bytes) = args.disk_reserve {
         builder = builder.disk_reserve(bytes);
     }

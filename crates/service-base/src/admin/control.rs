@@ -26,6 +26,8 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     fn details(&self) -> pb::NodeDetails;
     /// Returns the node's sync time, its latency to the other members, and the warnings about both.
     fn diagnose(&self) -> pb::Diagnosis;
+    /// Returns whether the upgrade to this version is final, and what waits for it.
+    async fn upgrade_status(&self) -> pb::UpgradeStatus;
     /// Returns the users and connections that load the node most.
     fn heaviest_clients(&self) -> pb::ListClientsResponse;
     /// Records that a complete backup has just been sent.

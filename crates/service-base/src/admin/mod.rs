@@ -117,6 +117,18 @@ impl NodeControl for LocalNode {
         self.own_diagnosis()
     }
 
+    async fn upgrade_status(&self) -> pb::UpgradeStatus {
+        let upgrade = self.node.upgrade_status();
+        pb::UpgradeStatus {
+            format: upgrade.format,
+            format_max: upgrade.format_max,
+            format_hold: upgrade.format_hold,
+            store_format: if upgrade.is_final() { None } else { self.node.store_format().await.ok() },
+            blocking_members: upgrade.blocking_members.iter().map(|id| id.0).collect(),
+            pending_features: upgrade.pending_features().into_iter().map(str::to_owned).collect(),
+        }
+    }
+
     fn heaviest_clients(&self) -> pb::ListClientsResponse {
         let describe = |usage: coracle_listener::Usage| pb::ClientUsage {
             user: usage.user,

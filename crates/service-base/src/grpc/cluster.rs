@@ -7,7 +7,7 @@ use coracle::{
         Refusal, RefusalKind,
         pb::{
             self, cluster_server::Cluster, diagnostics_server::Diagnostics, inspection_server::Inspection,
-            metadata_server::Metadata, monitoring_server::Monitoring,
+            metadata_server::Metadata, monitoring_server::Monitoring, upgrades_server::Upgrades,
         },
         status,
     },
@@ -121,6 +121,16 @@ impl Monitoring for ClusterService {
 impl Inspection for ClusterService {
     async fn inspect(&self, _: Request<pb::InspectRequest>) -> Result<Response<pb::NodeDetails>, Status> {
         Ok(Response::new(self.node.details()))
+    }
+}
+
+#[tonic::async_trait]
+impl Upgrades for ClusterService {
+    async fn get_upgrade_status(
+        &self,
+        _: Request<pb::GetUpgradeStatusRequest>,
+    ) -> Result<Response<pb::UpgradeStatus>, Status> {
+        Ok(Response::new(self.node.upgrade_status().await))
     }
 }
 

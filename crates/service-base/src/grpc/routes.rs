@@ -15,6 +15,7 @@ use coracle::client::pb::{
     space_server::{self, SpaceServer},
     stale_backup_server::{self, StaleBackupServer},
     store_server::{self, StoreServer},
+    upgrades_server::{self, UpgradesServer},
     users_server::{self, UsersServer},
     verification_server::{self, VerificationServer},
 };
@@ -100,6 +101,7 @@ pub(super) static ROUTES: [Route; 14] = [
             serve!(DiagnosticsServer, |api| api.cluster.clone()),
         )
     },
+    Route::new(upgrades_server::SERVICE_NAME, Right::User, serve!(UpgradesServer, |api| api.cluster.clone())),
     Route::new(monitoring_server::SERVICE_NAME, Right::User, serve!(MonitoringServer, |api| api.cluster.clone())),
     Route {
         name: users_server::SERVICE_NAME,

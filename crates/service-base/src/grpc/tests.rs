@@ -65,6 +65,10 @@ impl NodeControl for FakeNode {
         pb::Diagnosis::default()
     }
 
+    async fn upgrade_status(&self) -> pb::UpgradeStatus {
+        pb::UpgradeStatus::default()
+    }
+
     fn heaviest_clients(&self) -> pb::ListClientsResponse {
         pb::ListClientsResponse::default()
     }

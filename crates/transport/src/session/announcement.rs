@@ -6,7 +6,7 @@
 use coracle_core::GroupId;
 
 use super::Greeting;
-use crate::{GroupHello, Hello, Host, Introduction};
+use crate::{GroupHello, Hello, Host, Introduction, hello::HOST_BITS};
 
 /// Maximum number of groups per announcement.
 pub(super) const GROUPS_MAX: usize = 512;
@@ -47,7 +47,7 @@ impl Topic {
             Topic::Refusals => SEPARATE | (1 << TOPIC_SHIFT),
             Topic::Changes => SEPARATE | (2 << TOPIC_SHIFT),
         };
-        hello.features = u64::from(hello.features as u32) | bits;
+        hello.features = (hello.features & HOST_BITS) | bits;
         Greeting::Hello(Introduction { hello, addresses: host.advertised() })
     }
 

@@ -36,6 +36,7 @@ pub(super) struct Senders {
 struct Sender {
     theirs: GroupHello,
     format_max: u32,
+    format_hold: Option<u32>,
     /// The local replica that admitted the sender, and what the other process knows about it.
     replica: (NodeId, u64),
     incarnation: Incarnation,
@@ -93,8 +94,16 @@ impl Senders {
             match checked {
                 Ok((replica, ours)) => {
                     let GroupHello { incarnation, cluster, .. } = ours;
-                    let (format_max, term) = (self.process.format_max, Term::default());
-                    let sender = Sender { theirs: theirs.clone(), format_max, replica, incarnation, cluster, term };
+                    let Process { format_max, format_hold, .. } = self.process;
+                    let sender = Sender {
+                        theirs: theirs.clone(),
+                        format_max,
+                        format_hold,
+                        replica,
+                        incarnation,
+                        cluster,
+                        term: Term::default(),
+                    };
                     self.senders.insert(theirs.group, sender);
                     admitted.groups.push(ours);
                 }
@@ -169,6 +178,7 @@ impl Sender {
         let is_same = (replica.0, ours.incarnation) == (self.replica.0, self.incarnation)
             && (self.cluster.is_none() || self.cluster == ours.cluster);
         (self.replica, self.cluster) = (replica, ours.cluster);
-        is_same && admit(host, &self.theirs, &Process { format_max: self.format_max, ..process.clone() }).is_ok()
+        let announced = Process { format_max: self.format_max, format_hold: self.format_hold, ..process.clone() };
+        is_same && admit(host, &self.theirs, &announced).is_ok()
     }
 }

@@ -69,6 +69,10 @@ impl Host for Certified {
         self.host.admit_format(theirs, format_max)
     }
 
+    fn admit_format_with_hold(&self, theirs: &GroupHello, format_max: u32, hold: Option<u32>) -> Result<(), Refusal> {
+        self.host.admit_format_with_hold(theirs, format_max, hold)
+    }
+
     fn receive(&self, frames: Vec<Frame>) {
         self.host.receive(frames);
     }

@@ -1,0 +1,79 @@
+//! Refuses writes that would end the way back to an earlier release while an upgrade is not final (C26).
+//!
+//! Before version 0.1.4, a row with a long key stops a `sled:` node. This version stores it, but has to lock those
+//! releases out of the store.
+
+use coracle_core::ClusterFormat;
+use coracle_level::{
+    Error, Result, Step,
+    procedure::Effect,
+    store::{Call, WriteRequest},
+    wire::Op,
+};
+use coracle_node::Node;
+
+/// First cluster format in which every member stores long keys.
+const FORMAT: u32 = ClusterFormat::V0_1_4.number();
+
+/// Bytes that a history row adds to its escaped key: the row kind, a terminator and a revision. No row adds more, and
+/// any key can receive one, because snapshots and scans keep old values too.
+const HISTORY_ROW_BYTES: usize = 1 + 2 + 8;
+/// Maximum escaped size of the position or score that a list or ranking appends to its key.
+const SUFFIX_BYTES: usize = 1 + 2 * 8;
+
+/// Checks that a call stores no key whose rows can exceed `bytes_max`, unless the cluster has or is about to have
+/// the format for that.
+pub(crate) fn check(call: &Call, bytes_max: usize, node: &Node) -> Result<()> {
+    if node.format() >= FORMAT {
+        return Ok(());
+    }
+    let bytes = longest_key(call).unwrap_or(0) + HISTORY_ROW_BYTES;
+    if bytes <= bytes_max || node.upgrade_status().blocking_members.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Unsupported(format!(
+        "key or member too large for this storage before cluster format {FORMAT}: {bytes} bytes when stored, maximum {bytes_max}; upgrade all members and remove the format hold"
+    )))
+}
+
+/// Returns the escaped size of the longest key that a call stores.
+fn longest_key(call: &Call) -> Option<usize> {
+    match call.uncapped() {
+        Call::Commit { txn, .. } => txn.ops.iter().filter_map(op_key).max(),
+        Call::Update { update: WriteRequest::Transaction(transaction), .. } => {
+            transaction.then.iter().chain(&transaction.otherwise).filter_map(step_key).max()
+        }
+        Call::Update { update: WriteRequest::Effects(effects), .. } => {
+            let stored =
+                effects.writes.iter().filter(|(_, effect)| matches!(effect, Effect::Put(..) | Effect::Expire(_)));
+            stored.map(|(key, _)| escaped_len(key)).max()
+        }
+        _ => None,
+    }
+}
+
+fn op_key(op: &Op) -> Option<usize> {
+    match op {
+        Op::Put { key, .. } | Op::Increment { key, .. } => Some(escaped_len(key)),
+        _ => None,
+    }
+}
+
+fn step_key(step: &Step) -> Option<usize> {
+    match step {
+        Step::Put { key, .. }
+        | Step::Increment(key, _)
+        | Step::TryIncrement(key, _)
+        | Step::Expire { key, .. }
+        | Step::Create { key, .. }
+        | Step::Rewrite { key, .. } => Some(escaped_len(key)),
+        Step::Push { list, .. } => Some(escaped_len(list) + SUFFIX_BYTES),
+        Step::Rank { ranking, name, score: Some(_) } => Some(escaped_len(ranking) + escaped_len(name) + SUFFIX_BYTES),
+        _ => None,
+    }
+}
+
+/// Returns a key's size in a history row, where each zero byte takes two.
+fn escaped_len(key: &[u8]) -> usize {
+    key.len() + key.iter().filter(|byte| **byte == 0).count()
+}

@@ -1,0 +1,71 @@
+//! The progress of an upgrade to a later cluster format (C26).
+
+use coracle_core::{ClusterFormat, NodeId};
+use coracle_storage::StorageError;
+
+use crate::handle::Node;
+
+/// The features that each cluster format enables, as operators know them.
+const FEATURES: [(ClusterFormat, &[&str]); 4] = [
+    (ClusterFormat::V0_1_1, &["transactions", "expiry", "leases", "watches", "users"]),
+    (ClusterFormat::V0_1_2, &["MVCC history", "quotas", "Lua scripts", "replica comparisons", "page checksums"]),
+    (ClusterFormat::V0_1_3, &["checked typed commands", "unlimited range deletes", "packed Redis collections"]),
+    (ClusterFormat::V0_1_4, &["keys and collection members above 6 KiB on sled: storage"]),
+];
+
+/// A node's view of its cluster's upgrade. Returned by [`Node::upgrade_status`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UpgradeStatus {
+    /// The cluster format in effect.
+    pub format: u32,
+    /// The highest cluster format that this node supports.
+    pub format_max: u32,
+    /// The format at which this node holds the cluster, if any.
+    pub format_hold: Option<u32>,
+    /// The members that hold the format or run an earlier release, according to their last handshake with this node.
+    /// It may include this node, and is empty once the upgrade is final.
+    pub blocking_members: Vec<NodeId>,
+}
+
+impl UpgradeStatus {
+    /// Returns whether the cluster uses this release's format, so that earlier releases refuse its data.
+    pub fn is_final(&self) -> bool {
+        self.format >= self.format_max
+    }
+
+    /// Describes the main features that stay disabled until the upgrade is final. The wording may change.
+    pub fn pending_features(&self) -> Vec<&'static str> {
+        let pending =
+            FEATURES.iter().filter(|(format, _)| (self.format + 1..=self.format_max).contains(&format.number()));
+        pending.flat_map(|(_, features)| *features).copied().collect()
+    }
+}
+
+impl Node {
+    /// Returns whether the upgrade to this release is final, and what it waits for.
+    pub fn upgrade_status(&self) -> UpgradeStatus {
+        let status = self.raft_status();
+        let own = self.shared.state.bootstrap.formats;
+        let mut blocking = self.shared.state.peer_formats();
+        blocking.insert(status.id, own);
+        blocking.retain(|id, formats| {
+            formats.target().max(status.format()) < own.max && status.membership.node(*id).is_some()
+        });
+        UpgradeStatus {
+            format: status.format(),
+            format_max: own.max,
+            format_hold: own.hold,
+            blocking_members: blocking.into_keys().collect(),
+        }
+    }
+
+    /// Returns the cluster format that a release must support to open this node's store. It exceeds [`Node::format`] if
+    /// another group has switched, or if a committed write needed a later encoding.
+    ///
+    /// # Errors
+    /// Fails if the store is closed, or its identity cannot be read.
+    pub async fn store_format(&self) -> Result<u32, StorageError> {
+        self.shared.store.format().await
+    }
+}
