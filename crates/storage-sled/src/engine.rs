@@ -84,6 +84,11 @@ impl Engine {
         self.run("delete a tree", || self.db.drop_tree(name)).map(drop)
     }
 
+    /// Returns a number that this database has never returned before.
+    pub(crate) fn new_id(&self) -> Result<u64> {
+        self.run("generate an ID", || self.db.generate_id())
+    }
+
     pub(crate) fn tree_names(&self) -> impl Iterator<Item = sled::IVec> {
         self.db.tree_names().into_iter()
     }

@@ -2,10 +2,11 @@
 
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
+mod keys;
 mod pending;
 mod rows;
 
-use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
@@ -17,10 +18,13 @@ use self::{
     pending::Pending,
     rows::{Row, State},
 };
-use crate::engine::Engine;
+use crate::{engine::Engine, store_identity::SledIdentity};
 
 /// Maximum number of rows that are deleted or replaced in one batch.
 const SLICE_ROWS: usize = 1000;
+
+/// Maximum number of key bytes in an error.
+const SHOWN_KEY_BYTES: usize = 256;
 
 /// Name prefix for key-value trees, followed by the group number.
 const TREE: &str = "kv/";
@@ -46,6 +50,7 @@ pub(crate) struct SledKv {
     place: String,
     /// Write-locked while the tree changes, so that a reader never sees a partial value.
     memory: RwLock<Memory>,
+    identity: Arc<SledIdentity>,
     /// Dropped after the tree, because it unlocks the directory.
     engine: Arc<Engine>,
 }
@@ -63,7 +68,7 @@ struct Memory {
 }
 
 impl SledKv {
-    pub(crate) fn open(engine: Arc<Engine>, group: GroupId) -> Result<SledKv> {
+    pub(crate) fn open(engine: Arc<Engine>, identity: Arc<SledIdentity>, group: GroupId) -> Result<SledKv> {
         let tree = engine.tree(&format!("{TREE}{group}"))?;
         let place = format!("the data of group {group} in {}", engine.place());
         let state = match engine.read("read the applied index", || tree.get(rows::STATE))? {
@@ -73,7 +78,7 @@ impl SledKv {
         let last_value = engine.read("read the data", || tree.get_lt(rows::VALUES_END))?;
         let next_value = last_value.and_then(|(key, _)| rows::value_of_part(&key)).map_or(0, |id| id + 1);
         let memory = Memory { state, pending: Pending::default(), is_dirty: false, next_value };
-        Ok(SledKv { engine, tree, place, memory: RwLock::new(memory) })
+        Ok(SledKv { engine, identity, tree, place, memory: RwLock::new(memory) })
     }
 
     /// Drops the changes that are not in the tree yet, so that they are never written.
@@ -100,15 +105,25 @@ impl SledKv {
     }
 
     fn damaged(&self, key: &[u8], what: String) -> StorageError {
-        StorageError::damaged(&*self.place, format!("the value of key {}: {what}", key.escape_ascii()))
+        let shown = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
+        StorageError::damaged(&*self.place, format!("the value of key {shown}: {what}"))
+    }
+
+    /// Checks the sizes of new rows, and marks the store before its first oversized one.
+    fn admit<'a>(&self, mut new: impl Iterator<Item = (&'a Bytes, &'a Bytes)> + Clone) -> Result<()> {
+        new.clone().try_for_each(|(key, value)| rows::check_limits(key, value))?;
+        if new.any(|(key, value)| rows::is_oversized(key, value)) {
+            self.identity.mark_oversized_rows()?;
+        }
+        Ok(())
     }
 
     /// Deletes the parts of a key's current value, if it was split.
-    fn delete_parts(&self, memory: &Memory, key: &[u8], changes: &mut Batch) -> Result<()> {
+    fn delete_parts(&self, memory: &Memory, key: &[u8], row_key: &[u8], changes: &mut Batch) -> Result<()> {
         if memory.next_value == 0 {
             return Ok(());
         }
-        let Some(row) = self.row(&rows::key(key))? else { return Ok(()) };
+        let Some(row) = self.row(row_key)? else { return Ok(()) };
         if let Row::Split { id, len, .. } = Row::parse(&row).map_err(|what| self.damaged(key, what))? {
             for number in 0..rows::part_count(len) {
                 changes.remove(&rows::part_key(id, number));
@@ -138,14 +153,14 @@ impl SledKv {
         Ok(value.into())
     }
 
-    fn put(next_value: &mut u64, key: &[u8], value: &[u8], changes: &mut Batch) {
-        if rows::fits_inline(key, value) {
-            changes.insert(rows::key(key), rows::inline(key, value));
+    fn put(next_value: &mut u64, key: &[u8], row_key: Vec<u8>, value: &[u8], changes: &mut Batch) {
+        if rows::fits_inline(&row_key, value) {
+            changes.insert(row_key, rows::inline(key, value));
             return;
         }
         let id = *next_value;
         *next_value += 1;
-        changes.insert(rows::key(key), rows::split(key, value, id));
+        changes.insert(row_key, rows::split(key, value, id));
         for (number, part) in (0..).zip(value.chunks(rows::PART_BYTES)) {
             changes.insert(&rows::part_key(id, number), part);
         }
@@ -159,36 +174,19 @@ impl SledKv {
         let mut changes = Batch::default();
         let mut next_value = memory.next_value;
         for (key, value) in memory.pending.iter() {
-            self.delete_parts(memory, key, &mut changes)?;
+            let row_key = if value.is_some() { Some(self.create_row_key(key)?) } else { self.find_row_key(key)? };
+            let Some(row_key) = row_key else { continue };
+            self.delete_parts(memory, key, &row_key, &mut changes)?;
             match value {
-                Some(value) => SledKv::put(&mut next_value, key, value, &mut changes),
-                None => changes.remove(rows::key(key)),
+                Some(value) => SledKv::put(&mut next_value, key, row_key, value, &mut changes),
+                None => changes.remove(row_key),
             }
         }
         rows::put_state(&mut changes, &memory.state)?;
         self.apply(changes)?;
-        memory.pending.clear();
+        let written = std::mem::take(&mut memory.pending);
         (memory.next_value, memory.is_dirty) = (next_value, false);
-        Ok(())
-    }
-
-    /// Returns the tree's rows in a range, with their user keys. The range must not be empty.
-    fn rows(&self, range: &ScanRange) -> impl Iterator<Item = Result<(Bytes, IVec)>> + '_ {
-        let from = match &range.from {
-            Bound::Unbounded => Bound::Included(rows::KEYS_START.to_vec()),
-            bound => bound.as_ref().map(|key| rows::key(key)),
-        };
-        let to = match &range.to {
-            Bound::Unbounded => Bound::Excluded(rows::KEYS_END.to_vec()),
-            bound => bound.as_ref().map(|key| rows::key(key)),
-        };
-        let mut found = self.tree.range::<Vec<u8>, _>((from, to));
-        let is_reverse = range.reverse;
-        std::iter::from_fn(move || {
-            let next = || if is_reverse { found.next_back() } else { found.next() }.transpose();
-            let row = self.engine.read("read the data", next).transpose()?;
-            Some(row.map(|(key, row)| (Bytes::copy_from_slice(key.get(1..).unwrap_or_default()), row)))
-        })
+        written.iter().filter(|(_, value)| value.is_none()).try_for_each(|(key, _)| self.prune_links(key))
     }
 
     /// Stores the state durably.
@@ -238,11 +236,10 @@ impl KvStore for SledKv {
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
         let mut memory = self.memory_mut(false)?;
-        for op in &batch {
-            if let KvOp::Put(key, value) = op {
-                rows::check_limits(key, value)?;
-            }
-        }
+        self.admit(batch.iter().filter_map(|op| match op {
+            KvOp::Put(key, value) => Some((key, value)),
+            KvOp::Delete(_) => None,
+        }))?;
         batch.iter().for_each(|op| memory.pending.add(op));
         memory.state = State { applied: Some(applied) };
         memory.is_dirty = true;
@@ -255,7 +252,8 @@ impl KvStore for SledKv {
             self.engine.check()?;
             return Ok(changed.clone());
         }
-        self.row(&rows::key(key))?.map(|row| self.value(key, &row)).transpose()
+        let Some(row_key) = self.find_row_key(key)? else { return Ok(None) };
+        self.row(&row_key)?.map(|row| self.value(key, &row)).transpose()
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
@@ -313,14 +311,15 @@ impl KvStore for SledKv {
 
     fn replace_add(&self, page: Page) -> Result<()> {
         let mut memory = self.memory_mut(true)?;
+        self.admit(page.iter().map(|(key, value)| (key, value)))?;
         for rows in page.chunks(SLICE_ROWS) {
             let mut changes = Batch::default();
             let mut next_value = memory.next_value;
             let last_of_each: BTreeMap<&Bytes, &Bytes> = rows.iter().map(|(key, value)| (key, value)).collect();
             for (key, value) in last_of_each {
-                rows::check_limits(key, value)?;
-                self.delete_parts(&memory, key, &mut changes)?;
-                SledKv::put(&mut next_value, key, value, &mut changes);
+                let row_key = self.create_row_key(key)?;
+                self.delete_parts(&memory, key, &row_key, &mut changes)?;
+                SledKv::put(&mut next_value, key, row_key, value, &mut changes);
             }
             self.apply(changes)?;
             memory.next_value = next_value;

@@ -21,6 +21,7 @@
 //! - sled detects most corruption and fails, but it may also silently open the database at an earlier state. For logs,
 //!   `marks` detects this, except for writes made in the last second. Key-value data needs no such check, because it is
 //!   stored with its applied index and the rest is replayed from the log.
+//! - The first key above 6 KiB or value above 64 MiB locks out versions before 0.1.4.
 //! - Both copies of the term and vote are in the same file.
 //! - A full disk is an I/O error and stops the store, because sled cannot reserve space.
 //!
@@ -44,6 +45,7 @@ pub mod fuzzing;
 mod kv;
 mod log;
 mod mark;
+mod store_identity;
 
 use std::{
     collections::HashMap,
@@ -56,14 +58,11 @@ use std::{
 use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
     Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
-    files::{
-        self, SnapshotDirs,
-        identity::{self, IdentityFile},
-    },
+    files::{self, SnapshotDirs, identity},
 };
 use parking_lot::Mutex;
 
-use crate::{engine::Engine, kv::SledKv, log::SledLog};
+use crate::{engine::Engine, kv::SledKv, log::SledLog, store_identity::SledIdentity};
 
 const ENGINE: &str = "sled";
 
@@ -99,7 +98,7 @@ struct Shared {
     /// Dropped before the engine, which unlocks the directory.
     log: Arc<SledLog>,
     kv: Mutex<HashMap<GroupId, Arc<SledKv>>>,
-    identity: IdentityFile,
+    identity: Arc<SledIdentity>,
     snapshots: SnapshotDirs,
     durability: Durability,
     engine: Arc<Engine>,
@@ -142,7 +141,8 @@ impl SledStore {
         let engine = Arc::new(engine);
         let log = Arc::new(SledLog::new(engine.clone(), path.join("marks"), options.mark_interval)?);
         let (path, durability) = (path.to_owned(), files::durability(path)?);
-        let (identity, snapshots) = (IdentityFile::new(path.clone()), SnapshotDirs::new(&path, engine.lock().clone()));
+        let identity = Arc::new(SledIdentity::new(engine.clone(), path.clone()));
+        let snapshots = SnapshotDirs::new(&path, engine.lock().clone());
         let shared = Shared { path, log, kv: Mutex::default(), identity, snapshots, durability, engine };
         Ok(SledStore { shared: Arc::new(shared) })
     }
@@ -168,18 +168,18 @@ impl Store for SledStore {
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
-        self.shared.identity.read()
+        self.shared.identity.file.read()
     }
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
         self.shared.engine.check()?;
         identity::check_engine(&self.shared.path, identity, ENGINE)?;
-        self.shared.identity.update(|_| Some(identity.clone()))
+        self.shared.identity.set(identity.clone())
     }
 
     fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
         self.shared.engine.check()?;
-        self.shared.identity.set_cluster(group, cluster)
+        self.shared.identity.file.set_cluster(group, cluster)
     }
 
     fn log(&self) -> Arc<dyn LogStore> {
@@ -195,7 +195,7 @@ impl Store for SledStore {
         if let Some(found) = kv.get(&group) {
             return Ok(found.clone());
         }
-        let opened = Arc::new(SledKv::open(self.shared.engine.clone(), group)?);
+        let opened = Arc::new(SledKv::open(self.shared.engine.clone(), self.shared.identity.clone(), group)?);
         kv.insert(group, opened.clone());
         Ok(opened)
     }

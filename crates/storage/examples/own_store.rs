@@ -362,4 +362,5 @@ fn main() {
     // The suite returns the `Subject` hooks that are not implemented. A disk-based store should implement them all.
     let missing = ["damage_entry", "tear_last_write", "fail_syncs", "fill_up", "open_again"];
     assert_eq!(conformance::all(Maps::default), missing);
+    conformance::largest_rows(Maps::default);
 }

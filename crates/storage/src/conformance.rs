@@ -1,4 +1,4 @@
-//! Conformance suite for storage adapters. Every store must pass it: call [`all`] from a test.
+//! Conformance suite for storage adapters. Every store must pass it: call [`all`] and [`largest_rows`] from a test.
 //!
 //! Implement [`Subject`] for the store under test, so that the suite can close and reopen it. Each check gets a fresh
 //! subject from the factory. A failing check panics with the call, the actual result and the expected result. Checks
@@ -12,6 +12,7 @@
 //! | [`kv_store`] | Batches are atomic with their applied index, even after a crash; forward and reverse scans; empty, large and oversized values; replacing all data |
 //! | [`snapshot_store`] | Reads and transfers resume after a restart; wrong sizes and checksums are rejected; old snapshots are deleted |
 //! | [`groups`] | Cluster IDs of many groups, set concurrently; deleting a group, if the store [supports it](Store::can_delete_groups) |
+//! | [`largest_rows`] | The longest keys and values that a state machine writes, and the order of long keys; not part of [`all`] |
 //! | [`recovery`] | Corruption, torn writes, failed syncs, a full disk and opening twice; requires the optional [`Subject`] hooks |
 //!
 //! ```no_run
@@ -121,7 +122,8 @@ pub trait Subject: Sized {
     fn make_room(&mut self) {}
 }
 
-/// Runs all checks. Returns the names of the unimplemented [`Subject`] hooks, whose checks were skipped.
+/// Runs all checks except [`largest_rows`]. Returns the names of the unimplemented [`Subject`] hooks, whose checks were
+/// skipped.
 ///
 /// # Panics
 /// Panics if a check fails.
@@ -173,6 +175,16 @@ pub fn log_store<S: Subject>(factory: impl Fn() -> S) {
 /// Panics if a check fails.
 pub fn kv_store<S: Subject>(factory: impl Fn() -> S) {
     kv::check(&factory);
+}
+
+/// Checks that a store accepts keys of [`KV_KEY_BYTES_MAX`](crate::KV_KEY_BYTES_MAX) and values of
+/// [`KV_VALUE_BYTES_MAX`](crate::KV_VALUE_BYTES_MAX), and keeps long keys in order. [`all`] lets a store reject them,
+/// but one client request can then stop its node.
+///
+/// # Panics
+/// Panics if a check fails.
+pub fn largest_rows<S: Subject>(factory: impl Fn() -> S) {
+    kv::largest::check(&factory);
 }
 
 /// Checks a store's snapshots.

@@ -7,6 +7,12 @@ use coracle_core::{GroupId, Index};
 
 use crate::{Durability, Result, StorageError};
 
+/// Longest key that a [`KvStore`] must accept. The key-value state machine builds its rows' keys from keys of up to
+/// 64 KiB, which escaping can double.
+pub const KV_KEY_BYTES_MAX: usize = 132 << 10;
+/// Longest value that a [`KvStore`] must accept: a transaction's stored reply.
+pub const KV_VALUE_BYTES_MAX: usize = 24 << 20;
+
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvOp {
@@ -149,6 +155,9 @@ pub trait KvEngine: Send + Sync {
 
 /// An ordered map of byte strings. A read sees every batch written before it started. A scan may also see parts of
 /// later batches.
+///
+/// A store must accept keys of up to [`KV_KEY_BYTES_MAX`] and values of up to [`KV_VALUE_BYTES_MAX`]. Rows come from
+/// committed entries, so rejecting one stops the node, and stops it again at every start.
 pub trait KvStore: Send + Sync {
     /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and
     /// `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is

@@ -28,6 +28,7 @@ fn subject() -> Memory {
 #[test]
 fn it_conforms() {
     // The store has no disk that could fail, and no path that could be opened twice.
+    conformance::largest_rows(subject);
     assert_eq!(conformance::all(subject), ["damage_entry", "tear_last_write", "fail_syncs", "fill_up", "open_again"]);
 }
 

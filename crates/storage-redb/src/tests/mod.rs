@@ -104,6 +104,11 @@ fn conforms_with_default_buffers() {
 }
 
 #[test]
+fn largest_rows_are_accepted() {
+    conformance::largest_rows(|| Directory::new(RedbOptions::default()));
+}
+
+#[test]
 fn conforms_with_buffers_that_are_always_full() {
     conformance::kv_store(|| Directory::new(RedbOptions { cache_bytes: 0, buffer_bytes: 0 }));
 }

@@ -77,6 +77,7 @@ fn it_conforms() {
     let subject = || Redis::open(&server, format!("n{}", next.fetch_add(1, Ordering::Relaxed)));
     // A server ends after a failed sync, and the store waits for it. It also waits for a server without memory.
     assert_eq!(conformance::all(subject), ["fail_syncs", "fill_up"]);
+    conformance::largest_rows(subject);
 }
 
 #[test]

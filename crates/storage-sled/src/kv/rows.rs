@@ -1,25 +1,27 @@
 //! Encodes keys and values as tree rows.
 //!
-//! A row key's first byte selects one of three ranges: 0 for the state, 1 for user keys, and 2 for the parts of split
-//! values. Nothing follows the user key, so rows sort in user key order.
+//! A row key's first byte selects one of four ranges: 0 for the state, 1 for user keys, 2 for the parts of split
+//! values, and 3 for the rest of [long keys](super::keys).
 //!
 //! A user row starts with `version u8, kind u8, CRC-32 u32 LE of key and value`, followed by the value (kind 0), or by
 //! `id u64 LE, length u64 LE` for a split value (kind 1). A part row has the key `2, id u64 BE, number u32 BE`, and
 //! holds a slice of the value.
 
 use coracle_core::Index;
-use coracle_storage::{Result, StorageError, files::codec};
+use coracle_storage::{KV_KEY_BYTES_MAX, Result, StorageError, files::codec};
 use serde::{Deserialize, Serialize};
 use sled::Batch;
 
+use super::keys::CHUNK_BYTES;
 use crate::ROW_BYTES_MAX;
 
 pub(super) const STATE: &[u8] = &[0];
 /// Start of all rows except the state.
 pub(super) const DATA_START: &[u8] = &[1];
-pub(super) const KEYS_START: &[u8] = &[1];
+const KEYS_START: &[u8] = &[1];
 pub(super) const KEYS_END: &[u8] = &[2];
 pub(super) const VALUES_END: &[u8] = &[3];
+pub(super) const BRANCHES_START: &[u8] = &[3];
 const VALUES: u8 = 2;
 
 const PART_KEY_BYTES: usize = 1 + 8 + 4;
@@ -27,9 +29,10 @@ const PART_KEY_BYTES: usize = 1 + 8 + 4;
 pub(super) const PART_BYTES: usize = ROW_BYTES_MAX - PART_KEY_BYTES;
 /// Size of version, kind and checksum.
 const HEADER: usize = 1 + 1 + 4;
-/// Maximum key size. sled's index pages hold up to 256 keys, and must stay below a quarter segment.
-const KEY_BYTES_MAX: usize = 6 * 1024;
-const VALUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum value size, as in the other built-in stores. Replies from before cluster format 16 can exceed the contract.
+const VALUE_BYTES_MAX: usize = 1 << 30;
+/// Maximum value size that versions before 0.1.4 read.
+const COMPATIBLE_VALUE_BYTES_MAX: usize = 64 << 20;
 
 /// Applied index, or `None` while the data is being replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,11 +61,16 @@ pub(super) fn check_limits(key: &[u8], value: &[u8]) -> Result<()> {
             Err(StorageError::Invalid(format!("{what} too large: {len} bytes, maximum {max}")))
         }
     };
-    check("key", key.len(), KEY_BYTES_MAX)?;
+    check("key", key.len(), KV_KEY_BYTES_MAX)?;
     check("value", value.len(), VALUE_BYTES_MAX)
 }
 
-/// Returns the row key for a user key.
+/// Returns whether versions before 0.1.4 cannot read a row.
+pub(super) fn is_oversized(key: &[u8], value: &[u8]) -> bool {
+    key.len() > CHUNK_BYTES || value.len() > COMPATIBLE_VALUE_BYTES_MAX
+}
+
+/// Returns the row key for a short user key.
 pub(super) fn key(key: &[u8]) -> Vec<u8> {
     [KEYS_START, key].concat()
 }
@@ -87,8 +95,8 @@ pub(super) fn part_count(len: u64) -> u32 {
     u32::try_from(len.div_ceil(PART_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
-pub(super) fn fits_inline(key: &[u8], value: &[u8]) -> bool {
-    KEYS_START.len() + key.len() + HEADER + value.len() <= ROW_BYTES_MAX
+pub(super) fn fits_inline(row_key: &[u8], value: &[u8]) -> bool {
+    row_key.len() + HEADER + value.len() <= ROW_BYTES_MAX
 }
 
 pub(super) fn inline(key: &[u8], value: &[u8]) -> Vec<u8> {
@@ -197,8 +205,8 @@ mod tests {
 
     #[test]
     fn error_for_a_long_key_names_the_limit() {
-        let error = check_limits(&[0; KEY_BYTES_MAX + 1], b"").unwrap_err().to_string();
-        assert!(error.contains("6144"), "{error}");
-        assert!(check_limits(&[0; KEY_BYTES_MAX], b"").is_ok());
+        let error = check_limits(&[0; KV_KEY_BYTES_MAX + 1], b"").unwrap_err().to_string();
+        assert!(error.contains("135168"), "{error}");
+        assert!(check_limits(&[0; KV_KEY_BYTES_MAX], b"").is_ok());
     }
 }

@@ -74,3 +74,8 @@ fn kv_conforms() {
 fn recovery_conforms() {
     assert_eq!(conformance::recovery(subject), ["damage_entry", "tear_last_write", "fail_syncs", "fill_up"]);
 }
+
+#[test]
+fn largest_rows_are_accepted() {
+    conformance::largest_rows(subject);
+}

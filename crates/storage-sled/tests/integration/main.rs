@@ -3,4 +3,5 @@
 
 mod conformance;
 mod damage;
+mod oversized;
 mod recovery;

@@ -161,7 +161,7 @@ fn a_damaged_identity_is_an_error() {
     assert!(matches!(open(dir.path()), Err(StorageError::Damaged { .. })));
 }
 
-/// Maximum size of a key.
+/// Maximum size of a key that takes a single row.
 const KEY_BYTES_MAX: usize = 6 * 1024;
 
 /// Keys with a common prefix that differ only at their end. sled shortens keys in index pages as far as they remain
@@ -175,6 +175,12 @@ fn pages_of_long_keys_stay_small_enough_to_be_synced() {
 #[test]
 fn pages_of_keys_without_common_prefix_stay_small_enough_to_be_synced() {
     fill_pages(|i| format!("{i:06}{}", "k".repeat(KEY_BYTES_MAX - 6)).into());
+}
+
+/// Keys whose second chunks are the longest row keys.
+#[test]
+fn pages_of_linked_keys_stay_small_enough_to_be_synced() {
+    fill_pages(|i| format!("{}{i:06}", "k".repeat(2 * KEY_BYTES_MAX - 6)).into());
 }
 
 /// Fills leaves with the longest rows and index pages with the longest keys.

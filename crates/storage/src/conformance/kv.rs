@@ -1,5 +1,7 @@
 //! Checks of key-value data.
 
+pub(super) mod largest;
+
 use std::{collections::BTreeMap, fmt::Display, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
