@@ -48,8 +48,9 @@ const ROWS: u8 = 1;
 const END: u8 = 2;
 /// Framing overhead: kind, length and checksum.
 const FRAME_BYTES: usize = 1 + 4 + 4;
-/// Maximum payload length: one piece plus one maximum-size row.
-const PAYLOAD_BYTES_MAX: usize = 32 << 20;
+/// Maximum payload length: one piece plus one maximum-size row. In cluster format 15, only the read limit of 256 MiB
+/// bounds a stored reply.
+const PAYLOAD_BYTES_MAX: usize = 288 << 20;
 /// Maximum memory reserved for a frame before its bytes have arrived.
 const RESERVED_BYTES_MAX: usize = 2 << 20;
 /// Maximum piece size, regardless of how much the reader requests.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_core::ClusterFormat::V0_1_2;
+use coracle_core::ClusterFormat::{V0_1_2, V0_1_4};
 use coracle_storage::Result;
+use coracle_tables::encoding::MESSAGE_BYTES_MAX;
 
 use super::{
     LevelMachine,
@@ -33,6 +34,7 @@ pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
 pub(crate) struct Totals {
     cleared_keys: usize,
     returned_bytes: usize,
+    member_bytes: usize,
     /// The keys that range steps and nested conditions have read.
     checked: Checked,
     past_ranges: usize,
@@ -71,6 +73,16 @@ impl Totals {
     pub(super) fn add_returned(&mut self, bytes: usize) -> crate::api::Result<()> {
         self.returned_bytes += bytes;
         within("answer_bytes_max", Limits::CEILING.answer_bytes_max, self.returned_bytes)
+    }
+
+    /// Counts the ranking members in a step's result, which a reply must have room for beside the values.
+    fn add_members(&mut self, result: &StepResult) -> crate::api::Result<()> {
+        /// Encoded size of a member's score and of its name's length.
+        const MEMBER_BYTES: usize = 16;
+        if let StepResult::Members(members) = result {
+            self.member_bytes += members.iter().map(|(name, _)| MEMBER_BYTES + name.len()).sum::<usize>();
+        }
+        within("answer_bytes_max", MESSAGE_BYTES_MAX, self.member_bytes + self.returned_bytes)
     }
 
     /// Counts a value, and returns it as a step result.
@@ -326,6 +338,9 @@ impl LevelMachine {
             totals.results = results.len();
             let result = self.run_step(index, transaction, step, &mut totals)?;
             self.meter.check()?;
+            if self.format >= V0_1_4 {
+                totals.add_members(&result)?;
+            }
             if let Step::If { then, otherwise, .. } = step {
                 let middle = next.saturating_add(*then as usize);
                 match result {
