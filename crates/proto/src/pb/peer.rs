@@ -41,6 +41,7 @@ pub struct Hello {
     #[prost(uint32, tag = "1")]
     pub version: u32,
     /// The low 32 bits hold the highest cluster format the process supports. Version 0.1.0 sends 0.
+    /// The high 16 bits give the format at which the process holds its groups, or 0.
     /// Bit 32 is set if `groups` lists only some groups. Bits 33 and 34 then say why: 0 to request or confirm their
     /// admission, 1 if a `Refusal` follows for each, and 2 if they have to be announced again.
     #[prost(uint64, tag = "2")]

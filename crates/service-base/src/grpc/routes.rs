@@ -66,7 +66,7 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 14] = [
+pub(super) static ROUTES: [Route; 15] = [
     Route {
         streams: &["Pipeline", "Watch", "WatchMany"],
         needs_leader: true,
