@@ -7,7 +7,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index, Membership, MembershipChange, NodeId, Status};
-use coracle_replica::{RequestError, Tombstone};
+use coracle_replica::{RequestError, Tombstone, TombstoneError};
 use coracle_storage::{RecoveredLog, StorageError};
 use tokio::{
     task::JoinSet,
@@ -298,7 +298,10 @@ impl Stopped {
 
     /// Returns the tombstone if the committed `membership` at `index` shows that the group does not need this replica.
     fn checked_tombstone(&self, node: NodeId, index: Index, membership: &Membership) -> Result<Tombstone, DeleteError> {
-        Tombstone::new(node, &self.log, (index, membership)).map_err(|_| DeleteError::NotRemoved { group: self.group })
+        Tombstone::new(node, &self.log, (index, membership)).map_err(|error| match error {
+            TombstoneError::Damaged { .. } => StorageError::damaged("the log", error.to_string()).into(),
+            _ => DeleteError::NotRemoved { group: self.group },
+        })
     }
 
     fn unchecked_tombstone(&self) -> Tombstone {

@@ -43,6 +43,12 @@ pub enum TombstoneError {
         /// The membership's cluster.
         other: ClusterId,
     },
+    /// A damaged entry after the removal may have added the node again.
+    #[error("entry {at} is damaged, and may have added the node again; start the replica so that it is repaired")]
+    Damaged {
+        /// Index of the entry.
+        at: Index,
+    },
 }
 
 impl Tombstone {
@@ -61,12 +67,17 @@ impl Tombstone {
         if let Some((_, own)) = known.last().filter(|(_, own)| own.cluster != membership.cluster) {
             return Err(TombstoneError::Cluster { own: own.cluster, other: membership.cluster });
         }
-        let is_needed = |membership: &Membership| membership.node(node).is_some() && membership.nodes.len() > 1;
+        // Evidence of a removal never permits deleting the group, whose only copy this replica may have become.
+        let deletes_group = membership.node(node).is_some();
+        let is_needed = |it: &Membership| it.node(node).is_some() && (it.nodes.len() > 1 || !deletes_group);
         // A later membership in this log supersedes the evidence, unless it is on a branch that can never commit.
         let is_continued = index <= log.base.index || known.contains(&committed) || log.is_membership_damaged;
         let mut later = known.iter().filter(|(at, _)| is_continued && *at > index);
         if is_needed(membership) || later.any(|(_, membership)| is_needed(membership)) {
             return Err(TombstoneError::Member { node });
+        }
+        if let Some(&at) = log.damaged.last().filter(|at| log.is_membership_damaged && **at > index) {
+            return Err(TombstoneError::Damaged { at });
         }
         Ok(Tombstone { index, ..Tombstone::abandon(membership.cluster, log) })
     }
@@ -89,7 +100,7 @@ impl Tombstone {
 
 #[cfg(test)]
 mod tests {
-    use coracle_core::HardState;
+    use coracle_core::{Base, HardState};
     use proptest::prelude::*;
 
     use super::*;
@@ -124,6 +135,27 @@ mod tests {
     fn c32_last_member_may_delete_the_group() {
         assert!(Tombstone::new(NodeId(1), &log(&[(1, 3), (5, 1)]), (Index(5), &voters(1))).is_ok());
         assert!(Tombstone::new(NodeId(1), &log(&[(5, 1), (6, 2)]), (Index(5), &voters(1))).is_err());
+    }
+
+    #[test]
+    fn c32_old_removal_does_not_delete_the_only_copy() {
+        let alone = Membership::of_voters([NODE]);
+        let mut whole = log(&[(1, 3), (5, 2), (7, 3)]);
+        whole.memberships.push((Index(9), alone.clone()));
+        let base =
+            Base { index: Index(20), term: Term(4), membership_index: Index(9), membership: Some(alone.clone()) };
+        for log in [whole, RecoveredLog { base, ..log(&[]) }] {
+            assert_eq!(Tombstone::new(NODE, &log, (Index(5), &voters(2))), Err(TombstoneError::Member { node: NODE }));
+            assert!(Tombstone::new(NODE, &log, (Index(9), &alone)).is_ok());
+        }
+    }
+
+    #[test]
+    fn c32_damaged_entry_after_the_removal_prevents_the_deletion() {
+        for (at, error) in [(4, None), (7, Some(TombstoneError::Damaged { at: Index(7) }))] {
+            let log = RecoveredLog { damaged: vec![Index(at)], is_membership_damaged: true, ..log(&[(1, 3), (5, 2)]) };
+            assert_eq!(Tombstone::new(NODE, &log, (Index(5), &voters(2))).err(), error);
+        }
     }
 
     #[test]
