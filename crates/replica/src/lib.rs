@@ -103,7 +103,7 @@ pub use log_worker::LogWorker;
 pub use long_query::{LongQuery, QueryWork};
 pub use options::{ReplicaOptions, Start};
 pub use pending_requests::{IdHasher, RequestMap};
-pub use recover::recover;
+pub use recover::{recover, recover_node};
 pub use replica::Replica;
 pub use snapshot_job::SnapshotJob;
 pub use snapshot_worker::SnapshotWorker;

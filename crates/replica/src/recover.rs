@@ -1,6 +1,6 @@
 //! Recovery of a replica's state after a start.
 
-use coracle_core::{Base, GroupId, HardState, Index, Membership, Recovered, SnapshotMeta, Term};
+use coracle_core::{Base, GroupId, HardState, Index, Membership, NodeId, Recovered, SnapshotMeta, Term};
 use coracle_storage::{
     Applied, LogBatch, LogStore, RecoveredLog, SnapshotStore, StateMachine, StatePosition, StorageError,
 };
@@ -19,7 +19,34 @@ use crate::{
 /// # Errors
 /// Returns an error if a store cannot be read or written, if the stores are inconsistent, or if data is damaged and
 /// there is no other member to fetch it from.
+pub fn recover_node(
+    node: NodeId,
+    log: &dyn LogStore,
+    snapshots: &dyn SnapshotStore,
+    machine: &mut dyn StateMachine,
+    group: GroupId,
+    tail_bytes_max: usize,
+) -> Result<Option<Start>, StorageError> {
+    recover_stores(Some(node), log, snapshots, machine, group, tail_bytes_max)
+}
+
+/// Like [`recover_node`], for tools that read a stopped replica. Without the node's ID, it assumes that a group's only
+/// member is this node, so a removed node may fail where it could wait for a snapshot.
+///
+/// # Errors
+/// See [`recover_node`].
 pub fn recover(
+    log: &dyn LogStore,
+    snapshots: &dyn SnapshotStore,
+    machine: &mut dyn StateMachine,
+    group: GroupId,
+    tail_bytes_max: usize,
+) -> Result<Option<Start>, StorageError> {
+    recover_stores(None, log, snapshots, machine, group, tail_bytes_max)
+}
+
+fn recover_stores(
+    node: Option<NodeId>,
     log: &dyn LogStore,
     snapshots: &dyn SnapshotStore,
     machine: &mut dyn StateMachine,
@@ -44,7 +71,7 @@ pub fn recover(
     let mut damaged = snapshots.damaged()?;
     let snapshot = newest_usable(snapshots, &found, machine, &mut damaged)?;
     if let Some(meta) = snapshot.as_ref().filter(|meta| is_needed(meta, &found, machine))
-        && (!has_peers(&found) || has_room_for(machine, meta))
+        && (!has_peers(&found, node) || has_room_for(machine, meta))
     {
         found = continue_log(log, group, found, meta, tail_bytes_max)?;
         VerifyingReader::install(snapshots, meta, machine)?;
@@ -60,7 +87,7 @@ pub fn recover(
             format!("the log ends at {}, but the state machine has applied {}", found.last_index, applied.applied);
         return Err(StorageError::damaged("the log", what));
     }
-    if applied.applied < found.base.index && !has_peers(&found) {
+    if applied.applied < found.base.index && !has_peers(&found, node) {
         let mut what =
             format!("the log is compacted up to {}, and no intact snapshot reaches that index", found.base.index);
         if !machine.is_durable() {
@@ -128,9 +155,13 @@ fn latest_membership(found: &RecoveredLog) -> Option<&Membership> {
     found.memberships.last().map(|(_, membership)| membership).or(found.base.membership.as_ref())
 }
 
-/// Returns whether the group has other members, according to this log.
-fn has_peers(found: &RecoveredLog) -> bool {
-    latest_membership(found).is_some_and(|membership| membership.nodes.len() > 1)
+/// Returns whether the group has other members, according to this log. The log of a node that was removed, or is
+/// still joining, may name a single member that is not this node.
+fn has_peers(found: &RecoveredLog, node: Option<NodeId>) -> bool {
+    latest_membership(found).is_some_and(|membership| match node {
+        Some(node) => membership.nodes.iter().any(|member| member.id != node),
+        None => membership.nodes.len() > 1,
+    })
 }
 
 /// Returns whether the snapshot has to replace the state: the state is older, and it is in memory, behind the log's
@@ -208,7 +239,7 @@ fn recovered(found: RecoveredLog, applied: Index) -> Recovered {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_core::{Entry, EntryBatch, NodeId};
+    use coracle_core::{Entry, EntryBatch};
 
     use super::*;
     use crate::testing::{Disk, List, MemoryLog, MemorySnapshots, list_of};
@@ -331,6 +362,18 @@ mod tests {
             let StorageError::Damaged { place: found, .. } = refused(&log, &store) else { panic!("not damaged") };
             assert_eq!(found, place);
         }
+    }
+
+    /// A repair has moved the log's start past the snapshot, and the group has shrunk to node 2.
+    #[test]
+    fn c07_removed_node_whose_state_is_behind_the_log_starts() {
+        let log = log(100);
+        let membership = Some(Membership::of_voters([NodeId(2)]));
+        let base = Base { index: Index(97), term: Term(1), membership_index: Index(92), membership };
+        write(&log, LogBatch { base: Some(base), ..LogBatch::append(GROUP, vec![]) });
+        let start = |node| recover_node(NodeId(node), &log, &snapshot(96, 1), &mut List::new(None), GROUP, 1 << 20);
+        assert_eq!(start(1).unwrap().unwrap().recovered.applied, Index::ZERO);
+        assert!(start(2).unwrap_err().is_damage(), "the only member has nobody to wait for");
     }
 
     #[test]

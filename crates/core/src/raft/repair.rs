@@ -478,13 +478,26 @@ impl Raft {
         if !is_valid || base.term > Term::MAX || self.contradicts_committed(base.index, base.term) {
             return self.report_fault(from, "an invalid log base");
         }
-        if base.index <= self.applying.flushed || self.has_repair_failed() {
+        let is_flushed = base.index <= self.applying.flushed;
+        if !is_flushed && self.is_only_voter_after(&base) {
+            // Only a leader sends snapshots, so the state would stay behind for good.
+            return self.record_without_entry(from, self.repair.asked_first);
+        }
+        if is_flushed || self.has_repair_failed() {
             if base.term > self.term {
                 // A log has no entries of a later term than its node.
                 self.become_follower(base.term);
             }
             self.start_log_after(base);
         }
+    }
+
+    /// Returns whether no other node could lead once the log begins after `base`.
+    fn is_only_voter_after(&self, base: &Base) -> bool {
+        let (index, own) = self.log.membership();
+        let is_kept = index > base.index && self.log.term_at(base.index) == Some(base.term);
+        let membership = base.membership.as_ref().filter(|_| !is_kept).unwrap_or(own);
+        !membership.is_joint() && membership.voters().eq([self.config.id])
     }
 
     /// Returns whether all peers were asked twice, and slow ones have had enough time to respond.

@@ -41,6 +41,8 @@ pub(super) struct Compaction {
     last_attempt: (Index, u64),
     /// Last index that the application's policy has asked to delete.
     last_wanted: Index,
+    /// Applied index at which the state was last made durable for a repair.
+    last_secured: Index,
     /// Earliest time for the next snapshot after one found no space or was refused.
     retry_at: Option<Time>,
     /// Time at which an oversized log or snapshot is shrunk.
@@ -75,6 +77,7 @@ impl Compaction {
             is_due: true,
             last_attempt: (Index::ZERO, 0),
             last_wanted: Index::ZERO,
+            last_secured: Index::ZERO,
             retry_at: None,
             shrink_at: None,
             is_shrinking: false,
@@ -121,6 +124,7 @@ impl Compaction {
     pub(super) fn restart(&mut self, snapshot: Option<SnapshotMeta>) {
         (self.newest, self.activity, self.is_shrinking) = (snapshot, Activity::Nothing, false);
         (self.last_attempt, self.last_wanted) = ((Index::ZERO, 0), Index::ZERO);
+        self.last_secured = Index::ZERO;
     }
 
     /// Records that a snapshot is no longer stored.
@@ -143,6 +147,7 @@ impl Compaction {
 impl Replica {
     /// Begins to compact the log if it is over its limits.
     pub(super) fn consider_compaction(&mut self) {
+        self.secure_state();
         if !self.compaction.is_due || self.compaction.activity != Activity::Nothing || self.is_behind_log() {
             return;
         }
@@ -173,6 +178,29 @@ impl Replica {
             // A transfer or a slow peer may no longer need the part of the log that the last compaction kept.
             self.compact_log();
         }
+    }
+
+    /// Makes the state durable if the log could not restore it after a crash (C19): a repair has moved the log's start
+    /// past the durable state, or the only voter's log is damaged.
+    fn secure_state(&mut self) {
+        let Applied { applied, flushed } = self.applying.applied;
+        let is_at_risk = flushed < self.compaction.base_index || (self.raft.is_repairing() && !self.has_other_voters());
+        if is_at_risk
+            && applied > flushed.max(self.compaction.last_secured)
+            && self.compaction.is_idle()
+            && !self.is_behind_log()
+            && !self.options.raft.has_bug(Bug::CompactUnflushed)
+        {
+            self.compaction.last_secured = applied;
+            self.make_state_durable();
+        }
+    }
+
+    /// Deletes the log's first entry if the durable state covers it. New members then start from a snapshot instead
+    /// of replaying the log, while every command stays in it.
+    pub fn compact_first_entry(&mut self) {
+        self.step_core(RaftInput::Compact { up_to: Index(1) });
+        self.is_drained = false;
     }
 
     /// Compacts the log as the application's policy says.
@@ -336,6 +364,7 @@ impl Replica {
             self.compaction.retry_at = None;
             self.compaction.last_attempt = (Index::ZERO, 0);
             self.compaction.last_wanted = Index::ZERO;
+            self.compaction.last_secured = Index::ZERO;
             self.compaction.mark_due();
         }
     }

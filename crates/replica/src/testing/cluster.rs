@@ -17,7 +17,7 @@ use coracle_storage::{LoadedState, LogBatch, LogStore, StateMachine};
 use super::{Disk, List, MemoryLog, MemorySnapshots, list_of};
 use crate::{
     Completion, Consistency, Effect, Input, LogWorker, NoSpace, Replica, ReplicaOptions, Reply, RequestError,
-    RequestId, SnapshotWorker, StateRefusal, StateWorker, Work, recover, snapshot_of,
+    RequestId, SnapshotWorker, StateRefusal, StateWorker, Work, recover_node, snapshot_of,
 };
 
 const GROUP: GroupId = GroupId(1);
@@ -137,7 +137,7 @@ impl Cluster {
         let clock_offset = (self.build.clock_offset)(id, node.boots);
         // An unflushed state is lost.
         let mut machine = (self.build.open)(node.disk.clone());
-        let start = recover(&*node.log, &*node.snapshots, &mut *machine, GROUP, 1 << 20).unwrap().unwrap();
+        let start = recover_node(id, &*node.log, &*node.snapshots, &mut *machine, GROUP, 1 << 20).unwrap().unwrap();
         let mut replica = Replica::new(options, start, self.now.plus(clock_offset)).unwrap();
         let state = StateWorker::new(machine, node.snapshots.clone());
         replica.set_state_time(state.time());

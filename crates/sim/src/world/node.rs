@@ -10,7 +10,7 @@ use std::{
 use coracle_core::{Config, Incarnation, Index, Membership, NodeId, Persist, Recovered, Term, Time};
 use coracle_replica::{
     Effect, GroupWrites, Input, LogWorker, Replica, ReplicaOptions, RequestId, SnapshotJob, SnapshotWorker, Start,
-    StateEffect, StateWorker, recover,
+    StateEffect, StateWorker, recover_node,
 };
 use coracle_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
 
@@ -163,7 +163,8 @@ impl World {
         let snapshots = disk.snapshot_store(GROUP);
         let log = disk.format_log();
         let log: &dyn LogStore = if self.skips_format() { &*disk.log } else { &log };
-        let start = recover(log, &*snapshots, &mut *machine, GROUP, self.shape.tail_bytes_max)?;
+        let start =
+            recover_node(self.nodes[node].id, log, &*snapshots, &mut *machine, GROUP, self.shape.tail_bytes_max)?;
         let start = start.unwrap_or_else(|| Start {
             recovered: Recovered::joining(self.ghost.membership().cluster),
             applied: machine.applied(),

@@ -356,6 +356,23 @@ fn c19_snapshot_replaces_entries_that_all_peers_compacted() {
     assert_eq!(cluster.raft(id(1)).status().applied_index, cluster.raft(id(2)).status().last_index);
 }
 
+/// C19: a learner cannot send a snapshot, so the only voter keeps the entries that its state still needs.
+#[test]
+fn c19_only_voter_does_not_move_its_log_start_past_its_state() {
+    let mut members = Membership::of_voters([id(1), id(2)]);
+    members.nodes[1].role = coracle_core::MemberRole::Learner;
+    let mut learner = Disk::with_terms(&members, &[1, 1, 1, 1]);
+    learner.flushed = Index(4);
+    let mut cluster = Cluster::with_disks([(id(2), learner)]);
+    cluster.handle(id(2), Input::Compact { up_to: Index(4) });
+    let mut voter = Disk::with_terms(&members, &[1, 1, 1, 1]);
+    voter.damage(Index(4));
+    cluster.start(id(1), voter);
+    cluster.run(Duration::from_secs(20));
+    let status = cluster.raft(id(1)).status();
+    assert_eq!((status.base_index, status.lost_entry), (Index::ZERO, Some(Index(4))));
+}
+
 /// C19: an entry that no other member has, and that no leader can replace, is reported. The report ends when the entry
 /// appears after all.
 #[test]

@@ -55,3 +55,29 @@ fn p07_scrub_replaces_a_damaged_snapshot_before_a_restart_needs_it() {
     cluster.start(id);
     assert!(cluster.run_until(30 * SECOND, |cluster| cluster.list(id).len() == 50));
 }
+
+#[test]
+fn c19_state_is_made_durable_when_a_repair_moves_the_log_start_past_it() {
+    for is_durable in [false, true] {
+        let mut cluster = Cluster::new(3, is_durable, 74, |options| {
+            options.raft.tail_bytes_max = 100;
+            options.log_entries_kept = 0;
+        });
+        let leader = cluster.elect();
+        let id = cluster.other_than(leader);
+        // The follower's snapshot ends before the damaged entry, and its peers compact that entry.
+        for node in [id, leader, NodeId(6 - leader.0 - id.0)] {
+            write_one_by_one(&mut cluster, leader, 20);
+            let request = RequestId(900 + node.0);
+            cluster.input(node, Input::TakeSnapshot { request });
+            cluster.wait_for(&[request]);
+        }
+        cluster.log(id).damage(Index(30));
+        cluster.call(id, Replica::start_scrub);
+        assert!(cluster.run_until(90 * SECOND, |cluster| damaged_entries(cluster, id) == 0));
+        cluster.run_for(SECOND);
+        cluster.stop(id);
+        cluster.start(id);
+        assert!(!cluster.replica(id).is_behind_log(), "durable: {is_durable}");
+    }
+}
