@@ -1,9 +1,9 @@
 //! Upgrade of the cluster format (C26). Nodes are restarted with a later build one after the other, and some of them
-//! are downgraded in between.
+//! are downgraded in between. In some runs, the later build holds the format until faults stop.
 
 use std::sync::Arc;
 
-use coracle_core::{FORMAT_MAX, Index, Membership, Rng};
+use coracle_core::{ClusterFormat, FORMAT_MAX, Index, Membership, Rng};
 use coracle_storage::SnapshotStore;
 
 use super::{Checked, Shape, World};
@@ -23,11 +23,16 @@ pub(super) struct Builds {
     rng: Rng,
     /// Highest format that each node supports.
     supported: Vec<u32>,
+    /// Whether the later build holds the earlier format while there are faults.
+    uses_hold: bool,
+    /// Whether each node runs with that hold.
+    held: Vec<bool>,
 }
 
 impl Builds {
-    pub(super) fn new(nodes: usize, format: u32, rng: Rng) -> Builds {
-        Builds { rng, supported: vec![format; nodes] }
+    pub(super) fn new(nodes: usize, format: u32, mut rng: Rng) -> Builds {
+        let uses_hold = format == EARLIER && rng.chance(0.25);
+        Builds { rng, supported: vec![format; nodes], uses_hold, held: vec![false; nodes] }
     }
 }
 
@@ -35,6 +40,20 @@ impl World {
     /// Returns the highest cluster format that a node supports.
     pub(super) fn format_max(&self, node: usize) -> u32 {
         self.builds.supported[node]
+    }
+
+    /// Returns the format at which a node holds the group, if any.
+    pub(super) fn format_hold(&self, node: usize) -> Option<ClusterFormat> {
+        self.builds.held[node].then(|| ClusterFormat::at_most(EARLIER))
+    }
+
+    /// Returns the highest cluster format that a node lets the group switch to.
+    fn format_target(&self, node: usize) -> u32 {
+        self.format_hold(node).map_or(self.format_max(node), ClusterFormat::number)
+    }
+
+    fn is_upgrade_held(&self) -> bool {
+        self.builds.uses_hold && self.phase == Phase::Faults
     }
 
     /// Chooses the build for the start of a node. The earlier build is possible only until it refuses the disk, and
@@ -47,15 +66,16 @@ impl World {
         let goes_back = self.phase == Phase::Faults && self.builds.rng.chance(0.3);
         let is_later = disk > EARLIER || self.phase != Phase::Faults || (self.nodes[node].restarts > 0 && !goes_back);
         self.builds.supported[node] = if is_later { FORMAT_MAX } else { EARLIER };
+        self.builds.held[node] = is_later && self.is_upgrade_held();
         let format = self.builds.supported[node];
         self.trace.line(self.now, || {
             format!("n{node} runs a build for cluster format {format}, and its disk has format {disk}")
         });
     }
 
-    /// Restarts a node that still has the earlier build, after faults have stopped.
+    /// Restarts a node that still has the earlier build or a hold, after faults have stopped.
     pub(super) fn finish_upgrade(&mut self, node: usize) -> Checked {
-        if self.shape.is_upgraded && self.format_max(node) < FORMAT_MAX { self.crash(node) } else { Ok(()) }
+        if self.shape.is_upgraded && self.format_target(node) < FORMAT_MAX { self.crash(node) } else { Ok(()) }
     }
 
     /// Exchanges the supported formats before a message is delivered. Returns whether each node supports the format of
@@ -68,18 +88,23 @@ impl World {
             self.nodes[node].running.as_ref().map_or(1, |running| running.replica.raft().format_at(Index::MAX))
         };
         let is_supported = in_force(from) <= self.format_max(to) && in_force(to) <= self.format_max(from);
-        let (id, supported) = (self.nodes[from].id, self.format_max(from));
+        let id = self.nodes[from].id;
+        let target = self.format_target(from);
         if let Some(running) = &mut self.nodes[to].running {
-            running.replica.set_peer_format(id, supported);
+            running.replica.set_peer_format(id, target);
         }
         is_supported
     }
 
-    /// Checks C26: an earlier build refuses a disk with data of a later format.
+    /// Checks C26: an earlier build refuses a disk with data of a later format, and opens any disk under a hold.
     pub(super) fn check_format_raised(&self, node: usize) -> Checked {
         let disk = &self.nodes[node].disk;
         let log = disk.log.durable(|log| log.membership().map_or(1, Membership::format));
         let (snapshots, raised) = (disk.snapshot_format(GROUP), disk.format());
+        if self.is_upgrade_held() && raised > EARLIER {
+            let what = format!("the disk of n{node} has cluster format {raised}, although the format is held");
+            return Err(Violation::new(Invariant::StateMachineSafety, what));
+        }
         for (what, held) in [("the log", log), ("a snapshot", snapshots)] {
             if held > raised {
                 let what = format!(

@@ -237,6 +237,7 @@ impl World {
         options.requests_max = shape.requests_max;
         options.forward_timeout = shape.forward_timeout;
         options.format_max = self.format_max(node);
+        options.format_hold = self.format_hold(node);
         options
     }
 
