@@ -87,9 +87,7 @@ impl Groups {
     pub fn group(&self, number: u64) -> GroupBuilder {
         let mut group = GroupSettings::default();
         group.start.hibernate_after = Some(HIBERNATE_AFTER);
-        let mut options = GroupOptions::new(GroupId(number));
-        options.replica.format_hold = self.format_hold;
-        GroupBuilder { process: self.clone(), group, options, is_kept: false }
+        GroupBuilder { process: self.clone(), group, options: GroupOptions::new(GroupId(number)), is_kept: false }
     }
 
     /// Returns a group's node if it is running.
@@ -298,6 +296,7 @@ impl GroupBuilder {
     pub async fn start(self) -> Result<Node, BuildError> {
         let GroupBuilder { process, group: settings, mut options, is_kept } = self;
         settings.apply_lease_reads(&mut options.replica.raft);
+        options.replica.format_hold = process.format_hold.or(options.replica.format_hold);
         let mut problems = Problems::default();
         options.founding = problems.check(settings.bootstrap).unwrap_or(BootstrapMode::Alone);
         let others = options.problems().into_iter().chain(settings.start.problems()).chain(settings.kv.check().err());

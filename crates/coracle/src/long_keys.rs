@@ -1,4 +1,4 @@
-//! Refuses writes that would end the way back to an earlier release while an upgrade is not final (C26).
+//! Refuses writes that would prevent a rollback to an earlier release while an upgrade is not final (C26).
 //!
 //! Before version 0.1.4, a row with a long key stops a `sled:` node. This version stores it, but has to lock those
 //! releases out of the store.
@@ -21,14 +21,13 @@ const HISTORY_ROW_BYTES: usize = 1 + 2 + 8;
 /// Maximum escaped size of the position or score that a list or ranking appends to its key.
 const SUFFIX_BYTES: usize = 1 + 2 * 8;
 
-/// Checks that a call stores no key whose rows can exceed `bytes_max`, unless the cluster has or is about to have
-/// the format for that.
+/// Checks that a call stores no key whose rows can exceed `bytes_max`, unless the cluster format allows that.
 pub(crate) fn check(call: &Call, bytes_max: usize, node: &Node) -> Result<()> {
     if node.format() >= FORMAT {
         return Ok(());
     }
     let bytes = longest_key(call).unwrap_or(0) + HISTORY_ROW_BYTES;
-    if bytes <= bytes_max || node.upgrade_status().blocking_members.is_empty() {
+    if bytes <= bytes_max {
         return Ok(());
     }
     Err(Error::Unsupported(format!(
@@ -46,7 +45,8 @@ fn longest_key(call: &Call) -> Option<usize> {
         Call::Update { update: WriteRequest::Effects(effects), .. } => {
             let stored =
                 effects.writes.iter().filter(|(_, effect)| matches!(effect, Effect::Put(..) | Effect::Expire(_)));
-            stored.map(|(key, _)| escaped_len(key)).max()
+            let patched = effects.patches.iter().map(|patch| &patch.key);
+            stored.map(|(key, _)| key).chain(patched).map(|key| escaped_len(key)).max()
         }
         _ => None,
     }

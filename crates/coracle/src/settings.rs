@@ -105,11 +105,11 @@ macro_rules! process_setters {
             self
         }
 
-        /// Keeps the cluster from switching to a later cluster format than `format`, so that every node can go back to
+        /// Keeps the cluster from switching to a later cluster format than `format`, so that every node can roll back to
         /// the previous Coracle release with its data and backups. Pass the number that
         /// [`Node::format`](coracle_node::Node::format) returns before the upgrade, which is 15 for version 0.1.3.
         ///
-        /// The upgrade becomes final once no member sets a hold; until then,
+        /// Set it on every node. The upgrade becomes final once no member has a hold; until then,
         /// [`Node::upgrade_status`](coracle_node::Node::upgrade_status) lists the features that wait for it. A hold
         /// never keeps a node from starting or joining, and cannot undo a switch. Default: none.
         ///

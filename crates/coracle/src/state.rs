@@ -78,8 +78,14 @@ impl DirectoryState {
 
     fn open(&self) -> Result<Arc<dyn KvEngine>> {
         // Version 0.1.0 cannot open a migrated directory.
-        let is_held = self.format_hold == Some(ClusterFormat::V0_1_0) && has_sled_data(&self.path)?;
-        if self.is_kept || is_held { open_kept(&self.path) } else { open(&self.path, &self.options) }
+        if self.format_hold == Some(ClusterFormat::V0_1_0) && has_sled_data(&self.path)? {
+            match open_kept(&self.path) {
+                // The migration sets damaged data aside, so that the node can start.
+                Err(StorageError::Damaged { .. }) => {}
+                opened => return opened,
+            }
+        }
+        if self.is_kept { open_kept(&self.path) } else { open(&self.path, &self.options) }
     }
 }
 
@@ -96,7 +102,7 @@ impl KvEngine for DirectoryState {
         if matches!(kv, Err(StorageError::Damaged { .. })) && !self.is_kept {
             // The engine has renamed its database. The next open sets it aside, and creates an empty database.
             drop(opened);
-            opened = self.open()?;
+            opened = open(&self.path, &self.options)?;
             kv = opened.kv(group);
         }
         *engine = Some(opened);

@@ -221,12 +221,12 @@ impl Starting {
         if format < supported && ClusterFormat::of(format).is_none() {
             return Err(Configuration::from(ConfigError::Format { format, supported }).into());
         }
-        if let Some(hold) = state.bootstrap.formats.hold.filter(|hold| *hold < format) {
-            tracing::warn!(
-                format,
-                hold,
-                "the cluster format is already above the held format; a hold cannot undo an upgrade"
-            );
+        match state.bootstrap.formats.hold {
+            Some(hold) if hold < format => tracing::warn!(format, hold, "the format hold cannot undo an upgrade"),
+            Some(hold) if hold >= supported && format < supported => {
+                tracing::warn!(format, hold, "the format hold permits this upgrade; hold the current format instead");
+            }
+            _ => {}
         }
         let snapshots = identity::format_snapshots(&resources.store, &resources.identity, options.group)?;
         let storage = Storage::new(&resources.threads, options.group, snapshots, machine, inbox.clone())

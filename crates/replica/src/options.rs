@@ -57,7 +57,7 @@ pub struct ReplicaOptions {
     /// Highest cluster format that this node supports. Override the build's default only to test format upgrades.
     #[doc(hidden)]
     pub format_max: u32,
-    /// Keeps the group from switching to a later cluster format than this, so that its members can go back to an
+    /// Keeps the group from switching to a later cluster format than this, so that its members can roll back to an
     /// earlier release. The replica still follows a switch that has already happened. Default: none.
     pub format_hold: Option<ClusterFormat>,
 }

@@ -9,6 +9,7 @@ mod common;
 mod conformance;
 mod damaged_state;
 mod examples;
+mod format_hold;
 mod groups;
 mod join;
 mod locks;

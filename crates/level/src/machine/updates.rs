@@ -76,7 +76,7 @@ impl Totals {
     }
 
     /// Counts the ranking members in a step's result, which a reply must have room for beside the values.
-    fn add_members(&mut self, result: &StepResult) -> crate::api::Result<()> {
+    fn add_returned_members(&mut self, result: &StepResult) -> crate::api::Result<()> {
         /// Encoded size of a member's score and of its name's length.
         const MEMBER_BYTES: usize = 16;
         if let StepResult::Members(members) = result {
@@ -339,7 +339,7 @@ impl LevelMachine {
             let result = self.run_step(index, transaction, step, &mut totals)?;
             self.meter.check()?;
             if self.format >= V0_1_4 {
-                totals.add_members(&result)?;
+                totals.add_returned_members(&result)?;
             }
             if let Step::If { then, otherwise, .. } = step {
                 let middle = next.saturating_add(*then as usize);

@@ -1,6 +1,6 @@
 //! The cluster formats that a process supports and accepts (C26).
 
-/// A process's position on cluster format upgrades.
+/// A process's highest supported cluster format, and its hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FormatSupport {
     /// Highest format that the process supports.

@@ -24,7 +24,7 @@ pub struct UpgradeStatus {
     /// The format at which this node holds the cluster, if any.
     pub format_hold: Option<u32>,
     /// The members that hold the format or run an earlier release, according to their last handshake with this node.
-    /// It may include this node, and is empty once the upgrade is final.
+    /// A leader also lists those that it has not heard from since it started. Empty once the upgrade is final.
     pub blocking_members: Vec<NodeId>,
 }
 
@@ -47,16 +47,17 @@ impl Node {
     pub fn upgrade_status(&self) -> UpgradeStatus {
         let status = self.raft_status();
         let own = self.shared.state.bootstrap.formats;
-        let mut blocking = self.shared.state.peer_formats();
-        blocking.insert(status.id, own);
-        blocking.retain(|id, formats| {
-            formats.target().max(status.format()) < own.max && status.membership.node(*id).is_some()
-        });
+        let mut known = self.shared.state.peer_formats();
+        known.insert(status.id, own);
+        let is_leader = status.leader == Some(status.id);
+        let is_blocking = |id: &NodeId| {
+            status.format() < own.max && known.get(id).map_or(is_leader, |formats| formats.target() < own.max)
+        };
         UpgradeStatus {
             format: status.format(),
             format_max: own.max,
             format_hold: own.hold,
-            blocking_members: blocking.into_keys().collect(),
+            blocking_members: status.membership.nodes.iter().map(|node| node.id).filter(is_blocking).collect(),
         }
     }
 

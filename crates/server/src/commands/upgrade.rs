@@ -13,7 +13,7 @@ pub(super) fn lines(format: u32, nodes: &[(&str, &UpgradeStatus)]) -> Vec<String
     let newest = nodes.iter().map(|(_, upgrade)| upgrade).max_by_key(|upgrade| (upgrade.format_max, upgrade.format));
     if let Some(newest) = newest.filter(|newest| newest.format_max > format) {
         lines.push(format!(
-            "The upgrade is not final: format {} starts once all members run the new version without --hold-format.",
+            "The upgrade is not final: the cluster switches to format {} once all members run the new version without --hold-format.",
             newest.format_max
         ));
         let blocking: BTreeSet<u64> =
@@ -21,7 +21,7 @@ pub(super) fn lines(format: u32, nodes: &[(&str, &UpgradeStatus)]) -> Vec<String
         if !blocking.is_empty() {
             lines.push(format!("  Held back by: {}", blocking.into_iter().map(id).collect::<Vec<_>>().join(", ")));
         }
-        lines.push(format!("  Waiting for it: {}", newest.pending_features.join(", ")));
+        lines.push(format!("  Disabled until then: {}", newest.pending_features.join(", ")));
     }
     for (endpoint, upgrade) in nodes {
         if let Some(hold) = upgrade.format_hold.filter(|hold| *hold < format) {

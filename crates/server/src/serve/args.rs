@@ -156,7 +156,7 @@ pub(crate) struct ServeArgs {
     /// the preferred site a priority above the others'
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) leader_priority: u8,
-    /// Keep the cluster at this format, so that all nodes can go back to the previous version
+    /// Keep the cluster at this format, so that all nodes can roll back to the previous version
     ///
     /// Pass the cluster format that `coracle status` shows before the upgrade. The upgrade becomes final once every
     /// member has restarted without this option.
