@@ -79,7 +79,8 @@ jobs:
           CORACLE_BIN_0_1_0=$(cargo xtask released 0.1.0 | tail -n 1)
           CORACLE_BIN_0_1_1=$(cargo xtask released 0.1.1 | tail -n 1)
           CORACLE_BIN_0_1_2=$(cargo xtask released 0.1.2 | tail -n 1)
-          export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1 CORACLE_BIN_0_1_2
+          CORACLE_BIN_0_1_3=$(cargo xtask released 0.1.3 | tail -n 1)
+          export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1 CORACLE_BIN_0_1_2 CORACLE_BIN_0_1_3
           cargo test --locked --package coracle-tests --test integration -- _0_1_
 
   compatibility:

@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_tests::{cluster::Cluster, http, skip::skip, wait::eventually_correct};
+use coracle_tests::{cluster::Cluster, http, redis::Redis, skip::skip, wait::eventually_correct};
 use tokio::{
     runtime::{Builder, Handle},
     task::JoinSet,
@@ -135,9 +135,8 @@ fn every_command_and_call_has_an_entry() {
     }
 }
 
-#[test]
-fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
-    let scale = if env::var_os("CORACLE_GREEDY_FULL").is_some() { &FULL } else { &SHORT };
+/// Returns the selected entries, in the order in which they must run.
+fn entries(scale: &Scale) -> Vec<Entry> {
     let only = env::var("CORACLE_GREEDY_ONLY").unwrap_or_default();
     let mut entries = table::all();
     entries.retain(|entry| entry.to_string().contains(&only));
@@ -147,7 +146,31 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
     }
     // The other entries write so much that the seeded history is compacted.
     entries.sort_by_key(|entry| !entry.text.contains("$revision"));
+    entries
+}
 
+/// Runs each entry alone on the stores that the main test leaves out. Every replica applies all entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c34_every_entry_runs_on_sled_redis_and_memory() {
+    let scale = &SHORT;
+    let redis = Redis::start();
+    let cluster = Cluster::configured(3, &[&PORTS[..], &BUDGETS].concat(), |nodes| {
+        nodes.iter_mut().for_each(|node| node.timeouts = scale.timeouts);
+        nodes[0].store_in_sled();
+        nodes[1].storage = Some(redis.url(&nodes[1].peer_port.to_string()));
+        nodes[2].storage = Some("memory:".to_owned());
+    });
+    let site = Site::prepare(&cluster, scale).await;
+    for entry in entries(scale) {
+        assert_eq!(probe(&site, &entry).await, Ok(()), "{entry}");
+    }
+    site.verify(&cluster);
+}
+
+#[test]
+fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
+    let scale = if env::var_os("CORACLE_GREEDY_FULL").is_some() { &FULL } else { &SHORT };
+    let entries = entries(scale);
     let _crowd = CROWD.blocking_lock();
     let options = [&PORTS[..], &BUDGETS].concat();
     let cluster =

@@ -13,10 +13,11 @@
 //! For `redis`, `data` is the append-only directory of a Redis 7 server. To write the archives again:
 //!
 //! ```text
-//! CORACLE_BIN_0_1_2=$(cargo xtask released 0.1.2 | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
+//! CORACLE_BIN_0_1_3=$(cargo xtask released 0.1.3 | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
 //! cargo test -p coracle-tests --test integration released_data::fresh
 //! ```
 
+mod format_15;
 mod format_9;
 mod typed;
 
@@ -48,7 +49,7 @@ use coracle_tests::{
     node::Node,
     ports,
     redis::Redis,
-    release::{Release, V0_1_1, V0_1_2},
+    release::{Release, V0_1_1, V0_1_2, V0_1_3},
     wait::TIMEOUT,
 };
 use tempfile::TempDir;
@@ -63,7 +64,7 @@ const PASSWORD: &str = "fixture-password";
 
 /// Commands that create the Redis data, including the leftovers of a deleted set.
 const REDIS_WRITES: [&str; 8] = [
-    "HSET app:hash name ada lang en",
+    "HSET app:hash lang en name ada",
     "RPUSH app:list b c",
     "LPUSH app:list a",
     "SADD app:set x y",
@@ -246,6 +247,9 @@ async fn write_fixture(release: Release, name: &str, binary: &Path) -> TempDir {
         V0_1_1 => write_tail(&single).await,
         _ => format_9::write(&single, name == "file-killed").await,
     }
+    if release.format >= V0_1_3.format {
+        format_15::write(&single).await;
+    }
     for (export, file) in [("backup", "backup"), ("dump", "dump.ndjson"), ("dump", "dump.csv")] {
         single.admin(&[export, &text(&path(file))]);
     }
@@ -280,6 +284,9 @@ async fn check_keys(release: Release, single: &Single, user: Option<&str>) {
     } else {
         format_9::check_keys(single, user).await;
     }
+    if release.format >= V0_1_3.format {
+        format_15::check_keys(single, user).await;
+    }
     let mut redis = single.redis(user);
     for (line, expected) in REDIS_READS {
         assert_eq!(command(line).query::<Vec<String>>(&mut redis).unwrap().join(" "), expected);
@@ -296,7 +303,7 @@ async fn check_all(release: Release, single: &Single) {
         assert!(tokio::time::Instant::now() < deadline, "the cluster did not switch its format");
     }
     check_keys(release, single, Some("admin")).await;
-    if release == V0_1_2 {
+    if release.format >= V0_1_2.format {
         format_9::check_settings(single).await;
     }
     let db = Level::new(admin);
@@ -363,7 +370,7 @@ async fn check_fixture(release: Release, name: &str, folder: &Path) -> bool {
     let has_tail = check_replay(release, name, &storage(name, copy.path(), redis.as_ref()), folder);
     let single = Single::start(|node| node.storage = Some(storage(name, &data, redis.as_ref())));
     check_all(release, &single).await;
-    if release == V0_1_2 {
+    if release.format >= V0_1_2.format {
         format_9::check_history(&single).await;
     }
     has_tail
@@ -448,4 +455,24 @@ async fn dumps_of_0_1_2_load_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fresh_data_of_0_1_2_opens_whole() {
     check_fresh_data(V0_1_2, &format_9::FIXTURES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_data_of_0_1_3_opens_whole_and_replays_with_its_old_results() {
+    check_archives(V0_1_3, &format_9::FIXTURES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_0_1_3_restores_whole() {
+    check_backup(V0_1_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dumps_of_0_1_3_load_whole() {
+    check_dumps(V0_1_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fresh_data_of_0_1_3_opens_whole() {
+    check_fresh_data(V0_1_3, &format_9::FIXTURES).await;
 }

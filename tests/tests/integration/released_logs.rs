@@ -60,7 +60,7 @@ fn replay(mut records: Bytes) -> (usize, Vec<String>) {
 
 #[test]
 fn c26_logs_of_every_release_replay_to_the_same_replies_and_state() {
-    for release in ["0.1.0", "0.1.1", "0.1.2"] {
+    for release in ["0.1.0", "0.1.1", "0.1.2", "0.1.3"] {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/{release}/logs.gz"));
         let (logs, differences) = replay(Command::new("gzip").arg("-dc").arg(fixture).output().unwrap().stdout.into());
         assert!(logs >= 10 && differences.is_empty(), "{release}, {logs} logs:\n{}", differences.join("\n"));

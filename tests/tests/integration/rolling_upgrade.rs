@@ -8,7 +8,7 @@ use coracle_tests::{
     ledger::Ledger,
     node::Node,
     ports,
-    release::{Release, V0_1_0, V0_1_1, V0_1_2},
+    release::{Release, V0_1_0, V0_1_1, V0_1_2, V0_1_3},
     state,
     wait::{TIMEOUT, eventually, wait_until},
 };
@@ -110,7 +110,7 @@ async fn check_ledger(cluster: &Cluster, ledger: Ledger) {
 
 /// Checks that a release refuses a directory in the latest format, and leaves it usable.
 #[track_caller]
-fn check_downgrade(cluster: &mut Cluster, older: &Path) {
+pub(crate) fn check_downgrade(cluster: &mut Cluster, older: &Path) {
     let node = &mut cluster.nodes[0];
     stop(node);
     node.program = Some(older.to_owned());
@@ -214,4 +214,9 @@ async fn c26_cluster_mixed_with_0_1_1_keeps_format_3_until_the_last_upgrade() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c26_cluster_mixed_with_0_1_2_serves_redis_clients_under_either_leader() {
     keeps_format_until_the_last_upgrade(V0_1_2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_cluster_mixed_with_0_1_3_serves_redis_clients_under_either_leader() {
+    keeps_format_until_the_last_upgrade(V0_1_3).await;
 }

@@ -89,6 +89,13 @@ impl Site {
         site
     }
 
+    /// Checks that all replicas are running, and have the same state.
+    pub(super) fn verify(&self, cluster: &Cluster) {
+        let credentials = cluster.folder().join("verifier");
+        std::fs::write(&credentials, &self.tokens["admin"][0]).unwrap();
+        cluster.cli(&["verify", "--timeout=50s", "--credentials", credentials.to_str().unwrap()]).expect(0);
+    }
+
     /// Returns the size from which a request or a reply counts as large.
     pub(super) fn large_bytes(&self) -> usize {
         self.scale.items * MEMBER_BYTES

@@ -56,7 +56,7 @@ fn large(version: &str) -> String {
     version.repeat(1000)
 }
 
-fn flatten(reply: redis::Value) -> String {
+pub(super) fn flatten(reply: redis::Value) -> String {
     match reply {
         redis::Value::Array(items) => items.into_iter().map(flatten).collect::<Vec<_>>().join(" "),
         single => redis::from_redis_value(single).unwrap(),
