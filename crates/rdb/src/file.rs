@@ -7,10 +7,13 @@ use bytes::Bytes;
 use crate::{
     Error, Item, Kind, Limits,
     input::{Input, Result},
-    value,
+    value::{self, ARRAY, REDIS_8_6, REDIS_8_8, is_redis_since},
 };
 
 const MODULE_VALUE: u8 = 7;
+/// An access statistic that only Redis Enterprise writes.
+const RAM_RECENCY: u8 = 107;
+pub(crate) const KEY_METADATA: u8 = 0xf3;
 const SLOT_SIZES: u8 = 0xf4;
 pub(crate) const FUNCTION: u8 = 0xf5;
 const MODULE_DATA: u8 = 0xf7;
@@ -36,13 +39,18 @@ pub struct Key {
 
 /// A part of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+#[non_exhaustive]
+pub enum Part {
     /// A key, whose value [`Reader::value`] can read next.
     Key(Key, Kind),
     /// A function library's source code.
     Function(Bytes),
     /// Data that only the named module can interpret: a key's value, or the module's own state.
     Module(String, Option<Key>),
+    /// A key to which modules have attached metadata. That is skipped, and [`Reader::value`] can read the value next.
+    AnnotatedKey(Key, Kind),
+    /// A key that holds an array. Its value is skipped.
+    Array(Key),
 }
 
 /// A streaming reader for an RDB file. It never reads beyond the file's end, and makes many small reads, so pass it a
@@ -77,21 +85,28 @@ impl<R: Read> Reader<R> {
         self.stream_database
     }
 
-    /// Returns the next record, skipping an unread value. At the end, it verifies the checksum and returns `None`.
+    /// Returns how many of the IDs with which `XADD IDMP` recognizes retries have been skipped so far.
+    pub fn skipped_idempotency_ids(&self) -> u64 {
+        self.input.idempotency_ids
+    }
+
+    /// Returns the next part, skipping an unread value. At the end, it verifies the checksum and returns `None`.
     ///
     /// # Errors
     /// If the input is malformed or exceeds a limit. The reader cannot continue after an error.
-    pub fn record(&mut self) -> Result<Option<Record>> {
+    pub fn part(&mut self) -> Result<Option<Part>> {
         self.value(|_| Ok::<(), Error>(()))?;
-        let (input, mut expires_at) = (&mut self.input, None);
-        let record = loop {
+        let input = &mut self.input;
+        let mut expires_at = None;
+        let mut is_annotated = false;
+        let part = loop {
             match input.byte()? {
                 END => return self.finish().map(|()| None),
                 DATABASE => self.database = input.length()?,
                 DEADLINE_MILLIS => expires_at = Some(input.time()?),
                 DEADLINE_SECONDS => expires_at = Some(1000 * i64::from(u32::from_le_bytes(input.array()?))),
                 FREQUENCY => _ = input.byte()?,
-                IDLE_TIME => _ = input.length()?,
+                IDLE_TIME | RAM_RECENCY => _ = input.length()?,
                 DATABASE_SIZES => _ = (input.length()?, input.length()?),
                 SLOT_SIZES => _ = (input.length()?, input.length()?, input.length()?),
                 AUX => {
@@ -100,24 +115,37 @@ impl<R: Read> Reader<R> {
                         self.stream_database = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
                     }
                 }
-                FUNCTION => break Record::Function(input.string()?),
-                MODULE_DATA => break Record::Module(skip_module(input)?, None),
+                FUNCTION => break Part::Function(input.string()?),
+                MODULE_DATA => break Part::Module(skip_module(input)?, None),
                 MODULE_VALUE => {
                     let key = Key { database: self.database, name: input.string()?, expires_at };
                     input.check_skipped()?;
-                    break Record::Module(skip_module(input)?, Some(key));
+                    break Part::Module(skip_module(input)?, Some(key));
+                }
+                KEY_METADATA if is_redis_since(REDIS_8_6, input.version) => {
+                    for _ in 0..input.length()? {
+                        let _class = input.array::<4>()?;
+                        skip_module_values(input)?;
+                    }
+                    is_annotated = true;
+                }
+                ARRAY if is_redis_since(REDIS_8_8, input.version) => {
+                    let key = Key { database: self.database, name: input.string()?, expires_at };
+                    skip_array(input)?;
+                    break Part::Array(key);
                 }
                 tag => {
                     let kind = value::kind(tag, input.version)?;
                     self.unread = Some(tag);
-                    break Record::Key(Key { database: self.database, name: input.string()?, expires_at }, kind);
+                    let key = Key { database: self.database, name: input.string()?, expires_at };
+                    break if is_annotated { Part::AnnotatedKey(key, kind) } else { Part::Key(key, kind) };
                 }
             }
         };
-        input.check_skipped().map(|()| Some(record))
+        input.check_skipped().map(|()| Some(part))
     }
 
-    /// Passes each item in the last record's value to `sink`.
+    /// Passes each item in the last part's value to `sink`.
     ///
     /// If a string exceeds the limit, this skips the rest of the value and returns the string's size. The reader can
     /// then continue.
@@ -140,14 +168,38 @@ impl<R: Read> Reader<R> {
 fn skip_module(input: &mut Input<impl Read>) -> Result<String> {
     let alphabet: Vec<char> = ('A'..='Z').chain('a'..='z').chain('0'..='9').chain(['-', '_']).collect();
     let id = input.length()?;
+    skip_module_values(input)?;
+    Ok((1..=9).map(|at| alphabet[(id >> (64 - 6 * at)) as usize & 0x3f]).collect())
+}
+
+fn skip_module_values(input: &mut Input<impl Read>) -> Result<()> {
     loop {
         match input.length()? {
-            0 => return Ok((1..=9).map(|at| alphabet[(id >> (64 - 6 * at)) as usize & 0x3f]).collect()),
+            0 => return Ok(()),
             1 | 2 => _ = input.length()?,
             3 => _ = input.array::<4>()?,
             4 => _ = input.array::<8>()?,
-            5 => _ = (input.string()?, input.skipped.take()),
+            5 => input.skip_string()?,
             _ => return Err(Error::Invalid("module data")),
         }
     }
+}
+
+/// Skips an array's length, its optional insert position, and its elements, which are strings or 64-bit numbers.
+fn skip_array(input: &mut Input<impl Read>) -> Result<()> {
+    let len = input.length()?;
+    match input.length()? {
+        0 => {}
+        1 => _ = input.length()?,
+        _ => return Err(Error::Invalid("array")),
+    }
+    for _ in 0..len {
+        let _index = input.length()?;
+        match input.length()? {
+            0 | 3 => input.skip_string()?,
+            1 | 2 => _ = input.array::<8>()?,
+            _ => return Err(Error::Invalid("array element")),
+        }
+    }
+    Ok(())
 }

@@ -1,16 +1,18 @@
 //! The fuzz target for files, and sample values.
 
 use crate::{
-    Error, Item, Kind, Limits, Payload, Reader, Record, Value,
+    Error, Item, Kind, Limits, Part, Payload, Reader, Value,
     input::{CHECKSUM, Result},
 };
 
 pub(crate) const LIMITS: Limits = Limits { string_bytes_max: 1 << 16, groups_bytes_max: 1 << 16 };
 /// The same keys in every encoding, as saved by real servers.
-pub(crate) const SAMPLES: [&[u8]; 3] = [
+pub(crate) const SAMPLES: [&[u8]; 5] = [
     include_bytes!("../samples/redis-6.2.rdb"),
     include_bytes!("../samples/redis-7.4.rdb"),
     include_bytes!("../samples/valkey-9.1.rdb"),
+    include_bytes!("../samples/redis-8.6.rdb"),
+    include_bytes!("../samples/redis-8.8.rdb"),
 ];
 
 /// Reads a file up to its first error.
@@ -33,7 +35,7 @@ pub fn file_seeds() -> Vec<Vec<u8>> {
 /// Returns payloads of each type, without their checksums.
 pub fn value_seeds() -> Vec<Vec<u8>> {
     let payload = |record| match record {
-        (Record::Function(source), _) => Some(crate::dump_functions(&[source])),
+        (Part::Function(source), _) => Some(crate::dump_functions(&[source])),
         (_, value) => Option::<Value>::map(value, |value| value.dump()),
     };
     records(SAMPLES[1]).0.into_iter().filter_map(payload).map(|payload| payload[..payload.len() - 8].to_vec()).collect()
@@ -45,13 +47,13 @@ pub fn with_checksum(data: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a file's records with their values, and the error that ended it. A value that exceeds a limit is `None`.
-pub(crate) fn records(data: &[u8]) -> (Vec<(Record, Option<Value>)>, Result<()>) {
+pub(crate) fn records(data: &[u8]) -> (Vec<(Part, Option<Value>)>, Result<()>) {
     let mut records = Vec::new();
     let result = Reader::open(data, LIMITS).and_then(|mut reader| {
-        while let Some(record) = reader.record()? {
+        while let Some(record) = reader.part()? {
             let mut items = Vec::new();
             let skipped = reader.value(|item| keep(&mut items, item))?;
-            let value = if let (Record::Key(_, kind), None) = (&record, skipped) { join(*kind, items) } else { None };
+            let value = if let (Part::Key(_, kind), None) = (&record, skipped) { join(*kind, items) } else { None };
             records.push((record, value));
         }
         Ok(())

@@ -27,11 +27,21 @@ pub(crate) struct Input<R> {
     pub(crate) skipped: Option<u64>,
     /// Maximum total size of a stream's nodes, after decompression.
     pub(crate) stream_bytes_max: u64,
+    /// The number of idempotency IDs that were skipped in streams.
+    pub(crate) idempotency_ids: u64,
 }
 
 impl<R: Read> Input<R> {
     pub(crate) fn new(reader: R, version: u16, limits: Limits) -> Input<R> {
-        Input { reader, version, limits, digest: CHECKSUM.digest(), skipped: None, stream_bytes_max: u64::MAX }
+        Input {
+            reader,
+            version,
+            limits,
+            digest: CHECKSUM.digest(),
+            skipped: None,
+            stream_bytes_max: u64::MAX,
+            idempotency_ids: 0,
+        }
     }
 
     fn fill(&mut self, buffer: &mut [u8]) -> Result<()> {
@@ -84,6 +94,14 @@ impl<R: Read> Input<R> {
             }
         };
         Ok(number.to_string().into())
+    }
+
+    /// Skips a string of any size.
+    pub(crate) fn skip_string(&mut self) -> Result<()> {
+        let skipped = self.skipped;
+        self.string()?;
+        self.skipped = skipped;
+        Ok(())
     }
 
     fn compressed(&mut self) -> Result<Bytes> {

@@ -1,6 +1,6 @@
 //! Reads the RDB files of Redis and Valkey, and reads and writes the payloads of `DUMP` and `FUNCTION DUMP`.
 //!
-//! The readers accept RDB versions 5 to 12 (Redis 7.4) and 80 (Valkey 9.0). They pass a value on one [`Item`] at a
+//! The readers accept RDB versions 5 to 14 (Redis 8.8) and 80 (Valkey 9.0). They pass a value on one [`Item`] at a
 //! time, so their memory does not depend on the size of a file or a collection.
 //!
 //! ```
@@ -16,6 +16,7 @@
 //! # Ok::<(), Error>(())
 //! ```
 
+mod compat;
 mod file;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
@@ -31,7 +32,8 @@ mod value;
 mod write;
 
 pub use self::{
-    file::{Key, Reader, Record},
+    compat::Record,
+    file::{Key, Part, Reader},
     model::{Consumer, Entry, Error, Field, Group, Id, Item, Kind, Limits, Pending, StreamState, Value},
     payload::{Payload, read_functions},
     write::dump_functions,

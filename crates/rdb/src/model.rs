@@ -12,7 +12,7 @@ pub enum Error {
     #[error("not an RDB file")]
     NotRdb,
     /// A newer server, or one before Redis 2.6, has written the input.
-    #[error("unsupported RDB version {0}: expected 5 to 12 from Redis, or 80 from Valkey")]
+    #[error("unsupported RDB version {0}: expected 5 to 14 from Redis, or 80 from Valkey")]
     Version(u16),
     /// The input contains an unknown value type or opcode, which cannot be skipped.
     #[error("unsupported RDB type {0}")]
@@ -167,7 +167,8 @@ pub struct Consumer {
 pub struct Pending {
     /// The entry's ID.
     pub id: Id,
-    /// The owner's position in [`Group::consumers`].
+    /// The owner's position in [`Group::consumers`]. An entry that `XNACK` has released belongs to a consumer with an
+    /// empty name, which is how `XPENDING` shows it in Redis.
     pub consumer: usize,
     /// The time of the last delivery.
     pub delivered_at: i64,

@@ -12,7 +12,7 @@ use crate::{
     Consumer, Entry, Error, Group, Id, Item, Pending, StreamState,
     input::{Input, Result},
     packed::{Format, Packed},
-    value::{STREAM, STREAM_WITH_ACTIVITY, Sink},
+    value::{STREAM, STREAM_WITH_ACTIVITY, STREAM_WITH_PRODUCERS, STREAM_WITH_RELEASES, Sink},
 };
 
 const IS_DELETED: i64 = 1;
@@ -53,6 +53,9 @@ impl<R: Read> Input<R> {
         for _ in 0..self.length()? {
             state.groups.push(self.group(tag, &mut bytes)?);
         }
+        if tag >= STREAM_WITH_PRODUCERS {
+            self.skip_producers()?;
+        }
         if self.skipped.is_some() {
             return Ok(());
         }
@@ -91,25 +94,55 @@ impl<R: Read> Input<R> {
         for _ in 0..self.length()? {
             let consumer = Consumer { name: self.string()?, seen_at: self.time()? };
             keep(size_of::<Consumer>() + consumer.name.len())?;
-            if tag == STREAM_WITH_ACTIVITY {
+            if tag >= STREAM_WITH_ACTIVITY {
                 self.time()?;
             }
-            for _ in 0..self.length()? {
-                let id = raw_id(self.array()?);
-                match group.pending.binary_search_by_key(&id, |pending| pending.id) {
-                    Ok(at) if group.pending[at].consumer == UNOWNED => {
-                        group.pending[at].consumer = group.consumers.len();
-                    }
-                    _ => return Err(Error::Invalid("pending entry")),
-                }
-            }
+            self.assign_pending(&mut group.pending, group.consumers.len())?;
             group.consumers.push(consumer);
+        }
+        if tag >= STREAM_WITH_RELEASES {
+            let nameless = group.consumers.iter().position(|consumer| consumer.name.is_empty());
+            let released = self.assign_pending(&mut group.pending, nameless.unwrap_or(group.consumers.len()))?;
+            if released > 0 && nameless.is_none() {
+                keep(size_of::<Consumer>())?;
+                group.consumers.push(Consumer { name: Bytes::new(), seen_at: 0 });
+            }
         }
         // This also catches a repeated ID, because the search always finds the same copy.
         if group.pending.iter().any(|pending| pending.consumer == UNOWNED) {
             return Err(Error::Invalid("pending entry"));
         }
         Ok(group)
+    }
+
+    /// Reads a list of pending IDs, and assigns them to a consumer. Returns their number.
+    fn assign_pending(&mut self, pending: &mut [Pending], consumer: usize) -> Result<u64> {
+        let count = self.length()?;
+        for _ in 0..count {
+            let id = raw_id(self.array()?);
+            match pending.binary_search_by_key(&id, |pending| pending.id) {
+                Ok(at) if pending[at].consumer == UNOWNED => pending[at].consumer = consumer,
+                _ => return Err(Error::Invalid("pending entry")),
+            }
+        }
+        Ok(count)
+    }
+
+    /// Skips the cache with which `XADD IDMP` recognizes a producer's retries.
+    fn skip_producers(&mut self) -> Result<()> {
+        let _retention = self.length()?;
+        let _capacity = self.length()?;
+        for _ in 0..self.length()? {
+            self.skip_string()?;
+            for _ in 0..self.length()? {
+                self.skip_string()?;
+                self.id()?;
+                self.idempotency_ids += 1;
+            }
+        }
+        let _added = self.length()?;
+        let _duplicates = self.length()?;
+        Ok(())
     }
 }
 

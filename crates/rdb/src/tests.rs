@@ -22,7 +22,7 @@ fn hash(text: &str, deadlines: &[Option<i64>]) -> Value {
 
 fn find(file: &[u8], name: &str) -> (Key, Value) {
     let named = |record| match record {
-        (Record::Key(key, _), Some(value)) if key.name == name => Some((key, value)),
+        (Part::Key(key, _), Some(value)) if key.name == name => Some((key, value)),
         _ => None,
     };
     let (key, mut value) = records(file).0.into_iter().find_map(named).expect(name);
@@ -59,14 +59,14 @@ fn field_ttls_and_functions_are_read_from_redis_and_valkey() {
     for file in &SAMPLES[1..] {
         assert_eq!(find(file, "ttls").1, hash("a 1 b 2", &[None, Some(LATER)]));
         assert_eq!(find(file, "large-ttls").1, hash("a LONG b 2 c 3", &[None, Some(LATER), Some(LATER + 5)]));
-        assert!(matches!(&records(file).0[0].0, Record::Function(source) if source.starts_with(b"#!lua name=l\n")));
+        assert!(matches!(&records(file).0[0].0, Part::Function(source) if source.starts_with(b"#!lua name=l\n")));
     }
 }
 
 #[test]
 fn stream_keeps_a_pending_id_whose_entry_is_deleted() {
     for (file, counters) in
-        SAMPLES.into_iter().zip([(2, Id(0, 0), None), (3, Id(2, 0), Some(2)), (3, Id(2, 0), Some(2))])
+        SAMPLES.into_iter().zip([(2, Id(0, 0), None)].into_iter().chain(std::iter::repeat((3, Id(2, 0), Some(2)))))
     {
         let Value::Stream(entries, state) = find(file, "stream").1 else { panic!("not a stream") };
         assert_eq!(
@@ -110,13 +110,13 @@ fn reader_continues_after_a_module_and_an_oversized_value() {
     let (records, result) =
         records(&with_checksum(&[&b"REDIS0009"[..], module, &large, b"\x00\x01k\x01v\xff"].concat()));
     result.unwrap();
-    assert!(matches!(&records[0].0, Record::Module(name, Some(key)) if name == "ReJSON-RL" && key.name == "m"));
+    assert!(matches!(&records[0].0, Part::Module(name, Some(key)) if name == "ReJSON-RL" && key.name == "m"));
     assert_eq!([&records[1].1, &records[2].1], [&None, &Some(Value::String("v".into()))]);
 }
 
 #[test]
 fn newer_version_is_named() {
-    assert!(matches!(records(b"REDIS0013\xff").1, Err(Error::Version(13))));
+    assert!(matches!(records(b"REDIS0015\xff").1, Err(Error::Version(15))));
     assert!(matches!(records(b"VALKEY081\xff").1, Err(Error::Version(81))));
 }
 
@@ -139,4 +139,28 @@ fn entry_with_too_many_fields_is_refused() {
     let dumped = Value::Stream(vec![entry], StreamState { last_id: Id(1, 0), ..StreamState::default() }).dump();
     let payload = Payload::open(&dumped, Limits { string_bytes_max: dumped.len(), ..LIMITS }).unwrap();
     assert!(matches!(payload.read(|_| Ok(())), Err(Error::TooLarge(_))));
+}
+
+#[test]
+fn types_from_redis_8_are_read_or_named() {
+    for file in &SAMPLES[3..] {
+        assert!(matches!(find(file, "idempotent").1, Value::Stream(entries, _) if entries.len() == 2));
+        assert!(records(file).0.iter().any(|(part, _)| matches!(part, Part::Module(name, _) if name == "vectorset")));
+    }
+    let Value::Stream(_, state) = find(SAMPLES[4], "released").1 else { panic!("not a stream") };
+    let group = &state.groups[0];
+    assert_eq!(Vec::from_iter(group.pending.iter().map(|it| group.consumers[it.consumer].name.clone())), ["", "c"]);
+    assert_eq!(records(SAMPLES[4]).0.iter().filter(|(part, _)| matches!(part, Part::Array(_))).count(), 2);
+}
+
+#[test]
+fn opcodes_before_a_key_keep_its_deadline() {
+    let file =
+        with_checksum(b"REDIS0013\xfd\x01\0\0\0\x6b\x41\x00\xf3\x01name\x05\x01x\x00\x00\x01a\x01v\x00\x01b\x01v\xff");
+    let (parts, result) = records(&file);
+    result.unwrap();
+    assert!(
+        matches!(&parts[..], [(Part::AnnotatedKey(key, _), _), (Part::Key(..), _)] if key.expires_at == Some(1000))
+    );
+    assert!(matches!(Reader::open(&file[..], LIMITS).unwrap().record(), Err(Error::Type(0xf3))));
 }

@@ -31,16 +31,25 @@ pub(crate) const STREAM_WITH_ACTIVITY: u8 = 21;
 const VALKEY_HASH_WITH_TTLS: u8 = 22;
 pub(crate) const HASH_WITH_TTLS: u8 = 24;
 const HASH_LISTPACK_WITH_TTLS: u8 = 25;
+pub(crate) const STREAM_WITH_PRODUCERS: u8 = 26;
+pub(crate) const STREAM_WITH_RELEASES: u8 = 27;
+pub(crate) const ARRAY: u8 = 28;
 
-/// Version 12 and Valkey's version give different meanings to the types above 21.
-pub(crate) const REDIS_VERSION: u16 = 12;
+/// RDB versions. Redis and Valkey give different meanings to the types above 21.
+pub(crate) const REDIS_7_4: u16 = 12;
+pub(crate) const REDIS_8_6: u16 = 13;
+pub(crate) const REDIS_8_8: u16 = 14;
 pub(crate) const VALKEY_VERSION: u16 = 80;
 
 pub(crate) type Sink<'a, E> = &'a mut dyn FnMut(Item) -> Result<(), E>;
 
 pub(crate) fn check_version(version: u16) -> Result<u16> {
     // Older files have no checksum.
-    if matches!(version, 5..=REDIS_VERSION | VALKEY_VERSION) { Ok(version) } else { Err(Error::Version(version)) }
+    if matches!(version, 5..=REDIS_8_8 | VALKEY_VERSION) { Ok(version) } else { Err(Error::Version(version)) }
+}
+
+pub(crate) fn is_redis_since(first: u16, version: u16) -> bool {
+    (first..VALKEY_VERSION).contains(&version)
 }
 
 pub(crate) fn kind(tag: u8, version: u16) -> Result<Kind> {
@@ -50,9 +59,11 @@ pub(crate) fn kind(tag: u8, version: u16) -> Result<Kind> {
         SET | SET_INTSET | SET_LISTPACK => Kind::Set,
         SORTED_SET_AS_TEXT | SORTED_SET | SORTED_SET_ZIPLIST | SORTED_SET_LISTPACK => Kind::SortedSet,
         HASH | HASH_ZIPLIST | HASH_LISTPACK => Kind::Hash,
-        HASH_WITH_TTLS | HASH_LISTPACK_WITH_TTLS if version == REDIS_VERSION => Kind::Hash,
+        HASH_WITH_TTLS | HASH_LISTPACK_WITH_TTLS if is_redis_since(REDIS_7_4, version) => Kind::Hash,
         VALKEY_HASH_WITH_TTLS if version == VALKEY_VERSION => Kind::Hash,
         STREAM | STREAM_WITH_COUNTERS | STREAM_WITH_ACTIVITY => Kind::Stream,
+        STREAM_WITH_PRODUCERS if is_redis_since(REDIS_8_6, version) => Kind::Stream,
+        STREAM_WITH_RELEASES if is_redis_since(REDIS_8_8, version) => Kind::Stream,
         _ => return Err(Error::Type(tag)),
     })
 }
@@ -62,7 +73,9 @@ impl<R: Read> Input<R> {
     pub(crate) fn value<E: From<Error>>(&mut self, tag: u8, sink: Sink<'_, E>) -> Result<(), E> {
         let earliest = if matches!(tag, HASH_WITH_TTLS | HASH_LISTPACK_WITH_TTLS) { self.time()? } else { 0 };
         match tag {
-            STREAM | STREAM_WITH_COUNTERS | STREAM_WITH_ACTIVITY => self.stream(tag, sink),
+            STREAM | STREAM_WITH_COUNTERS | STREAM_WITH_ACTIVITY | STREAM_WITH_PRODUCERS | STREAM_WITH_RELEASES => {
+                self.stream(tag, sink)
+            }
             STRING => self.item(tag, earliest, sink),
             LIST_OF_ZIPLISTS => (0..self.length()?).try_for_each(|_| self.packed(tag, Format::Ziplist, sink)),
             LIST_OF_LISTPACKS => (0..self.length()?).try_for_each(|_| match self.length()? {

@@ -9,7 +9,7 @@ use crate::{
     input::{CHECKSUM, LONG, VERY_LONG},
     packed::Listpack,
     stream::SHARES_FIELDS,
-    value::{HASH, HASH_WITH_TTLS, LIST, REDIS_VERSION, SET, SORTED_SET, STREAM, STREAM_WITH_COUNTERS, STRING},
+    value::{HASH, HASH_WITH_TTLS, LIST, REDIS_7_4, SET, SORTED_SET, STREAM, STREAM_WITH_COUNTERS, STRING},
 };
 
 /// Maximum number and approximate size of the entries in a stream node, as in Redis's default configuration.
@@ -39,7 +39,7 @@ impl Value {
             Value::Stream(entries, state) => out.stream(entries, state),
         }
         let version = match out.0[0] {
-            HASH_WITH_TTLS => REDIS_VERSION,
+            HASH_WITH_TTLS => REDIS_7_4,
             STREAM_WITH_COUNTERS => 10,
             STREAM => 9,
             SORTED_SET => 8,
