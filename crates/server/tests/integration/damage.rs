@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coracle_wait::wait_until;
 use serde_json::{Value as Json, json};
 
 use crate::cli::{Served, run};
@@ -183,4 +184,72 @@ fn restore_that_is_killed_before_it_has_read_anything_prevents_the_start() {
         assert_eq!(run(&["restore", &backup, "--storage", &storage]).0, 0);
         assert!(!Path::new(&data).join("restore.part").exists());
     }
+}
+
+#[test]
+fn salvage_is_complete_only_with_the_logs_of_a_majority() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    let peers =
+        |node: &Served| node.ready.split_whitespace().find_map(|it| it.strip_prefix("peers=")).unwrap().to_owned();
+    let first = Served::start(&["--storage", &format!("file:{}", path("a"))]);
+    let [second, stale] = ["b", "stale"].map(|name| {
+        let node = Served::start(&["--storage", &format!("file:{}", path(name)), "--join", &peers(&first)]);
+        first.ok(&["join", &peers(&node)]);
+        node
+    });
+    drop(stale);
+    first.ok(&["put", "recent", "1"]);
+    drop((first, second));
+    let salvage = |names: &[&str]| {
+        let mut command = crate::cli::coracle(&["backup", &path("backup"), "--salvage", "--from", &path(names[0])]);
+        command.args(names[1..].iter().map(|name| format!("--donor={}", path(name))));
+        let output = command.output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout).contains("1 key,"), output.status.success());
+        output.status.code().unwrap()
+    };
+    assert_eq!([salvage(&["stale"]), salvage(&["stale", "stale"]), salvage(&["stale", "a"])], [77, 77, 0]);
+    assert!(run(&["backup", "--verify", &path("stale")]).2.contains("other members may have later writes"));
+    fs::remove_dir_all(path("a/log")).unwrap();
+    assert_eq!([salvage(&["a", "stale"]), salvage(&["a", "b", "stale"])], [77, 0]);
+    fs::write(path("b/lost-writes"), "").unwrap();
+    assert_eq!(salvage(&["a", "b", "stale"]), 77);
+}
+
+#[test]
+fn older_copy_of_a_damaged_directory_proves_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let [data, copy, backup] = ["data", "copy", "backup"].map(|name| folder.path().join(name).display().to_string());
+    let put = |value| Served::start(&["--storage", &format!("file:{data}?state=memory")]).ok(&["put", "key", value]);
+    put("old");
+    assert!(std::process::Command::new("cp").args(["-R", &data, &copy]).status().unwrap().success());
+    put("new");
+    fs::remove_dir_all(Path::new(&data).join("log")).unwrap();
+    assert_eq!(run(&["backup", &backup, "--salvage", "--from", &data, "--donor", &copy]).0, 77);
+}
+
+#[test]
+fn salvage_frees_the_elements_of_flushed_collections_and_keeps_all_others() {
+    let folder = tempfile::tempdir().unwrap();
+    let [data, new, backup] = ["data", "new", "backup"].map(|name| folder.path().join(name).display().to_string());
+    let start = |data: &str| {
+        let node = Served::start(&["--storage", &format!("file:{data}"), "--redis", "127.0.0.1:0", "--etcd", "--json"]);
+        let ready: Json = serde_json::from_str(&node.ready).unwrap();
+        (redis::Client::open(format!("redis://{}", ready["redis"].as_str().unwrap())).unwrap(), node)
+    };
+    let (mut redis, node) = start(&data);
+    // The flush hides these values, and reclaims them before it reaches the list.
+    for page in 0..30 {
+        redis::cmd("SET").arg(page).arg(vec![b'x'; 1_000_000]).exec(&mut redis).unwrap();
+    }
+    let elements = Vec::from_iter(0..1000);
+    let mut commands = redis::pipe();
+    commands.rpush("queue", &elements).cmd("SELECT").arg(1).rpush("old", &elements).rename("old", "renamed");
+    commands.rpush("kept", &elements).cmd("SELECT").arg(0).cmd("FLUSHDB").exec(&mut redis).unwrap();
+    drop(node);
+    assert_eq!(run(&["backup", &backup, "--salvage", "--from", &data]).0, 0);
+    assert_eq!(run(&["restore", &backup, "--storage", &format!("file:{new}")]).0, 0);
+    let (_, node) = start(&new);
+    wait_until("the elements are deleted", || node.ok(&["count", "--prefix", "!redis!s+5:queue"]) == "0\n");
+    assert!(node.ok(&["verify"]).contains("2 checked, 0 damaged"));
 }

@@ -1,8 +1,8 @@
 //! Combines the logs of several replicas.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use coracle_core::{Index, LogRead, Membership, Term};
+use coracle_core::{Index, LogRead, Membership, NodeId, Term};
 use coracle_level::internal::PartialState;
 use coracle_storage::{LogStore, RecoveredLog, StorageError};
 
@@ -16,6 +16,25 @@ pub(super) struct Log {
 impl Log {
     pub(super) fn membership(&self) -> Option<&Membership> {
         self.found.memberships.last().map(|(_, latest)| latest).or(self.found.base.membership.as_ref())
+    }
+
+    /// Returns the log's own node, if no other node appears in it.
+    pub(super) fn only_node(&self) -> Option<NodeId> {
+        let mut nodes = self.memberships().flat_map(|(_, membership)| &membership.nodes).map(|node| node.id);
+        nodes.next().filter(|first| nodes.all(|other| other == *first))
+    }
+
+    /// Returns whether the log extends to every entry that its node has acknowledged (C19, C32).
+    pub(super) fn has_reliable_end(&self) -> bool {
+        let RecoveredLog { hard_state, damaged, .. } = &self.found;
+        let has_dropped_damage = hard_state.is_repairing && damaged.is_empty();
+        !self.found.is_empty() && !hard_state.is_rejoining() && !has_dropped_damage
+    }
+
+    fn memberships(&self) -> impl Iterator<Item = (Index, &Membership)> {
+        let RecoveredLog { base, memberships, .. } = &self.found;
+        let first = base.membership.iter().map(|membership| (base.membership_index, membership));
+        first.chain(memberships.iter().map(|(index, membership)| (*index, membership)))
     }
 
     fn term_at(&self, index: Index) -> Option<Term> {
@@ -48,6 +67,25 @@ impl Logs {
     /// Returns the last index, or `None` if no log is readable.
     pub(super) fn end(&self) -> Option<Index> {
         self.0.iter().map(|(_, end)| *end).max()
+    }
+
+    /// Returns why committed entries may follow the [end](Logs::end), given the nodes whose logs are reliable.
+    ///
+    /// The proof is Raft's election restriction: a log that is as up to date as those of a majority of its voters
+    /// contains every committed entry.
+    pub(super) fn doubt_about_end(&self, witnesses: &BTreeSet<NodeId>) -> Option<String> {
+        let agreed = self.0.iter().flat_map(|(log, end)| log.memberships().filter(move |(index, _)| index <= end));
+        let may_have_changed = self.0.iter().all(|(log, _)| log.found.is_membership_damaged);
+        let is_usable = |it: &&Membership| !may_have_changed || it.nodes.iter().all(|it| witnesses.contains(&it.id));
+        let Some(membership) = agreed.max_by_key(|(index, _)| *index).map(|(_, it)| it).filter(is_usable) else {
+            return Some("the cluster's voters are unknown".to_owned());
+        };
+        let halves = [membership.voters().collect(), membership.outgoing.clone()];
+        halves.iter().filter(|voters| !voters.is_empty()).find_map(|voters| {
+            let found = voters.iter().filter(|id| witnesses.contains(id)).count();
+            (2 * found <= voters.len())
+                .then(|| format!("complete logs were found for {found} of {} voters, not for a majority", voters.len()))
+        })
     }
 
     /// Returns the log with the most readable entries after `applied`, and the last of them.

@@ -8,11 +8,12 @@ mod logs;
 
 use std::{
     cmp::Reverse,
+    collections::BTreeSet,
     fs::{File, TryLockError},
     path::{Path, PathBuf},
 };
 
-use coracle_core::{ClusterFormat, ClusterId, Index};
+use coracle_core::{ClusterFormat, ClusterId, Index, NodeId};
 use coracle_level::internal::{Losses, PartialState};
 use coracle_node::recorded_machine;
 use coracle_storage::{MachineKind, StorageError, files::identity};
@@ -40,6 +41,11 @@ pub struct Salvage {
 #[derive(Default)]
 struct Sources {
     logs: Vec<Log>,
+    /// The nodes with a log that has everything they acknowledged.
+    witnesses: BTreeSet<NodeId>,
+    /// The node, if it is known, of each directory that may have lost such entries. An older copy of the same directory
+    /// proves nothing.
+    forgetful: Vec<Option<NodeId>>,
     copies: Vec<StateCopy>,
     /// The cluster, and the first directory that names it.
     cluster: Option<(ClusterId, PathBuf)>,
@@ -50,6 +56,9 @@ struct Sources {
 }
 
 impl Salvage {
+    /// The file that marks a directory whose node has lost acknowledged writes.
+    pub const LOST_WRITES_FILE: &str = "lost-writes";
+
     /// Reads and combines the directories. No node can start on them until this is dropped.
     ///
     /// # Errors
@@ -60,7 +69,9 @@ impl Salvage {
         for directory in directories {
             sources.add(directory, directories.len() > 1)?;
         }
-        let Sources { logs, mut copies, format, mut skipped, has_other_groups, locks, .. } = sources;
+        let Sources {
+            logs, mut witnesses, forgetful, mut copies, format, mut skipped, has_other_groups, locks, ..
+        } = sources;
         copies.push(StateCopy { path: PathBuf::new(), applied: Index::ZERO, source: Source::Empty });
         copies.sort_by_key(|copy| Reverse(copy.applied));
         let (logs, mut doubts) = (Logs::new(logs), Vec::new());
@@ -85,11 +96,19 @@ impl Salvage {
                 doubts
                     .push(format!("no log has entry {first}, so all writes in entries {first} to {last} are missing"));
             }
+            Some(last) if last < state.applied() => doubts.push(format!(
+                "every readable log is older than the state, so writes after entry {} may be missing",
+                state.applied()
+            )),
             Some(_) => {}
         }
-        if !doubts.is_empty() {
+        witnesses.retain(|node| !forgetful.contains(&Some(*node)));
+        let unproven = logs.doubt_about_end(&witnesses).filter(|_| doubts.is_empty());
+        // A minority's intact logs keep their users, as they do in an ordinary backup.
+        if !doubts.is_empty() || unproven.is_some() && !forgetful.is_empty() {
             state.distrust();
         }
+        doubts.extend(unproven.map(|why| format!("{why}, so writes after entry {} may be missing", state.applied())));
         Ok(Salvage { doubts, skipped, has_other_groups, state, format, _locks: locks })
     }
 
@@ -125,6 +144,12 @@ impl Sources {
         let recorded = if ClusterFormat::of(recorded).is_some() { recorded } else { ClusterFormat::V0_1_2.number() };
         self.format = self.format.max(membership.map_or(recorded, |membership| membership.format()));
         self.has_other_groups |= identity.iter().flat_map(|it| it.groups()).any(|(group, _)| group != GROUP);
+        let node = identity.as_ref().map(|identity| identity.node).or_else(|| log.as_ref()?.only_node());
+        if log.as_ref().is_some_and(Log::has_reliable_end) && !directory.join(Salvage::LOST_WRITES_FILE).exists() {
+            self.witnesses.extend(node);
+        } else {
+            self.forgetful.push(node);
+        }
         let cluster = membership.map(|it| it.cluster).or_else(|| identity?.clusters.get(&GROUP).copied());
         match (cluster, &self.cluster) {
             (Some(cluster), None) => self.cluster = Some((cluster, directory.to_owned())),

@@ -1,9 +1,9 @@
 //! Writes a partial state as a backup.
 //!
-//! Totals and indexes are computed from the saved keys. Sessions, pins and the history are omitted, because they are of
-//! no use to a restored cluster.
+//! Totals, indexes and the garbage queue are computed from the saved keys. Sessions, pins and the history are omitted,
+//! because they are of no use to a restored cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::{
@@ -17,9 +17,13 @@ use super::{
     ranges::{self, Spans, kind, only},
 };
 use crate::{
-    api::{KeyRange, User, UserId, UserRole},
+    api::{
+        KeyRange, User, UserId, UserRole,
+        collection::{self, ELEMENTS, claim_row, split_claim, split_element},
+    },
     machine::{
-        collections::garbage::{ENDED, QUEUE},
+        batch::Batch,
+        collections::garbage::{ENDED, Garbage},
         expiry::{self, Summary},
         format,
         head::{KeyExpiry, ValueHead},
@@ -29,7 +33,7 @@ use crate::{
         past::{deletions, history},
         size::{self, SIZE},
         snapshot::{self, Writer},
-        tables::Row,
+        tables::{Row, Table},
         users::{self, USER},
     },
 };
@@ -63,6 +67,10 @@ struct Export<'a> {
     time: Option<LogTime>,
     /// The leases that have not expired, with the number of their saved keys.
     leases: BTreeMap<u64, Lease>,
+    /// The key and version of each Redis collection with saved elements.
+    collections: BTreeSet<(Vec<u8>, u64)>,
+    /// The collections that a saved head, guard or claim owns.
+    owned: BTreeSet<(Vec<u8>, u64)>,
     expiring_keys: usize,
     data_bytes: u64,
     losses: Losses,
@@ -91,6 +99,8 @@ impl PartialState {
             format,
             time: self.time.max((!self.lacks(&[expiry::TIME])).then_some(stored_time)),
             leases,
+            collections: BTreeSet::new(),
+            owned: BTreeSet::new(),
             expiring_keys: 0,
             data_bytes: 0,
             losses,
@@ -112,6 +122,7 @@ impl PartialState {
         }
         if format >= V0_1_2 {
             export.add_settings()?;
+            export.add_garbage()?;
         }
         export.writer.write_rows(&export.rows, &mut export.out);
         export.writer.write_end(&mut export.out);
@@ -194,6 +205,7 @@ impl Export<'_> {
                     self.expiring_keys += usize::from(head.expiry != KeyExpiry::Never);
                     self.data_bytes += size::growth(&row, None, Some(head)) as u64;
                     self.losses.may_have_deleted_keys |= head.modified.0 < doubtful_below;
+                    self.track_collection(layout::user_key(&row), head);
                     self.add((row, value))?;
                 }
             }
@@ -244,7 +256,7 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Adds the quota, the history's retention and the garbage queue. The restored cluster counts its keys again.
+    /// Adds the quota and the history's retention. The restored cluster counts its keys again.
     fn add_settings(&mut self) -> Result<()> {
         let state = self.state;
         self.check_table(SIZE, "quota");
@@ -255,9 +267,33 @@ impl Export<'_> {
         if let Some(extent) = state.known(&[history::EXTENT])? {
             self.add((vec![history::EXTENT].into(), extent))?;
         }
-        if !state.unknown.overlaps(&kind(ENDED)) && !state.lacks(&[QUEUE]) {
-            state.known_rows(ENDED).chain(state.known_rows(QUEUE)).try_for_each(|row| self.add(row?))?;
-        }
         Ok(())
+    }
+
+    fn track_collection(&mut self, key: &[u8], head: ValueHead) {
+        if let Some((prefix, owner)) = split_element(key).filter(|_| key.starts_with(ELEMENTS)) {
+            let version = key[prefix.len()..].first_chunk().copied().map(u64::from_be_bytes);
+            self.collections.extend(version.map(|version| (owner.to_vec(), version)));
+        } else if let Some(version) = head.collection {
+            let owner = collection::owner(key).or_else(|| split_claim(key).map(|(owner, _)| owner));
+            self.owned.extend(owner.map(|owner| (owner.to_vec(), version)));
+        }
+    }
+
+    /// Queues all elements without an owner. The stored queue would not do: it lacks the collections whose heads were
+    /// left out as hidden, expired or lost.
+    fn add_garbage(&mut self) -> Result<()> {
+        let mut garbage = Garbage::default();
+        for (key, version) in &self.collections - &self.owned {
+            // A renamed collection may still use the elements of a lost claim.
+            if self.format >= V0_1_3 && self.state.lacks(&[&[DATA], &claim_row(&key, version)[..]].concat()) {
+                continue;
+            }
+            let row = numbered_key(ENDED, garbage.end(), &[]);
+            let mut batch = Batch::new(true);
+            garbage.add(&key, version, &mut batch);
+            batch.row(&row).cloned().flatten().map_or(Ok(()), |value| self.add((row, value)))?;
+        }
+        garbage.rows(self.format).try_for_each(|row| self.add(row))
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::{
     BackupReader,
-    client::Client,
+    client::{Backup, Client},
     internal::BackupContents,
     storage::{Result, SnapshotSource, files::identity},
 };
@@ -40,7 +40,7 @@ Without a quorum, --stale backs up the most up-to-date node in --endpoints. That
 --from fails with exit code 65 if the node's data is damaged and writes would be missing, unless you add --accept-data-loss.
 
 --salvage saves the intact keys in a damaged directory without changing it, and lists the lost ones. Each --donor supplies rows that provably match.
-It exits with 0 if nothing was lost, and with 65 if it wrote FILE without some data. Any other exit code means that FILE was not written.
+It exits with 0 if the logs of a majority of the voters prove that nothing was lost, and with 65 if it wrote FILE without some data. Any other exit code means that FILE was not written.
 
 Examples:
   coracle backup monday.backup
@@ -78,6 +78,8 @@ pub(crate) struct BackupArgs {
 pub(super) const MODE: u32 = 0o600;
 /// Number of pieces that may wait for the disk.
 const PIECES_WAITING: usize = 4;
+/// Number of times that a backup to a file starts again after it has lost its node.
+const RESTARTS_MAX: usize = 3;
 
 pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     let BackupArgs { file, verify, from, salvage, donor, stale, loss } = args;
@@ -146,14 +148,25 @@ async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Out
         true => connect::connect(&cluster.endpoints, connect::survey_options(cluster)?)?,
         false => connect::client(cluster)?,
     };
-    let mut backup = if is_stale {
+    if is_stale {
         let endpoint = most_recent(&client).await?;
         let backup = client.stale_backup(&endpoint).await?;
         out::message(format_args!("warning: this backup lacks any writes that {endpoint} has not applied"));
-        backup
-    } else {
-        client.backup().await?
-    };
+        return receive(backup, file).await;
+    }
+    // Standard output cannot be rewound.
+    for _ in (0..RESTARTS_MAX).filter(|_| file.is_some()) {
+        match receive(client.backup().await?, file).await {
+            Err(failure) if failure.code == Code::Unavailable => {
+                out::message(format_args!("warning: {}; starting again", failure.message));
+            }
+            outcome => return outcome,
+        }
+    }
+    receive(client.backup().await?, file).await
+}
+
+async fn receive(mut backup: Backup, file: Option<&Path>) -> Outcome<Summary> {
     let output = Output::open(file, 0, MODE)?;
     let (sender, pieces) = mpsc::channel(PIECES_WAITING);
     let written = blocking(move || write(&mut BackupReader::new(Box::new(Pieces(pieces))), output));

@@ -5,11 +5,11 @@
 
 use std::{fs, io::Write, path::Path};
 
-use coracle::storage::files;
+use coracle::{internal::Salvage, storage::files};
 
 use crate::common::exit::{Failure, Outcome};
 
-pub(crate) const FILE: &str = "lost-writes";
+pub(crate) const FILE: &str = Salvage::LOST_WRITES_FILE;
 
 /// Saves the failure, with its next steps, for later starts.
 pub(crate) fn record(directory: &Path, failure: &Failure) {

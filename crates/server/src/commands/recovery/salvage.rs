@@ -80,7 +80,8 @@ pub(super) fn salvage(cluster: &ClusterArgs, file: &Path, places: &[String], los
     lines.extend(salvage.skipped.iter().map(|reason| format!("skipped: {reason}")));
     lines.extend(doubts.iter().map(|reason| format!("possibly outdated: {reason}")));
     lines.extend(describe(&losses));
-    lines.extend(is_complete.then(|| "nothing was lost".to_owned()));
+    let scope = if salvage.has_other_groups { " in group 1" } else { "" };
+    lines.extend(is_complete.then(|| format!("nothing was lost{scope}")));
     out::result(cluster, json, lines.join("\n"))?;
     if is_complete { Ok(()) } else { Err(Failure::silent(Code::Damaged)) }
 }

@@ -15,6 +15,7 @@ use crate::{
     common::{
         exit::{Code, Failure, Outcome},
         input::Input,
+        out,
     },
 };
 
@@ -47,6 +48,10 @@ impl Source {
         })?;
         warn_of_other_groups(&node);
         let mut node = loss.check(node, url)?;
+        if node.membership().is_some_and(|it| it.is_joint() || it.voters().any(|id| id != node.identity().node)) {
+            let (_, end) = node.end();
+            out::message(format_args!("warning: {name} ends at entry {end}; other members may have later writes"));
+        }
         let input = Input { name: name.to_owned(), reader: Box::new(node.backup()?), bytes: None };
         Ok(Source { input, _node: Some(node) })
     }
