@@ -2,7 +2,7 @@
 
 use std::{
     env, fs,
-    io::{BufRead, BufReader, Lines},
+    io::{BufRead, BufReader, Lines, Write},
     net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, ChildStdout, Command, Stdio},
@@ -15,6 +15,8 @@ use serde_json::Value as Json;
 use tempfile::TempDir;
 
 use crate::cli::{Served, coracle, run};
+
+mod interruptions;
 
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../rdb/samples/redis-7.4.rdb");
 
@@ -90,7 +92,12 @@ fn import(source: &str, target: &Port, options: &[&str]) -> (i32, String, String
 
 /// Starts an import, and waits until it follows the source. Also returns the rest of its output.
 fn follow(source: &Port, target: &Port) -> (Process, Pid, Lines<BufReader<ChildStdout>>) {
-    let mut command = coracle(&["import", "redis", &source.address, "--to", &target.address, "--follow", "--json"]);
+    follow_with(&source.address, &target.address, &[])
+}
+
+fn follow_with(source: &str, target: &str, options: &[&str]) -> (Process, Pid, Lines<BufReader<ChildStdout>>) {
+    let mut command = coracle(&["import", "redis", source, "--to", target, "--follow", "--json"]);
+    command.args(options);
     let mut importer = Process(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let (pid, mut lines) = (Pid::from_child(&importer.0), BufReader::new(importer.0.stdout.take().unwrap()).lines());
     assert!(lines.any(|line| line.unwrap().contains("following")));
@@ -293,4 +300,30 @@ fn export_to_etcd_keeps_leases_and_ttls_and_names_collections() {
     etcd.ok(&["lease", "revoke", lease.trim()]);
     assert_eq!(copy.query::<Vec<String>>("KEYS *"), ["expiring", "plain"]);
     assert_eq!(node.run(&["export", "etcd", &etcd.api]).0, 3);
+}
+
+#[test]
+fn piped_snapshot_may_have_an_end_mark_and_is_checked_before_the_first_write() {
+    let (mut port, _node) = start_node();
+    let keys: String = (0..1500).map(|key| format!("\0\x04{key:04}\x01v")).collect();
+    for (trailer, code, count) in [("*1\r\n$4\r\nPING\r\n".to_owned(), 65, 0), ("0a".repeat(20), 0, 1500)] {
+        let mut command = coracle(&["import", "redis", "-", "--to", &port.address]);
+        let mut importer = command.stdin(Stdio::piped()).spawn().unwrap();
+        let file = [b"REDIS0012", keys.as_bytes(), b"\xff", &[0; 8], trailer.as_bytes()].concat();
+        importer.stdin.take().unwrap().write_all(&file).unwrap();
+        assert_eq!((importer.wait().unwrap().code(), port.query::<u64>("DBSIZE")), (Some(code), count));
+    }
+}
+
+#[test]
+fn file_from_redis_8_is_imported_without_its_arrays_and_vector_sets() {
+    let (mut port, _node) = start_node();
+    port.run(&["SET array old"]);
+    let (code, out, err) = import(&SAMPLE.replace("redis-7.4", "redis-8.8"), &port, &["--overwrite"]);
+    assert_eq!((code, &*out), (65, "imported 15 keys and 1 function library\n"), "{err}");
+    for text in ["\"array\": not copied", "\"ring\": not copied", "\"vectors\": not copied", "XADD IDMP"] {
+        assert!(err.contains(text), "{err}");
+    }
+    assert_eq!(port.query::<u64>("EXISTS array"), 0);
+    assert_eq!(port.query::<Vec<String>>("XCLAIM released g d 1000000 1-0 JUSTID"), ["1-0"]);
 }

@@ -8,13 +8,15 @@ use std::{
     io::{self, Read, Write},
     net::{TcpStream, ToSocketAddrs},
     sync::Arc,
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use redis::{FromRedisValue, Parser, Value};
 use rustls::{ClientConfig, ClientConnection, StreamOwned, pki_types::ServerName};
 
+use super::info::Info;
 use crate::common::exit::{Code, Failure, Outcome};
 
 /// A command's words.
@@ -26,6 +28,7 @@ const WINDOW_BYTES: usize = 32 << 10;
 /// Number of databases in a cluster.
 const DATABASES: u64 = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Everything that is needed to connect to a server.
 #[derive(Clone)]
@@ -58,6 +61,11 @@ impl Server {
         log_in().map_err(|failure| failure.hint(self.hint))
     }
 
+    /// Describes another Redis server with the same credentials.
+    pub(super) fn at(&self, address: String) -> Server {
+        Server { name: format!("Redis at {address}"), address, ..self.clone() }
+    }
+
     fn open(&self) -> io::Result<Connection> {
         let mut socket = Err(io::Error::other("the name has no address"));
         for address in self.address.to_socket_addrs()? {
@@ -78,7 +86,15 @@ impl Server {
                 Box::new(StreamOwned::new(tls, plain))
             }
         };
-        Ok(Connection { server: self.clone(), socket, stream, parser: Parser::new() })
+        Ok(Connection {
+            server: self.clone(),
+            socket,
+            stream,
+            parser: Parser::new(),
+            pinned: None,
+            follows_master: false,
+            selection: None,
+        })
     }
 
     /// Returns the failure for a broken connection.
@@ -90,7 +106,10 @@ impl Server {
     pub(super) fn refused(&self, command: &[u8], error: &str) -> Failure {
         let code = match error.split(' ').next() {
             Some("UNKNOWN") => Code::Unknown,
-            Some("CLUSTERDOWN" | "TRYAGAIN" | "LOADING" | "BUSY" | "MISCONF" | "NOMASTERLINK") => Code::Unavailable,
+            Some(
+                "CLUSTERDOWN" | "TRYAGAIN" | "LOADING" | "BUSY" | "MISCONF" | "NOMASTERLINK" | "MASTERDOWN"
+                | "NOREPLICAS",
+            ) => Code::Unavailable,
             _ => Code::Refused,
         };
         Failure::new(code, format!("{} refused {}: {error}", self.name, command.escape_ascii()))
@@ -132,9 +151,99 @@ pub(super) struct Connection {
     pub(super) socket: TcpStream,
     pub(super) stream: Box<dyn Stream>,
     parser: Parser,
+    /// The server's last known state. If it is set, reads reconnect to a server that continues from it.
+    pinned: Option<Info>,
+    /// Whether the server was a master at first. The writes for a replica must never move to its master.
+    follows_master: bool,
+    /// The last `SELECT` before a read.
+    selection: Option<Request>,
 }
 
 impl Connection {
+    /// Records the server's state, and makes later reads survive elections, restarts and expired logins.
+    /// Fails if the server has lost data since the last call.
+    pub(super) fn pin(&mut self) -> Outcome<&Info> {
+        let info = self.info()?;
+        self.check_continuity(&info)?;
+        self.follows_master |= self.pinned.is_none() && info.master().is_none();
+        Ok(self.pinned.insert(info))
+    }
+
+    fn check_continuity(&self, info: &Info) -> Outcome {
+        if self.pinned.as_ref().is_none_or(|pinned| info.continues(pinned)) {
+            return Ok(());
+        }
+        let problem = format!("{} was restarted or replaced, and may have lost data", self.server.name);
+        Err(Failure::new(Code::Unavailable, problem))
+    }
+
+    /// Opens another connection to the same data, which after a Redis failover is on the new master. Retries until the
+    /// timeout has passed after `since`.
+    pub(super) fn reopen(&self, since: Instant) -> Outcome<Connection> {
+        let mut server = self.server.clone();
+        loop {
+            let opened = server.connect().and_then(|mut connection| {
+                self.selection.iter().try_for_each(|select| connection.call::<()>(select))?;
+                let info = connection.info()?;
+                // A node that has no leader yet may not know its cluster either.
+                if info.is_coracle() {
+                    connection.ask(&request!["DBSIZE"])?;
+                    return Ok((connection.info()?, connection));
+                }
+                Ok((info, connection))
+            });
+            let failure = match opened {
+                Ok((info, connection)) => match info.master().filter(|_| self.follows_master) {
+                    None if !info.is_loading() => {
+                        self.check_continuity(&info)?;
+                        return Ok(Connection {
+                            pinned: Some(info),
+                            follows_master: self.follows_master,
+                            selection: self.selection.clone(),
+                            ..connection
+                        });
+                    }
+                    master => {
+                        server = master.map_or(server, |master| self.server.at(master));
+                        self.server.lost("no master is ready")
+                    }
+                },
+                Err(failure) => {
+                    server = self.server.clone();
+                    failure
+                }
+            };
+            if failure.code != Code::Unavailable || since.elapsed() >= self.server.timeout {
+                return Err(failure);
+            }
+            thread::sleep(RETRY_PAUSE);
+        }
+    }
+
+    /// Replaces the connection after `failure`, unless the timeout has passed since the first failure in a row.
+    pub(super) fn recover(&mut self, failure: Failure, first: &mut Option<Instant>) -> Outcome {
+        let since = *first.get_or_insert_with(Instant::now);
+        if self.pinned.is_none() || since.elapsed() >= self.server.timeout {
+            return Err(failure);
+        }
+        thread::sleep(RETRY_PAUSE);
+        *self = self.reopen(since)?;
+        Ok(())
+    }
+
+    /// Returns whether the server has closed the connection. No reply may be outstanding.
+    pub(super) fn is_closed(&self) -> bool {
+        let peeked = self.socket.set_nonblocking(true).and_then(|()| self.socket.peek(&mut [0]));
+        self.socket.set_nonblocking(false).is_err()
+            || !peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Returns whether an error reply means that the command had no effect, and may succeed on a new connection.
+    pub(super) fn is_transient(&self, error: &str) -> bool {
+        matches!(error.split(' ').next(), Some("NOAUTH" | "READONLY"))
+            || self.server.refused(b"", error).code == Code::Unavailable
+    }
+
     pub(super) fn send(&mut self, bytes: &[u8]) -> Outcome {
         self.stream.write_all(bytes).and_then(|()| self.stream.flush()).map_err(|error| self.server.lost(error))
     }
@@ -149,8 +258,12 @@ impl Connection {
 
     /// Sends a request and returns its reply, which may be an error.
     pub(super) fn ask(&mut self, request: &[Bytes]) -> Outcome<Value> {
-        self.send(&encode(request))?;
-        self.receive()
+        let mut answer = Value::Nil;
+        self.pipeline(&[request.to_vec()], |_, reply| {
+            answer = reply;
+            Ok(())
+        })?;
+        Ok(answer)
     }
 
     /// Sends a request that must succeed.
@@ -169,16 +282,32 @@ impl Connection {
         requests.iter().zip(replies).map(|(request, reply)| self.convert(request, reply)).collect()
     }
 
-    /// Pipelines requests, and calls `each` with each one's position and reply.
+    /// Pipelines idempotent requests, and calls `each` with each one's position and reply.
     pub(super) fn pipeline(&mut self, requests: &[Request], mut each: impl FnMut(usize, Value) -> Outcome) -> Outcome {
-        let (mut window, mut answered) = (Vec::new(), 0);
+        let mut sent = 0;
         for (at, request) in requests.iter().enumerate() {
-            window.extend(encode(request));
-            if window.len() >= WINDOW_BYTES || at + 1 == requests.len() {
-                self.send(&window)?;
-                (answered..=at).try_for_each(|at| each(at, self.receive()?))?;
-                (window, answered) = (Vec::new(), at + 1);
+            let mut first_failure = None;
+            let reply = loop {
+                let mut window = Vec::new();
+                let is_drained = sent == at;
+                while is_drained && sent < requests.len() && window.len() < WINDOW_BYTES {
+                    window.extend(encode(&requests[sent]));
+                    sent += 1;
+                }
+                let failure = match self.send(&window).and_then(|()| self.receive()) {
+                    Ok(reply) => match error_text(&reply) {
+                        Some(error) if self.is_transient(&error) => self.server.refused(&request[0], &error),
+                        _ => break reply,
+                    },
+                    Err(failure) => failure,
+                };
+                self.recover(failure, &mut first_failure)?;
+                sent = at;
+            };
+            if request[0] == "SELECT" && reply == Value::Okay {
+                self.selection = Some(request.clone());
             }
+            each(at, reply)?;
         }
         Ok(())
     }
@@ -225,8 +354,11 @@ impl Connection {
         let mut databases: BTreeMap<u64, u64> = info.0.lines().filter_map(parse).collect();
         // A node's `INFO` may be stale, and leaves out the databases that the user cannot read.
         for database in (0..DATABASES).filter(|_| info.is_coracle()) {
-            if self.ask(&request!["SELECT", database.to_string()])? == Value::Okay {
-                databases.insert(database, self.call(&request!["DBSIZE"])?);
+            match error_text(&self.ask(&request!["SELECT", database.to_string()])?) {
+                None => _ = databases.insert(database, self.call(&request!["DBSIZE"])?),
+                // An old cluster format has fewer databases.
+                Some(error) if error.starts_with("ERR ") => {}
+                Some(error) => return Err(self.server.refused(b"SELECT", &error)),
             }
         }
         Ok(databases.into_iter().filter(|(_, keys)| *keys > 0).collect())
@@ -263,23 +395,6 @@ impl Connection {
             last = keys.last().cloned().or(last.take());
             each(connection, keys)
         })
-    }
-}
-
-/// The reply to `INFO`.
-pub(super) struct Info(String);
-
-impl Info {
-    pub(super) fn field(&self, name: &str) -> Option<&str> {
-        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-    }
-
-    pub(super) fn is_coracle(&self) -> bool {
-        self.field("raft_role").is_some()
-    }
-
-    pub(super) fn is_redis_cluster(&self) -> bool {
-        self.field("cluster_enabled") == Some("1") && !self.is_coracle()
     }
 }
 

@@ -10,24 +10,28 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use coracle::{
-    client::{ClientTls, address_endpoint},
+    client::ClientTls,
     level::{KeyRange, LeaseId, LeaseStatus, Level, Scan, Snapshot},
 };
-use coracle_etcd::{Client, Code as StatusCode, Status, pb};
+use coracle_etcd::{Code as StatusCode, Status, pb};
 use coracle_redis::copy::Row;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 
 use super::{
     deadlines::unix_millis,
+    etcd::{Etcd, is_transient},
     remote::{REQUEST_TIMEOUT, RemoteArgs},
     report::{self, Report, key_name},
 };
-use crate::common::{
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    parse::{self, HTTPS},
-    text,
+use crate::{
+    commands::records::View,
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        parse::{self, HTTPS},
+        text,
+    },
 };
 
 /// Maximum number and total size of the puts in a transaction. Both are within etcd's default limits.
@@ -49,9 +53,9 @@ Example:
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ExportEtcdArgs {
-    /// Client address of an etcd member
-    #[arg(value_name = "HOST:PORT", value_parser = parse::endpoint_or_url)]
-    address: String,
+    /// etcd's client addresses. If one member fails, the next is used
+    #[arg(value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse::endpoint_or_url, required = true, num_args = 1)]
+    addresses: Vec<String>,
     /// Export to an etcd that has data, and replace the keys with the same names
     #[arg(long)]
     overwrite: bool,
@@ -60,19 +64,22 @@ pub(crate) struct ExportEtcdArgs {
 }
 
 pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome {
-    let (client, all) = (open(cluster, args).await?, Bytes::from_static(b"\0"));
+    let mut etcd = open(cluster, args)?;
+    let all = Bytes::from_static(b"\0");
     let request = pb::RangeRequest { key: all.clone(), range_end: all, count_only: true, ..Default::default() };
-    let existing: pb::RangeResponse = client.call("kv/range", request).await.map_err(failed)?;
+    let existing = etcd.range(request).await.map_err(failed)?;
     if existing.count > 0 && !args.overwrite {
         let keys = text::count(existing.count.unsigned_abs(), "key", "keys");
         let advice = "Empty it first, or pass --overwrite to replace the keys with the same names";
-        return Err(report::not_empty(&format!("etcd at {}", args.address), &keys, advice));
+        return Err(report::not_empty(&format!("etcd at {}", args.addresses.join(",")), &keys, advice));
     }
-    let level = connect::level(cluster)?;
-    let snapshot = level.snapshot().await?;
-    let (revision, leases) = (snapshot.revision().0, leases(&level).await?);
+    let timeout = cluster.timeout_or(REQUEST_TIMEOUT);
+    let level = connect::level_on(connect::client_within(cluster, timeout)?, timeout);
+    let view = View::latest(&level).await?;
+    let revision = view.snapshot.revision().0;
+    let leases = leases(&level).await?;
     let mut export = Export {
-        client,
+        etcd,
         report: Report::new(cluster),
         batch: (Vec::new(), 0),
         keys: 0,
@@ -80,9 +87,8 @@ pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome
         expiry_leases: BTreeMap::new(),
         first_lease: unix_millis() << 20,
     };
-    let copied = export.copy(&snapshot, &leases).await;
-    // After an error, the snapshot expires by itself.
-    let _ = snapshot.release().await;
+    let copied = export.copy(&view.snapshot, &leases).await;
+    view.release(&level).await;
     connect::close(level).await;
     copied.map_err(report::incomplete)?;
     let (keys, leases) = (export.keys, leases.len() as u64);
@@ -92,29 +98,28 @@ pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome
 }
 
 fn failed(status: Status) -> Failure {
-    let is_unavailable = matches!(status.code(), StatusCode::Unavailable | StatusCode::Cancelled | StatusCode::Unknown);
-    Failure::new(if is_unavailable { Code::Unavailable } else { Code::Refused }, format!("etcd: {}", status.message()))
-        .hint("Check the address. --remote-credentials and the --remote-tls options apply to etcd.")
+    Failure::new(
+        if is_transient(&status) { Code::Unavailable } else { Code::Refused },
+        format!("etcd: {}", status.message()),
+    )
+    .hint("Check the address. --remote-credentials and the --remote-tls options apply to etcd.")
 }
 
-async fn open(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome<Client> {
+fn open(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome<Etcd> {
     let (usage, timeout) = (|problem| Failure::new(Code::Usage, problem), cluster.timeout_or(REQUEST_TIMEOUT));
     let mut options = connect::anonymous_options(cluster, timeout)?;
     options.tls = match args.remote.tls_files()? {
         [Some(ca), Some(certificate), Some(key)] => Some(ClientTls::new(ca).with_certificate(certificate, key)),
         [Some(ca), ..] => Some(ClientTls::new(ca)),
-        [None, None, None] if !args.address.starts_with(HTTPS) => None,
+        [None, None, None] if !args.addresses.iter().any(|address| address.starts_with(HTTPS)) => None,
         _ => return Err(usage("TLS to etcd requires --remote-tls-ca")),
     };
-    let endpoint = address_endpoint(args.address.trim_start_matches(HTTPS), &options)
-        .map_err(|error| Failure::new(Code::Configuration, error.to_string()))?;
-    let mut client = Client::new(endpoint.connect_timeout(options.connect).timeout(timeout).connect_lazy());
-    match &args.remote.login()?[..] {
-        [] => {}
-        [user, password] => client.authenticate(user.clone(), password.clone()).await.map_err(failed)?,
+    let login = match &args.remote.login()?[..] {
+        [] => None,
+        [user, password] => Some((user.clone(), password.clone())),
         _ => return Err(usage("etcd requires credentials in the form USER:PASSWORD")),
-    }
-    Ok(client)
+    };
+    Etcd::new(&args.addresses, &options, login, timeout)
 }
 
 /// Returns the leases with their keys, the shortest TTL last.
@@ -132,7 +137,7 @@ async fn leases(level: &Level) -> Outcome<Vec<(LeaseId, LeaseStatus)>> {
 }
 
 struct Export {
-    client: Client,
+    etcd: Etcd,
     report: Report,
     /// Puts that have not been sent yet, and their size.
     batch: (Vec<pb::PutRequest>, usize),
@@ -187,7 +192,22 @@ impl Export {
                 }
             }
         }
-        self.flush().await
+        self.flush().await?;
+        self.etcd.confirm().await.map_err(failed)?;
+        self.name_expired(leases).await
+    }
+
+    /// Reports the keys whose leases have not outlasted the export.
+    async fn name_expired(&mut self, leases: &[(LeaseId, LeaseStatus)]) -> Outcome {
+        for (id, status) in leases.iter().filter(|(_, status)| !status.keys.is_empty()) {
+            let request = pb::LeaseTimeToLiveRequest { id: id.0.cast_signed(), keys: false };
+            let lease: pb::LeaseTimeToLiveResponse =
+                self.etcd.retry(async |it| it.call("lease/timetolive", request).await).await.map_err(failed)?;
+            for key in status.keys.iter().filter(|_| lease.ttl < 0) {
+                self.report.problem(key_name(0, key), "deleted in etcd: its lease has expired during the export")?;
+            }
+        }
+        Ok(())
     }
 
     async fn copy_page(&mut self, snapshot: &Snapshot, page: Vec<(Bytes, Bytes)>) -> Outcome {
@@ -218,10 +238,10 @@ impl Export {
 
     async fn grant(&mut self, id: i64, ttl: Duration) -> Outcome {
         let request = pb::LeaseGrantRequest { id, ttl: ttl.as_secs_f64().ceil() as i64 };
-        match self.client.call::<pb::LeaseGrantResponse>("lease/grant", request).await {
+        match self.etcd.retry(async |it| it.call::<pb::LeaseGrantResponse>("lease/grant", request).await).await {
             Ok(_) => Ok(()),
-            // An earlier export has granted it.
-            Err(status) if status.code() == StatusCode::FailedPrecondition => Ok(()),
+            // An earlier attempt or export has granted it.
+            Err(status) if status.message() == "etcdserver: lease already exists" => Ok(()),
             Err(status) => Err(failed(status)),
         }
     }
@@ -254,10 +274,7 @@ impl Export {
 
     /// Sends a transaction. Returns the reason if etcd rejects one of its keys.
     async fn send(&mut self, puts: &[pb::PutRequest]) -> Outcome<Option<String>> {
-        let operation =
-            |put: &pb::PutRequest| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put.clone())) };
-        let request = pb::TxnRequest { success: puts.iter().map(operation).collect(), ..Default::default() };
-        let Err(status) = self.client.call::<pb::TxnResponse>("kv/txn", request).await else {
+        let Err(status) = self.etcd.put(puts).await else {
             self.keys += puts.len() as u64;
             return Ok(None);
         };

@@ -8,7 +8,7 @@ use coracle_rdb::{self as rdb, Consumer, Entry, Field, Group, Id, Item, Key, Kin
 use redis::{FromRedisValue, Value};
 
 use super::{
-    connection::{Connection, Info, error_text, number, words},
+    connection::{Connection, error_text, number, words},
     deadlines::{Deadlines, field_deadlines, for_each, unix_millis},
     loader::{LIMITS, Loader, Sink},
     remote::{self, RemoteArgs},
@@ -55,6 +55,7 @@ pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
     let (mut source, mut connection) =
         (remote::redis_port(cluster, args.from.as_deref())?.connect()?, server.connect()?);
     source.require_coracle()?;
+    source.pin()?;
     // With --overwrite, a copy onto the same cluster would delete large keys before it has read them.
     let info = connection.info()?;
     if info.is_redis_cluster() || info.is_coracle() {
@@ -70,16 +71,12 @@ pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
     let mut loader = Loader::new(target, Deadlines::new(false, false), args.overwrite);
     let (json, summary) =
         copy(&mut source, &mut loader).and_then(|()| loader.finish("exported")).map_err(report::incomplete)?;
-    let evicted = evictions(&loader.target.connection.info()?).saturating_sub(evictions(&info));
+    let evicted = loader.target.evicted;
     if evicted > 0 {
         let problem = format!("it has evicted {}; raise its maxmemory", text::count(evicted, "key", "keys"));
         return Err(report::incomplete(Failure::new(Code::Refused, format!("{}: {problem}", server.name))));
     }
     loader.target.report.finish(cluster, json, summary)
-}
-
-fn evictions(info: &Info) -> u64 {
-    info.field("evicted_keys").and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
 fn copy(source: &mut Connection, loader: &mut Loader) -> Outcome {

@@ -1,7 +1,6 @@
 //! Applies a source's changes until the operator switches over.
 
 use std::{
-    fmt::Display,
     process,
     sync::{
         Arc,
@@ -39,25 +38,33 @@ const IGNORED: [&str; 8] = ["ping", "replconf", "publish", "spublish", "script",
 const DELETIONS: [&str; 3] = ["del", "unlink", "hdel"];
 
 /// Follows the source until a signal arrives, and restores the TTLs. Returns the number of changes.
-pub(super) fn follow(loader: &mut Loader, replica: Replica, database: u64) -> Outcome<u64> {
+pub(super) fn follow(loader: &mut Loader, replica: Replica, database: u64, acknowledges: bool) -> Outcome<u64> {
     let stop = watch_signals(loader)?;
     loader.replaces = true;
     loader.target.report.note("Following changes. To switch over, stop the applications' writes, then press Ctrl-C.");
     let offset = replica.start;
-    let mut follower =
-        Follower { loader, replica, parser: Parser::new(), offset, database, is_in_transaction: false, changes: 0 };
+    let mut follower = Follower {
+        loader,
+        replica,
+        parser: Parser::new(),
+        offset,
+        database,
+        is_in_transaction: false,
+        changes: 0,
+        acknowledges,
+    };
     let gap = follower.run(&stop).map_err(report::incomplete)?;
     let Loader { target, deadlines, .. } = &mut *follower.loader;
     target.delete_failed().and_then(|_| deadlines.restore(target)).map_err(report::incomplete)?;
-    match gap {
-        None => follower.check_for_writers().map(|()| follower.changes),
-        Some(failure) => Err(differs(format_args!("the latest changes may be missing: {failure}"))),
-    }
+    gap.map_or_else(|| follower.check_for_writers(), |cause| Err(missed(cause))).map_err(report::incomplete)?;
+    Ok(follower.changes)
 }
 
 /// Unlike a problem with a named key, missed changes cannot be repaired by hand.
-fn differs(reason: impl Display) -> Failure {
-    report::incomplete(Failure::new(Code::Unavailable, reason.to_string()))
+fn missed(mut cause: Failure) -> Failure {
+    cause.code = Code::Unavailable;
+    cause.message = format!("the latest changes may be missing: {}", cause.message);
+    cause
 }
 
 /// Returns a flag that the first signal sets. The second ends the process.
@@ -83,6 +90,8 @@ struct Follower<'a> {
     database: u64,
     is_in_transaction: bool,
     changes: u64,
+    /// Whether the source learns which changes have been applied.
+    acknowledges: bool,
 }
 
 impl Follower<'_> {
@@ -91,22 +100,23 @@ impl Follower<'_> {
         let (mut end, mut gap) = (None, None);
         while end.is_none_or(|end| self.offset < end || self.is_in_transaction) {
             if end.is_none() && stop.load(Ordering::Relaxed) {
-                let confirmed = self.source_offset();
-                end = Some(*confirmed.as_ref().unwrap_or(&self.replica.offsets.received.load(Ordering::Relaxed)));
+                let confirmed = self.replica.catch_up();
+                end = Some(*confirmed.as_ref().unwrap_or(&self.replica.received()));
                 gap = confirmed.err();
                 continue;
             }
             if !self.has_input(Duration::ZERO) {
                 self.loader.target.flush()?;
-                self.replica.offsets.applied.store(self.offset, Ordering::Relaxed);
+                if self.acknowledges {
+                    self.replica.acknowledge(self.offset);
+                }
                 if !self.has_input(IDLE_WAIT) {
                     self.show_lag(0)?;
                     continue;
                 }
             }
             let Some((name, request)) = self.next() else {
-                let invalid = || Failure::new(Code::Internal, "cannot read the replication stream");
-                return Ok(Some(self.replica.failure().unwrap_or_else(invalid)));
+                return Ok(gap.or_else(|| Some(self.stream_failure())));
             };
             let lag = unix_millis() - self.replica.changes.received_at;
             if lag > DELAY_MILLIS / 2 {
@@ -118,16 +128,8 @@ impl Follower<'_> {
         Ok(gap)
     }
 
-    /// Returns the source's position. Fails if the source itself may lack writes.
-    fn source_offset(&self) -> Outcome<u64> {
-        let mut connection = self.replica.source.connect()?;
-        let info = connection.info()?;
-        if info.field("master_link_status").is_some_and(|status| status != "up") {
-            let problem = format!("{} is a replica that has lost its master", self.replica.source.name);
-            return Err(Failure::new(Code::Unavailable, problem));
-        }
-        let offset = info.field("master_repl_offset").and_then(|offset| offset.parse().ok());
-        offset.ok_or_else(|| connection.unexpected(b"INFO"))
+    fn stream_failure(&self) -> Failure {
+        self.replica.failure().unwrap_or_else(|| Failure::new(Code::Internal, "cannot read the replication stream"))
     }
 
     /// Waits for the start of the next command, which the parser may already hold.
@@ -143,8 +145,7 @@ impl Follower<'_> {
     }
 
     fn show_lag(&mut self, millis: i64) -> Outcome {
-        let (changes, bytes) =
-            (self.changes, self.replica.offsets.received.load(Ordering::Relaxed).saturating_sub(self.offset));
+        let (changes, bytes) = (self.changes, self.replica.received().saturating_sub(self.offset));
         self.loader.target.report.status("following", || {
             let applied = text::count(changes, "change", "changes");
             let text = format!("lag {:.1} s ({}), {applied}", millis as f64 / 1000.0, ByteSize(bytes));
@@ -210,16 +211,19 @@ impl Follower<'_> {
     /// Fails if the source has accepted writes since the switch-over began. Deletions are applied instead, because
     /// they look the same whether a key has expired or an application has deleted it.
     fn check_for_writers(&mut self) -> Outcome {
-        let end = self.source_offset().unwrap_or_else(|_| self.replica.offsets.received.load(Ordering::Relaxed));
-        while self.offset < end
-            && let Some((name, request)) = self.next()
-        {
+        let end = self.replica.catch_up().map_err(missed)?;
+        while self.offset < end {
+            let (name, request) = self.next().ok_or_else(|| missed(self.stream_failure()))?;
             if !IGNORED.contains(&&*name) && !DELETIONS.contains(&&*name) {
                 let source = &self.replica.source.name;
-                return Err(differs(format_args!("{source} is still receiving writes, which were not copied")));
+                return Err(Failure::new(
+                    Code::Unavailable,
+                    format!("{source} is still receiving writes, which were not copied"),
+                ));
             }
             self.apply(&name, request)?;
         }
-        self.loader.target.flush()
+        self.loader.target.flush()?;
+        self.loader.target.confirm()
     }
 }

@@ -2,19 +2,20 @@
 
 use std::{
     cell::Cell,
-    io::{self, BufReader, Read},
+    fs::File,
+    io::{self, BufReader, Read, Seek},
     path::Path,
 };
 
 use clap::Args;
-use coracle_rdb::{self as rdb, Reader, Record};
+use coracle_rdb::{self as rdb, Key, Part, Reader};
 
 use super::{
     deadlines::Deadlines,
     follow::follow,
-    loader::{LIMITS, Loader},
+    loader::{LIMITS, Loader, temporary_file_failure},
     remote::{self, RemoteArgs},
-    replica::Replica,
+    replica::{Replica, master_info},
     report::{self, Report, key_name},
     target::Target,
 };
@@ -25,10 +26,13 @@ use crate::common::{
     parse, text,
 };
 
+/// Length of the random mark after a diskless transfer, which `redis-cli --rdb -` leaves in its output.
+const END_MARK_BYTES: usize = 40;
+
 const HELP: &str = "\
-Copies all databases, with TTLs, consumer groups and functions, from Redis 6 to 7.4 or Valkey.
+Copies all databases, with TTLs, consumer groups and functions, from Redis 6 to 8.8 or Valkey.
 Whatever cannot be copied is named on standard error, and the command then exits with 65.
-A running server's data passes through temporary files in TMPDIR.
+Data from a running server or a pipe passes through temporary files in TMPDIR.
 
 Examples:
   coracle import redis dump.rdb --to 10.0.0.1:9690
@@ -46,6 +50,10 @@ pub(crate) struct ImportRedisArgs {
     /// Keep copying the server's changes. To switch over, stop its writers, then press Ctrl-C or send SIGTERM
     #[arg(long, conflicts_with = "overwrite")]
     follow: bool,
+    /// Let the server's WAIT count this command as a replica. A FAILOVER without TO may then choose it, which leaves
+    /// Redis without a master
+    #[arg(long, requires = "follow")]
+    count_for_wait: bool,
     /// Import into a cluster that has data, and replace the keys with the same names
     #[arg(long)]
     overwrite: bool,
@@ -73,13 +81,22 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
         return loader.target.report.finish(cluster, json, summary);
     };
     let mut connection = server.connect()?;
-    if connection.info()?.is_redis_cluster() {
+    let info = connection.info()?;
+    if info.is_redis_cluster() {
         // A slot that moves to another shard would be deleted here.
         if args.follow {
             return Err(Failure::new(Code::Usage, "--follow cannot follow a shard of a Redis Cluster")
                 .hint("Stop the applications' writes, and import each shard in turn with --overwrite."));
         }
         loader.target.report.note("This server is one shard of a Redis Cluster. Import the others with --overwrite.");
+    }
+    if args.follow && info.master().is_some() {
+        let hint =
+            "The switch-over needs the offset of this replica's master. Permit INFO there, or follow the master.";
+        master_info(&server).map_err(|failure| failure.hint(hint))?;
+    }
+    if args.follow && info.field("min_slaves_good_slaves").is_some() {
+        loader.target.report.note("Redis counts this command as a replica for min-replicas-to-write.");
     }
     let total = connection.databases()?.iter().map(|(_, keys)| keys).sum();
     loader.target.report.status("waiting", || (serde_json::json!({}), "the server is taking a snapshot".to_owned()))?;
@@ -90,7 +107,7 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
     })?;
     let (mut json, mut summary) = loader.finish("imported").map_err(report::incomplete)?;
     if args.follow {
-        let changes = follow(&mut loader, replica, database)?;
+        let changes = follow(&mut loader, replica, database, args.count_for_wait)?;
         json["changes"] = changes.into();
         summary += &format!(", then applied {}", text::count(changes, "change", "changes"));
     }
@@ -98,7 +115,7 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
 }
 
 /// Counts the bytes that have been read.
-struct Counted<'a>(Box<dyn Read>, &'a Cell<u64>);
+struct Counted<'a>(&'a File, &'a Cell<u64>);
 
 impl Read for Counted<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -107,25 +124,30 @@ impl Read for Counted<'_> {
 }
 
 fn load_file(loader: &mut Loader, path: &Path) -> Outcome {
-    let (mut input, position) = (Input::open(path)?, Cell::new(0));
-    let buffered = |input: Input| {
-        position.set(0);
-        BufReader::with_capacity(256 << 10, Counted(input.reader, &position))
+    let Input { name, mut reader, bytes } = Input::open(path)?;
+    let unreadable = |error| Failure::io(format_args!("could not read {name}"), &error);
+    let file = if bytes.is_some() && path != Path::new("-") {
+        File::open(path).map_err(unreadable)?
+    } else {
+        // A pipe cannot be read twice.
+        let mut file = tempfile::tempfile().map_err(temporary_file_failure)?;
+        io::copy(&mut reader, &mut file).map_err(temporary_file_failure)?;
+        file
     };
-    let total = input.bytes;
-    let share = |_| total.map(|total| (position.get(), total));
-    // A pipe cannot be read twice.
-    if total.is_some() {
-        let (name, mut file) = (input.name.clone(), buffered(input));
-        let checked = check(&mut file, &mut loader.target.report, share).and_then(|()| require_end(&mut file));
-        checked.map_err(|mut failure| {
-            failure.message = format!("{name}: {}", failure.message);
-            failure.note("Nothing was copied.")
-        })?;
-        input = Input::open(path)?;
-    }
-    let mut file = buffered(input);
-    load(loader, &mut file, share).and_then(|_| require_end(&mut file)).map_err(report::incomplete)
+    let total = file.metadata().map_err(unreadable)?.len();
+    let position = Cell::new(0);
+    let share = |_| Some((position.get(), total));
+    let from_start = || -> Outcome<_> {
+        position.set(0);
+        (&file).rewind().map_err(unreadable)?;
+        Ok(BufReader::with_capacity(256 << 10, Counted(&file, &position)))
+    };
+    let mut input = from_start()?;
+    check(&mut input, &mut loader.target.report, share).and_then(|()| require_end(input)).map_err(|mut failure| {
+        failure.message = format!("{name}: {}", failure.message);
+        failure.note("Nothing was copied.")
+    })?;
+    load(loader, from_start()?, share).map(drop).map_err(report::incomplete)
 }
 
 fn open<R: Read>(input: R) -> Outcome<Reader<R>> {
@@ -141,15 +163,17 @@ fn open<R: Read>(input: R) -> Outcome<Reader<R>> {
 /// Reads a whole file, so that damage is found before the first write.
 fn check(input: impl Read, report: &mut Report, share: impl Fn(u64) -> Option<(u64, u64)>) -> Outcome {
     let (mut reader, mut keys) = (open(input)?, 0);
-    while let Some(record) = reader.record()? {
+    while let Some(part) = reader.part()? {
         report.keys("checking", keys, share(keys))?;
-        keys += u64::from(matches!(record, Record::Key(..)));
+        keys += u64::from(matches!(part, Part::Key(..)));
     }
     Ok(())
 }
 
-fn require_end(mut input: impl Read) -> Outcome {
-    if input.read(&mut [0]).map_err(rdb::Error::Io)? == 0 {
+fn require_end(input: impl Read) -> Outcome {
+    let mut rest = Vec::new();
+    input.take(END_MARK_BYTES as u64 + 1).read_to_end(&mut rest).map_err(rdb::Error::Io)?;
+    if rest.is_empty() || rest.len() == END_MARK_BYTES && rest.iter().all(u8::is_ascii_alphanumeric) {
         return Ok(());
     }
     Err(Failure::new(Code::Damaged, "more data follows the end of the snapshot")
@@ -161,19 +185,35 @@ fn require_end(mut input: impl Read) -> Outcome {
 /// `share` tells how much of the work is done after a number of keys.
 fn load(loader: &mut Loader, input: impl Read, share: impl Fn(u64) -> Option<(u64, u64)>) -> Outcome<u64> {
     let mut reader = open(input)?;
-    while let Some(record) = reader.record()? {
+    while let Some(part) = reader.part()? {
         loader.target.report.keys("copying", loader.keys, share(loader.keys))?;
-        match record {
-            Record::Key(key, kind) => loader.key(&key, kind, |sink| reader.value(sink))?,
-            Record::Function(source) => loader.library(source)?,
-            Record::Module(module, key) => {
-                if let Some(key) = &key {
-                    loader.target.differences.insert(&key.name);
-                }
-                let subject = key.map_or_else(|| "module data".to_owned(), |key| key_name(key.database, &key.name));
-                loader.target.report.problem(subject, format_args!("not copied: it needs the module type {module}"))?;
+        match part {
+            Part::Key(key, kind) => loader.key(&key, kind, |sink| reader.value(sink))?,
+            Part::Function(source) => loader.library(source)?,
+            Part::AnnotatedKey(key, kind) => {
+                loader.key(&key, kind, |sink| reader.value(sink))?;
+                loader
+                    .target
+                    .report
+                    .problem(key_name(key.database, &key.name), "copied without its module metadata")?;
             }
+            Part::Module(module, key) => leave_out(loader, key, &format!("it needs the module type {module}"))?,
+            Part::Array(key) => leave_out(loader, Some(key), "arrays are not supported")?,
+            _ => return Err(Failure::new(Code::Internal, "the snapshot contains an unknown kind of data")),
         }
     }
+    if reader.skipped_idempotency_ids() > 0 {
+        loader.target.report.note("XADD IDMP is not supported: streams were copied without their idempotency IDs.");
+    }
     Ok(reader.stream_database().unwrap_or(0))
+}
+
+/// Reports a key, or a module's own data, that the cluster cannot store.
+fn leave_out(loader: &mut Loader, key: Option<Key>, reason: &str) -> Outcome {
+    let Some(key) = key else {
+        return loader.target.report.problem("module data", format_args!("not copied: {reason}"));
+    };
+    // The summary subtracts the keys that have failed.
+    loader.keys += 1;
+    loader.target.give_up(key.database, &key.name, reason)
 }

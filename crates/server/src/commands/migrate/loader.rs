@@ -124,6 +124,7 @@ impl Loader {
     /// Waits until all keys have been written, and returns a summary.
     pub(super) fn finish(&mut self, verb: &str) -> Outcome<(Json, String)> {
         let (keys, expired) = (self.keys.saturating_sub(self.target.delete_failed()?), self.expired);
+        self.target.confirm()?;
         let libraries = self.target.libraries;
         let mut summary = format!("{verb} {}", text::count(keys, "key", "keys"));
         if libraries > 0 {

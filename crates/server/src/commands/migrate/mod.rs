@@ -10,10 +10,12 @@ macro_rules! request {
 mod connection;
 mod deadlines;
 mod differences;
+mod etcd;
 mod export_etcd;
 mod export_redis;
 mod follow;
 mod import;
+mod info;
 mod loader;
 mod remote;
 mod replica;
@@ -24,7 +26,10 @@ mod target;
 
 use clap::Subcommand;
 
-pub(crate) use self::import::{ImportRedisArgs, import_redis};
+pub(crate) use self::{
+    etcd::Etcd,
+    import::{ImportRedisArgs, import_redis},
+};
 use self::{export_etcd::ExportEtcdArgs, export_redis::ExportRedisArgs};
 use crate::common::{connect::ClusterArgs, exit::Outcome};
 

@@ -5,6 +5,7 @@
 
 use std::{
     io::{ErrorKind, Read, Write},
+    net::Shutdown,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -14,8 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
+
 use super::{
-    connection::{Connection, Server, encode},
+    connection::{Connection, RETRY_PAUSE, Server, encode},
+    info::{Info, Position},
     loader::temporary_file_failure,
     spool::{self, spool},
 };
@@ -27,14 +31,22 @@ const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// Silence after which a connection counts as lost, as in Redis's default configuration.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: usize = 1024;
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+/// The offset that is acknowledged instead of the real one. `FAILOVER` promotes any replica whose offset equals the
+/// master's, which starts at 0 and grows by whole commands.
+const UNREACHED_OFFSET: u64 = 1;
+/// Silence after which the source's state is checked on a second connection.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a switch-over waits for a source that is unreachable or has no master.
+const OUTAGE_MAX: Duration = Duration::from_secs(5);
+/// Maximum length of a chain of replicas.
+const CHAIN_LEN_MAX: usize = 8;
 
 /// Positions in the source's replication stream.
-#[derive(Default)]
-pub(super) struct Offsets {
-    pub(super) received: AtomicU64,
-    /// The source shows this position in `INFO replication`, and counts it for `WAIT`.
-    pub(super) applied: AtomicU64,
+struct Offsets {
+    received: Mutex<Position>,
+    /// The source shows this position in `INFO replication`, and uses it for `WAIT` and `FAILOVER`.
+    acknowledged: AtomicU64,
 }
 
 pub(super) struct Replica {
@@ -42,7 +54,7 @@ pub(super) struct Replica {
     pub(super) changes: spool::Reader,
     /// The snapshot's position.
     pub(super) start: u64,
-    pub(super) offsets: Arc<Offsets>,
+    offsets: Arc<Offsets>,
     failures: Receiver<Failure>,
 }
 
@@ -52,9 +64,12 @@ impl Replica {
         let (reply, source) = (request_sync(&mut connection, "?", "-1")?, connection.server.clone());
         let position = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split_once(' '));
         let position = position.and_then(|(id, offset)| Some((id.to_owned(), offset.parse().ok()?)));
-        let (id, start) = position.ok_or_else(|| connection.unexpected(b"PSYNC"))?;
-        let offsets = Arc::new(Offsets { received: AtomicU64::new(start), applied: AtomicU64::new(0) });
-        let mut link = Link { connection, id, offsets: offsets.clone() };
+        let (history, start) = position.ok_or_else(|| connection.unexpected(b"PSYNC"))?;
+        let offsets = Arc::new(Offsets {
+            received: Mutex::new(Position { history, offset: start }),
+            acknowledged: AtomicU64::new(UNREACHED_OFFSET),
+        });
+        let mut link = Link { connection, probe: None, offsets: offsets.clone() };
         let (snapshot_writer, snapshot) = spool().map_err(temporary_file_failure)?;
         let (mut changes_writer, changes) = spool().map_err(temporary_file_failure)?;
         let (sender, failures) = mpsc::channel();
@@ -67,10 +82,61 @@ impl Replica {
         Ok((Replica { source, changes, start, offsets, failures }, snapshot))
     }
 
+    pub(super) fn received(&self) -> u64 {
+        self.offsets.received.lock().offset
+    }
+
+    /// Lets the source count the changes up to `offset` as replicated.
+    pub(super) fn acknowledge(&self, offset: u64) {
+        self.offsets.acknowledged.fetch_max(offset, Ordering::Relaxed);
+    }
+
+    /// Waits until every write that the source's master has accepted so far has arrived. Returns their end.
+    pub(super) fn catch_up(&self) -> Outcome<u64> {
+        let started = Instant::now();
+        let mut goal = None;
+        loop {
+            let received = self.offsets.received.lock().clone();
+            let is_comparable = |goal: &Position| goal.history == received.history;
+            if !goal.as_ref().is_some_and(is_comparable) {
+                match master_info(&self.source) {
+                    Ok(info) => goal = info.position().filter(|_| info.includes(&received)),
+                    Err(failure) if started.elapsed() >= OUTAGE_MAX.min(self.source.timeout) => return Err(failure),
+                    Err(_) => {}
+                }
+            }
+            if let Some(goal) = goal.as_ref().filter(|goal| is_comparable(goal) && goal.offset <= received.offset) {
+                return Ok(goal.offset);
+            }
+            if let Ok(failure) = self.failures.recv_timeout(RETRY_PAUSE) {
+                return Err(failure);
+            }
+            if started.elapsed() >= self.source.timeout {
+                let problem =
+                    format!("{} has not sent them within {:?} (--timeout)", self.source.name, self.source.timeout);
+                return Err(Failure::new(Code::Unavailable, problem));
+            }
+        }
+    }
+
     /// Returns the reason why a spool has ended early, if it has.
     pub(super) fn failure(&self) -> Option<Failure> {
         self.failures.recv_timeout(Duration::from_secs(1)).ok()
     }
+}
+
+/// Returns the state of the server that accepts the source's writes. A replica cannot tell how far it lags.
+pub(super) fn master_info(source: &Server) -> Outcome<Info> {
+    let mut server = source.clone();
+    for _ in 0..CHAIN_LEN_MAX {
+        let info = server.connect()?.info()?;
+        match info.master() {
+            None => return Ok(info),
+            Some(master) if info.field("master_link_status") == Some("up") => server = server.at(master),
+            Some(_) => break,
+        }
+    }
+    Err(Failure::new(Code::Unavailable, format!("{} is a replica that has lost its master", server.name)))
 }
 
 /// Sends `PSYNC`, and returns its reply.
@@ -78,7 +144,10 @@ fn request_sync(connection: &mut Connection, id: &str, offset: &str) -> Outcome<
     // Valkey refuses to send field TTLs to a replica of unknown version. Redis rejects the option, which is harmless.
     connection.ask(&request!["REPLCONF", "version", "9.0.0"])?;
     connection.ask(&request!["REPLCONF", "capa", "eof", "capa", "psync2"])?;
-    connection.send(&encode(&request!["PSYNC", id.to_owned(), offset.to_owned()]))?;
+    let sync = request!["PSYNC", id.to_owned(), offset.to_owned()];
+    // Until its first acknowledgement, a replica's offset is 0, like that of a master without recent writes.
+    let ack = request!["REPLCONF", "ACK", UNREACHED_OFFSET.to_string()];
+    connection.send(&[encode(&sync), encode(&ack)].concat())?;
     let reply = read_line(connection)?;
     let Some(error) = reply.strip_prefix('-') else { return Ok(reply) };
     Err(connection.server.refused(b"PSYNC", error).hint(
@@ -104,13 +173,13 @@ fn read_line(connection: &mut Connection) -> Outcome<String> {
 /// The receiving thread's state.
 struct Link {
     connection: Connection,
-    /// The ID of the source's history.
-    id: String,
+    /// A second connection, because the first accepts no more commands.
+    probe: Option<Connection>,
     offsets: Arc<Offsets>,
 }
 
 impl Link {
-    /// The snapshot either has a length, or ends with a random mark. In that case, nothing follows until the first
+    /// The snapshot either has a length, or ends with a random mark. In that case, nothing follows until the next
     /// acknowledgement.
     fn receive_snapshot(&mut self, mut spool: spool::Writer) -> Outcome {
         let header = read_line(&mut self.connection)?;
@@ -147,10 +216,11 @@ impl Link {
         let (connection, mut buffer) = (&mut self.connection, vec![0; 256 << 10]);
         let (mut heard, mut flushed, mut next_ack) = (Instant::now(), Instant::now(), Instant::now());
         connection.socket.set_read_timeout(Some(TICK)).map_err(|error| connection.server.lost(error))?;
+        let mut probed = Instant::now();
         while heard.elapsed() < SILENCE_MAX {
             if Instant::now() >= next_ack {
-                let applied = self.offsets.applied.load(Ordering::Relaxed).to_string();
-                if let Err(failure) = connection.send(&encode(&request!["REPLCONF", "ACK", applied])) {
+                let offset = self.offsets.acknowledged.load(Ordering::Relaxed).to_string();
+                if let Err(failure) = connection.send(&encode(&request!["REPLCONF", "ACK", offset])) {
                     return Ok(failure);
                 }
                 next_ack = Instant::now() + ACK_INTERVAL;
@@ -159,7 +229,7 @@ impl Link {
                 Ok(0) => return Ok(connection.server.lost("it was closed")),
                 Ok(len) => {
                     spool.write_all(&buffer[..len]).map_err(temporary_file_failure)?;
-                    self.offsets.received.fetch_add(len as u64, Ordering::Relaxed);
+                    self.offsets.received.lock().offset += len as u64;
                     heard = Instant::now();
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -169,6 +239,14 @@ impl Link {
                 spool.flush().map_err(temporary_file_failure)?;
                 flushed = Instant::now();
             }
+            if heard.max(probed).elapsed() >= PROBE_INTERVAL {
+                if let Some(info) = probe(&mut self.probe, &connection.server)
+                    && let Some(reason) = reason_to_leave(&info, &self.offsets.received.lock())
+                {
+                    return Ok(connection.server.lost(reason));
+                }
+                probed = Instant::now();
+            }
         }
         Ok(connection.server.lost(format_args!("nothing has arrived for {SILENCE_MAX:?}")))
     }
@@ -176,21 +254,55 @@ impl Link {
     /// Reconnects, and continues with the next byte.
     fn resume(&mut self, lost: Failure) -> Outcome {
         let (server, started) = (self.connection.server.clone(), Instant::now());
-        let next = (self.offsets.received.load(Ordering::Relaxed) + 1).to_string();
+        // A source that is shutting down waits for the old connection, which may also be closed already.
+        let _ = self.connection.socket.shutdown(Shutdown::Both);
+        let received = self.offsets.received.lock().clone();
+        let next = received.offset + 1;
+        let gone = |reason| Failure::new(Code::Unavailable, format!("{}, and {reason}", lost.message));
+        let overrun =
+            || gone("the server no longer has the changes since then").hint("Raise repl-backlog-size on the server.");
         while started.elapsed() < server.timeout {
-            thread::sleep(RECONNECT_PAUSE);
+            thread::sleep(RETRY_PAUSE);
             let Ok(mut connection) = server.connect() else { continue };
-            let Ok(reply) = request_sync(&mut connection, &self.id, &next) else { continue };
-            let Some(new_id) = reply.strip_prefix("+CONTINUE").map(str::trim) else {
-                let problem = format!("{}, and the server no longer has the changes since then", lost.message);
-                return Err(Failure::new(Code::Unavailable, problem).hint("Raise repl-backlog-size on the server."));
-            };
+            let Ok(info) = connection.info() else { continue };
+            if info.is_loading() || info.is_shutting_down() || info.field("master_link_status") == Some("down") {
+                continue;
+            }
+            // A `PSYNC` that cannot continue would make the server fork for a snapshot that nobody reads.
+            if !info.includes(&received) {
+                return Err(gone("its data no longer continues from the copy, as after a restart"));
+            }
+            if info.number("repl_backlog_first_byte_offset") > Some(next) {
+                return Err(overrun());
+            }
+            let Ok(reply) = request_sync(&mut connection, &received.history, &next.to_string()) else { continue };
+            let new_id = reply.strip_prefix("+CONTINUE").map(str::trim).ok_or_else(overrun)?;
             if !new_id.is_empty() {
-                self.id = new_id.to_owned();
+                self.offsets.received.lock().history = new_id.to_owned();
             }
             self.connection = connection;
             return Ok(());
         }
         Err(lost)
+    }
+}
+
+/// Reads the source's state. The connection is kept for as long as it works.
+fn probe(kept: &mut Option<Connection>, source: &Server) -> Option<Info> {
+    let mut connection = kept.take().or_else(|| Server { timeout: PROBE_TIMEOUT, ..source.clone() }.connect().ok())?;
+    let info = connection.info().ok()?;
+    *kept = Some(connection);
+    Some(info)
+}
+
+/// Returns why a silent replication link must be closed, if it must.
+fn reason_to_leave(source: &Info, received: &Position) -> Option<&'static str> {
+    if source.is_shutting_down() {
+        // The server has paused its clients, and waits for an acknowledgement that will not come.
+        Some("it is shutting down")
+    } else if source.position().is_some_and(|it| it.history != received.history || it.offset < received.offset) {
+        Some("its replication history has changed")
+    } else {
+        (source.number("connected_slaves") == Some(0)).then_some("it has dropped the link")
     }
 }

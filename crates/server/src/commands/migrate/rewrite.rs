@@ -45,10 +45,21 @@ impl Rewriter<'_> {
                 [&request!["HPEXPIREAT", key.clone(), self.deadline(&name[1..], time, true)?], rest].concat()
             }
             ("hsetex" | "hgetex", [key, rest @ ..]) => {
-                let (options, fields) = rest.split_at(rest.iter().position(|word| is_one_of(word, &["FIELDS"]))?);
-                [&[request[0].clone(), key.clone()], &self.options(options, true)?[..], fields].concat()
+                // Redis 8 accepts options on both sides of the fields.
+                let (before, rest) = rest.split_at(rest.iter().position(|word| is_one_of(word, &["FIELDS"]))?);
+                let words = number::<usize>(rest.get(1)?)?.checked_mul(if name == "hsetex" { 2 } else { 1 })?;
+                let (fields, after) = rest.split_at_checked(words.checked_add(2)?)?;
+                [&[request[0].clone(), key.clone()], &self.options(&[before, after].concat(), true)?[..], fields]
+                    .concat()
             }
-            ("xadd" | "xtrim", _) => without_limit(request),
+            ("xadd" | "xtrim", _) => without_hints(request),
+            ("xdelex", [key, ids, count, rest @ ..])
+                if is_one_of(ids, &["IDS"]) && number(count) == Some(rest.len()) =>
+            {
+                return Some(split("xdel", [&request!["XDEL", key.clone()], rest].concat()));
+            }
+            // These only maintain the cache for `XADD IDMP`.
+            ("xcfgset" | "xidmprecord", _) => return Some(Vec::new()),
             _ => return Some(split(name, request)),
         }])
     }
@@ -79,14 +90,19 @@ impl Rewriter<'_> {
     }
 }
 
-/// Removes the `LIMIT` from `XADD` or `XTRIM`. The source makes the trimming exact, which permits no limit.
-fn without_limit(mut request: Request) -> Request {
+/// Removes the options that do not affect a replicated `XADD` or `XTRIM`. The source has made the trimming exact and
+/// dropped the duplicates, and `KEEPREF` is the default.
+fn without_hints(mut request: Request) -> Request {
     let mut at = 2;
-    while let [option, value, ..] = request.get(at..).unwrap_or_default() {
-        if is_one_of(option, &["LIMIT"]) {
-            request.drain(at..at + 2);
+    while let Some(option) = request.get(at) {
+        if is_one_of(option, &["LIMIT", "IDMPAUTO"]) {
+            request.drain(at..request.len().min(at + 2));
+        } else if is_one_of(option, &["IDMP"]) {
+            request.drain(at..request.len().min(at + 3));
+        } else if is_one_of(option, &["KEEPREF"]) {
+            request.remove(at);
         } else if is_one_of(option, &["MAXLEN", "MINID"]) {
-            at += if is_one_of(value, &["=", "~"]) { 3 } else { 2 };
+            at += if request.get(at + 1).is_some_and(|word| is_one_of(word, &["=", "~"])) { 3 } else { 2 };
         } else if is_one_of(option, &["NOMKSTREAM"]) {
             at += 1;
         } else {
@@ -146,6 +162,10 @@ mod tests {
             ("expireat k 3 gt", "PEXPIREAT k 86403000"),
             ("hpexpireat k 3 gt FIELDS 1 f", "HPEXPIREAT k 86400003 gt FIELDS 1 f"),
             ("hsetex k fnx pxat 3 FIELDS 1 ex 1", "hsetex k PXAT 86400003 FIELDS 1 ex 1"),
+            ("hsetex k fields 1 a b PXAT 3", "hsetex k PXAT 86400003 fields 1 a b"),
+            ("xadd s keepref idmp p i 1-1 idmp 2", "xadd s 1-1 idmp 2"),
+            ("xtrim s minid 5 keepref", "xtrim s minid 5"),
+            ("xdelex s ids 2 1-1 2-1", "XDEL s 1-1 2-1"),
             ("xadd s nomkstream maxlen = 5 limit 9 1-1 limit 2", "xadd s nomkstream maxlen = 5 1-1 limit 2"),
         ] {
             assert_eq!(rewrite(line).unwrap().join(", "), expected);
@@ -162,7 +182,7 @@ mod tests {
     proptest! {
         #[test]
         fn malformed_command_never_becomes_an_empty_request(
-            line in "(set|setex|msetex|hexpire|hsetex|xadd|zadd|xack)( (0|1|-?9{18}|ex|nx|limit|maxlen|=|fields)){0,6}",
+            line in "(set|setex|msetex|hexpire|hsetex|xadd|zadd|xack)( (0|1|-?9{18}|ex|nx|limit|idmp|maxlen|=|fields)){0,6}",
         ) {
             prop_assert!(rewrite(&line).unwrap_or_default().iter().all(|request| !request.is_empty()));
         }

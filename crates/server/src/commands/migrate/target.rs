@@ -6,8 +6,8 @@
 use std::{
     collections::{HashMap, HashSet},
     fmt::Display,
-    mem, thread,
-    time::{Duration, Instant},
+    mem,
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use redis::Value;
 use super::{
     connection::{Connection, Request, encode, encoded_len, error_text, number},
     differences::{self, Differences},
+    info::Info,
     report::{self, Report, key_name},
 };
 use crate::common::{
@@ -27,7 +28,6 @@ use crate::common::{
 const BATCH_MAX: (usize, usize) = (1000, 2 << 20);
 /// The Redis port's request limit, above which it would close the connection.
 const REQUEST_BYTES_MAX: usize = 9 << 20;
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Estimates the log space for an element with these words. A sorted set stores it twice, each time with its key.
 pub(super) fn weight(key: &[u8], words: &[Bytes]) -> usize {
@@ -58,6 +58,9 @@ pub(super) struct Target {
     pub(super) major_version: u32,
     /// The number of function libraries that have been loaded.
     pub(super) libraries: u64,
+    /// The number of keys that the server has evicted up to the last confirmation.
+    pub(super) evicted: u64,
+    confirmed: Info,
     batch: Vec<Command>,
     batch_weight: usize,
     in_flight: Vec<Command>,
@@ -70,7 +73,11 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn new(mut connection: Connection, report: Report) -> Outcome<Target> {
-        let info = connection.info()?;
+        let info = connection.pin()?.clone();
+        if let Some(master) = info.master().filter(|_| info.field("slave_read_only") != Some("0")) {
+            let problem = format!("{} is a read-only replica of {master}", connection.server.name);
+            return Err(Failure::new(Code::Refused, problem));
+        }
         let version = info.field("redis_version").and_then(|version| number(version.split('.').next()?.as_bytes()));
         Ok(Target {
             is_coracle: info.is_coracle(),
@@ -78,6 +85,8 @@ impl Target {
             connection,
             report,
             libraries: 0,
+            evicted: 0,
+            confirmed: info,
             batch: Vec::new(),
             batch_weight: 0,
             in_flight: Vec::new(),
@@ -109,6 +118,7 @@ impl Target {
         }
         self.flush()?;
         let error = error_text(&self.connection.ask(&select(database))?);
+        self.confirm()?;
         self.databases.insert(database, error.is_none());
         let Some(error) = error else { return Ok(true) };
         self.report.problem(format_args!("database {database}"), format_args!("not copied: {error}")).map(|()| false)
@@ -139,6 +149,17 @@ impl Target {
         self.send_batch()
     }
 
+    /// Fails unless the server still has all earlier batches. No batch may be in flight.
+    pub(super) fn confirm(&mut self) -> Outcome {
+        let info = self.connection.pin()?;
+        let evictions = |info: &Info| info.number("evicted_keys").unwrap_or(0);
+        if info.is_same_process(&self.confirmed) {
+            self.evicted += evictions(info).saturating_sub(evictions(&self.confirmed));
+        }
+        self.confirmed = info.clone();
+        Ok(())
+    }
+
     /// Waits for the batch in flight, and sends the next one.
     fn send_batch(&mut self) -> Outcome {
         let sent = mem::take(&mut self.in_flight);
@@ -151,6 +172,11 @@ impl Target {
 
     fn send(&mut self, batch: &[Command]) -> Outcome {
         let Some(first) = batch.first() else { return Ok(()) };
+        // Once the batch is sent, a closed connection would leave its outcome unknown.
+        if self.connection.is_closed() {
+            self.connection = self.connection.reopen(Instant::now())?;
+            self.confirm()?;
+        }
         let (mut out, mut database) = (encode(&select(first.database)), first.database);
         out.extend(if batch.len() > 1 { encode(&request!["MULTI"]) } else { Vec::new() });
         for command in batch {
@@ -169,16 +195,19 @@ impl Target {
         let has_select = |at: usize| at > 0 && batch[at - 1].database != batch[at].database;
         let queued =
             if batch.len() > 1 { 1 + batch.len() + (0..batch.len()).filter(|at| has_select(*at)).count() } else { 0 };
-        if let Some(error) = error_text(&self.connection.receive()?) {
-            return Err(self.connection.server.refused(b"SELECT", &error));
-        }
-        for at in 0..queued {
-            // `EXEC` reports the errors of queued commands. Without `MULTI`, however, they have been executed.
-            if let Some(error) = error_text(&self.connection.receive()?).filter(|_| at == 0) {
-                return Err(self.connection.server.refused(b"MULTI", &error));
-            }
+        let mut errors = Vec::new();
+        for _ in 0..=queued {
+            errors.push(error_text(&self.connection.receive()?));
         }
         let reply = self.connection.receive()?;
+        // After a failed `SELECT` or `MULTI`, the commands run in another database or one by one, unless they fail too.
+        if let Some(error) = errors.iter().take(2).flatten().next() {
+            let had_no_effect = errors.iter().skip(1).all(Option::is_some) && error_text(&reply).is_some();
+            if had_no_effect && self.connection.is_transient(error) {
+                return Ok(Err(error.clone()));
+            }
+            return Err(self.connection.server.refused(if errors[0].is_some() { b"SELECT" } else { b"MULTI" }, error));
+        }
         Ok(match (error_text(&reply), reply) {
             (Some(error), _) => Err(error),
             (None, reply) if queued == 0 => Ok(vec![reply]),
@@ -192,29 +221,35 @@ impl Target {
 
     /// Reads the replies to a batch that has been sent, and sends it again if it had no effect.
     fn settle(&mut self, batch: &[Command]) -> Outcome {
-        let started = Instant::now();
+        let mut first_failure = None;
         while let Some(first) = batch.first() {
             let error = match self.receive(batch)? {
-                Ok(replies) => return batch.iter().zip(replies).try_for_each(|(it, reply)| self.check(it, &reply)),
+                Ok(replies) => {
+                    // Redis replicates asynchronously, so a successor must prove that it has reached this position.
+                    if !self.is_coracle {
+                        let earlier = self.confirmed.clone();
+                        self.confirm()?;
+                        if !self.confirmed.is_same_process(&earlier) {
+                            return Err(self.connection.server.lost("its successor may lack the last writes"));
+                        }
+                    }
+                    return batch.iter().zip(replies).try_for_each(|(it, reply)| self.check(it, &reply));
+                }
                 Err(error) => error,
             };
             let failure = self.connection.server.refused(b"a write", &error);
-            match failure.code {
-                Code::Unavailable if started.elapsed() < self.connection.server.timeout => {
-                    thread::sleep(RETRY_PAUSE);
-                    // A node closes the connection after some of these errors.
-                    self.connection = self.connection.server.connect()?;
-                    self.send(batch)?;
-                }
-                _ if is_fatal(&error) => return Err(failure),
-                _ if batch.len() == 1 => return self.reject(first, error),
+            if self.connection.is_transient(&error) {
+                self.connection.recover(failure, &mut first_failure)?;
+                self.confirm()?;
+                self.send(batch)?;
+            } else if is_fatal(&error) {
+                return Err(failure);
+            } else if batch.len() == 1 {
+                return self.reject(first, error);
+            } else {
                 // Either one command is invalid, or all together exceed a limit.
-                _ => {
-                    let (front, back) = batch.split_at(batch.len() / 2);
-                    return [front, back]
-                        .into_iter()
-                        .try_for_each(|half| self.send(half).and_then(|()| self.settle(half)));
-                }
+                let (front, back) = batch.split_at(batch.len() / 2);
+                return [front, back].into_iter().try_for_each(|half| self.send(half).and_then(|()| self.settle(half)));
             }
         }
         Ok(())

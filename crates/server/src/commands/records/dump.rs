@@ -4,7 +4,6 @@ use std::{
     io::{self, IsTerminal},
     mem,
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
@@ -13,17 +12,15 @@ use clap::Args;
 use coracle::level::{
     Error, KeyRange, Level, ReadAt, Revision, Scan, Snapshot,
     procedure::{client_ranges, is_client_key},
-    store::{Kv, WriteRequest, WriteResponse},
 };
 use coracle_redis::copy::{Collection, Row};
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::{task::JoinHandle, time::sleep};
 
 use super::{
-    Format, Record,
+    Format, Record, View,
     collections::{log_time, warn_of_forged_head},
     resume::StateFile,
 };
@@ -65,10 +62,6 @@ pub(crate) struct DumpArgs {
     pub(crate) resume: Option<PathBuf>,
 }
 
-/// Time that the revision stays pinned after an interruption.
-const HOLD: Duration = Duration::from_secs(600);
-/// Interval between pin renewals, which continue while the output is blocked.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of records, and about the maximum size, that are written at once.
 const CHUNK_RECORDS: usize = 1000;
 const CHUNK_BYTES: usize = 1 << 20;
@@ -84,6 +77,7 @@ pub(super) const CSV_HEAD: &str = "\u{feff}key,value,ttl_ms\n";
 struct Progress {
     /// Format and range, which must be the same for all attempts.
     options: String,
+    cluster: Option<u64>,
     revision: u64,
     /// Last key in the file.
     last_key: Option<String>,
@@ -111,9 +105,11 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
         let text = "cannot resume: the interrupted dump used a different format or range";
         return Err(Failure::new(Code::Usage, text).hint("Delete the --resume file to start over."));
     }
-    let level = connect::level(cluster)?;
+    let client = connect::client(cluster)?;
+    let id = state.check_cluster(&client, recorded.as_ref().and_then(|it| it.cluster), cluster.timeout()).await?;
+    let level = connect::level_on(client, cluster.timeout());
     let output = Output::open(file.as_deref(), recorded.as_ref().map_or(0, |progress| progress.bytes), MODE)?;
-    let view = match View::open(&level, recorded.as_ref(), &state).await {
+    let view = match open_view(&level, recorded.as_ref(), &state).await {
         Ok(view) => view,
         Err(failure) => {
             if recorded.is_none() {
@@ -123,7 +119,7 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
         }
     };
     let revision = view.snapshot.revision().0;
-    let progress = recorded.unwrap_or_else(|| Progress { options, revision, ..Progress::default() });
+    let progress = recorded.unwrap_or_else(|| Progress { options, cluster: id, revision, ..Progress::default() });
     let mut dump = Dump { format, progress, output, state };
     let written = dump.write_range(&level, &view.snapshot, range).await;
     let can_continue = written.is_err() && dump.state.0.is_some();
@@ -147,70 +143,22 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))
 }
 
-/// The cluster's data at one revision, which stays pinned until this is released, and for a while after an
-/// interruption.
-struct View {
-    snapshot: Snapshot,
-    /// Task that renews the pin on all nodes. `None` in cluster format 1, where only one node keeps the revision.
-    renewals: Option<JoinHandle<()>>,
-}
-
-impl View {
-    /// Pins the newest revision, or reopens an interrupted dump's revision.
-    async fn open(level: &Level, recorded: Option<&Progress>, state: &StateFile) -> Outcome<View> {
-        match pin(level.kv(), recorded.map(|progress| Revision(progress.revision))).await {
-            Ok(revision) => {
-                let renewals = tokio::spawn(renew(Arc::clone(level.kv()), revision));
-                Ok(View { snapshot: (*level.pinned(revision)).clone(), renewals: Some(renewals) })
-            }
-            Err(Error::Unsupported(_)) if state.0.is_none() => {
-                Ok(View { snapshot: level.snapshot().await?, renewals: None })
-            }
-            Err(error @ Error::SnapshotGone(_)) => {
-                let text = format!("cannot resume the interrupted dump: {error}");
-                Err(Failure::new(Code::NotFound, text).hint("Delete the --resume file to start over."))
-            }
-            // A pin changes no data, so a retry is harmless.
-            Err(Error::Unknown(reason) | Error::Unavailable(reason)) => Err(Failure::from(Error::Unavailable(reason))
-                .note("Without a quorum, you can still export one node's data with `coracle scan --json --consistency stale`.")),
-            Err(error) => Err(error.into()),
+/// Pins the newest revision, or reopens an interrupted dump's revision.
+async fn open_view(level: &Level, recorded: Option<&Progress>, state: &StateFile) -> Outcome<View> {
+    let view = match state.0 {
+        Some(_) => View::replicated(level, recorded.map(|progress| Revision(progress.revision))).await,
+        None => View::latest(level).await,
+    };
+    match view {
+        Ok(view) => Ok(view),
+        Err(error @ Error::SnapshotGone(_)) => {
+            let text = format!("cannot resume the interrupted dump: {error}");
+            Err(Failure::new(Code::NotFound, text).hint("Delete the --resume file to start over."))
         }
-    }
-
-    async fn release(self, level: &Level) {
-        // After an error, the revision stays pinned until the pin expires.
-        let _ = match self.renewals {
-            Some(renewals) => {
-                renewals.abort();
-                level.kv().update(WriteRequest::Unpin(self.snapshot.revision()), None).await.map(drop)
-            }
-            None => self.snapshot.release().await,
-        };
-    }
-}
-
-/// Pins the newest revision on all nodes, or renews the pin on `revision`.
-///
-/// [`Level::pin`] would open a session, which requires write permission. A retry is harmless, because a second pin
-/// simply expires.
-async fn pin(kv: &Arc<dyn Kv>, revision: Option<Revision>) -> Result<Revision, Error> {
-    let update = WriteRequest::Pin { hold: HOLD, revision };
-    let mut pinned = kv.update(update.clone(), None).await;
-    if pinned.as_ref().is_err_and(Error::has_unknown_outcome) {
-        pinned = kv.update(update, None).await;
-    }
-    match pinned? {
-        WriteResponse::Pinned(revision) => Ok(revision),
-        _ => Err(connect::mismatched()),
-    }
-}
-
-/// Keeps the revision pinned while the dump runs.
-async fn renew(kv: Arc<dyn Kv>, revision: Revision) {
-    loop {
-        sleep(RENEWAL_INTERVAL).await;
-        // The next read reports any persistent error.
-        let _ = pin(&kv, Some(revision)).await;
+        // A pin changes no data, so a retry is harmless.
+        Err(Error::Unknown(reason) | Error::Unavailable(reason)) => Err(Failure::from(Error::Unavailable(reason))
+            .note("Without a quorum, you can still export one node's data with `coracle scan --json --consistency stale`.")),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -270,6 +218,7 @@ impl Dump {
                 && !has_claims(snapshot, collection).await?
             {
                 warn_of_forged_head(&record.key);
+                self.progress.keys -= 1;
                 continue;
             }
             lines.push_str(&line(self.format, &record));

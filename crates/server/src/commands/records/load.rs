@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashSet,
-    hash::{BuildHasher, RandomState},
+    hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState},
     io::Read,
     mem,
     path::{Path, PathBuf},
@@ -102,6 +102,9 @@ impl Repeats {
 /// Saved progress for resuming a load.
 #[derive(Debug, Default, Deserialize, Serialize)]
 struct Progress {
+    cluster: Option<u64>,
+    /// The hash of the plain records up to `line`. Another build may compute another hash, and then has to start over.
+    hash: Option<u64>,
     /// The last stored line's number and key.
     line: u64,
     key: String,
@@ -118,19 +121,22 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
     let Input { name, reader, bytes } = Input::open(args.file.as_deref().unwrap_or(Path::new("-")))?;
     let mut records = Records::open(TextReader::new(reader, &name, args.encoding)?, &name, &args)?;
     let state = StateFile(args.resume);
-    let progress: Progress = state.read()?.unwrap_or_default();
-    let level = connect::level(cluster)?;
+    let mut progress: Progress = state.read()?.unwrap_or_default();
+    let client = connect::client(cluster)?;
+    progress.cluster = state.check_cluster(&client, progress.cluster, cluster.timeout()).await?;
+    let level = connect::level_on(client, cluster.timeout());
     let mut load = Load {
         level,
         state,
         progress,
         spool: Spool::default(),
         repeats: Repeats::default(),
+        hasher: DefaultHasher::new(),
         rejections: Vec::new(),
         bar: progress::of_file(bytes),
     };
     let loaded = load.store_all(&mut records, &name).await;
-    let Load { level, state, progress, spool, repeats, rejections, bar } = load;
+    let Load { level, state, progress, spool, repeats, rejections, bar, .. } = load;
     let Progress { stored, internal, rejected, .. } = progress;
     bar.finish_and_clear();
     connect::close(level).await;
@@ -177,6 +183,7 @@ struct Load {
     progress: Progress,
     spool: Spool,
     repeats: Repeats,
+    hasher: DefaultHasher,
     rejections: Vec<Json>,
     bar: ProgressBar,
 }
@@ -252,9 +259,14 @@ impl Load {
                         && let Some(record) = self.spool.add(line.number, record)?
                     {
                         self.repeats.add(line.number, &record.key);
+                        record.hash(&mut self.hasher);
                     }
                     if line.number == *last {
-                        return Ok(());
+                        if self.progress.hash.is_none_or(|hash| hash == self.hasher.finish()) {
+                            return Ok(());
+                        }
+                        let text = format!("cannot resume: {name} has changed in the lines up to {last}");
+                        return Err(Failure::new(Code::Usage, text).hint("Delete the --resume file to start over."));
                     }
                 }
                 _ => {
@@ -270,6 +282,7 @@ impl Load {
     async fn store(&mut self, records: Vec<(u64, Record)>) -> Outcome {
         let Some((line, last)) = records.last() else { return Ok(()) };
         let (line, key) = (*line, text::json(&last.key));
+        records.iter().for_each(|(_, record)| record.hash(&mut self.hasher));
         let mut waiting = vec![records];
         while let Some(mut records) = waiting.pop() {
             match self.level.write(batch(&records)).await {
@@ -290,6 +303,7 @@ impl Load {
             }
         }
         (self.progress.line, self.progress.key) = (line, key);
+        self.progress.hash = Some(self.hasher.finish());
         self.state.write(&self.progress)
     }
 

@@ -9,6 +9,7 @@ mod resume;
 mod spool;
 #[cfg(test)]
 mod tests;
+mod view;
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ pub(crate) use self::{
     dump::{DumpArgs, dump},
     load::{LoadArgs, load},
     spool::Spool,
+    view::View,
 };
 
 /// Maximum size of an NDJSON line or a CSV row. The largest key and value fit, even if each byte becomes `\u0000`.
@@ -36,7 +38,7 @@ pub(crate) enum Format {
 }
 
 /// A key and its value, as they appear in a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Record {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,

@@ -1,7 +1,13 @@
 //! A progress file, from which an interrupted command resumes.
 
-use std::{fs, io::ErrorKind, path::PathBuf};
+use std::{
+    fs,
+    io::ErrorKind,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
+use coracle::{client::Client, level::Error};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -11,6 +17,8 @@ use crate::{
         input,
     },
 };
+
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The `--resume` file, if the user has named one.
 pub(super) struct StateFile(pub(super) Option<PathBuf>);
@@ -24,6 +32,24 @@ impl StateFile {
             let text = format!("{} is not a --resume file for this command: {error}", path.display());
             Failure::new(Code::Usage, text).hint("Pass another file to --resume, or delete this one to start over.")
         })
+    }
+
+    /// Returns the cluster ID to record. Fails if the progress so far was made on another cluster.
+    pub(super) async fn check_cluster(
+        &self,
+        client: &Client,
+        recorded: Option<u64>,
+        timeout: Duration,
+    ) -> Outcome<Option<u64>> {
+        if self.0.is_none() {
+            return Ok(None);
+        }
+        let id = cluster_id(client, timeout).await?;
+        if recorded.is_none_or(|recorded| recorded == id) {
+            return Ok(Some(id));
+        }
+        Err(Failure::new(Code::Usage, "cannot resume: the interrupted command used another cluster")
+            .hint("Check --endpoints, or delete the --resume file to start over."))
     }
 
     /// Replaces the recorded progress.
@@ -45,5 +71,23 @@ impl StateFile {
             }
             _ => Ok(()),
         }
+    }
+}
+
+async fn cluster_id(client: &Client, timeout: Duration) -> Result<u64, Error> {
+    let started = Instant::now();
+    let mut failure = Error::Unavailable("no node belongs to a cluster".to_owned());
+    loop {
+        for view in client.statuses().await {
+            match view.status.map(|status| status.cluster_id) {
+                Ok(Some(id)) => return Ok(id),
+                Err(error) if matches!(failure, Error::Unavailable(_)) => failure = error,
+                _ => {}
+            }
+        }
+        if !matches!(failure, Error::Unavailable(_)) || started.elapsed() >= timeout {
+            return Err(failure);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use coracle::{
     StorageUrl,
-    client::{Credentials, address_endpoint},
+    client::Credentials,
     level::{LeaseId, Revision, Value, history::Record, machine::BackupWriter},
 };
-use coracle_etcd::{Client, Code as StatusCode, Status, pb};
+use coracle_etcd::{Code as StatusCode, Status, pb};
 use tempfile::NamedTempFile;
 
 use super::{LossArgs, RestoreArgs, RevisionArgs, restore};
 use crate::{
     commands::{
-        migrate::{self, ImportRedisArgs},
+        migrate::{self, Etcd, ImportRedisArgs},
         progress,
         records::{self, LoadArgs},
     },
@@ -60,7 +60,7 @@ enum Source {
     /// Copy the keys and leases of a running etcd
     #[command(after_help = HELP)]
     Etcd {
-        /// etcd's client addresses. The first one that responds is used
+        /// etcd's client addresses. If one member fails, the next is used
         #[arg(value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse::endpoint_or_url, required = true, num_args = 1)]
         addresses: Vec<String>,
         /// Storage for the new cluster's first node, as in `coracle serve`. Default: ./coracle-data
@@ -78,22 +78,12 @@ pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
         Some(Source::Redis(redis)) => return migrate::import_redis(args, &redis),
         None => return records::load(args, import.file).await,
     };
-    let mut failures = Vec::new();
-    for address in &addresses {
-        match open(args, address).await {
-            Ok((client, first)) => {
-                let backup = copy(&client, first).await?;
-                let (backup, start) = (backup.path().display().to_string(), RevisionArgs::default());
-                restore(args, RestoreArgs { backup, storage, cluster, start, prefix: None, loss: LossArgs::default() })
-                    .await?;
-                out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
-                return Ok(());
-            }
-            Err(failure) if failure.code != Code::Unavailable => return Err(failure),
-            Err(failure) => failures.push(format!("{address}: {}", failure.message)),
-        }
-    }
-    Err(Failure::new(Code::Unavailable, format!("cannot read from etcd: {}", failures.join("; "))))
+    let file = copy(&mut open(args, &addresses)?).await?;
+    let backup = file.path().display().to_string();
+    let start = RevisionArgs::default();
+    restore(args, RestoreArgs { backup, storage, cluster, start, prefix: None, loss: LossArgs::default() }).await?;
+    out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
+    Ok(())
 }
 
 fn failed(status: Status) -> Failure {
@@ -103,7 +93,7 @@ fn failed(status: Status) -> Failure {
     );
     Failure::new(
         if is_refused { Code::Refused } else { Code::Unavailable },
-        status.message().escape_debug().to_string(),
+        format!("cannot read from etcd: {}", status.message().escape_debug()),
     )
 }
 
@@ -117,29 +107,23 @@ fn page(from: Bytes, revision: i64) -> pb::RangeRequest {
     }
 }
 
-/// Connects to a member, and reads the first page.
-async fn open(args: &ClusterArgs, address: &str) -> Outcome<(Client, pb::RangeResponse)> {
+fn open(args: &ClusterArgs, addresses: &[String]) -> Outcome<Etcd> {
     let timeout = args.timeout_or(REQUEST_TIMEOUT);
     let options = connect::options(args, timeout)?;
-    if address.starts_with(HTTPS) && options.tls.is_none() {
+    if addresses.iter().any(|address| address.starts_with(HTTPS)) && options.tls.is_none() {
         return Err(Failure::new(Code::Usage, "an https:// address requires --tls-ca"));
     }
-    if let Some(Credentials::Token(_)) = options.credentials {
-        return Err(Failure::new(Code::Usage, "etcd requires credentials in the form USER:PASSWORD"));
-    }
-    let address = address.trim_start_matches(HTTPS);
-    let endpoint =
-        address_endpoint(address, &options).map_err(|error| Failure::new(Code::Configuration, error.to_string()))?;
-    let mut client = Client::new(endpoint.connect_timeout(options.connect).timeout(timeout).connect_lazy());
-    if let Some(Credentials::Password { user, password }) = options.credentials {
-        client.authenticate(user, password).await.map_err(failed)?;
-    }
-    let first = client.call("kv/range", page(Bytes::from_static(b"\0"), 0)).await.map_err(failed)?;
-    Ok((client, first))
+    let login = match options.credentials.clone() {
+        None => None,
+        Some(Credentials::Password { user, password }) => Some((user, password)),
+        Some(_) => return Err(Failure::new(Code::Usage, "etcd requires credentials in the form USER:PASSWORD")),
+    };
+    Etcd::new(addresses, &options, login, timeout)
 }
 
 /// Writes all keys at the first page's revision to a temporary backup.
-async fn copy(client: &Client, mut response: pb::RangeResponse) -> Outcome<NamedTempFile> {
+async fn copy(etcd: &mut Etcd) -> Outcome<NamedTempFile> {
+    let mut response = etcd.range(page(Bytes::from_static(b"\0"), 0)).await.map_err(failed)?;
     let cannot_write = |error| Failure::io("cannot write a temporary file", &error);
     let revision = response.header.map_or(0, |header| header.revision);
     let (mut file, mut leases) = (NamedTempFile::new().map_err(cannot_write)?, BTreeSet::new());
@@ -158,18 +142,20 @@ async fn copy(client: &Client, mut response: pb::RangeResponse) -> Outcome<Named
             bar.inc(1);
         }
         let Some(next) = next else { break };
-        response = client.call("kv/range", page(next, revision)).await.map_err(failed)?;
+        response = etcd.range(page(next, revision)).await.map_err(failed)?;
     }
     let listed: pb::LeaseLeasesResponse =
-        client.call("lease/leases", pb::LeaseLeasesRequest {}).await.map_err(failed)?;
+        etcd.retry(async |it| it.call("lease/leases", pb::LeaseLeasesRequest {}).await).await.map_err(failed)?;
     leases.extend(listed.leases.iter().map(|lease| LeaseId(lease.id.cast_unsigned())));
     let mut ttls = BTreeMap::new();
     for id in leases {
         let request = pb::LeaseTimeToLiveRequest { id: id.0.cast_signed(), keys: false };
-        let lease: pb::LeaseTimeToLiveResponse = client.call("lease/timetolive", request).await.map_err(failed)?;
+        let lease: pb::LeaseTimeToLiveResponse =
+            etcd.retry(async |it| it.call("lease/timetolive", request).await).await.map_err(failed)?;
         // A lease that has expired since the copied revision expires again, with its keys, a second after startup.
         ttls.insert(id, Duration::from_secs(lease.granted_ttl.max(1).unsigned_abs()));
     }
+    etcd.confirm().await.map_err(failed)?;
     bar.finish_and_clear();
     file.write_all(&backup.finish(&ttls)).map_err(cannot_write)?;
     Ok(file)

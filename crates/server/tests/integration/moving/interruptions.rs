@@ -1,0 +1,303 @@
+//! Copies during which a server fails over, restarts or drops its clients.
+
+use std::{
+    io::{self, Read},
+    net::{Shutdown, TcpStream},
+    sync::Arc,
+    thread,
+};
+
+use parking_lot::Mutex;
+
+use super::*;
+
+/// A proxy's reaction to the bytes that pass through it.
+#[derive(PartialEq)]
+enum Action {
+    Forward,
+    Swallow,
+    Close,
+}
+
+type Rule = Arc<Mutex<dyn FnMut(&mut Vec<u8>) -> Action + Send>>;
+
+/// A proxy that does not tell its clients when the server has closed a connection.
+struct Proxy {
+    address: String,
+    server: Arc<Mutex<String>>,
+    clients: Arc<Mutex<Vec<TcpStream>>>,
+}
+
+impl Proxy {
+    fn start(server: &str, rule: impl FnMut(&mut Vec<u8>) -> Action + Send + 'static) -> Proxy {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let server = Arc::new(Mutex::new(server.to_owned()));
+        let clients = Arc::new(Mutex::new(Vec::new()));
+        let proxy = Proxy { address, server: server.clone(), clients: clients.clone() };
+        let rule: Rule = Arc::new(Mutex::new(rule));
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let Ok(upstream) = TcpStream::connect(&*server.lock()) else { continue };
+                clients.lock().push(client.try_clone().unwrap());
+                for ends in [[&client, &upstream], [&upstream, &client]] {
+                    let ends = ends.map(|end| end.try_clone().unwrap());
+                    let rule = rule.clone();
+                    thread::spawn(move || pump(ends, &rule));
+                }
+            }
+        });
+        proxy
+    }
+
+    /// Calls `act` for the first bytes that contain `marker`.
+    fn once(server: &str, marker: &'static str, act: impl FnOnce() -> Action + Send + 'static) -> Proxy {
+        let mut act = Some(act);
+        Proxy::start(server, move |bytes| {
+            act.take_if(|_| find(bytes, marker).is_some()).map_or(Action::Forward, |act| act())
+        })
+    }
+
+    fn close_connections(&self) {
+        self.clients.lock().drain(..).for_each(|client| _ = client.shutdown(Shutdown::Both));
+    }
+}
+
+fn find(bytes: &[u8], marker: &str) -> Option<usize> {
+    bytes.windows(marker.len()).position(|window| window == marker.as_bytes())
+}
+
+fn pump([mut from, mut to]: [TcpStream; 2], rule: &Rule) -> io::Result<()> {
+    let mut buffer = vec![0; 1 << 16];
+    let mut action = Action::Forward;
+    while let len @ 1.. = from.read(&mut buffer)? {
+        let mut bytes = buffer[..len].to_vec();
+        if action == Action::Forward {
+            action = rule.lock()(&mut bytes);
+        }
+        match action {
+            Action::Forward => to.write_all(&bytes)?,
+            Action::Swallow => {}
+            Action::Close => return from.shutdown(Shutdown::Both).and(to.shutdown(Shutdown::Both)),
+        }
+    }
+    Ok(())
+}
+
+fn wait_for_info(server: &mut Port, text: &str) {
+    wait_until(text, || server.query::<String>("INFO").contains(text));
+}
+
+fn start_replica(master: &str) -> (Port, (Process, TempDir)) {
+    let (mut replica, server) = start_redis();
+    replica.run(&[&format!("REPLICAOF {}", master.replace(':', " "))]);
+    wait_for_info(&mut replica, "master_link_status:up");
+    (replica, server)
+}
+
+fn switch_over(mut importer: Process) -> Option<i32> {
+    kill_process(Pid::from_child(&importer.0), Signal::INT).unwrap();
+    importer.0.wait().unwrap().code()
+}
+
+#[test]
+fn silently_restarted_source_fails_the_switch_over_without_another_snapshot() {
+    let (source, server) = start_redis();
+    let (mut restarted, _server) = start_redis();
+    let (port, _node) = start_node();
+    let proxy = Proxy::start(&source.address, |_| Action::Forward);
+    let (importer, ..) = follow_with(&proxy.address, &port.address, &[]);
+    restarted.run(&["SET missed 1"]);
+    proxy.server.lock().clone_from(&restarted.address);
+    drop(server);
+    assert_eq!(switch_over(importer), Some(69));
+    assert!(restarted.query::<String>("INFO").contains("sync_full:0"));
+}
+
+#[test]
+fn switch_over_from_a_lagging_replica_is_incomplete() {
+    let (mut master, _first) = start_redis();
+    let (replica, _second) = start_replica(&Proxy::once(&master.address, "withheld", || Action::Swallow).address);
+    let (port, _node) = start_node();
+    let (importer, ..) = follow_with(&replica.address, &port.address, &["--timeout", "5s"]);
+    master.run(&["SET withheld 1"]);
+    assert_eq!(switch_over(importer), Some(69));
+}
+
+#[test]
+fn failover_never_chooses_the_import_which_continues_after_it() {
+    let (mut master, _first) = start_redis();
+    let (mut port, _node) = start_node();
+    let (importer, ..) = follow(&master, &port);
+    master.run(&["FAILOVER TIMEOUT 100"]);
+    wait_for_info(&mut master, "no-failover");
+    master.run(&["INCR count"]);
+    assert_eq!(master.query::<u64>("WAIT 1 1500"), 0);
+    let (mut replica, _second) = start_replica(&master.address);
+    master.run(&["FAILOVER"]);
+    wait_for_info(&mut replica, "role:master");
+    replica.run(&["INCR count"]);
+    assert_eq!((switch_over(importer), port.query::<u64>("GET count")), (Some(0), 2));
+}
+
+#[test]
+fn wait_counts_the_import_on_request() {
+    let (mut source, _server) = start_redis();
+    let (mut port, _node) = start_node();
+    let _importer = follow_with(&source.address, &port.address, &["--count-for-wait"]);
+    source.run(&["SET key 1"]);
+    assert_eq!([source.query::<u64>("WAIT 1 60000"), port.query("GET key")], [1, 1]);
+}
+
+#[test]
+fn source_does_not_wait_for_the_import_when_it_shuts_down() {
+    let (mut source, (mut server, _directory)) = start_redis();
+    let (port, _node) = start_node();
+    let _importer = follow(&source, &port);
+    source.run(&["CONFIG SET shutdown-timeout 3600", "SET key 1"]);
+    kill_process(Pid::from_child(&server.0), Signal::TERM).unwrap();
+    wait_until("the source exits", || server.0.try_wait().unwrap().is_some());
+}
+
+#[test]
+fn idle_import_reconnects_only_to_the_same_cluster() {
+    for (is_replaced, code) in [(false, 0), (true, 69)] {
+        let (mut source, _server) = start_redis();
+        let (mut port, _node) = start_node();
+        let proxy = Proxy::start(&port.address, |_| Action::Forward);
+        let (importer, ..) = follow_with(&source.address, &proxy.address, &[]);
+        let other = is_replaced.then(start_node).inspect(|(other, _)| proxy.server.lock().clone_from(&other.address));
+        proxy.close_connections();
+        source.run(&["SET key 1"]);
+        assert_eq!((switch_over(importer), port.query::<bool>("EXISTS key")), (Some(code), other.is_none()));
+    }
+}
+
+#[test]
+fn export_survives_a_lost_source_connection_and_a_failover_of_its_target() {
+    let (mut port, _node) = start_node();
+    let (mut master, _first) = start_redis();
+    let (mut replica, _second) = start_replica(&master.address);
+    port.run(&["RPUSH first a", "SELECT 2", "RPUSH marker a", "RPUSH third a"]);
+    let source = Proxy::once(&port.address, "marker", || Action::Close);
+    let target = Proxy::once(&master.address.clone(), "marker", move || {
+        master.run(&["FAILOVER"]);
+        wait_for_info(&mut master, "master_link_status:up");
+        Action::Forward
+    });
+    let (code, _, err) = run(&["export", "redis", &target.address, "--from", &source.address]);
+    assert_eq!((code, replica.query::<u64>("LLEN first")), (0, 1), "{err}");
+    replica.run(&["SELECT 2"]);
+    assert_eq!([replica.query::<u64>("LLEN marker"), replica.query("LLEN third")], [1, 1]);
+}
+
+#[test]
+fn export_authenticates_again_after_it_was_logged_out() {
+    let (mut port, _node) = start_node();
+    let (mut back, (_server, directory)) = start_redis();
+    let password = directory.path().join("password").display().to_string();
+    fs::write(&password, "secret").unwrap();
+    back.run(&["CONFIG SET requirepass secret"]);
+    port.run(&["RPUSH first a", "RPUSH marker a"]);
+    let mut is_logged_out = false;
+    let proxy = Proxy::start(&back.address, move |bytes| {
+        if !is_logged_out && find(bytes, "MULTI").is_some() {
+            is_logged_out = true;
+            bytes.splice(..0, *b"RESET\r\n");
+        } else if bytes.starts_with(b"+RESET\r\n") {
+            bytes.drain(..8);
+        }
+        Action::Forward
+    });
+    let (code, _, err) =
+        run(&["export", "redis", &proxy.address, "--from", &port.address, "--remote-credentials", &password]);
+    assert_eq!((code, back.query::<u64>("LLEN marker")), (0, 1), "{err}");
+}
+
+#[test]
+fn export_to_etcd_survives_a_lost_connection_and_a_revoked_token() {
+    let (_, node) = start_node();
+    let (_, etcd) = start_node();
+    let folder = tempfile::tempdir().unwrap();
+    let [password, login] = ["password", "login"].map(|name| folder.path().join(name).display().to_string());
+    fs::write(&password, "long secret").unwrap();
+    fs::write(&login, "ada:long secret").unwrap();
+    etcd.ok(&["user", "add", "ada", "--role", "admin", "--password-file", &password, "--timeout", "60s"]);
+    node.ok(&["put", "marker", "1"]);
+    node.ok(&["put", "leased", "1", "--lease", node.ok(&["lease", "grant", "1h"]).trim()]);
+    let mut change = coracle(&["user", "change", "ada", "--password-file", &password, "--timeout", "60s"]);
+    change.args(["--endpoints", &etcd.api, "--credentials", &login]);
+    let revoking = Proxy::once(&etcd.api, "marker", move || {
+        assert!(change.status().unwrap().success());
+        Action::Forward
+    });
+    let lossy = Proxy::once(&revoking.address, "leased", || Action::Close);
+    node.ok(&["export", "etcd", &lossy.address, "--remote-credentials", &login]);
+    assert_eq!(etcd.ok(&["get", "leased", "--credentials", &login, "--timeout", "60s"]), "1");
+}
+
+#[test]
+fn export_to_etcd_names_a_key_whose_lease_has_ended_meanwhile() {
+    let (_, node) = start_node();
+    let (_, etcd) = start_node();
+    let [early, late] = ["2h", "1h"].map(|ttl| node.ok(&["lease", "grant", ttl]).trim().to_owned());
+    node.ok(&["put", "early", "1", "--lease", &early]);
+    // These values fill the first transaction.
+    (0..11).for_each(|key| _ = node.ok(&["put", &key.to_string(), &"x".repeat(100_000), "--lease", &late]));
+    node.ok(&["put", "marker", "1", "--lease", &late]);
+    let mut revoke = coracle(&["lease", "revoke", &early, "--endpoints", &etcd.api]);
+    let proxy = Proxy::once(&etcd.api, "marker", move || {
+        assert!(revoke.status().unwrap().success());
+        Action::Forward
+    });
+    let (code, _, err) = node.run(&["export", "etcd", &proxy.address]);
+    assert!(code == 65 && err.contains("\"early\": deleted in etcd"), "{code} {err}");
+}
+
+#[test]
+fn import_from_etcd_continues_only_with_the_same_cluster() {
+    let (mut port, etcd) = start_node();
+    let (_, other) = start_node();
+    // The marker is on the second page.
+    port.script("for n = 1, 2000 do redis.call('set', n, '') end");
+    port.run(&["SET marker 1"]);
+    (0..20).for_each(|_| _ = other.ok(&["put", "other", ""]));
+    for (next, expected) in [(&etcd, 0), (&other, 69)] {
+        let folder = tempfile::tempdir().unwrap();
+        let members = format!("{},{}", Proxy::once(&etcd.api, "marker", || Action::Close).address, next.api);
+        let (code, out, err) =
+            run(&["import", "etcd", &members, "--storage", &format!("file:{}", folder.path().display())]);
+        assert_eq!((code, out.contains("001 keys")), (expected, expected == 0), "{out}{err}");
+    }
+}
+
+#[test]
+fn backup_starts_again_if_its_stream_breaks() {
+    let (mut port, node) = start_node();
+    port.script("redis.call('set', 'key', string.rep('x', 500000) .. string.rep('kermar', 3))");
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup").display().to_string();
+    let proxy = Proxy::once(&node.api, "marker", || Action::Close);
+    let (code, out, err) = run(&["backup", &file, "--endpoints", &proxy.address, "--no-member-refresh"]);
+    assert!(code == 0 && out.contains("1 key"), "{out}{err}");
+}
+
+#[test]
+fn load_resumes_only_with_the_same_cluster_and_input() {
+    let (_, node) = start_node();
+    let (_, other) = start_node();
+    let folder = tempfile::tempdir().unwrap();
+    let [file, state] = ["input", "state"].map(|name| folder.path().join(name).display().to_string());
+    let lines: String = (0..1200).map(|key| format!("{{\"key\":\"{key}\",\"value\":\"{:x<1100}\"}}\n", "")).collect();
+    let mut command = coracle(&["load", "--resume", &state, "--endpoints", &node.api]);
+    let mut first = Process(command.stdin(Stdio::piped()).spawn().unwrap());
+    first.0.stdin.as_mut().unwrap().write_all(lines.as_bytes()).unwrap();
+    wait_until("the first batch is recorded", || Path::new(&state).exists());
+    drop(first);
+    for (target, input, expected) in [(&other, &lines, 2), (&node, &lines.replacen('x', "y", 1), 2), (&node, &lines, 0)]
+    {
+        fs::write(&file, input).unwrap();
+        let (code, _, err) = target.run(&["load", &file, "--resume", &state]);
+        assert_eq!(code, expected, "{err}");
+    }
+}
