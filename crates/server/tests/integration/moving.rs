@@ -29,6 +29,7 @@ struct Port {
 impl Port {
     fn connect(address: &str) -> Option<Port> {
         let connection = redis::Client::open(format!("redis://{address}")).ok()?.get_connection().ok()?;
+        connection.set_read_timeout(Some(coracle_wait::TIMEOUT)).ok()?;
         Some(Port { address: address.to_owned(), connection })
     }
 
