@@ -40,6 +40,13 @@ pub fn open_log(path: &Path) -> Result<Arc<dyn LogStore>> {
     Ok(Arc::new(FileLog::open(Arc::new(ReadOnlyDisk(directory)), options, true)?))
 }
 
+/// Returns whether the store at `path` has a usable durability mark. Without one, a log that has lost its last blocks
+/// looks like a shorter log.
+pub fn has_durability_mark(path: &Path) -> bool {
+    let file = files::read(&path.join("log").join(mark::NAME)).ok().flatten().unwrap_or_default();
+    mark::is_intact(&file) && mark::durable_in(&file) > 0
+}
+
 /// Verifies a stopped store's identity, all its snapshots, its durability mark, and both copies of each header in its
 /// log. Returns an error for each damaged file. Entries and key-value data are verified when they are read.
 ///

@@ -226,6 +226,9 @@ fn older_copy_of_a_damaged_directory_proves_nothing() {
     put("new");
     fs::remove_dir_all(Path::new(&data).join("log")).unwrap();
     assert_eq!(run(&["backup", &backup, "--salvage", "--from", &data, "--donor", &copy]).0, 77);
+    // Without its mark, a log may have been longer.
+    fs::remove_file(Path::new(&copy).join("log/mark")).unwrap();
+    assert_eq!(run(&["backup", &backup, "--salvage", "--from", &copy]).0, 77);
 }
 
 #[test]

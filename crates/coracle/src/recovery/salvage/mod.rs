@@ -145,7 +145,10 @@ impl Sources {
         self.format = self.format.max(membership.map_or(recorded, |membership| membership.format()));
         self.has_other_groups |= identity.iter().flat_map(|it| it.groups()).any(|(group, _)| group != GROUP);
         let node = identity.as_ref().map(|identity| identity.node).or_else(|| log.as_ref()?.only_node());
-        if log.as_ref().is_some_and(Log::has_reliable_end) && !directory.join(Salvage::LOST_WRITES_FILE).exists() {
+        if log.as_ref().is_some_and(Log::has_reliable_end)
+            && inspect::has_durability_mark(directory)
+            && !directory.join(Salvage::LOST_WRITES_FILE).exists()
+        {
             self.witnesses.extend(node);
         } else {
             self.forgetful.push(node);
