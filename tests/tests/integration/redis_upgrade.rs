@@ -12,7 +12,7 @@ use std::{
 
 use coracle::level::procedure::CollectionHead;
 use coracle_tests::{
-    release::{Release, V0_1_1, V0_1_2},
+    release::{Release, V0_1_1, V0_1_2, V0_1_3},
     wait::{eventually, wait_until},
 };
 use parking_lot::Mutex;
@@ -182,4 +182,9 @@ async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn c26_collections_from_0_1_2_survive_an_upgrade_under_queue_traffic() {
     upgrade_under_queue_traffic(V0_1_2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn c26_collections_from_0_1_3_survive_an_upgrade_under_queue_traffic() {
+    upgrade_under_queue_traffic(V0_1_3);
 }

@@ -50,7 +50,7 @@ const END: u8 = 2;
 const FRAME_BYTES: usize = 1 + 4 + 4;
 /// Maximum payload length: one piece plus one maximum-size row. In cluster format 15, only the read limit of 256 MiB
 /// bounds a stored reply.
-const PAYLOAD_BYTES_MAX: usize = 288 << 20;
+pub(super) const PAYLOAD_BYTES_MAX: usize = 288 << 20;
 /// Maximum memory reserved for a frame before its bytes have arrived.
 const RESERVED_BYTES_MAX: usize = 2 << 20;
 /// Maximum piece size, regardless of how much the reader requests.

@@ -10,11 +10,15 @@ use super::{
     Accuracy, PartialState,
     ranges::{END, after, kind, kinds},
 };
-use crate::machine::{collections::garbage::ENDED, format, layout::DATA, past::hidden, snapshot::MAGIC};
+use crate::machine::{
+    collections::garbage::ENDED,
+    format,
+    layout::DATA,
+    past::hidden,
+    snapshot::{MAGIC, PAYLOAD_BYTES_MAX},
+};
 
 const ROWS: u8 = 1;
-/// No frame's payload is longer.
-const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
 
 enum Frame {
     Rows(Page),
@@ -76,7 +80,7 @@ impl PartialState {
 /// each frame's stored checksum, so damage to one payload does not affect the next frame.
 fn next_frame(from: &mut dyn Read, checksum: &mut u32) -> Option<Frame> {
     let head = take(from, 5)?;
-    let len = Some((&head[1..]).get_u32()).filter(|len| *len <= PAYLOAD_BYTES_MAX)?;
+    let len = Some((&head[1..]).get_u32()).filter(|len| *len <= PAYLOAD_BYTES_MAX as u32)?;
     let (payload, stored) = (take(from, len as usize)?, take(from, 4)?);
     let extend = |checksum: u32, bytes: &[u8]| {
         let mut hasher = crc32fast::Hasher::new_with_initial(checksum);
