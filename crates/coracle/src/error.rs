@@ -1,6 +1,6 @@
 //! Builder errors.
 
-use coracle_node::{Configuration, StartError};
+use coracle_node::{Configuration, StartError, StopReason};
 use coracle_storage::StorageError;
 use coracle_transport::AddressError;
 
@@ -66,6 +66,9 @@ pub enum BuildError {
     /// The node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
+    /// The node stopped while it was [replaying its log](crate::Builder::wait_for_replay).
+    #[error("the node stopped during startup: {0}")]
+    Stopped(StopReason),
 }
 
 impl From<Configuration> for BuildError {

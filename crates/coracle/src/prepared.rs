@@ -60,7 +60,8 @@ impl PreparedNode {
                 "bootstrapped a new single-node cluster in {url}; to join an existing cluster instead, restart with --join (Builder::join) and a different --storage"
             );
         }
-        Ok(Node::new(node, changes, kv, space, transport_options))
+        let waits_for_replay = kv.waits_for_replay;
+        Box::pin(Node::new(node, changes, kv, space, transport_options).finish_start(waits_for_replay)).await
     }
 }
 

@@ -119,12 +119,14 @@ fn command(sequence: Option<u64>, encoding: Encoding) -> Bytes {
     Command::Apply { once, version: 1, encoding, payload: &encoded(encoding) }.encode()
 }
 
-fn first_entries() -> [Entry; 4] {
+fn first_entries() -> [Entry; 5] {
     let members = Membership::of_voters([NodeId(1)]).with_format(FORMAT_MAX);
     let commands = [Command::Open(SessionLimits::default()).encode(), command(Some(1), Encoding::Lossless)];
     let [open, first] = commands.map(Entry::command);
     let members = Entry { kind: EntryKind::Membership, data: members.encode() };
-    [members, open, first, Entry::command(encode_comparison_start(false))]
+    // With a newer member, commands are searched for ignored fields.
+    let newer = Entry::command(Command::Announce(NodeId(1), 3).encode());
+    [members, open, first, newer, Entry::command(encode_comparison_start(false))]
 }
 
 fn started() -> Typed<Register> {
@@ -139,6 +141,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let fixture = Fixture { entries: vec![EntryBatch::new(Index(1), Term(1), first_entries())], snapshot };
     let others = [Command::Announce(NodeId(1), 2), Command::Migrate(2), Command::Skip(Index(3))].map(|it| it.encode());
     let commands = [command(Some(2), Encoding::Lossless), command(None, Encoding::Legacy)].into_iter().chain(others);
+    let initial = b"\x81\xa5value\xa4Unit";
+    let commands =
+        commands.chain([Command::Initialize(Index(3), initial).encode(), Command::Declare(initial).encode()]);
     let value = encoded(Encoding::Lossless);
     let queries = [Query::Ask(&value), Query::Reply(SessionId(2), 1), Query::Ineffective(Index(1), Index(9))];
     let mut seeds = vec![(0, value.clone()), (0, encoded(Encoding::Legacy))];

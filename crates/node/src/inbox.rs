@@ -57,6 +57,7 @@ pub(crate) enum Item {
     HandOver(NodeId),
     /// The upcoming snapshot request with this ID only needs to reclaim space.
     Reclaim(RequestId),
+    CompactFirstEntry,
     Refresh(Box<RefreshStep>),
     /// Progress from a query that runs on its own thread.
     LongQuery(Box<QueryStep>),

@@ -1,7 +1,7 @@
 //! Time (C27), size and refusals of the state machine, which its worker shares with the replica.
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
@@ -25,7 +25,7 @@ struct Shared {
     size: AtomicU64,
     is_overdue: AtomicBool,
     is_snapshot_refused: AtomicBool,
-    has_application_failed: AtomicBool,
+    application_failure: OnceLock<String>,
     /// Set by the replica, for queries.
     current: AtomicU64,
 }
@@ -34,8 +34,9 @@ impl Default for StateTime {
     /// Returns the times of a state machine that does not use the time.
     fn default() -> StateTime {
         let [time, deadline, size, current] = [NONE; 4].map(AtomicU64::new);
-        let [is_overdue, is_snapshot_refused, has_application_failed] = [false; 3].map(AtomicBool::new);
-        let shared = Shared { time, deadline, size, is_overdue, is_snapshot_refused, has_application_failed, current };
+        let [is_overdue, is_snapshot_refused] = [false; 2].map(AtomicBool::new);
+        let application_failure = OnceLock::new();
+        let shared = Shared { time, deadline, size, is_overdue, is_snapshot_refused, application_failure, current };
         StateTime(Arc::new(shared))
     }
 }
@@ -84,7 +85,12 @@ impl StateTime {
 
     /// Returns whether the state machine has failed because of [the application](StorageError::Application).
     pub fn has_application_failed(&self) -> bool {
-        self.0.has_application_failed.load(Ordering::Relaxed)
+        self.application_failure().is_some()
+    }
+
+    /// Returns the message of that failure.
+    pub fn application_failure(&self) -> Option<&str> {
+        self.0.application_failure.get().map(String::as_str)
     }
 
     /// Records how a snapshot has ended. [`Completion`](crate::Completion) cannot gain a variant for a refusal.
@@ -92,8 +98,8 @@ impl StateTime {
         self.0.is_snapshot_refused.store(matches!(error, Some(StorageError::SnapshotRefused(_))), Ordering::Relaxed);
     }
 
-    pub(crate) fn note_application_failure(&self) {
-        self.0.has_application_failed.store(true, Ordering::Relaxed);
+    pub(crate) fn note_application_failure(&self, what: &str) {
+        self.0.application_failure.get_or_init(|| what.to_owned());
     }
 
     pub(crate) fn set_current(&self, time: Option<LogTime>) {

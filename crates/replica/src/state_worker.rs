@@ -118,7 +118,7 @@ impl StateWorker {
     /// Returns the completion for an effect that the application's code could not finish, for example because it
     /// panicked.
     pub fn application_failed(&self, what: String) -> Completion {
-        self.time.note_application_failure();
+        self.time.note_application_failure(&what);
         Completion::Failed { what, is_log: false, is_damage: false }
     }
 

@@ -19,6 +19,7 @@ use crate::{
     CustomSnapshot, TypedMachine,
     codec::Encoding,
     compare::{self, Dump, StateCopy},
+    initial::INITIAL_BYTES_MAX,
     ledger::{Asked, Ledger, Step},
     link::Link,
     options::Options,
@@ -49,7 +50,7 @@ pub struct Typed<M> {
 
 impl<M: TypedMachine> Typed<M> {
     /// Creates a state machine whose snapshots are serialized with serde. `machine` is the initial state, which must be
-    /// the same on every node.
+    /// the same on every node and in every release, unless you make it [durable](Typed::durable_initial_state).
     ///
     /// Installing a snapshot replaces the whole value, including fields marked `#[serde(skip)]`. Each new snapshot is
     /// also loaded into a temporary value, on another thread, before the log is compacted behind it.
@@ -72,6 +73,20 @@ impl<M: TypedMachine> Typed<M> {
         const { assert!(M::VERSION >= 1, "versions start at 1") };
         let (ledger, sample) = (Ledger::new(Link::new::<M>(M::VERSION), false), Sample::default());
         Typed { machine, ledger, storage, sample, applied: Applied::default(), is_inline: false, rehearsed: (0, 0) }
+    }
+
+    /// Stores the initial state with the group's data, so that restarts and new members start from it, whatever value
+    /// they pass. Recommended for all applications. Without it, the log is replayed onto the value that the running
+    /// release passes, so editing that value changes what past commands did.
+    ///
+    /// The stored state is loaded like a snapshot, even at the first start, which resets fields marked
+    /// `#[serde(skip)]`. Use [custom snapshots](Typed::with_custom_snapshots) to keep such fields.
+    ///
+    /// To adopt this in an existing group, start every node once with this option and the **old** value. The builder
+    /// then returns after the node has replayed its log and taken a snapshot.
+    #[must_use]
+    pub fn durable_initial_state(self) -> Typed<M> {
+        self.configure(|options| options.is_initial_durable = true)
     }
 
     /// Runs the machine on the task that sends heartbeats, which saves two thread switches per batch.
@@ -109,12 +124,39 @@ impl<M: TypedMachine> Typed<M> {
         Dump::new(self.applied.applied, self.copy()?, self.ledger.is_exact()).map_err(|error| error.to_string())
     }
 
+    /// Serializes a state that no entry has changed yet. Returns `None` if it is too large, or would not load.
+    fn encode_initial(&self) -> Option<Vec<u8>> {
+        let mut state = Vec::new();
+        self.storage.save(&self.machine, INITIAL, &mut state).ok()?;
+        let loads = || self.storage.trial(&self.machine, INITIAL).is_none_or(|trial| trial(&state).is_ok());
+        (state.len() <= INITIAL_BYTES_MAX && loads()).then_some(state)
+    }
+
+    fn load_initial(&mut self, index: Index, mut state: &[u8]) -> Result<()> {
+        let ignored = self.storage.load(&mut self.machine, INITIAL, &mut state).map_err(|why| {
+            StorageError::Application(format!(
+                "cannot load the initial state at index {index} as {}: {why}; nothing is lost: start the state machine that owns the data, in a release that can load it",
+                type_name::<M>()
+            ))
+        })?;
+        if let Some(ignored) = ignored {
+            self.ledger.note_ignored(index, "the initial state", ignored);
+        }
+        Ok(())
+    }
+
+    fn compare_initial(&self, index: Index, declared: &[u8]) -> Result<()> {
+        let own = self.ledger.link().initial_value().filter(|own| *own != declared);
+        let difference = own.and_then(|own| self.storage.difference(declared, own));
+        difference.map_or(Ok(()), |difference| self.ledger.note_changed_initial(index, &difference))
+    }
+
     fn apply_part(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         let mut buffer = BytesMut::with_capacity(REPLY_BYTES * entries.iter().map(EntryBatch::len).sum::<usize>());
         let mut latest = None;
         for (index, entry) in entries.iter().flat_map(EntryBatch::iter) {
             let step = self.ledger.step(index, entry)?;
-            self.rehearsed.0 += usize::from(!matches!(step, Step::Nothing | Step::Reply(_)));
+            self.rehearsed.0 += usize::from(matches!(step, Step::Migrate(..) | Step::Apply(..) | Step::Wake));
             match step {
                 Step::Nothing => {}
                 Step::Reply(reply) => replies.push(reply),
@@ -127,6 +169,14 @@ impl<M: TypedMachine> Typed<M> {
                     let reply = self.machine.apply(command, self.ledger.context());
                     latest = Some(call.payload).filter(|_| call.encoding == Encoding::Lossless).or(latest);
                     replies.push(self.ledger.finish(call, &reply, &mut buffer));
+                }
+                Step::LoadInitial(state, reply) => {
+                    self.load_initial(index, state)?;
+                    replies.push(reply);
+                }
+                Step::CompareInitial(state, reply) => {
+                    self.compare_initial(index, state)?;
+                    replies.push(reply);
                 }
                 Step::Wake => {
                     self.machine.wake(self.ledger.context());
@@ -172,6 +222,9 @@ impl<M: TypedMachine> Typed<M> {
         let response = match self.ledger.query(query) {
             Asked::Done(response) => Ok(response),
             Asked::Application(query) => Ok(self.ledger.answer(index, &self.machine.query(query))),
+            Asked::Dump if self.ledger.link().initial().is_provisional() => {
+                Err("the initial state is not stored yet".to_owned())
+            }
             Asked::Dump => {
                 self.rehearse(true);
                 self.dump().map(|dump| dump.to_response())
@@ -191,6 +244,10 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     }
 
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
+        if self.applied.applied == Index::ZERO {
+            let encode = || catch_unwind(AssertUnwindSafe(|| self.encode_initial())).ok().flatten();
+            self.ledger.link().initial_value.get_or_init(encode);
+        }
         for part in Ledger::parts(entries) {
             let applied = catch_unwind(AssertUnwindSafe(|| self.apply_part(&part, replies)));
             applied
@@ -286,7 +343,9 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     }
 
     fn set_aside(&mut self, _: &str, _: Index) -> Result<()> {
-        let initial = self.storage.initial(&self.machine).unwrap_or_default();
+        // A spare need not equal the value that the application has passed.
+        let passed = self.ledger.link().initial_value().map(<[u8]>::to_vec);
+        let initial = passed.or_else(|| self.storage.initial(&self.machine)).unwrap_or_default();
         let loaded = self.storage.load(&mut self.machine, INITIAL, &mut &initial[..]);
         loaded.map_err(|why| StorageError::Application(format!("cannot load the initial state: {why}")))?;
         self.ledger = Ledger::new(self.ledger.link().clone(), false);

@@ -6,6 +6,7 @@ mod context;
 mod fixture;
 mod history;
 mod in_memory;
+mod initial;
 mod ledger;
 mod link;
 mod machine;
@@ -32,6 +33,7 @@ pub mod internal {
         compare::{Difference, Dump, StateCopy},
         fixture::Fixture,
         history::{Cause, RawChange, Record},
+        initial::Initial,
         ledger::{Asked, Call, Ledger, Rows, Step},
         link::{Link, Status, Versions},
         options::Options,

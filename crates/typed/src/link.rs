@@ -9,6 +9,7 @@ use std::{
     },
 };
 
+use bytes::Bytes;
 use coracle_core::{Index, NodeId};
 use coracle_storage::StateMachine;
 use coracle_tables::{comparison::ComparisonFeed, session::IdempotencyKey};
@@ -19,6 +20,7 @@ use crate::{
     Protocol,
     codec::{CHECKED_FORMAT, Encoding},
     history::{History, RawChange},
+    initial::Initial,
     options::Options,
     wire::Command,
 };
@@ -62,6 +64,8 @@ pub struct Status {
     pub unconfirmed: BTreeSet<Index>,
     /// The range of undecodable commands that keeps the log from being compacted.
     pub held: Option<(Index, Index)>,
+    /// The initial state's status.
+    pub initial: Initial,
 }
 
 type Observer = Box<dyn Fn(Index, IdempotencyKey) + Send + Sync>;
@@ -81,6 +85,10 @@ pub struct Link {
     pub(crate) history: Mutex<History>,
     pub(crate) history_changed: watch::Sender<()>,
     unreported: Mutex<Vec<(Index, String)>>,
+    /// The application's initial state, or `None` if it cannot go into the log. Set before the first entry is applied.
+    pub(crate) initial_value: OnceLock<Option<Vec<u8>>>,
+    /// An unreported warning that this value is not the declared one.
+    pub(crate) initial_warning: Mutex<Option<String>>,
     pub(crate) observer: OnceLock<Observer>,
     /// Whether a test has enabled snapshot round trips, and the first fault that they found.
     pub(crate) is_rehearsing: AtomicBool,
@@ -103,6 +111,8 @@ impl Link {
             history: Mutex::default(),
             history_changed: watch::Sender::default(),
             unreported: Mutex::default(),
+            initial_value: OnceLock::new(),
+            initial_warning: Mutex::default(),
             observer: OnceLock::new(),
             is_rehearsing: AtomicBool::new(false),
             fault: OnceLock::new(),
@@ -180,6 +190,25 @@ impl Link {
             let is_due = migrates_early && is_checked && versions.state < supported;
             (is_due && versions.accepted().0 >= supported).then_some(Command::Migrate(supported))
         }
+    }
+
+    /// Returns the initial state's status.
+    pub fn initial(&self) -> Initial {
+        self.status.borrow().initial.clone()
+    }
+
+    /// Returns the entry that records the initial state, if one is due.
+    pub fn initial_entry(&self) -> Option<Bytes> {
+        self.initial().entry(self.initial_value()?)
+    }
+
+    pub(crate) fn initial_value(&self) -> Option<&[u8]> {
+        self.initial_value.get()?.as_deref()
+    }
+
+    /// Returns the warning about a changed initial state, once.
+    pub fn take_initial_warning(&self) -> Option<String> {
+        self.initial_warning.lock().take()
     }
 
     /// Queues a report about a skipped command. The status changes afterwards.

@@ -15,6 +15,8 @@ pub struct Options {
     pub migrates_early: bool,
     /// Whether any difference between replicas raises the alarm.
     pub is_exact: bool,
+    /// Whether the initial state is stored.
+    pub is_initial_durable: bool,
     /// Memory budget for recent changes, in bytes.
     pub history_bytes: usize,
 }
@@ -22,7 +24,14 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Options {
         let (skips, accepted) = (BTreeSet::new(), Index::ZERO);
-        Options { skips, accepted, migrates_early: false, is_exact: false, history_bytes: 4 << 20 }
+        Options {
+            skips,
+            accepted,
+            migrates_early: false,
+            is_exact: false,
+            is_initial_durable: false,
+            history_bytes: 4 << 20,
+        }
     }
 }
 
@@ -70,8 +79,8 @@ macro_rules! option_setters {
         }
 
         /// Accepts losing the data up to `index` that this code has skipped: commands from before cluster format 15
-        /// that it cannot decode, and fields that seem to have been renamed. Until then, such data raises an alarm, and
-        /// blocks log compaction.
+        /// that it cannot decode, fields that seem to have been renamed or added by a newer release, and an earlier
+        /// initial state. Until then, such data blocks log compaction or stops the node.
         #[must_use]
         pub fn accept_undecodable_up_to(self, index: $crate::internal::Index) -> Self {
             self.configure(|options| options.accepted = index)

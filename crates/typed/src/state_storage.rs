@@ -2,13 +2,14 @@
 
 use std::io::{Cursor, Read};
 
+use coracle_core::Index;
 use coracle_storage::StorageError;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     CustomSnapshot,
     codec::{Decoded, Encoding, Ignored, encode_comparable},
-    compare::StateCopy,
+    compare::{Dump, StateCopy},
     related,
 };
 
@@ -28,6 +29,8 @@ pub(crate) trait StateStorage<M>: Send + Sync {
     fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String>;
     /// Returns the serialized initial state, if it is known.
     fn initial(&self, machine: &M) -> Option<Vec<u8>>;
+    /// Describes how two serialized initial states differ, apart from the order of their elements.
+    fn difference(&self, old: &[u8], new: &[u8]) -> Option<String>;
 }
 
 pub(crate) struct WithSerde {
@@ -68,6 +71,18 @@ impl<M: Serialize + DeserializeOwned> StateStorage<M> for WithSerde {
     fn initial(&self, _: &M) -> Option<Vec<u8>> {
         self.initial.clone()
     }
+
+    /// Loads both states first, so that a field that was removed, or added with its default, makes no difference.
+    fn difference(&self, old: &[u8], new: &[u8]) -> Option<String> {
+        let dump = |bytes| {
+            let copy = self.copy(&decode::<M>(INITIAL.1, bytes)?.value, INITIAL)?;
+            Dump::new(Index::ZERO, copy, false).map_err(|error| error.to_string())
+        };
+        match dump(old) {
+            Ok(old) => old.difference(&dump(new).ok()?).filter(|it| !it.is_warning).map(|it| it.description),
+            Err(why) => Some(format!("the old value does not load: {why}")),
+        }
+    }
 }
 
 fn decode<M: Serialize + DeserializeOwned>(encoding: Encoding, bytes: &[u8]) -> Result<Decoded<M>, String> {
@@ -102,5 +117,14 @@ impl<M: CustomSnapshot + Send + 'static> StateStorage<M> for WithCustom {
     fn initial(&self, machine: &M) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         self.save(&machine.spare()?, INITIAL, &mut bytes).ok().map(|()| bytes)
+    }
+
+    fn difference(&self, old: &[u8], new: &[u8]) -> Option<String> {
+        let sorted = |bytes: &[u8]| {
+            let mut bytes = bytes.to_vec();
+            bytes.sort_unstable();
+            bytes
+        };
+        (sorted(old) != sorted(new)).then(|| "its snapshot has other bytes".to_owned())
     }
 }

@@ -195,6 +195,71 @@ fn c26_entries_and_rows_of_format_15_do_not_appear_before_it() {
     assert_eq!(own, [(b'C', 16), (b'D', 0), (b'V', 16)]);
 }
 
+fn starting_with(format: u32, first: &str) -> Typed<Diary<1>> {
+    let mut machine = Typed::new(Diary(vec![first.to_owned()])).durable_initial_state();
+    apply(&mut machine, [members_in(format, &[1, 2]), prelude()[1].clone()]).unwrap();
+    machine
+}
+
+fn initialize(first: &str) -> Entry {
+    Entry::command(Link::of(&starting_with(16, first)).unwrap().initial_entry().unwrap())
+}
+
+#[test]
+fn c20_late_initial_state_changes_nothing_even_after_a_snapshot() {
+    for (first, expected) in [(initialize("first"), vec!["first"]), (command(1, 1, 0), vec!["own", "0 v1"])] {
+        let mut machine = starting_with(16, "own");
+        apply(&mut machine, [first]).unwrap();
+        for mut machine in [copy::<1>(&mut machine).unwrap(), machine] {
+            apply(&mut machine, [initialize("late")]).unwrap();
+            assert_eq!(diary(&mut machine), expected);
+        }
+    }
+}
+
+#[test]
+fn c26_entries_and_rows_of_format_16_do_not_appear_before_it() {
+    let mut machine = starting_with(15, "own");
+    assert_eq!(Link::of(&machine).unwrap().initial_entry(), None);
+    let replies = apply(&mut machine, [initialize("other"), Entry::command(Command::Declare(b"\x90").encode())]);
+    assert_eq!(replies.unwrap(), vec![Response::Undecodable.encode(); 2]);
+    assert_eq!(diary(&mut machine), ["own"]);
+    assert!(!crate::snapshot::read_head(&mut &snapshot(&mut machine)[..], 1).unwrap().contains_key(&b"I"[..]));
+}
+
+#[test]
+fn c20_field_from_a_newer_member_holds_the_log_or_stops_an_external_state() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Tagged {
+        Sale {
+            #[serde(alias = "cost")]
+            price: u8,
+        },
+    }
+    // Returns whether the log is held, or `None` if the replica stops.
+    let outcome = |is_external, announced, accepted, sale: &serde_json::Value| {
+        let mut ledger = Ledger::new(Link::new::<Diary<2>>(2), is_external);
+        ledger.configure(|options| options.accepted = Index(accepted));
+        for (index, entry) in (1..).zip(prelude().into_iter().chain([announce(2, announced), command(1, 1, sale)])) {
+            ledger.step::<Tagged>(Index(index), &entry).ok()?;
+        }
+        Some(ledger.check_snapshot().is_err())
+    };
+    let with_tip = |tip: Option<u8>| serde_json::json!({"type": "Sale", "price": 1, "tip": tip});
+    for (announced, accepted, sale, expected) in [
+        (3, 0, with_tip(Some(15)), [Some(true), None]),
+        (3, 0, with_tip(Some(0)), [Some(true), Some(false)]),
+        (3, 0, with_tip(None), [Some(false); 2]),
+        (3, 4, with_tip(Some(15)), [Some(false); 2]),
+        (3, 0, serde_json::json!({"type": "Sale", "cost": 1}), [Some(false); 2]),
+        // This release has removed the field.
+        (2, 0, with_tip(Some(15)), [Some(false); 2]),
+    ] {
+        assert_eq!([false, true].map(|it| outcome(it, announced, accepted, &sale)), expected, "{sale}");
+    }
+}
+
 #[test]
 fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
     let (mut skipping, mut other) = (started::<1>().skip_entry(Index(3)), started::<1>());
@@ -304,7 +369,7 @@ fn any_entry() -> impl Strategy<Value = Entry> {
         4 => (1..40u64, 1..3u32, 0..3u64).prop_map(|(sequence, version, seconds)| command(sequence, version, seconds)),
         1 => (1..3u64, 1..3u32).prop_map(|(node, version)| announce(node, version)),
         1 => (0..9000u64).prop_map(time),
-        1 => (0..9u8, prop::collection::vec(any::<u8>(), 0..300))
+        1 => (0..11u8, prop::collection::vec(any::<u8>(), 0..300))
             .prop_map(|(kind, rest)| Entry::command([&[0xc1, b'T', kind][..], &rest].concat())),
     ]
 }

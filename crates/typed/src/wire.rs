@@ -43,13 +43,23 @@ pub enum Command<'a> {
     Migrate(u32),
     /// Records that all replicas skip an earlier entry.
     Skip(Index),
+    /// Replaces the initial state, unless that has happened before, or an entry after the index has changed the state.
+    Initialize(Index, &'a [u8]),
+    /// Records the initial state that the proposer has started from, for replicas to compare with their own.
+    Declare(&'a [u8]),
 }
 
 impl<'a> Command<'a> {
     /// Returns whether the command exists before cluster format 15.
     #[inline]
     pub fn is_legacy(&self) -> bool {
-        !matches!(self, Command::Apply { encoding: Encoding::Lossless, .. } | Command::Migrate(_) | Command::Skip(_))
+        matches!(
+            self,
+            Command::Apply { encoding: Encoding::Legacy, .. }
+                | Command::Open(_)
+                | Command::Touch(_)
+                | Command::Announce(..)
+        )
     }
 
     /// Encodes the command.
@@ -92,6 +102,15 @@ impl<'a> Command<'a> {
                 out.put_u8(8);
                 out.put_u64(index.0);
             }
+            Command::Initialize(after, state) => {
+                out.put_u8(9);
+                out.put_u64(after.0);
+                out.put_slice(state);
+            }
+            Command::Declare(state) => {
+                out.put_u8(10);
+                out.put_slice(state);
+            }
         }
         out.into()
     }
@@ -113,6 +132,8 @@ impl<'a> Command<'a> {
             (4 | 6, 4..) => Command::Apply { once: None, version: rest.get_u32(), encoding, payload: rest },
             (7, 4) => Command::Migrate(rest.get_u32()),
             (8, 8) => Command::Skip(Index(rest.get_u64())),
+            (9, 8..) => Command::Initialize(Index(rest.get_u64()), rest),
+            (10, _) => Command::Declare(rest),
             _ => return None,
         })
     }

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use coracle_core::{Index, LogRead};
+use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogRead};
 use coracle_node::Consistency;
 use coracle_typed::{
     Typed, TypedMachine,
@@ -82,8 +82,19 @@ impl TestCluster {
             _ => return Err(UNSUPPORTED.to_owned()),
         };
         let (applied, log, group) = (Index(u64::from_be_bytes(*applied)), self.log(index), node.status().group);
-        match log.read(group, Index(1), applied, usize::MAX).map_err(|error| error.to_string())? {
-            LogRead::Entries(entries) => Ok(Fixture { entries, snapshot: response.slice_ref(snapshot) }),
+        // A durable initial state may have deleted the first entry, which holds the base's membership.
+        let base = log.recover(group, 0).map_err(|error| error.to_string())?.base;
+        let first = base.membership.filter(|_| base.index == Index(1)).map(|membership| {
+            EntryBatch::new(base.index, base.term, [Entry { kind: EntryKind::Membership, data: membership.encode() }])
+        });
+        match log
+            .read(group, Index(1 + u64::from(first.is_some())), applied, usize::MAX)
+            .map_err(|error| error.to_string())?
+        {
+            LogRead::Entries(entries) => Ok(Fixture {
+                entries: first.into_iter().chain(entries).collect(),
+                snapshot: response.slice_ref(snapshot),
+            }),
             _ => Err("the log has been compacted; propose fewer commands".to_owned()),
         }
     }

@@ -1,5 +1,5 @@
-//! The task that acts on a typed replica's status: it reports skipped commands, and proposes the node's version, skips
-//! and early migrations.
+//! The task that acts on a typed replica's status: it reports skipped commands, and proposes the node's version, skips,
+//! early migrations and the initial state.
 
 use std::{
     sync::{Arc, Weak},
@@ -10,7 +10,7 @@ use coracle_core::RejectReason;
 use coracle_level::internal::Backoff;
 use coracle_node::{Consistency, Node, NodeEvent, RequestError, WeakNode};
 use coracle_typed::{
-    internal::Link,
+    internal::{Encoding, Link},
     wire::{Command, Query},
 };
 use tokio::time::sleep;
@@ -42,17 +42,29 @@ async fn attempt(node: &WeakNode, link: &Weak<Link>) -> Option<Result<(), Reques
         tracing::error!(node = %node.id(), %index, "skipped a committed command: {reason}");
         node.publish_event(NodeEvent::CommandSkipped { index, reason });
     }
+    if let Some(reason) = link.take_initial_warning() {
+        tracing::warn!(node = %node.id(), "{reason}");
+        node.publish_event(NodeEvent::InitialStateChanged { reason });
+    }
     node.is_running().then_some(())?;
     Some(propose(&node, &link).await)
 }
 
 async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {
+    if matches!(link.chore(node.id()), None | Some(Command::Migrate(_))) && is_initial_state_due(node, link) {
+        catch_up(node).await?;
+        match record_initial_state(node, link).await {
+            // The node has raised the alarm, and another attempt would be refused too.
+            Ok(()) | Err(RequestError::SnapshotRefused(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
     let Some(chore) = link.chore(node.id()) else { return Ok(()) };
     let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
     // A release that cannot apply the existing log must stop before it claims support for its version, because the
     // first command of that version rules out a rollback. A downgrade cannot wait.
     if !matches!(chore, Command::Announce(_, version) if Some(version) < recorded) {
-        node.query(Query::Version.encode(), Consistency::Linearizable).await?;
+        catch_up(node).await?;
     }
     let Some(chore) = link.chore(node.id()) else { return Ok(()) };
     // Other replicas may need this node's snapshot after a skip, and only a leader can send one.
@@ -62,6 +74,50 @@ async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {
     node.propose_unchecked(chore.encode()).await?;
     if let Command::Skip(index) = chore {
         tracing::warn!(node = %node.id(), %index, "recorded in the log that all replicas skip an entry");
+    }
+    Ok(())
+}
+
+/// Waits until the replica's status reflects all committed entries.
+pub(super) async fn catch_up(node: &Node) -> Result<(), RequestError> {
+    node.query(Query::Version.encode(), Consistency::Linearizable).await.map(drop)
+}
+
+/// Commits the entries that must precede this node's first command.
+pub(super) async fn prepare(node: &Node, link: &Link) -> Result<(), RequestError> {
+    catch_up(node).await?;
+    // Older replicas take an unknown field for a removed one until they know of this version.
+    let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
+    if recorded.is_some_and(|version| version < link.supported()) {
+        node.propose_unchecked(Command::Announce(node.id(), link.supported()).encode()).await?;
+    }
+    match record_initial_state(node, link).await {
+        // An alarm does not take a group out of service.
+        Err(RequestError::SnapshotRefused(_)) if !link.initial().is_unused() => Ok(()),
+        recorded => recorded,
+    }
+}
+
+fn is_initial_state_due(node: &Node, link: &Link) -> bool {
+    let initial = link.initial();
+    if initial.is_unused() {
+        // A new cluster is about to switch its format, which saves the snapshot.
+        return initial.is_durable && link.encoding() == Encoding::Lossless;
+    }
+    initial.is_at_risk(node.raft_status().base_index) || link.initial_entry().is_some()
+}
+
+/// Puts the initial state into the log. If it has to be durable and that is not possible, takes a snapshot.
+async fn record_initial_state(node: &Node, link: &Link) -> Result<(), RequestError> {
+    if let Some(entry) = link.initial_entry() {
+        match node.propose_unchecked(entry).await {
+            Ok(_) => catch_up(node).await?,
+            Err(RequestError::TooLarge { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    if link.initial().is_at_risk(node.raft_status().base_index) {
+        node.snapshot_for_new_members().await?;
     }
     Ok(())
 }

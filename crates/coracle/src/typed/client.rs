@@ -20,6 +20,7 @@ use coracle_typed::{
     internal::{CHECKED_FORMAT, Encoding, Link},
     wire::{Command, Query, Response},
 };
+use tokio::sync::OnceCell;
 
 use super::{TypedError, chores};
 
@@ -34,6 +35,8 @@ pub(crate) struct TypedClient {
     sessions: Sessions,
     /// Whether a command has committed since startup, after any format switch that was due.
     has_awaited_switch: AtomicBool,
+    /// Set once the entries that precede the first command are committed.
+    prepared: OnceCell<()>,
 }
 
 impl TypedClient {
@@ -46,6 +49,7 @@ impl TypedClient {
             sessions: Sessions::new(backend.clone()),
             backend,
             has_awaited_switch: false.into(),
+            prepared: OnceCell::new(),
         })
     }
 
@@ -60,7 +64,7 @@ impl TypedClient {
         if self.has_awaited_switch.load(Ordering::Relaxed) && self.node().format() < CHECKED_FORMAT {
             return Ok(self.link.encoding());
         }
-        let catch_up = || async { self.node().query(Query::Version.encode(), Consistency::Linearizable).await };
+        let catch_up = || chores::catch_up(self.node());
         let attempt = || async {
             catch_up().await.map_err(failed)?;
             if self.link.encoding() == Encoding::Legacy {
@@ -71,12 +75,46 @@ impl TypedClient {
             }
             Ok(())
         };
-        Sessions::retry(options, attempt).await.map_err(|error| match TypedError::from_attempt(error) {
-            TypedError::Unknown(why) => TypedError::Unavailable(why),
-            error => error,
-        })?;
+        Sessions::retry(options, attempt).await.map_err(|error| self.error_before_command(error))?;
         self.has_awaited_switch.store(true, Ordering::Relaxed);
         Ok(self.link.encoding())
+    }
+
+    #[inline]
+    pub(super) fn is_prepared(&self) -> bool {
+        self.prepared.initialized()
+    }
+
+    /// Records the node's version and the initial state, unless an earlier call has done so.
+    pub(super) async fn prepare(&self, options: &HandleOptions) -> std::result::Result<(), TypedError> {
+        let attempt = || async {
+            match self.prepared.get_or_try_init(|| chores::prepare(self.node(), &self.link)).await {
+                Ok(_) => Ok(Ok(())),
+                Err(RequestError::SnapshotRefused(why)) => Ok(Err(why)),
+                Err(error) => Err(failed(error)),
+            }
+        };
+        let prepared = Sessions::retry(options, attempt).await.map_err(|error| self.error_before_command(error))?;
+        prepared.map_err(|why| TypedError::Codec(format!("cannot store the initial state: {why}")))
+    }
+
+    /// Converts the retry loop's last error, and adds the reason if the state machine has stopped the node.
+    pub(super) fn error(&self, error: Error) -> TypedError {
+        match (TypedError::from_attempt(error), self.node().application_failure()) {
+            (TypedError::Stopped | TypedError::Unavailable(_), Some(why)) => TypedError::Failed(why.to_owned()),
+            (TypedError::Unknown(_), Some(why)) => TypedError::Unknown(format!("the node has stopped: {why}")),
+            (error, _) => error,
+        }
+    }
+
+    /// Like [`TypedClient::error`], while the application's command has not been proposed.
+    fn error_before_command(&self, error: Error) -> TypedError {
+        self.error(if let Error::Unknown(why) = error { Error::Unavailable(why) } else { error })
+    }
+
+    /// Returns the error for a node that has stopped.
+    pub(super) fn stopped(&self) -> TypedError {
+        self.error(Error::Closed)
     }
 
     /// Executes a command once, and returns the response that its session holds.
@@ -115,7 +153,7 @@ impl TypedClient {
             let is_withheld = Response::decode(&response) == Some(Response::Unconfirmed);
             if is_withheld { Err(Error::Unavailable(UNCONFIRMED.to_owned())) } else { Ok(response) }
         };
-        Sessions::retry(options, attempt).await.map_err(TypedError::from_attempt)
+        Sessions::retry(options, attempt).await.map_err(|error| self.error(error))
     }
 }
 

@@ -63,12 +63,15 @@ pub enum TypedError {
         /// The first index that is still available.
         first_available: Index,
     },
-    /// The node has stopped. Use another node.
-    #[error("the node has stopped")]
+    /// The node was shut down, or its storage has failed. Use another node.
+    #[error("the node has stopped; Node::stopped returns the reason")]
     Stopped,
     /// An operator has [skipped](super::Typed::skip_entry) the command.
     #[error("the command was skipped")]
     Skipped,
+    /// The state machine has stopped the node for this reason, such as a panic or a command that it cannot decode.
+    #[error("the node has stopped: {0}")]
+    Failed(String),
 }
 
 impl TypedError {

@@ -249,7 +249,9 @@ impl<S: TypedExternalState> Stored<S> {
             at.set(Some(index));
             match ledger.step(index, entry) {
                 Ok(Step::Nothing) => {}
-                Ok(Step::Reply(reply)) => replies.push(reply),
+                Ok(Step::Reply(reply) | Step::LoadInitial(_, reply) | Step::CompareInitial(_, reply)) => {
+                    replies.push(reply)
+                }
                 Ok(Step::Migrate(versions, reply)) => {
                     for version in versions {
                         state.migrate(version).await?;

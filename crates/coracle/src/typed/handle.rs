@@ -73,17 +73,19 @@ impl<M: Protocol> TypedHandle<M> {
         let (version, payloads) = (M::required_version(&command), self.encode(&command));
         async move {
             let (encoding, response) = match payloads {
-                Payloads { lossless: Ok(ref payload), legacy: None } if self.client.link.has_reached(version) => {
+                Payloads { lossless: Ok(ref payload), legacy: None }
+                    if self.client.is_prepared() && self.client.link.has_reached(version) =>
+                {
                     (Encoding::Lossless, self.client.propose(version, Encoding::Lossless, payload, &self.options).await)
                 }
                 // Boxing keeps the future small, because every call moves it.
                 payloads => Box::pin(self.propose_during_upgrade(version, payloads)).await?,
             };
-            decode_reply(encoding, version, &response.map_err(TypedError::from_attempt)?)
+            decode_reply(encoding, version, &response.map_err(|error| self.client.error(error))?)
         }
     }
 
-    /// Proposes a command whose encoding or version the cluster may not accept yet.
+    /// Proposes the node's first command, or one whose encoding or version the cluster may not accept yet.
     async fn propose_during_upgrade(
         &self,
         version: u32,
@@ -91,6 +93,7 @@ impl<M: Protocol> TypedHandle<M> {
     ) -> Result<(Encoding, coracle_level::Result<Bytes>), TypedError> {
         let start = Instant::now();
         let (encoding, payload) = self.choose(payloads).await?;
+        self.client.prepare(&self.options_since(start)).await?;
         let mut response = self.client.propose(version, encoding, &payload, &self.options_since(start)).await;
         if response.as_ref().is_ok_and(|it| matches!(Response::decode(it), Some(Response::Unsupported { .. })))
             && let Some(options) = self.wait_for_version(version, start).await
@@ -116,10 +119,15 @@ impl<M: Protocol> TypedHandle<M> {
         let (version, payloads) = (M::required_version(&command), self.encode(&command));
         async move {
             let (encoding, payload) = self.choose(payloads).await?;
+            let link = &self.client.link;
+            // Merely declaring the initial state is not worth retries, and happens in the background.
+            if !self.client.is_prepared() && (link.supported() > 1 || link.initial().is_durable) {
+                Box::pin(self.client.prepare(&self.options)).await?;
+            }
             let command = Command::Apply { once: None, version, encoding, payload: &payload }.encode();
             match self.client.node().propose_unchecked(command).await {
                 Ok(response) => decode_reply(encoding, version, &response.data),
-                Err(error) => Err(TypedError::from_attempt(failed(error))),
+                Err(error) => Err(self.client.error(failed(error))),
             }
         }
     }
@@ -178,9 +186,22 @@ impl<M: Protocol> TypedHandle<M> {
         let encoded = Encoding::Lossless.encode(&query, &mut payload);
         async move {
             encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
-            let (index, answer) = self.ask(Query::Ask(&payload), self.consistency).await?;
+            let is_early = !self.client.is_prepared() && self.client.link.initial().is_provisional();
+            let (index, answer) = if is_early && matches!(self.consistency, Consistency::Linearizable) {
+                Box::pin(self.ask_first(&payload)).await?
+            } else {
+                self.ask(Query::Ask(&payload), self.consistency).await?
+            };
             Ok((Index(index), answer))
         }
+    }
+
+    /// Answers a query once the group has settled on its initial state.
+    async fn ask_first(&self, payload: &[u8]) -> Result<(u64, M::Answer), TypedError> {
+        let start = Instant::now();
+        self.client.settle_encoding(&self.options).await?;
+        self.client.prepare(&self.options_since(start)).await?;
+        self.with_timeout(self.options_since(start).deadline).ask(Query::Ask(payload), self.consistency).await
     }
 
     /// Returns the highest command version that the cluster accepts. It rises when the last member has been upgraded.

@@ -15,7 +15,7 @@ use coracle_typed::{
 };
 use futures_util::{Stream, StreamExt, stream};
 
-use super::{TypedError, TypedHandle};
+use super::{TypedClient, TypedError, TypedHandle};
 
 /// Maximum number of commands per lookup for commands that had no effect.
 const BATCH_MAX: usize = 256;
@@ -56,14 +56,19 @@ impl<M: Protocol> TypedHandle<M> {
     /// A subscription does not prevent log compaction: a consumer that falls too far behind receives
     /// [`TypedError::Compacted`].
     pub fn subscribe(&self, from: Index) -> TypedSubscription<M> {
-        let (handle, batches) = (self.clone(), self.client.node().subscribe(from).ready_chunks(BATCH_MAX));
+        // The first entry is never a command, and a durable initial state may have deleted only that one.
+        let node = self.client.node();
+        let from = if node.raft_status().base_index <= Index(1) { from.max(Index(2)) } else { from };
+        let handle = self.clone();
+        let batches = node.subscribe(from).ready_chunks(BATCH_MAX);
         let commands = batches.then(move |batch| handle.clone().effective(batch)).flat_map(stream::iter);
         TypedSubscription { commands: Some(Box::pin(commands)), machine: std::marker::PhantomData }
     }
 
     /// Removes the commands that had no effect from a batch that this node has applied.
     async fn effective(self, batch: Vec<Result<CommittedCommand, SubscriptionError>>) -> Vec<Effective> {
-        let mut batch: Vec<Effective> = batch.into_iter().map(|command| command.map_err(ended)).collect();
+        let mut batch: Vec<Effective> =
+            batch.into_iter().map(|command| command.map_err(|error| ended(&self.client, error))).collect();
         batch.retain(|command| command.as_ref().map_or(true, |command| payload(command).is_some()));
         let indexes = batch.iter().flatten().map(|command| command.index);
         let (Some(first), Some(last)) = (indexes.clone().min(), indexes.max()) else { return batch };
@@ -86,12 +91,12 @@ fn payload(command: &CommittedCommand) -> Option<(u32, Encoding, &[u8])> {
     Some((version, encoding, payload))
 }
 
-fn ended(error: SubscriptionError) -> TypedError {
+fn ended(client: &TypedClient, error: SubscriptionError) -> TypedError {
     match error {
         SubscriptionError::Compacted { requested, first_available } => {
             TypedError::Compacted { requested, first_available }
         }
-        SubscriptionError::Stopped => TypedError::Stopped,
+        SubscriptionError::Stopped => client.stopped(),
         error => TypedError::Unavailable(error.to_string()),
     }
 }

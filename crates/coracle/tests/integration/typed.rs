@@ -1,6 +1,7 @@
 //! Typed state machines: exactly-once commands, deadlines, rolling upgrades and change data capture.
 
 mod external;
+mod initial;
 mod releases;
 mod states;
 mod time;

@@ -126,6 +126,23 @@ impl Node {
         Ok(reply.index)
     }
 
+    /// Like [`Node::snapshot`], but also deletes the log's first entry, which is never a command. Whenever this node
+    /// leads, new members then receive a snapshot instead of replaying the log onto their own initial state.
+    ///
+    /// # Errors
+    /// See [`Node::snapshot`].
+    pub async fn snapshot_for_new_members(&self) -> Result<Index, RequestError> {
+        let index = self.snapshot().await?;
+        self.shared.inbox.push([Item::CompactFirstEntry]);
+        let mut status = self.shared.status.clone();
+        let compacted = status.wait_for(|status| status.base_index > Index::ZERO);
+        match tokio::time::timeout(self.election_timeout_max(), compacted).await {
+            Ok(Ok(_)) => Ok(index),
+            Ok(Err(_)) => Err(RequestError::Rejected(RejectReason::Stopped)),
+            Err(_) => Err(RequestError::Rejected(RejectReason::Busy)),
+        }
+    }
+
     /// Compacts the log down to a short tail to free disk space. Unlike [`Node::snapshot`], this takes a snapshot only
     /// if the state needs one or the existing snapshot is oversized.
     ///

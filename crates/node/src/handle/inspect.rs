@@ -99,6 +99,12 @@ impl Node {
         self.shared.state_time.is_snapshot_refused()
     }
 
+    /// Returns why the state machine has [stopped the node](StopReason::Application), if it has. Unlike
+    /// [`Node::stopped`], this is known before the first request fails.
+    pub fn application_failure(&self) -> Option<&str> {
+        self.shared.state_time.application_failure()
+    }
+
     /// Returns whether the node is rebuilding a damaged state.
     #[doc(hidden)]
     pub fn is_rebuilding(&self) -> bool {

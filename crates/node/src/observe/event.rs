@@ -61,6 +61,11 @@ pub enum NodeEvent {
     Copied,
     /// The node has stopped. This is the last event.
     Stopped(StopReason),
+    /// A typed state machine has replayed the log onto another initial state than the group has used so far.
+    InitialStateChanged {
+        /// The difference, and how to fix it.
+        reason: String,
+    },
 }
 
 /// A failed [`ExternalState`](crate::ExternalState) call that is being retried.

@@ -64,7 +64,7 @@ pub struct TypedWorkload<M: Protocol> {
 enum Pending<M: Protocol> {
     Open,
     /// An entry that a node's own task would propose.
-    Chore(Command<'static>),
+    Chore(Bytes),
     Command(M::Command, u64, Encoding),
     Query(M::Query),
 }
@@ -80,7 +80,7 @@ pub enum Completed<M: Protocol> {
 
 impl<M: Protocol> TypedWorkload<M> {
     /// Creates a workload with three clients. `open` returns a node's state machine, such as
-    /// `Typed::new(Counter::default())`, and `commands` generates the commands.
+    /// `Typed::new(Counter::default()).durable_initial_state()`, and `commands` generates the commands.
     pub fn new<S: StateMachine + 'static>(
         open: impl Fn() -> S + 'static,
         commands: impl Fn(&mut Rng) -> M::Command + 'static,
@@ -133,10 +133,14 @@ impl<M: Protocol> TypedWorkload<M> {
     }
 
     /// Returns an entry that a node's own task would propose.
-    fn chore(&self, rng: &mut Rng) -> Option<Command<'static>> {
-        let due: Vec<_> = self.links.borrow().iter().filter_map(|(node, link)| link.chore(*node)).collect();
+    fn chore(&self, rng: &mut Rng) -> Option<Bytes> {
+        let entry = |(node, link): (&NodeId, &Arc<Link>)| {
+            let initial = || link.initial_entry().filter(|_| link.initial().is_durable);
+            link.chore(*node).map(|chore| chore.encode()).or_else(initial)
+        };
+        let due: Vec<_> = self.links.borrow().iter().filter_map(entry).collect();
         // A node that is down stays due, and must not hide the others.
-        due.get(rng.below(due.len().max(1) as u64) as usize).copied()
+        due.get(rng.below(due.len().max(1) as u64) as usize).cloned()
     }
 
     fn next_request(&mut self, is_query: bool, rng: &mut Rng) -> Pending<M> {
@@ -250,7 +254,7 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
     fn request(&mut self, operation: Operation) -> Request {
         Request::Command(match &self.pending[&(operation.0 as usize)] {
             Pending::Open => Command::Open(SessionLimits::default()).encode(),
-            Pending::Chore(command) => command.encode(),
+            Pending::Chore(command) => command.clone(),
             Pending::Command(command, sequence, encoding) => {
                 let floor = self.sequences.first().map_or(0, |lowest| lowest - 1);
                 let once = IdempotencyKey { session: self.session.unwrap_or(SessionId(0)), sequence: *sequence, floor };

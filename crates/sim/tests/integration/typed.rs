@@ -212,6 +212,13 @@ fn c20_early_migration_happens_once_and_stops_no_node() {
     assert!(report.milestones.of("typed: state migrated") > 0);
 }
 
+/// The entries that store the initial state race with commands, snapshots and each other.
+#[test]
+fn c20_storing_the_initial_state_never_undoes_a_command() {
+    let durable = || counting(|| Typed::new(Counter::default()).durable_initial_state());
+    run(20, durable).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// Only some processes have the option. The simulator compares the states whenever a replica serves them.
 #[test]
 fn c20_replicas_converge_after_some_of_them_skip_an_entry() {

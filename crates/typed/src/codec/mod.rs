@@ -2,6 +2,7 @@
 
 mod decoder;
 mod encoder;
+pub(crate) mod lost;
 #[cfg(test)]
 mod tests;
 pub(crate) mod token;

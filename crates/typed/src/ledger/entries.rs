@@ -3,7 +3,7 @@
 use std::{any::type_name, collections::btree_map, mem, ops::RangeInclusive, sync::atomic::Ordering};
 
 use bytes::{Bytes, BytesMut};
-use coracle_core::{Entry, EntryKind, Index, LogTime, Membership};
+use coracle_core::{ClusterFormat, Entry, EntryKind, Index, LogTime, Membership};
 use coracle_storage::{Result, StorageError};
 use coracle_tables::session::{Admission, IdempotencyKey, Rejection};
 use serde::{Serialize, de::DeserializeOwned};
@@ -11,8 +11,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{Ledger, accept_hint, check_version, rows::Row, skip_hint};
 use crate::{
     ApplyContext,
-    codec::{Decoded, Encoding},
+    codec::Encoding,
     history::Cause,
+    initial::{Origin, Recorded},
     wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response},
 };
 
@@ -31,6 +32,10 @@ pub enum Step<'a, C> {
     Apply(C, Call<'a>),
     /// Wake the state machine with [`Ledger::context`], and call [`Ledger::finish_wake`].
     Wake,
+    /// Replace an in-memory state with this initial state. The entry has this reply.
+    LoadInitial(&'a [u8], Bytes),
+    /// Compare an in-memory state's initial value with this one. The entry has this reply.
+    CompareInitial(&'a [u8], Bytes),
 }
 
 /// A command in progress.
@@ -86,6 +91,12 @@ impl Ledger {
                 }
             },
             Some(Command::Skip(skipped)) => self.confirm_skip(index, skipped).map(|()| done())?,
+            Some(Command::Initialize(..) | Command::Declare(_)) if self.status.initial.recorded.is_none() => {
+                Response::Undecodable.encode()
+            }
+            Some(Command::Initialize(..) | Command::Declare(_)) if is_skipped => Response::Skipped.encode(),
+            Some(Command::Initialize(after, state)) => return Ok(self.initialize(after, state)),
+            Some(Command::Declare(state)) => return Ok(self.declare(index, state)),
             None => self.compare(index, &entry.data).unwrap_or_else(|| Response::Undecodable.encode()),
         };
         Ok(Step::Reply(reply))
@@ -104,12 +115,15 @@ impl Ledger {
             return Ok(self.reject(index, call.once, rejection));
         }
         match call.encoding.decode_command(call.payload) {
-            Ok(Decoded { value, ignored }) => {
-                if let Some(ignored) = ignored {
+            Ok(command) => {
+                if call.encoding == Encoding::Lossless && self.has_newer_member() {
+                    self.check_added_fields(index, call.payload, &command)?;
+                }
+                if let Some(ignored) = command.ignored {
                     self.note_ignored(index, "a committed command", ignored);
                 }
                 self.enter(index, version);
-                Ok(Step::Apply(value, call))
+                Ok(Step::Apply(command.value, call))
             }
             Err(why) => {
                 self.note_undecodable(index, call.encoding, type_name::<C>(), &why)?;
@@ -153,7 +167,12 @@ impl Ledger {
         self.note(Row::Versions);
         if self.encoding == Encoding::Legacy && Encoding::of_format(membership.format()) == Encoding::Lossless {
             (self.encoding, self.changed) = (Encoding::Lossless, index);
+            self.status.initial.switched = index;
             self.note(Row::Format);
+        }
+        if self.status.initial.recorded.is_none() && membership.format() >= ClusterFormat::V0_1_4.number() {
+            self.status.initial.recorded = Some(Recorded::Nothing);
+            self.note(Row::Initial);
         }
     }
 
@@ -315,6 +334,9 @@ impl Ledger {
     fn record(&mut self, cause: Cause, command: &[u8], response: &[u8]) {
         self.staged.push(&self.context, cause, command, response);
         self.changed = self.context.index();
+        if self.status.initial.is_unused() {
+            self.status.initial.origin = Origin::Used;
+        }
         if !self.context.cancelled().is_empty() || !self.context.deadlines().is_empty() {
             let context = mem::replace(&mut self.context, ApplyContext::new(self.changed, self.time, 1));
             self.record_deadlines(&context);

@@ -2,16 +2,16 @@
 //! skips (C20), and replica comparisons (C29).
 //!
 //! `rows.rs` stores it, `entries.rs` applies the log, `queries.rs` answers queries, and `publish.rs` passes the results
-//! to the node.
+//! to the node. `releases.rs` keeps another release of the application from changing what the log means.
 
 mod entries;
 mod publish;
 mod queries;
+mod releases;
 mod rows;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     sync::Arc,
 };
 
@@ -31,6 +31,7 @@ use crate::{
     ApplyContext,
     codec::{Encoding, Ignored},
     history::Staged,
+    initial::Initial,
     link::{Link, Status},
     options::Options,
     wire::Response,
@@ -76,10 +77,12 @@ pub struct Ledger {
 impl Ledger {
     /// Creates the ledger for an empty state. With `tracks_changes`, it collects rows for [`Ledger::take_changes`].
     pub(crate) fn new(link: Arc<Link>, tracks_changes: bool) -> Ledger {
+        let options = link.options();
+        let initial = Initial { is_durable: options.is_initial_durable, ..Initial::default() };
         Ledger {
-            options: link.options(),
+            options,
             link,
-            status: Status::default(),
+            status: Status { initial, ..Status::default() },
             encoding: Encoding::Legacy,
             sessions: SessionTable::new(tracks_changes),
             time: LogTime::ZERO,
@@ -104,6 +107,7 @@ impl Ledger {
     pub fn configure(&mut self, change: impl FnOnce(&mut Options)) {
         change(&mut self.options);
         self.link.options.lock().clone_from(&self.options);
+        self.status.initial.is_durable = self.options.is_initial_durable;
         self.release_accepted();
         self.publish_status();
     }
@@ -166,7 +170,7 @@ impl Ledger {
         let place = if first == last { format!("index {first}") } else { format!("indexes {first} to {last}") };
         let name = self.link.type_name();
         format!(
-            "{name} has skipped commands or renamed fields that it cannot decode, at {place}; {}",
+            "{name} has skipped commands, or renamed or added fields, that it cannot decode, at {place}; {}",
             accept_hint(last)
         )
     }
@@ -181,8 +185,8 @@ impl Ledger {
         index > self.options.accepted
     }
 
-    /// Reports a field that serde has ignored in `what`. Removing a field is an ordinary change, and so is reading one
-    /// from a newer release, so only a field that looks renamed blocks compaction.
+    /// Reports a field that serde has ignored in `what`. Removing a field is an ordinary change, and so is loading a
+    /// newer release's snapshot, so only a field that looks renamed blocks compaction.
     pub(crate) fn note_ignored(&mut self, index: Index, what: &str, Ignored { field, is_renamed }: Ignored) {
         let (name, was_held) = (self.link.type_name(), self.status.held.is_some());
         if is_renamed && self.hold(index) {
@@ -252,5 +256,5 @@ pub(crate) fn check_version(what: &str, version: u32, supported: u32) -> Result<
         return Ok(());
     }
     let reason = format!("it has version {version}, but this node supports up to {supported}; upgrade the application");
-    Err(StorageError::io(format!("cannot use {what}"), io::Error::new(io::ErrorKind::Unsupported, reason)))
+    Err(StorageError::Application(format!("cannot use {what}: {reason}")))
 }

@@ -5,6 +5,7 @@
 //! | `C` | log time (u64), first index covered by the `K` rows (u64) |
 //! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 15 |
 //! | `F` | last index that has changed the application's state (u64); exists from cluster format 15 on |
+//! | `I` | whether the log declares (1) or stores (2) the initial state, or else 0 (u8); exists from format 16 on |
 //! | `K`, index (u64) at which a command had no effect | empty |
 //! | `R` | the table of replica comparisons |
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
@@ -24,7 +25,11 @@ use coracle_tables::{comparison::AlarmOnlyComparisons, session::SessionTable};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Ledger, check_version};
-use crate::{codec::Encoding, link::Link};
+use crate::{
+    codec::Encoding,
+    initial::{Origin, Recorded},
+    link::Link,
+};
 
 /// A ledger's rows, by key.
 pub type Rows = BTreeMap<Bytes, Bytes>;
@@ -35,6 +40,7 @@ pub(super) enum Row {
     Clock,
     Deadline(u64),
     Format,
+    Initial,
     Ineffective(u64),
     Comparisons,
     Skip(Index),
@@ -49,6 +55,7 @@ impl Row {
             Row::Clock => "C".into(),
             Row::Deadline(at) => numbered(b'D', at),
             Row::Format => "F".into(),
+            Row::Initial => "I".into(),
             Row::Ineffective(index) => numbered(b'K', index),
             Row::Comparisons => "R".into(),
             Row::Skip(index) => numbered(b'S', index.0),
@@ -65,6 +72,7 @@ impl Ledger {
     /// Fails if a row is corrupt, or the state's version is above this code's.
     pub fn load(link: Arc<Link>, rows: Rows, tracks_changes: bool) -> Result<Ledger> {
         let mut ledger = Ledger::new(link, tracks_changes);
+        ledger.status.initial.origin = Origin::Loaded;
         for (key, value) in rows.iter().filter(|(key, _)| !matches!(key.first(), Some(b'a'..=b'y'))) {
             let place = || format!("the record \"{}\"", key[..key.len().min(64)].escape_ascii());
             ledger.load_row(key, value).ok_or_else(|| StorageError::damaged(place(), "it cannot be decoded"))?;
@@ -83,6 +91,10 @@ impl Ledger {
             }
             (b'D', 8, 0 | 8) => self.deadlines.extend([(number.get_u64(), value.try_get_u64().unwrap_or(0))]),
             (b'F', 0, 8) => (self.encoding, self.changed) = (Encoding::Lossless, Index(value.get_u64())),
+            (b'I', 0, 1) => {
+                let known = [Recorded::Nothing, Recorded::Declared, Recorded::Stored];
+                self.status.initial.recorded = Some(*known.get(usize::from(value[0]))?);
+            }
             (b'K', 8, 0) => self.ineffective.extend([number.get_u64()]),
             (b'R', 0, _) => self.comparisons = AlarmOnlyComparisons::decode(value)?,
             (b'S', 8, 1) if value == [0] => self.status.unconfirmed.extend([Index(number.get_u64())]),
@@ -107,6 +119,7 @@ impl Ledger {
             Row::Clock => numbers(&[self.time.as_millis(), self.ineffective_from]),
             Row::Deadline(at) => numbers(Some(*self.deadlines.get(&at)?).filter(|count| *count > 0).as_slice()),
             Row::Format => (self.encoding == Encoding::Lossless).then(|| numbers(&[self.changed.0]))?,
+            Row::Initial => Bytes::from(vec![self.status.initial.recorded? as u8]),
             Row::Ineffective(index) => self.ineffective.contains(&index).then(Bytes::new)?,
             Row::Comparisons => self.comparisons.encode()?,
             Row::Skip(index) => Bytes::from(vec![u8::from(self.confirmed.contains(&index))]),
@@ -124,7 +137,7 @@ impl Ledger {
 
     /// Returns the rows that the log alone determines, except for the session table's.
     fn own_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let rows = [Row::Clock, Row::Versions, Row::Format, Row::Comparisons].into_iter();
+        let rows = [Row::Clock, Row::Versions, Row::Format, Row::Initial, Row::Comparisons].into_iter();
         let rows = rows.chain(self.deadlines.keys().copied().map(Row::Deadline));
         let rows = rows.chain(self.ineffective.iter().copied().map(Row::Ineffective));
         let rows = rows.chain(self.confirmed.iter().copied().map(Row::Skip));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coracle::{
-    Detail, MemoryNetwork, NodeEvent, Observation, Recovery, RequestError, StopReason, StoreOptions, prelude::*,
-    testing::TestCluster, typed::Index,
+    BuildError, Detail, MemoryNetwork, NodeEvent, Observation, Recovery, RequestError, StopReason, StoreOptions,
+    prelude::*, testing::TestCluster, typed::Index,
 };
 use serde::{Deserialize, Serialize};
 
@@ -268,6 +268,71 @@ async fn c20_renamed_optional_field_keeps_the_log_until_it_is_restored() {
     cluster.reconfigure(with::<One>);
     cluster.restart(0).await;
     assert_eq!(balance::<One>(&cluster, 0).await, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_added_field_without_a_version_keeps_the_log_until_the_upgrade() {
+    #[derive(Serialize, Deserialize)]
+    enum WithTip {
+        Deposit {
+            cents: u64,
+            #[serde(default)]
+            tip: u64,
+        },
+    }
+    release!(
+        Tips,
+        2,
+        WithTip,
+        |balance, WithTip::Deposit { cents, tip }, _| balance + cents + tip,
+        fn command_version(_: &WithTip) -> u32 {
+            1
+        }
+    );
+    release!(WithoutTips, 3, First, |balance, First::Deposit { cents }, _| balance + cents);
+    let cluster = TestCluster::start_with(3, with::<One>).await;
+    cluster.converge().await;
+    cluster.reconfigure(with::<Tips>);
+    let upgraded = cluster.restart(0).await.typed::<Tips>().unwrap();
+    upgraded.propose_at_most_once(WithTip::Deposit { cents: 100, tip: 15 }).await.unwrap();
+    for index in 1..3 {
+        assert_eq!(balance::<One>(&cluster, index).await, 100);
+        assert!(matches!(cluster.node(index).snapshot().await, Err(RequestError::SnapshotRefused(_))));
+        cluster.restart(index).await;
+        assert_eq!(balance::<Tips>(&cluster, index).await, 115);
+    }
+    // The newest release may drop a field.
+    cluster.reconfigure(|index, builder| with::<WithoutTips>(index, builder).wait_for_replay());
+    cluster.restart(0).await.snapshot().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_incompatible_build_fails_at_startup_or_says_why_it_has_stopped() {
+    for (nodes, commands, has_quorum) in [(1, 1, true), (3, 1, true), (3, 5, false)] {
+        let cluster = TestCluster::start_with(nodes, |index, it| with::<One>(index, it).wait_for_replay()).await;
+        for cents in 0..commands {
+            cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents }).await.unwrap();
+            cluster.converge().await;
+        }
+        for index in (1..nodes).filter(|_| !has_quorum) {
+            cluster.stop(index).await;
+        }
+        cluster.reconfigure(|index, builder| with::<Broken>(index, builder).wait_for_replay());
+        let error = cluster.try_restart(0).await.unwrap_err();
+        let BuildError::Stopped(StopReason::Application(reason)) = error else { panic!("unexpected {error}") };
+        assert!(reason.contains("missing field `currency`"), "{reason}");
+
+        cluster.reconfigure(with::<Broken>);
+        let account = cluster.restart(0).await.typed::<Broken>().unwrap();
+        assert!(account.query(()).await.unwrap_err().to_string().contains(&reason));
+        let failed = Some(TypedError::Failed(reason));
+        assert_eq!(account.propose(Incompatible::Deposit { cents: 1, currency: String::new() }).await.err(), failed);
+        assert_eq!(account.changes(Index(1)).next().await.unwrap().err(), failed);
+        assert_eq!(account.subscribe(Index(1)).next().await.unwrap().err(), failed);
+
+        cluster.reconfigure(|index, builder| with::<One>(index, builder).wait_for_replay());
+        assert!(cluster.restart(0).await.is_running());
+    }
 }
 
 /// Returns the index that a panic's message tells the operator to skip.

@@ -1,0 +1,85 @@
+//! Guards against releases that start from another initial state, or add a field to a command (C20).
+
+use coracle_core::Index;
+use coracle_storage::{Result, StorageError};
+use serde::Serialize;
+
+use super::{Ledger, Step, rows::Row};
+use crate::{
+    codec::{Decoded, lost::lost_field},
+    initial::{Origin, Recorded},
+    wire::Response,
+};
+
+impl Ledger {
+    /// Applies an entry that stores the initial state. The first one wins, unless a command has overtaken it.
+    pub(super) fn initialize<'a, C>(&mut self, after: Index, state: &'a [u8]) -> Step<'a, C> {
+        let reply = Response::Done(&[]).encode();
+        if self.status.initial.recorded == Some(Recorded::Stored) || self.changed != after {
+            return Step::Reply(reply);
+        }
+        self.status.initial.recorded = Some(Recorded::Stored);
+        self.status.initial.origin = Origin::Loaded;
+        self.note(Row::Initial);
+        Step::LoadInitial(state, reply)
+    }
+
+    /// Applies an entry that declares the initial state. Only the first one counts.
+    pub(super) fn declare<'a, C>(&mut self, index: Index, state: &'a [u8]) -> Step<'a, C> {
+        let reply = Response::Done(&[]).encode();
+        if self.status.initial.recorded != Some(Recorded::Nothing) {
+            return Step::Reply(reply);
+        }
+        self.status.initial.recorded = Some(Recorded::Declared);
+        self.note(Row::Initial);
+        let is_relevant = self.status.initial.origin != Origin::Loaded && index > self.options.accepted;
+        if is_relevant { Step::CompareInitial(state, reply) } else { Step::Reply(reply) }
+    }
+
+    /// Reports that the application's initial state is not the one declared at `index`. Fails if the node would make
+    /// the result permanent.
+    pub(crate) fn note_changed_initial(&self, index: Index, difference: &str) -> Result<()> {
+        let name = self.link.type_name();
+        let what = format!(
+            "the initial state of {name} has changed ({difference}), so replaying the log may rewrite its history; start each node once with the old value and durable_initial_state(), or keep the new value with accept_undecodable_up_to(Index({index}))"
+        );
+        if self.options.is_initial_durable {
+            return Err(StorageError::Application(what));
+        }
+        *self.link.initial_warning.lock() = Some(what);
+        Ok(())
+    }
+
+    /// Returns whether a member has announced a higher version than this code's.
+    #[inline]
+    pub(super) fn has_newer_member(&self) -> bool {
+        self.status.versions.members.values().any(|version| *version > self.link.supported())
+    }
+
+    /// Checks a command for a field that only a newer release applies. An in-memory state keeps the log, which the
+    /// upgraded node replays. An external state does not replay, so it fails.
+    #[cold]
+    pub(super) fn check_added_fields<C: Serialize>(
+        &mut self,
+        index: Index,
+        payload: &[u8],
+        command: &Decoded<C>,
+    ) -> Result<()> {
+        let Some(lost) = lost_field(payload, command).filter(|_| index > self.options.accepted) else { return Ok(()) };
+        let what = format!(
+            "{} ignores the field {:?} in the command at index {index}, while a member runs a newer version; upgrade this node, or if the field has no effect, restart with accept_undecodable_up_to(Index({index}))",
+            self.link.type_name(),
+            lost.name,
+        );
+        let is_external = self.changes.is_some();
+        if is_external {
+            // Correct releases send an unused field with the old version, and their upgrade must not stop nodes.
+            return if lost.is_empty { Ok(()) } else { Err(StorageError::Application(what)) };
+        }
+        if self.status.held.is_none() {
+            tracing::error!("{what}; the log is not compacted until then");
+        }
+        self.hold(index);
+        Ok(())
+    }
+}
