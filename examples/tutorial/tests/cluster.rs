@@ -8,7 +8,8 @@ use seats::{Command, HOLD_TIME, Seats};
 use tokio::time::sleep;
 
 async fn start() -> TestCluster {
-    TestCluster::start_with(3, |_, builder| builder.state_machine(Typed::new(Seats::default()))).await
+    let machine = || Typed::new(Seats::default()).durable_initial_state();
+    TestCluster::start_with(3, move |_, builder| builder.state_machine(machine())).await
 }
 
 #[tokio::test(start_paused = true)]
