@@ -102,6 +102,7 @@ mod shrink_history;
 #[cfg(all(feature = "file-redb", feature = "sled"))]
 mod sled_state;
 mod space;
+mod startup;
 #[cfg(feature = "file-redb")]
 mod state;
 mod storage_url;

@@ -238,6 +238,17 @@ macro_rules! group_setters {
             self
         }
 
+        /// Makes startup wait until the state machine has applied the committed log, and fail with
+        /// [`BuildError::Stopped`](crate::BuildError::Stopped) if it cannot. A release that cannot read its data then
+        /// never appears healthy. By default, the log is replayed in the background.
+        ///
+        /// This needs no quorum: without a leader, the node starts after three election timeouts, and has applied the
+        /// entries that it knows to be committed.
+        pub fn wait_for_replay(mut self) -> Self {
+            self.group.kv.waits_for_replay = true;
+            self
+        }
+
         /// Sets the leader's heartbeat interval. Default: 100 ms.
         pub fn heartbeat_interval(mut self, interval: std::time::Duration) -> Self {
             self.options.replica.raft.heartbeat_interval = interval;

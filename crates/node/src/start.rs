@@ -6,7 +6,7 @@ use std::{
 };
 
 use coracle_core::{ClusterFormat, ConfigError, GroupId, Index};
-use coracle_replica::{Founder, Replica, Start, recover};
+use coracle_replica::{Founder, Replica, Start, recover_node};
 use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle, time::timeout};
@@ -160,7 +160,7 @@ pub(crate) async fn start_group(
             Some(deletion) => rejoin(&options, limit, deletion, &resources, &state, &process).await?,
             None => bootstrap(&options, limit, inferred, &resources, &state, &process).await?,
         }
-        recover_replica(&options, &resources, machine).await
+        recover_replica(process.identity.node, &options, &resources, machine).await
     };
     let (machine, recovered) = tokio::select! {
         prepared = prepared => prepared?,
@@ -378,6 +378,7 @@ fn founder(options: &GroupOptions, process: &Process) -> Founder {
 
 /// Recovers the log and the state machine.
 async fn recover_replica(
+    node: coracle_core::NodeId,
     options: &GroupOptions,
     resources: &Resources,
     mut machine: Box<dyn StateMachine>,
@@ -386,7 +387,7 @@ async fn recover_replica(
     let recovering = resources.blocking(move |resources| {
         let snapshots = resources.store.snapshots(group)?;
         let log = identity::format_log(&resources.store, &resources.identity);
-        let start = recover(&*log, &*snapshots, &mut *machine, group, tail_bytes_max)?;
+        let start = recover_node(node, &*log, &*snapshots, &mut *machine, group, tail_bytes_max)?;
         let start = start.ok_or_else(|| StorageError::damaged("the log", "it is empty after bootstrap"))?;
         for what in &start.damaged_snapshots {
             tracing::warn!("{what}; ignoring this snapshot");
