@@ -233,7 +233,7 @@ fn c20_field_from_a_newer_member_holds_the_log_or_stops_an_external_state() {
     #[serde(tag = "type")]
     enum Tagged {
         Sale {
-            #[serde(alias = "cost")]
+            #[serde(default, alias = "cost")]
             price: u8,
         },
     }
@@ -253,6 +253,8 @@ fn c20_field_from_a_newer_member_holds_the_log_or_stops_an_external_state() {
         (3, 0, with_tip(None), [Some(false); 2]),
         (3, 4, with_tip(Some(15)), [Some(false); 2]),
         (3, 0, serde_json::json!({"type": "Sale", "cost": 1}), [Some(false); 2]),
+        // The default price must not hide the tip.
+        (3, 0, serde_json::json!({"type": "Sale", "tip": 15}), [Some(true), None]),
         // This release has removed the field.
         (2, 0, with_tip(Some(15)), [Some(false); 2]),
     ] {

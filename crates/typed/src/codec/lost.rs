@@ -27,8 +27,9 @@ pub(crate) fn lost_field<'a, T: Serialize>(bytes: &'a [u8], decoded: &Decoded<T>
     }
     let sent = fields(bytes)?;
     let kept = fields(&again)?;
-    // A field that was read through an alias comes back under another name.
-    if decoded.ignored.is_none() && kept.len() >= sent.len() {
+    // A field that was read through an alias comes back under another name, and one that was not sent as its default.
+    let filled = |fields: &[Field<'_>]| fields.iter().filter(|field| !field.is_empty).count();
+    if decoded.ignored.is_none() && kept.len() >= sent.len() && filled(&kept) >= filled(&sent) {
         return None;
     }
     let mut unmatched = BTreeMap::new();
