@@ -43,7 +43,9 @@ impl Node {
     async fn replay_while(&self, is_needed: impl Fn() -> bool) -> Result<(), BuildError> {
         let committed = self.raft_status().commit_index;
         while is_needed() {
-            if !self.is_running() || self.application_failure().is_some() {
+            // A failure is known before the node has stopped.
+            let is_too_old = self.typed_link().is_some_and(|link| link.version_failure().is_some());
+            if !self.is_running() || is_too_old || self.application_failure().is_some() {
                 return Err(BuildError::Stopped(self.stopped().await));
             }
             let status = self.raft_status();

@@ -89,6 +89,7 @@ pub struct Link {
     pub(crate) initial_value: OnceLock<Option<Vec<u8>>>,
     /// An unreported warning that this value is not the declared one.
     pub(crate) initial_warning: Mutex<Option<String>>,
+    pub(crate) version_failure: OnceLock<String>,
     pub(crate) observer: OnceLock<Observer>,
     /// Whether a test has enabled snapshot round trips, and the first fault that they found.
     pub(crate) is_rehearsing: AtomicBool,
@@ -113,6 +114,7 @@ impl Link {
             unreported: Mutex::default(),
             initial_value: OnceLock::new(),
             initial_warning: Mutex::default(),
+            version_failure: OnceLock::new(),
             observer: OnceLock::new(),
             is_rehearsing: AtomicBool::new(false),
             fault: OnceLock::new(),
@@ -190,6 +192,11 @@ impl Link {
             let is_due = migrates_early && is_checked && versions.state < supported;
             (is_due && versions.accepted().0 >= supported).then_some(Command::Migrate(supported))
         }
+    }
+
+    /// Returns why the replica has stopped, if a command's version is above this code's.
+    pub fn version_failure(&self) -> Option<&str> {
+        self.version_failure.get().map(String::as_str)
     }
 
     /// Returns the initial state's status.

@@ -100,7 +100,8 @@ impl TypedClient {
 
     /// Converts the retry loop's last error, and adds the reason if the state machine has stopped the node.
     pub(super) fn error(&self, error: Error) -> TypedError {
-        match (TypedError::from_attempt(error), self.node().application_failure()) {
+        let failure = self.node().application_failure().or(self.link.version_failure());
+        match (TypedError::from_attempt(error), failure) {
             (TypedError::Stopped | TypedError::Unavailable(_), Some(why)) => TypedError::Failed(why.to_owned()),
             (TypedError::Unknown(_), Some(why)) => TypedError::Unknown(format!("the node has stopped: {why}")),
             (error, _) => error,

@@ -70,6 +70,7 @@ pub enum TypedError {
     #[error("the command was skipped")]
     Skipped,
     /// The state machine has stopped the node for this reason, such as a panic or a command that it cannot decode.
+    /// Use another node.
     #[error("the node has stopped: {0}")]
     Failed(String),
 }

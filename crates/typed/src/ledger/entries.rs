@@ -217,7 +217,8 @@ impl Ledger {
                 return Ok(Some(Response::Unsupported { node, supported }));
             }
             if !is_skipped {
-                check_version(&format!("the command at index {index}"), version, self.link.supported())?;
+                check_version(&format!("the command at index {index}"), version, self.link.supported())
+                    .inspect_err(|error| _ = self.link.version_failure.set(error.to_string()))?;
             }
         }
         Ok(is_skipped.then_some(Response::Skipped))

@@ -12,6 +12,7 @@ mod rows;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     sync::Arc,
 };
 
@@ -256,5 +257,5 @@ pub(crate) fn check_version(what: &str, version: u32, supported: u32) -> Result<
         return Ok(());
     }
     let reason = format!("it has version {version}, but this node supports up to {supported}; upgrade the application");
-    Err(StorageError::Application(format!("cannot use {what}: {reason}")))
+    Err(StorageError::io(format!("cannot use {what}"), io::Error::new(io::ErrorKind::Unsupported, reason)))
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coracle::{
-    BuildError, Detail, MemoryNetwork, NodeEvent, Observation, Recovery, RequestError, StopReason, StoreOptions,
-    prelude::*, testing::TestCluster, typed::Index,
+    BuildError, Detail, Groups, MemoryNetwork, NodeEvent, Observation, Recovery, RequestError, StopReason,
+    StoreOptions, prelude::*, testing::TestCluster, typed::Index,
 };
 use serde::{Deserialize, Serialize};
 
@@ -333,6 +333,36 @@ async fn c20_incompatible_build_fails_at_startup_or_says_why_it_has_stopped() {
         cluster.reconfigure(|index, builder| with::<One>(index, builder).wait_for_replay());
         assert!(cluster.restart(0).await.is_running());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_incompatible_group_fails_at_startup_and_can_be_started_again() {
+    let process = Groups::builder().address("/memory/1").network(&MemoryNetwork::new()).storage("memory:");
+    let groups = process.open().await.unwrap();
+    let start = |group| groups.group(group).state_machine(Typed::new(One::default())).wait_for_replay().start();
+    let other = start(2).await.unwrap();
+    let node = start(1).await.unwrap();
+    node.typed::<One>().unwrap().propose(First::Deposit { cents: 7 }).await.unwrap();
+    node.shutdown().await;
+
+    let broken = groups.group(1).state_machine(Typed::new(Broken::default())).wait_for_replay().keep_running();
+    assert!(matches!(broken.start().await, Err(BuildError::Stopped(StopReason::Application(_)))));
+    assert!(other.is_running());
+    assert_eq!(start(1).await.unwrap().typed::<One>().unwrap().query(()).await, Ok(7));
+}
+
+/// Released programs match on `StopReason::Storage` for this.
+#[tokio::test(start_paused = true)]
+async fn c20_version_that_is_too_new_keeps_its_stop_reason_and_appears_in_errors() {
+    let cluster = TestCluster::start_with(1, with::<Two>).await;
+    cluster.node(0).typed::<Two>().unwrap().propose(Second::Double).await.unwrap();
+    cluster.reconfigure(|index, builder| with::<One>(index, builder).wait_for_replay());
+    let error = cluster.try_restart(0).await.unwrap_err();
+    assert!(matches!(error, BuildError::Stopped(StopReason::Storage(_))), "{error:?}");
+
+    cluster.reconfigure(with::<One>);
+    let error = cluster.restart(0).await.typed::<One>().unwrap().query(()).await.unwrap_err();
+    assert!(error.to_string().contains("version 2, but this node supports up to 1"), "{error}");
 }
 
 /// Returns the index that a panic's message tells the operator to skip.
