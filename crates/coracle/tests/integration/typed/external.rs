@@ -9,13 +9,14 @@ use std::{
 
 use bytes::Bytes;
 use coracle::{
-    ExternalError,
+    BuildError, ExternalError, StopReason,
     level::machine::Verdict,
     prelude::*,
     testing::TestCluster,
     typed::{ChangeKind, Index, Record, RecordChange},
 };
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// The durable part of a database, which outlives its node.
 #[derive(Default)]
@@ -202,4 +203,94 @@ async fn panic_in_an_external_query_stops_the_node_with_its_message() {
         message.contains("panicked while answering a query at index ") && message.ends_with(": bad read"),
         "{message}"
     );
+}
+
+#[derive(Serialize, Deserialize)]
+struct Sale {
+    price: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SaleWithTip {
+    price: u64,
+    #[serde(default)]
+    tip: u64,
+}
+
+/// Defines a release that adds up the given fields, and gives version 1 to all commands.
+macro_rules! till {
+    ($name:ident, $version:literal, $command:ty, $($field:ident),+) => {
+        struct $name(Database);
+
+        impl TypedExternalState for $name {
+            type Command = $command;
+            type Reply = u64;
+            type Query = ();
+            type Answer = u64;
+            const VERSION: u32 = $version;
+
+            fn command_version(_: &$command) -> u32 {
+                1
+            }
+
+            async fn recover(&mut self) -> Result<Vec<Record>, ExternalError> {
+                self.0.recover().await
+            }
+
+            async fn apply(&mut self, sale: $command, context: &mut ApplyContext) -> Result<u64, ExternalError> {
+                self.0.apply([$(sale.$field),+].iter().sum(), context).await
+            }
+
+            async fn commit(&mut self, records: &[RecordChange]) -> Result<(), ExternalError> {
+                self.0.commit(records).await
+            }
+
+            async fn query(&mut self, (): ()) -> Result<u64, ExternalError> {
+                self.0.query(()).await
+            }
+
+            async fn save(&mut self) -> Result<Box<dyn Read + Send>, ExternalError> {
+                self.0.save().await
+            }
+
+            async fn load(&mut self, snapshot: &mut dyn Read, records: &[Record]) -> Result<(), ExternalError> {
+                self.0.load(snapshot, records).await
+            }
+        }
+    };
+}
+
+till!(Till, 1, Sale, price);
+till!(TillWithTips, 2, SaleWithTip, price, tip);
+
+#[tokio::test(start_paused = true)]
+async fn c20_external_state_stops_before_an_added_field_until_it_is_upgraded() {
+    let disks: [Arc<Mutex<Disk>>; 3] = Default::default();
+    let upgraded = |count: usize| {
+        let disks = disks.clone();
+        move |index: usize, builder: Builder| {
+            let database = Database { disk: disks[index].clone(), uncommitted: 0 };
+            let builder = builder.wait_for_replay();
+            async move {
+                match index < count {
+                    true => builder.state_machine(TypedExternal::new(TillWithTips(database)).await.unwrap()),
+                    false => builder.state_machine(TypedExternal::new(Till(database)).await.unwrap()),
+                }
+            }
+        }
+    };
+    let cluster = TestCluster::start_with(3, upgraded(2)).await;
+    let new = cluster.node(0).typed::<TypedExternal<TillWithTips>>().unwrap();
+    let old = cluster.node(2).typed::<TypedExternal<Till>>().unwrap();
+    new.propose(SaleWithTip { price: 1, tip: 0 }).await.unwrap();
+    assert_eq!(old.query(()).await, Ok(1));
+
+    assert_eq!(new.propose(SaleWithTip { price: 100, tip: 15 }).await, Ok(116));
+    assert!(old.query(()).await.unwrap_err().to_string().contains("\"tip\""));
+    assert!(matches!(cluster.try_restart(2).await, Err(BuildError::Stopped(StopReason::Application(_)))));
+    assert_eq!(disks[2].lock().count, 1);
+
+    cluster.reconfigure(upgraded(3));
+    cluster.restart(2).await;
+    assert_eq!(disks[2].lock().count, 116);
 }

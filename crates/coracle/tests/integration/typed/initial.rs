@@ -1,10 +1,12 @@
 //! Releases of an application that change its initial state.
 
+use std::io::Read;
+
 use coracle::{
     BuildError, Detail, MemoryNetwork, NodeEvent, Observation, Recovery, StoreOptions,
     prelude::*,
     testing::{TestCluster, replay_fixture},
-    typed::Index,
+    typed::{CustomSnapshot, Index, SnapshotError},
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +32,20 @@ impl TypedMachine for Tickets {
 
     fn query(&self, (): ()) -> (u32, u32) {
         (self.sold, self.limit)
+    }
+}
+
+impl CustomSnapshot for Tickets {
+    fn save(&self, _: u32, out: &mut Vec<u8>) -> Result<(), SnapshotError> {
+        out.extend([u8::try_from(self.limit)?, u8::try_from(self.sold)?]);
+        Ok(())
+    }
+
+    fn load(&mut self, _: u32, snapshot: &mut dyn Read) -> Result<(), SnapshotError> {
+        let mut bytes = [0; 2];
+        snapshot.read_exact(&mut bytes)?;
+        [self.limit, self.sold] = bytes.map(u32::from);
+        Ok(())
     }
 }
 
@@ -178,4 +194,58 @@ async fn c20_recovery_keeps_the_initial_state() {
         assert_eq!(sales(&node).await, (8, 10), "{engine}, format {format}");
         node.shutdown().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_custom_snapshots_keep_the_initial_state_and_local_fields() {
+    for format in [15, 16] {
+        let release = |limit| {
+            move |_, builder| {
+                let first = Tickets { limit, is_local: true, ..Tickets::default() };
+                in_format(format, builder, Typed::with_custom_snapshots(first).durable_initial_state())
+            }
+        };
+        let cluster = TestCluster::start_with(1, release(10)).await;
+        sell_eight(&cluster.node(0)).await;
+        cluster.reconfigure(release(5));
+        cluster.crash(0).await;
+        cluster.restart(0).await;
+        cluster.add_node().await;
+        assert_eq!(cluster.node(1).typed::<Tickets>().unwrap().propose(()).await, Ok(true));
+        for node in cluster.nodes() {
+            assert_eq!(sales(&node).await, (9, 10), "format {format}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn c20_restored_backup_keeps_the_initial_state() {
+    for (format, is_used) in [(15, true), (15, false), (16, true), (16, false)] {
+        let node = alone("memory:", durable(10)).options(|it| it.replica.format_max = format).build().await.unwrap();
+        if is_used {
+            sell_eight(&node).await;
+        }
+        let mut backup = Vec::new();
+        node.backup().await.unwrap().write_to(&mut backup).await.unwrap();
+        node.shutdown().await;
+
+        let folder = tempfile::tempdir().unwrap();
+        let storage = format!("file:{}", folder.path().display());
+        Recovery::open(&storage.parse().unwrap(), &StoreOptions::default()).unwrap().restore(1, &backup[..]).unwrap();
+        let node = alone(&storage, durable(5)).wait_for_replay().build().await.unwrap();
+        if !is_used {
+            sell_eight(&node).await;
+        }
+        assert_eq!(sales(&node).await, (8, 10), "format {format}");
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_member_that_missed_the_first_command_does_not_replay_onto_another_value() {
+    let cluster = TestCluster::start_with(3, |_, builder| builder.state_machine(durable(10))).await;
+    cluster.crash(2).await;
+    sell_eight(&cluster.node(0)).await;
+    cluster.reconfigure(|_, builder| builder.state_machine(durable(5)));
+    assert_eq!(sales(&cluster.restart(2).await).await, (8, 10));
 }
