@@ -79,8 +79,8 @@ impl<M: TypedMachine> Typed<M> {
     /// they pass. Recommended for all applications. Without it, the log is replayed onto the value that the running
     /// release passes, so editing that value changes what past commands did.
     ///
-    /// The stored state is loaded like a snapshot, even at the first start, which resets fields marked
-    /// `#[serde(skip)]`. Use [custom snapshots](Typed::with_custom_snapshots) to keep such fields.
+    /// The stored state is loaded like a snapshot, which can reset fields marked `#[serde(skip)]` even at the first
+    /// start. Use [custom snapshots](Typed::with_custom_snapshots) to keep such fields.
     ///
     /// To adopt this in an existing group, start every node once with this option and the **old** value. The builder
     /// then returns after the node has replayed its log and taken a snapshot.

@@ -45,7 +45,8 @@ pub trait TypedMachine: Send + 'static {
     /// until all members support that version.
     ///
     /// The default is [`VERSION`](TypedMachine::VERSION), so upgraded nodes can propose nothing until the upgrade is
-    /// complete. Return the old version for unchanged commands to keep them available.
+    /// complete. Return the old version for unchanged commands to keep them available. A command that uses a new field
+    /// has changed, because older nodes ignore the field.
     fn command_version(command: &Self::Command) -> u32 {
         let _ = command;
         Self::VERSION
