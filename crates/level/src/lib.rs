@@ -65,7 +65,7 @@ pub mod wire {
 #[doc(hidden)]
 pub mod procedure {
     pub use crate::{
-        api::{collection::*, procedure::*},
+        api::{collection::*, procedure::*, reach::*},
         machine::procedure_feed::ProcedureFeed,
     };
 }

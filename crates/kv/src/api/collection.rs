@@ -66,6 +66,12 @@ pub fn elements_prefix(key: &[u8], version: u64) -> Vec<u8> {
     [ELEMENTS, key.len().to_string().as_bytes(), b":", key, &version.to_be_bytes()].concat()
 }
 
+/// Returns the key and version in an element's row. Reverses [`elements_prefix`].
+pub fn split_versioned(row: &[u8]) -> Option<(&[u8], u64)> {
+    let (prefix, key) = split_element(row).filter(|_| row.starts_with(ELEMENTS))?;
+    Some((key, u64::from_be_bytes(*row[prefix.len()..].first_chunk()?)))
+}
+
 /// Returns the row for the claim on a key's elements.
 #[doc(hidden)]
 pub fn claim_row(key: &[u8], version: u64) -> Bytes {

@@ -126,11 +126,15 @@ impl Limits {
                 within("value_bytes_max", self.value_bytes_max.max(least), value.len())?;
             }
             match effect {
-                Effect::Put(_, Expiry::After(ttl)) | Effect::Expire(Expiry::After(ttl)) => {
+                Effect::Put(_, Expiry::After(ttl))
+                | Effect::Expire(Expiry::After(ttl))
+                | Effect::Edit(_, Expiry::After(ttl)) => {
                     check_duration("ttl", *ttl, TTL_MAX)?;
                 }
                 // Attaching a key this way would bypass the lease's ownership check and key limit.
-                Effect::Put(_, Expiry::Lease(lease)) | Effect::Expire(Expiry::Lease(lease)) => {
+                Effect::Put(_, Expiry::Lease(lease))
+                | Effect::Expire(Expiry::Lease(lease))
+                | Effect::Edit(_, Expiry::Lease(lease)) => {
                     return Err(Error::Rejected(format!("a procedure cannot attach a key to lease {lease}")));
                 }
                 _ => {}

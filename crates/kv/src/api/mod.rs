@@ -15,6 +15,7 @@ mod pipeline;
 pub mod procedure;
 mod range;
 mod ranking;
+pub mod reach;
 pub mod resume;
 mod steps;
 mod transaction;

@@ -4,11 +4,13 @@
 //! without decoding. Each write follows in bincode's varint encoding: the prefix length shared with the previous key,
 //! the key's suffix, and the [`Effect`].
 
+use std::ops::Range;
+
 use bincode::config;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
-use crate::api::{Effect, Expiry};
+use crate::api::{Effect, Expiry, procedure::Splice};
 
 /// Maximum total key length.
 pub const KEY_BYTES_MAX: usize = 256 << 20;
@@ -22,6 +24,7 @@ enum EffectRef<'a> {
     Expire(Expiry),
     Delete,
     Release,
+    Edit(Vec<(Range<u16>, &'a [u8])>, Expiry),
 }
 
 /// Serializes a slice in one call rather than byte by byte.
@@ -83,6 +86,10 @@ fn unpack(bytes: &Bytes) -> Option<Vec<(Bytes, Effect)>> {
             EffectRef::Expire(expiry) => Effect::Expire(expiry),
             EffectRef::Delete => Effect::Delete,
             EffectRef::Release => Effect::Release,
+            EffectRef::Edit(splices, expiry) => {
+                let splice = |(replaced, new)| Splice { replaced, bytes: bytes.slice_ref(new) };
+                Effect::Edit(splices.into_iter().map(splice).collect(), expiry)
+            }
         };
         writes.push((Bytes::new(), effect));
         (rest, previous) = (&rest[used..], start);
@@ -117,6 +124,7 @@ mod tests {
             any::<u64>().prop_map(|millis| Effect::Expire(Expiry::After(Duration::from_millis(millis)))),
             Just(Effect::Delete),
             Just(Effect::Release),
+            bytes().prop_map(|bytes| Effect::Edit(vec![Splice { replaced: 1..300, bytes }], Expiry::Keep)),
         ];
         vec((bytes(), effect), 0..6)
     }

@@ -14,6 +14,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::api::{Condition, Expiry, IdempotencyKey, KeyRange, Result, Revision, ScanPage, UserId};
 
+/// Maximum number of stored bytes that one entry reads, from cluster format 15 on. It is part of the format.
+pub const READ_BYTES_MAX: usize = 256 << 20;
+
 /// A procedure's writes, and the state they depend on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Effects {
@@ -92,7 +95,8 @@ impl Effects {
 
     /// Returns whether the effects store or patch a value.
     pub fn has_puts(&self) -> bool {
-        !self.patches.is_empty() || self.writes.iter().any(|(_, effect)| matches!(effect, Effect::Put(..)))
+        !self.patches.is_empty()
+            || self.writes.iter().any(|(_, effect)| matches!(effect, Effect::Put(..) | Effect::Edit(..)))
     }
 }
 
@@ -141,6 +145,36 @@ impl Patch {
     }
 }
 
+/// Replaces part of a value with bytes of any length.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Splice {
+    /// The part of the old value.
+    pub replaced: Range<u16>,
+    /// The new bytes.
+    pub bytes: Bytes,
+}
+
+impl Splice {
+    /// Returns `None` if the range is beyond the largest value that can be edited.
+    pub fn new(replaced: Range<usize>, bytes: Bytes) -> Option<Splice> {
+        Some(Splice { replaced: replaced.start.try_into().ok()?..replaced.end.try_into().ok()?, bytes })
+    }
+
+    /// Returns the edited value, or `None` if the splices are out of order or do not fit.
+    pub fn apply_all(splices: &[Splice], old: &[u8]) -> Option<Vec<u8>> {
+        let mut new = Vec::with_capacity(old.len());
+        let mut next = 0;
+        for Splice { replaced, bytes } in splices {
+            new.extend_from_slice(old.get(next..replaced.start.into()).filter(|_| replaced.start <= replaced.end)?);
+            new.extend_from_slice(bytes);
+            next = replaced.end.into();
+        }
+        new.extend_from_slice(old.get(next..)?);
+        (new.len() < Patch::VALUE_BYTES.end).then_some(new)
+    }
+}
+
 /// A key's state as a procedure read it.
 ///
 /// It is compared by content, because an uncommitted write has no revision yet.
@@ -170,6 +204,8 @@ pub enum Effect {
     Delete,
     /// Deletes a collection's head or guard without garbage-collecting any elements.
     Release,
+    /// Changes parts of an expected key's value, and sets its expiry. Requires [`StateReader::has_edits`].
+    Edit(Vec<Splice>, Expiry),
 }
 
 /// A key in the replica's state.
@@ -232,6 +268,16 @@ pub trait StateReader: Send + Sync {
     /// Returns whether the replica has applied the switch to cluster format 15, which adds the third collection
     /// layout.
     fn has_third_layout(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the replica has applied the switch to cluster format 16, which adds [`Effect::Edit`].
+    fn has_edits(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the store keeps history, so that a replaced value counts twice against [`READ_BYTES_MAX`].
+    fn has_history(&self) -> bool {
         false
     }
 

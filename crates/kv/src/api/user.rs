@@ -170,7 +170,7 @@ impl User {
     }
 
     /// Returns whether any role whose prefix satisfies `covers` grants the access.
-    fn may(&self, is_write: bool, covers: impl Fn(&[u8]) -> bool) -> bool {
+    pub(super) fn may(&self, is_write: bool, covers: impl Fn(&[u8]) -> bool) -> bool {
         self.roles.iter().any(|role| match role {
             UserRole::Admin => true,
             UserRole::Write(prefix) => covers(prefix),

@@ -15,12 +15,9 @@ use super::{
     },
     transaction,
 };
-use crate::api::{KeyRange, limits::within};
+use crate::api::{KeyRange, limits::within, procedure::READ_BYTES_MAX};
 
-/// Maximum number of bytes that a command reads, from cluster format 15 on. Like the costs below, it is part of the
-/// format.
-pub(super) const READ_BYTES_MAX: usize = 256 << 20;
-/// Cost per key found in a range, besides its key and value.
+/// Cost per key found in a range, besides its key and value. These costs are part of the cluster format.
 const ROW_BYTES: usize = 256;
 /// Cost to compare a range with a key in memory.
 const COMPARISON_BYTES: usize = 4;

@@ -6,12 +6,12 @@ use coracle_core::ClusterFormat::V0_1_3;
 use super::{
     LevelMachine,
     commit::Cause,
-    head::{KeyExpiry, ValueHead},
+    head::{KeyExpiry, StoredValue, ValueHead},
     transaction::{Fallible, Transaction},
 };
 use crate::api::{
     Effect, Effects, Expiry, WriteResponse,
-    procedure::{Expected, Margin, Notice, fingerprint},
+    procedure::{Expected, Margin, Notice, Splice, fingerprint},
 };
 
 impl LevelMachine {
@@ -34,7 +34,7 @@ impl LevelMachine {
         })
     }
 
-    /// Adds the effects to a transaction. If a patch does not fit its key, adds nothing and returns that key.
+    /// Adds the effects to a transaction. If a patch or an edit does not fit, adds nothing and returns its key.
     fn write_effects(&self, transaction: &mut Transaction<'_>, effects: &Effects) -> Fallible<Option<Bytes>> {
         let (margin, writes) =
             if self.format >= V0_1_3 { effects.split_margin() } else { (Margin::None, &effects.writes[..]) };
@@ -49,6 +49,14 @@ impl LevelMachine {
                 Effect::Expire(expiry) => drop(self.set_expiry(transaction, key, *expiry)?),
                 Effect::Delete => drop(transaction.delete(key)?),
                 Effect::Release => transaction.release(key)?,
+                Effect::Edit(splices, expiry) => {
+                    let edit = |old: StoredValue| Some((Splice::apply_all(splices, &old.value)?, old.head));
+                    let Some((value, old)) = transaction.get(key)?.and_then(edit) else {
+                        transaction.discard();
+                        return Ok(Some(key.clone()));
+                    };
+                    transaction.overwrite(key, old, &value, self.expiry.key_expiry(*expiry, || Ok(old.expiry))?)?;
+                }
             }
             self.meter.check()?;
         }

@@ -45,6 +45,11 @@ impl LevelMachine {
             .and_then(|()| self.admit(index, user, &request))
             .and_then(|()| format::check(self.format, command, request));
         let fail = |error| encode_failure(command, error);
+        if let Ok(request) = &admitted
+            && let Err(error) = separate(self.check_claims(request))?
+        {
+            return Ok(fail(error));
+        }
         match admitted {
             Ok(Request::Update(update, once)) => self.execute_update(index, &update, once, fail),
             Ok(Request::Plain(steps, once)) => {

@@ -16,7 +16,7 @@ use super::{
     layout, size, unknown_variant,
 };
 use crate::api::history::HistoryCommand;
-use crate::api::{self, Condition, Error, Step, UserCommand, UserRole, WriteRequest, unsupported};
+use crate::api::{self, Condition, Effect, Error, Step, UserCommand, UserRole, WriteRequest, unsupported};
 
 pub(super) const ROW: u8 = b'f';
 
@@ -58,6 +58,12 @@ pub(super) fn check<'a>(
             if format < ClusterFormat::V0_1_3 =>
         {
             "shrinking the history requires cluster format 15"
+        }
+        Ok(Request::Update(WriteRequest::Effects(effects), _))
+            if format < ClusterFormat::V0_1_4
+                && effects.writes.iter().any(|(_, it)| matches!(it, Effect::Edit(..))) =>
+        {
+            "editing a value requires cluster format 16"
         }
         _ => return request,
     };

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{
-    ClusterFormat::{V0_1_2, V0_1_3},
+    ClusterFormat::{V0_1_2, V0_1_3, V0_1_4},
     LogTime, TIME_RESOLUTION,
 };
 use coracle_storage::{KvStore, ScanRange, StorageError};
@@ -47,6 +47,8 @@ pub struct ProcedureFeed {
     is_supported: AtomicBool,
     /// Whether the cluster format is at least 15.
     is_v0_1_3: AtomicBool,
+    has_edits: AtomicBool,
+    has_history: AtomicBool,
     /// Odd while the state is incomplete.
     epoch: AtomicU64,
     totals: Mutex<Totals>,
@@ -112,6 +114,14 @@ impl StateReader for ProcedureFeed {
 
     fn has_third_layout(&self) -> bool {
         self.is_v0_1_3.load(Ordering::Acquire)
+    }
+
+    fn has_edits(&self) -> bool {
+        self.has_edits.load(Ordering::Acquire)
+    }
+
+    fn has_history(&self) -> bool {
+        self.has_history.load(Ordering::Acquire)
     }
 
     fn has_same_roles(&self, one: &[u8], other: &[u8]) -> bool {
@@ -230,6 +240,8 @@ impl ProcedurePublisher {
             users,
             is_supported: AtomicBool::new(false),
             is_v0_1_3: AtomicBool::new(false),
+            has_edits: AtomicBool::new(false),
+            has_history: AtomicBool::new(false),
             epoch: AtomicU64::new(0),
             totals: Mutex::new(totals),
             notices: OnceLock::new(),
@@ -296,6 +308,8 @@ impl LevelMachine {
         if self.health.is_hidden() {
             return;
         }
+        feed.has_edits.store(self.format >= V0_1_4, Ordering::Release);
+        feed.has_history.store(self.past.history.is_enabled(), Ordering::Release);
         feed.is_v0_1_3.store(self.format >= V0_1_3, Ordering::Release);
         feed.is_supported.store(self.format >= V0_1_2, Ordering::Release);
         if feed.epoch().is_none() {

@@ -156,6 +156,12 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Like [`Transaction::put`], but does not read the header again that [`Transaction::get`] has just returned.
+    pub(super) fn overwrite(&mut self, key: &[u8], old: ValueHead, value: &[u8], expiry: KeyExpiry) -> Result<()> {
+        self.changes.entry(layout::data_key(key), |_| Ok(Some(old)))?.put(value, self.revision, expiry);
+        Ok(())
+    }
+
     /// Deletes a key. Returns whether it existed.
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<bool> {
         let change = self.change(layout::data_key(key))?;

@@ -3,6 +3,7 @@
 //! [`garbage`] deletes removed collections' elements, and [`key_counts`] counts each collection as one key. [`steps`]
 //! and [`first_layout`] only serve the layout from before cluster format 9.
 
+mod claims;
 pub(super) mod first_layout;
 pub(super) mod garbage;
 pub(super) mod key_counts;
@@ -59,6 +60,12 @@ pub(super) fn effects_may_grow(margin: Margin, writes: &[(Bytes, Effect)]) -> bo
         match effect {
             Effect::Expire(_) => {}
             Effect::Delete | Effect::Release => removals += 1,
+            Effect::Edit(splices, _) => {
+                let added: usize = splices.iter().map(|splice| splice.bytes.len()).sum();
+                if added > splices.iter().map(|splice| splice.replaced.len()).sum() {
+                    return true;
+                }
+            }
             Effect::Put(value, _) => {
                 let is_head = version(value).is_some() || value.starts_with(collection::PACKED);
                 // Commands with the full margin never add to a head's elements.

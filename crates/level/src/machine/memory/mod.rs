@@ -253,10 +253,12 @@ fn has_deadline(update: &WriteRequest) -> bool {
         | WriteRequest::GrantWithId(..)
         | WriteRequest::KeepAlive(_)
         | WriteRequest::Pin { .. } => true,
-        WriteRequest::Effects(effects) => effects
-            .writes
-            .iter()
-            .any(|(_, effect)| matches!(effect, Effect::Put(_, Expiry::After(_)) | Effect::Expire(Expiry::After(_)))),
+        WriteRequest::Effects(effects) => effects.writes.iter().any(|(_, effect)| {
+            matches!(
+                effect,
+                Effect::Put(_, Expiry::After(_)) | Effect::Expire(Expiry::After(_)) | Effect::Edit(_, Expiry::After(_))
+            )
+        }),
         WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) | WriteRequest::History(_) => false,
         _ => unknown_variant(),
     }

@@ -15,7 +15,7 @@ use crate::{
         Condition, Effect, Effects, Expiry, KeyRange, LeaseId, Ranked, Step, Transaction, UserChange, UserCommand,
         UserRole, WriteRequest, WriteResponse,
         collection::{CollectionHead, ELEMENTS, GUARDS, elements_prefix},
-        procedure::{Expected, KeyCount, Notice, StateReader, fingerprint},
+        procedure::{Expected, KeyCount, Notice, Splice, StateReader, fingerprint},
     },
     machine::command::{decode_updated, encode_update, encode_update_of, encode_user_command, may_grow},
 };
@@ -373,4 +373,19 @@ async fn c27_probable_time_follows_the_leaders_clock_across_idleness_and_restart
     machine.set_current_time(Some(LogTime::from_millis(7000)));
     tokio::time::advance(Duration::from_millis(1050)).await;
     assert_eq!((state.log_time(), state.probable_time()), (5 * SECOND, 8 * SECOND));
+}
+
+#[test]
+fn c26_edits_need_format_16_and_apply_whole_or_not_at_all() {
+    for (format, second, expected) in
+        [(15, 3..5, "abcde"), (16, 3..5, "aXYcXY"), (16, 0..1, "abcde"), (16, 3..6, "abcde")]
+    {
+        let mut machine = in_format(format);
+        let splices = [1..2, second].map(|replaced| Splice::new(replaced, key("XY")).unwrap());
+        let edit = effects(vec![set("a", ""), (key("k"), Effect::Edit(splices.into(), Expiry::Keep))]);
+        run(&mut machine, vec![entry(&effects(vec![set("k", "abcde")])), entry(&edit)]);
+        let state = machine.procedures();
+        assert_eq!(state.get(b"k", None).unwrap().unwrap().value, expected);
+        assert_eq!(state.get(b"a", None).unwrap().is_some(), expected != "abcde");
+    }
 }

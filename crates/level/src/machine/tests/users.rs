@@ -5,7 +5,11 @@ use std::time::Duration;
 use super::*;
 use crate::machine::tables::Table;
 use crate::{
-    api::{LeaseId, PasswordChange, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse},
+    api::{
+        KeyRange, LeaseId, PasswordChange, Step, Transaction, UserChange, UserCommand, UserId, UserRole, WriteRequest,
+        WriteResponse,
+        collection::{CollectionHead, claim_row, elements_prefix},
+    },
     machine::command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
 };
 
@@ -243,4 +247,27 @@ fn debug_output_omits_password_and_token_hashes() {
         crate::api::User { id: UserId(7), roles: vec![UserRole::Admin], password, token, has_certificate: false };
     let text = format!("{user:?} {:?}", UserCommand::Set { name: "ada".to_owned(), change });
     assert!(text.contains("Admin") && text.contains("ada") && !text.contains("secret"), "{text}");
+}
+
+#[test]
+fn c26_writes_to_claimed_rows_need_the_role_for_the_current_key_from_format_16_on() {
+    let row = [&elements_prefix(b"old", 7)[..], b"ef"].concat();
+    let head = |body| CollectionHead { version: 7, body }.encode();
+    let transaction = |step| WriteRequest::Transaction(Transaction { then: vec![step], ..Transaction::default() });
+    for format in [15, 16] {
+        let mut machine = open_with(Arc::new(MapStore::new()), format);
+        update_as(&mut machine, UserId::ANYONE, &transaction(Step::put(claim_row(b"old", 7), head(b"new")))).unwrap();
+        set(&mut machine, "root", vec![UserRole::Admin]).unwrap();
+        set(&mut machine, "one", write("old")).unwrap();
+        set(&mut machine, "both", [write("old"), write("new")].concat()).unwrap();
+        for (name, is_allowed) in [("one", format == 15), ("both", true)] {
+            let user = id(&machine, name);
+            let all = KeyRange::prefix("!redis!s+3:old");
+            for step in [Step::put(&row, "v"), Step::get(&row), Step::clear(all), Step::put("old", head(b""))] {
+                assert_eq!(update_as(&mut machine, user, &transaction(step.clone())).is_ok(), is_allowed, "{step:?}");
+            }
+            assert_eq!(put_as(&mut machine, user, "!redis!s+3:old\0\0\0\0\0\0\0\x07e", None).is_ok(), is_allowed);
+            put_as(&mut machine, user, "!redis!s+3:old\0\0\0\0\0\0\0\x08e", None).unwrap();
+        }
+    }
 }

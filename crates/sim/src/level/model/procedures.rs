@@ -31,7 +31,7 @@ impl Model {
             let step = match effect {
                 Effect::Put(value, expiry) => Step::Put { key, value, expiry },
                 Effect::Delete | Effect::Release => Step::Delete(key),
-                Effect::Expire(_) => return Err(missing(&effect)),
+                Effect::Expire(_) | Effect::Edit(..) => return Err(missing(&effect)),
             };
             self.step(index, step, &mut draft)?;
         }

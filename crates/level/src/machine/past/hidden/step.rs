@@ -5,10 +5,9 @@ use std::ops::Bound;
 use coracle_core::ClusterFormat::V0_1_3;
 
 use crate::{
-    api::{KeyRange, StepResult},
+    api::{KeyRange, StepResult, procedure::READ_BYTES_MAX},
     machine::{
         LevelMachine,
-        current::READ_BYTES_MAX,
         transaction::{Fallible, Transaction},
         updates::Totals,
     },
