@@ -5,6 +5,7 @@
 
 mod audit;
 mod caller;
+mod claims;
 pub(crate) mod compat;
 mod passwords;
 pub(crate) mod recovery;

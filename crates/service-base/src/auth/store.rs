@@ -4,6 +4,7 @@
 //! snapshots, pins, sessions and leases.
 
 use std::{
+    collections::HashMap,
     pin::Pin,
     slice,
     sync::Arc,
@@ -18,7 +19,10 @@ use coracle::level::{
 };
 use futures_util::{Stream, future::BoxFuture};
 
-use super::{Audit, Caller};
+use super::{
+    Audit, Caller,
+    claims::{Claims, check_watch},
+};
 
 /// Maximum number of key bytes shown in an error.
 const SHOWN_KEY_BYTES: usize = 100;
@@ -46,11 +50,22 @@ fn changed() -> Error {
 }
 
 /// Checks a call against the user's roles. The error names the user, and the key if a single one is to blame.
-fn check_call(caller: &Caller, user: &User, call: &Call) -> Result<()> {
-    user.check_call(call).map_err(|error| match caller.name() {
-        Some(name) => Error::PermissionDenied(format!("user {name:?} cannot {}", denied_action(user, call))),
-        None => error,
-    })
+///
+/// Returns the claims to check again once a read has its answer.
+fn check_call(caller: &Caller, user: &User, call: &Call, kv: &dyn Kv) -> Result<Option<Claims>> {
+    let claims = Claims::of(user, call)?;
+    let checked = match &claims {
+        None => user.check_call(call),
+        Some(claims) => claims
+            .check(user, kv)
+            .and_then(|granted| User { roles: [&user.roles[..], &granted].concat(), ..user.clone() }.check_call(call)),
+    };
+    match (checked, caller.name()) {
+        (Err(Error::PermissionDenied(_)), Some(name)) => {
+            Err(Error::PermissionDenied(format!("user {name:?} cannot {}", denied_action(user, call))))
+        }
+        (checked, _) => checked.map(|()| claims.filter(|_| call.read_at().is_some())),
+    }
 }
 
 /// Describes the action that the user's roles do not permit.
@@ -109,9 +124,10 @@ impl store::Backend for CheckedKv {
         let kind = kind(&call);
         let result = async {
             let user = self.caller.user()?;
-            check_call(&self.caller, &user, &call)?;
+            let claims = check_call(&self.caller, &user, &call, &*self.kv)?;
             let answer = self.kv.call(call).await?;
             check_answer(&user, &answer, || is_same(&self.caller, &user))?;
+            claims.map(|claims| claims.check(&user, &*self.kv)).transpose()?;
             Ok(answer)
         }
         .await;
@@ -122,12 +138,21 @@ impl store::Backend for CheckedKv {
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
         let pipeline = self.kv.pipeline()?;
         let (caller, audit) = (self.caller.clone(), self.audit.clone());
-        Some(Box::new(CheckedPipeline { caller, audit, pipeline, user: None, in_flight: 0, rejected: Vec::new() }))
+        Some(Box::new(CheckedPipeline {
+            caller,
+            audit,
+            pipeline,
+            user: None,
+            kv: self.kv.clone(),
+            claims: HashMap::new(),
+            in_flight: 0,
+            rejected: Vec::new(),
+        }))
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let (caller, range, version) = (self.caller.clone(), spec.range.clone(), self.caller.version());
-        let checked = caller.user().and_then(|user| user.check_range(&range));
+        let checked = caller.user().and_then(|user| check_watch(&user, &range));
         record(self.audit.as_ref(), "watch", &checked);
         match checked {
             Ok(()) => {
@@ -152,26 +177,29 @@ struct CheckedPipeline {
     /// The user whose roles authorized all in-flight calls, and the user table version at that time.
     user: Option<(u64, Arc<User>)>,
     in_flight: usize,
+    kv: Arc<dyn Kv>,
+    /// The claims to check again for reads in flight, by their numbers.
+    claims: HashMap<u64, Claims>,
     /// Errors for calls that were rejected before they reached the store.
     rejected: Vec<(u64, Result<Answer>)>,
 }
 
 impl CheckedPipeline {
-    fn check(&mut self, call: &Call) -> Result<()> {
+    fn check(&mut self, call: &Call) -> Result<Option<Claims>> {
         // The version is read before the user, so that the next call notices a change in between.
         let version = self.caller.version();
         if let Some((known, user)) = &self.user
             && *known == version
         {
-            return check_call(&self.caller, user, call);
+            return check_call(&self.caller, user, call, &*self.kv);
         }
         let user = self.caller.user()?;
-        check_call(&self.caller, &user, call)?;
+        let claims = check_call(&self.caller, &user, call, &*self.kv)?;
         if self.in_flight > 0 && self.user.as_ref().is_none_or(|(_, known)| *known != user) {
             return Err(changed());
         }
         self.user = Some((version, user));
-        Ok(())
+        Ok(claims)
     }
 }
 
@@ -180,7 +208,8 @@ impl Pipeline for CheckedPipeline {
         let checked = self.check(&call);
         record(self.audit.as_ref(), kind(&call), &checked);
         match checked {
-            Ok(()) => {
+            Ok(claims) => {
+                self.claims.extend(claims.map(|claims| (number, claims)));
                 self.in_flight += 1;
                 self.pipeline.push(number, call);
             }
@@ -206,7 +235,12 @@ impl Pipeline for CheckedPipeline {
         self.in_flight = self.in_flight.saturating_sub(answers.len() - before);
         let Some((version, user)) = &self.user else { return Poll::Ready(()) };
         let is_same = self.caller.version() == *version || is_same(&self.caller, user);
-        for (_, answer) in &mut answers[before..] {
+        for (number, answer) in &mut answers[before..] {
+            if !self.claims.is_empty()
+                && let Some(Err(error)) = self.claims.remove(number).map(|claims| claims.check(user, &*self.kv))
+            {
+                *answer = Err(error);
+            }
             if let Ok(unchecked) = answer
                 && let Err(error) = check_answer(user, unchecked, || is_same)
             {
@@ -236,7 +270,7 @@ impl CheckedWatch {
     fn check(&mut self) -> Result<()> {
         let version = self.caller.version();
         if version != self.version {
-            self.caller.user()?.check_range(&self.range)?;
+            check_watch(&*self.caller.user()?, &self.range)?;
             self.version = version;
             self.changed = Box::pin(self.caller.clone().changed(version));
         }
@@ -300,11 +334,13 @@ mod tests {
     async fn calls_in_flight_are_checked_again_after_a_change_of_the_user() {
         let kv = Arc::new(MemoryKv::new());
         let access = AccessControl::new(kv.clone(), None).unwrap();
-        let inner = Box::new(KvPipeline::new(kv));
+        let inner = Box::new(KvPipeline::new(kv.clone()));
         let mut pipeline = CheckedPipeline {
             caller: access.anyone(),
             audit: None,
             pipeline: inner,
+            kv,
+            claims: HashMap::new(),
             user: None,
             in_flight: 0,
             rejected: Vec::new(),
