@@ -17,7 +17,10 @@ use coracle_commands::{Command, Generator, REDIS_7_0, Rule, families};
 use coracle_level::MemoryKv;
 
 use self::value::{Connection, Value, normalize};
-use crate::common::{DEADLINE, RedisServer, start};
+use crate::{
+    common::{DEADLINE, RedisServer},
+    hashes::start_follower,
+};
 
 /// Number of steps in a round. A step is a command, a pipeline, a transaction or a script.
 const STEPS: usize = 200;
@@ -192,7 +195,8 @@ async fn random_commands_behave_as_on_redis() {
     // Redis checks the timeouts of blocking commands at this frequency.
     control.ask("CONFIG SET hz 500").await;
     let socket = control.ask("CONFIG GET unixsocket").await.split('"').nth(3).unwrap().to_owned();
-    let coracle = start(Arc::new(MemoryKv::new())).await;
+    // A leader's sweeper would abort a `WATCH` at random moments after a large removal or rename.
+    let coracle = start_follower(Arc::new(MemoryKv::new())).await;
 
     let (families, first) = (families(REDIS_7_0), variable("CORACLE_SEED", 0));
     let rounds = 2 * families.len() as u64 * variable("CORACLE_TEST_FACTOR", 1);

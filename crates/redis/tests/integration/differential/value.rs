@@ -179,8 +179,18 @@ impl Connection {
 }
 
 /// Normalizes the scores that the servers spell differently. Coracle does not store the sign of zero, and prints the
-/// shortest form of a huge number, as Redis does since 7.2.
+/// shortest form of a number, as Redis does since 7.2. Redis 7.0 prints 17 digits, and at least two in an exponent.
 fn score(text: &str) -> Option<String> {
-    let number = text.parse::<f64>().ok().filter(|_| text == "-0" || text.contains("e+"))?;
+    let digits = text.trim_start_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
+    let may_differ = text == "-0" || text.contains("e+") || text.contains("e-") || digits == 17;
+    let number = text.parse::<f64>().ok().filter(|_| may_differ)?;
     Some((number + 0.0).to_string())
+}
+
+#[test]
+fn spellings_of_one_score_compare_equal() {
+    for (ours, theirs) in [("1.52587890625e-5", "1.52587890625e-05"), ("36028797018963970", "36028797018963968")] {
+        assert_eq!(score(ours).unwrap(), score(theirs).unwrap());
+    }
+    assert_eq!(score("9223372036854775807"), None, "an integer must match exactly");
 }
