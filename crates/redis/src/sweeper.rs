@@ -13,6 +13,7 @@ use coracle_kv::{
     store::{ScanSpec, WriteRequest},
 };
 use futures_util::StreamExt;
+use parking_lot::Mutex;
 use tokio::time::{Instant, interval, sleep};
 
 use crate::{
@@ -34,6 +35,10 @@ const PASS_INTERVAL: Duration = Duration::from_secs(60);
 const PASS_SPACING: u32 = 20;
 /// Interval at which all timers are checked, to remove those of deleted hashes.
 const TIMER_INTERVAL: Duration = Duration::from_secs(600);
+/// Time after which they are checked again if a hash could not be purged.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum time between two warnings about the same kind of work.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause between steps within a pass.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Rows per page, and the maximum that one transaction deletes.
@@ -44,22 +49,25 @@ const CLAIMS_PER_STEP: u32 = 100;
 pub(crate) async fn run(node: Weak<Node>) {
     let Some(node) = node.upgrade() else { return };
     // Each has one command in flight, like a connection.
-    let sweeper = || Sweeper(node.for_connection(node.caller.account.clone()));
+    let sweeper = || Sweeper { node: node.for_connection(node.caller.account.clone()), warned_at: Mutex::default() };
     tokio::join!(sweeper().tend_first_layout(), sweeper().tend_timers(), sweeper().tend_claims());
 }
 
-struct Sweeper(Node);
+struct Sweeper {
+    node: Node,
+    warned_at: Mutex<Option<Instant>>,
+}
 
 impl Sweeper {
     fn is_leader(&self) -> bool {
-        (self.0.options.status)().is_leader
+        (self.node.options.status)().is_leader
     }
 
     async fn tend_first_layout(self) {
         let (mut next_pass, mut has_switched) = (Instant::now() + PASS_INTERVAL, false);
         loop {
             sleep(TICK).await;
-            let (started, is_versioned) = (Instant::now(), self.0.caller.has_executor());
+            let (started, is_versioned) = (Instant::now(), self.node.caller.has_executor());
             if !self.is_leader() || started < next_pass && has_switched == is_versioned {
                 continue;
             }
@@ -112,14 +120,11 @@ impl Sweeper {
     async fn convert(&self, kind: Kind, owners: &[Bytes]) -> Result<()> {
         let is_in_place = |value: &_| Head::decode(value).is_some_and(|it| it.kind == kind && it.is_in_place);
         let dead = self.select(owners, |value| *value != kind.marker() && !is_in_place(value)).await?;
-        let may_move = self.0.caller.has_third_layout();
+        let may_move = self.node.caller.has_third_layout();
         let mut marked = self.select(owners, |value| *value == kind.marker() || may_move && is_in_place(value)).await?;
         marked.retain(|key| !dead.contains(key));
         for keys in [dead, marked] {
-            if let Err(error) = self.finish(&["!sweep", kind.name()], &keys, PAUSE).await {
-                self.pause(Duration::ZERO).await?;
-                tracing::warn!(%error, "failed to convert Redis collections; retrying in the next pass");
-            }
+            self.finish_each(&["!sweep", kind.name()], &keys, PAUSE).await?;
         }
         Ok(())
     }
@@ -129,7 +134,7 @@ impl Sweeper {
         let (mut selected, mut count) = (Vec::new(), keys.len());
         while !keys.is_empty() {
             let (some, rest) = keys.split_at(count.min(keys.len()));
-            let values = match self.0.caller.db.kv().get_many(ReadAt::Stale, some.to_vec()).await {
+            let values = match self.node.caller.db.kv().get_many(ReadAt::Stale, some.to_vec()).await {
                 // Large strings may have replaced the collections.
                 Err(Error::LimitExceeded { .. }) if some.len() > 1 => {
                     count = some.len() / 2;
@@ -152,7 +157,7 @@ impl Sweeper {
         let conditions = vec![Condition::ValueIs(key.clone(), kind.marker())];
         let transaction = Transaction { conditions, then: Vec::new(), otherwise: vec![clear, mark] };
         loop {
-            let updated = self.0.caller.db.kv().update(WriteRequest::Transaction(transaction.clone()), None).await?;
+            let updated = self.node.caller.db.kv().update(WriteRequest::Transaction(transaction.clone()), None).await?;
             let results = coracle_kv::Outcome::try_from(updated)?.results;
             if results.first() != Some(&StepResult::Removed(PAGE_LEN.into())) {
                 return Ok(());
@@ -181,15 +186,7 @@ impl Sweeper {
             let claims = self.page(&rest, CLAIMS_PER_STEP).await?;
             let Some(last) = claims.last() else { return Ok(has_worked) };
             rest.from = Bound::Excluded(last.clone());
-            if self.finish(&["!settle"], &claims, PAUSE).await.is_ok() {
-                has_worked = true;
-                continue;
-            }
-            // One collection may be damaged, or need the space that the others will free.
-            for claim in claims.chunks(1) {
-                self.pause(Duration::ZERO).await?;
-                has_worked |= self.finish(&["!settle"], claim, PAUSE).await.is_ok();
-            }
+            has_worked |= self.finish_each(&["!settle"], &claims, PAUSE).await? < claims.len();
         }
     }
 
@@ -209,9 +206,10 @@ impl Sweeper {
         if self.page(&KeyRange::prefix(TIMERS), 1).await?.is_empty() {
             return Ok(());
         }
-        let mut alarms = self.0.caller.db.watch(KeyRange::prefix(ALARMS)).await?.ready_chunks(PAGE_LEN as usize);
-        self.check_timers().await?;
-        let (until, mut ticks) = (Instant::now() + TIMER_INTERVAL, interval(TICK));
+        let mut alarms = self.node.caller.db.watch(KeyRange::prefix(ALARMS)).await?.ready_chunks(PAGE_LEN as usize);
+        let is_complete = self.check_timers().await?;
+        let mut until = Instant::now() + if is_complete { TIMER_INTERVAL } else { RETRY_INTERVAL };
+        let mut ticks = interval(TICK);
         while self.is_leader() && Instant::now() < until {
             let entries = tokio::select! {
                 entries = alarms.next() => entries.ok_or(Error::Closed)?,
@@ -222,25 +220,29 @@ impl Sweeper {
                 let expired = entry?.changes.into_iter().filter(|change| matches!(change, Change::Expired { .. }));
                 keys.extend(expired.map(|change| change.key().slice(ALARMS.len()..)));
             }
-            self.finish(&["!wake"], &keys, Duration::ZERO).await?;
+            if self.finish_each(&["!wake"], &keys, Duration::ZERO).await? > 0 {
+                until = until.min(Instant::now() + RETRY_INTERVAL);
+            }
         }
         Ok(())
     }
 
-    /// Handles the timers whose alarm or key is gone.
-    async fn check_timers(&self) -> Result<()> {
+    /// Handles the timers whose alarm or key is gone. Returns whether none has failed.
+    async fn check_timers(&self) -> Result<bool> {
+        let mut is_complete = true;
         let mut rest = KeyRange::prefix(TIMERS);
         loop {
             let timers = self.page(&rest, PAGE_LEN).await?;
             let mut keys: Vec<Bytes> = timers.iter().map(|timer| timer.slice(TIMERS.len()..)).collect();
-            let (Some(first), Some(last)) = (keys.first(), timers.last()) else { return Ok(()) };
+            let (Some(first), Some(last)) = (keys.first(), timers.last()) else { return Ok(is_complete) };
             rest.from = Bound::Excluded(last.clone());
             let from = Bound::Included([ALARMS, first].concat().into());
             let alarms = self.page(&KeyRange { from, ..KeyRange::prefix(ALARMS) }, PAGE_LEN).await?;
             let armed: BTreeSet<&[u8]> = alarms.iter().map(|alarm| &alarm[ALARMS.len()..]).collect();
-            let mut exists = self.0.caller.db.kv().contains_many(ReadAt::Stale, keys.clone()).await?.value.into_iter();
+            let mut exists =
+                self.node.caller.db.kv().contains_many(ReadAt::Stale, keys.clone()).await?.value.into_iter();
             keys.retain(|key| exists.next() != Some(true) || !armed.contains(&key[..]));
-            self.finish(&["!wake"], &keys, Duration::ZERO).await?;
+            is_complete &= self.finish_each(&["!wake"], &keys, Duration::ZERO).await? == 0;
             self.pause(Duration::ZERO).await?;
         }
     }
@@ -249,8 +251,28 @@ impl Sweeper {
     async fn page(&self, range: &KeyRange, limit: u32) -> Result<Vec<Bytes>> {
         let KeyRange { from, to } = range.clone();
         let scan = ScanSpec { from, to, reverse: false, limit, values: false };
-        let page = self.0.caller.db.kv().page(ReadAt::Stale, scan).await?.value;
+        let page = self.node.caller.db.kv().page(ReadAt::Stale, scan).await?.value;
         Ok(page.entries.into_iter().map(|(key, _)| key).collect())
+    }
+
+    /// Like [`Sweeper::finish`], but a key that fails does not hold up the others. Returns the number of such keys.
+    async fn finish_each(&self, command: &[&'static str], keys: &[Bytes], pause: Duration) -> Result<usize> {
+        if self.finish(command, keys, pause).await.is_ok() {
+            return Ok(0);
+        }
+        // One collection may be damaged, or need the space that the others will free.
+        let mut failed = 0;
+        for key in keys.chunks(1) {
+            self.pause(Duration::ZERO).await?;
+            let Err(error) = self.finish(command, key, pause).await else { continue };
+            failed += 1;
+            let mut warned_at = self.warned_at.lock();
+            if self.is_leader() && warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                *warned_at = Some(Instant::now());
+                tracing::warn!(%error, step = command[0], "background work on a Redis collection failed; retrying");
+            }
+        }
+        Ok(failed)
     }
 
     /// Reruns an internal command from `command::maintenance` until it has finished all keys.
@@ -258,8 +280,8 @@ impl Sweeper {
         while !keys.is_empty() {
             let request = command.iter().copied().map(Bytes::from).chain(keys.iter().take(PAGE_LEN as usize).cloned());
             let invocation = Invocation { requests: vec![request.collect()], ..Invocation::default() };
-            self.0.admit(ReadAt::Linearizable).await?;
-            let reply = match self.0.caller.invoke(ReadAt::Linearizable, invocation).await? {
+            self.node.admit(ReadAt::Linearizable).await?;
+            let reply = match self.node.caller.invoke(ReadAt::Linearizable, invocation).await? {
                 Outcome::Replies { mut replies, .. } => replies.pop().unwrap_or_default(),
                 Outcome::Aborted { .. } | Outcome::Blocked(..) => Bytes::new(),
             };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Expiry,
     internal::simulation::limit,
-    procedure::{CollectionHead, Effect, split_claim},
+    procedure::{CollectionHead, Effect, elements_prefix, split_claim},
 };
 
 use super::{Arguments, Flags, Keys, Outcome, Spec};
@@ -92,12 +92,19 @@ fn settle(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
             if has_changed {
                 collection.save(db)?;
             }
+        } else if !(db.settings().has_same_roles)(&claimed, &key) && !has_version(db, &claimed, version)? {
+            // Without the claim, the former key's roles would cover the rows until they are garbage-collected.
+            is_needed = !delete_rows(db, &Rows::internal(elements_prefix(&claimed, version)))?;
         }
         if !is_needed {
             db.write_row(row.clone(), Effect::Delete)?;
         }
         Ok(true)
     })
+}
+
+fn has_version(db: &mut Db<'_>, key: &Bytes, version: u64) -> Result<bool> {
+    Ok(db.read_row(key)?.as_deref().and_then(CollectionHead::parse).is_some_and(|head| head.version == version))
 }
 
 /// Tells keyspace subscribers that the procedure changes nothing for clients.
@@ -132,9 +139,9 @@ fn delete_rows(db: &mut Db<'_>, rows: &Rows) -> Result<bool> {
     let (mut scan, mut cost) = (rows.scan(.., false), 0);
     mark_swept(db)?;
     while cost < COST_MAX {
-        let Some((suffix, _)) = scan.next(db)? else { return Ok(true) };
+        let Some((suffix, value)) = scan.next(db)? else { return Ok(true) };
         rows.delete(db, &suffix)?;
-        cost += 4 * cpu::ITEM + suffix.len();
+        cost += 4 * cpu::ITEM + suffix.len() + value.len();
     }
     Ok(false)
 }

@@ -119,6 +119,7 @@ pub(crate) fn call(db: &mut Db<'_>, services: &Services, spec: &'static Spec, re
     if db.has_written_since(savepoint) {
         db.limit_margin(spec.margin(request).max(if db.allows_oom { Margin::Half } else { Margin::None }));
     }
+    db.end_command(savepoint);
     outcome
 }
 

@@ -1,6 +1,6 @@
 //! Transactions that copy a collection. They use only steps that the gRPC API supports.
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use bytes::Bytes;
 use coracle_kv::{
@@ -82,6 +82,8 @@ pub struct Copier {
     shortest_ttl: Option<Duration>,
     has_index: bool,
     has_begun: bool,
+    /// The index rows for the long names of the sorted set members so far. A range removal leaves others behind.
+    long_names: HashSet<Vec<u8>>,
 }
 
 impl Copier {
@@ -92,7 +94,16 @@ impl Copier {
         let head = Head { has_index: true, ..data::new_head(kind, false) };
         let head = destination.is_versioned.then_some(head);
         let target = Collection { kind, key: with_prefix(&source.key, prefix), head };
-        Copier { source, target, destination, len: 0, shortest_ttl: None, has_index: false, has_begun: false }
+        Copier {
+            source,
+            target,
+            destination,
+            len: 0,
+            shortest_ttl: None,
+            has_index: false,
+            has_begun: false,
+            long_names: HashSet::new(),
+        }
     }
 
     /// Returns the key that is written.
@@ -162,6 +173,7 @@ impl Copier {
                     None => KEYS.parse_entry(&row),
                 };
                 let Some((name, score)) = member else { return };
+                self.long_names.extend(data::long_name_row(&name));
                 steps.push(put(RankingKeys(prefix).entry(score, &name), Bytes::new()));
                 value = Bytes::copy_from_slice(&score.encode());
                 RankingKeys(prefix).member(&name)
@@ -174,6 +186,7 @@ impl Copier {
 
     fn copy_index_row(&mut self, prefix: &[u8], suffix: &[u8], value: &Bytes, steps: &mut Vec<Step>) {
         let is_copied = match self.source.kind {
+            Kind::SortedSet if suffix.starts_with(LONG_NAMES) => self.long_names.contains(suffix),
             _ if suffix.starts_with(LONG_NAMES) => true,
             Kind::Stream => true,
             // The rank index counts the members, so it is wrong for an edited dump.

@@ -3,7 +3,7 @@
 //! A small collection is [packed](super::packed) into its head. A larger one has a row per element, at home or wherever
 //! its [placement](super::placement) says. The types see both as [`Rows`].
 
-use std::rc::Rc;
+use std::{collections::HashSet, rc::Rc};
 
 use bytes::Bytes;
 use coracle_kv::{
@@ -90,6 +90,8 @@ impl Collection {
         let packed = head.packed.take();
         if packed.is_some() {
             head.version = new_head(kind, false).version;
+        } else if !has_marker {
+            relocation::check_owner(db, &key, head.version)?;
         }
         let prefix = Bytes::from(element_prefix(head.kind, &key, Some(&head)));
         // With a head, the worst case is a store read that finds nothing. With a marker, the store may hold stale rows.
@@ -217,16 +219,21 @@ impl Collection {
     /// Copies all rows to `target`, a newly created collection with the same type, and saves it.
     pub(crate) fn copy_to(&mut self, db: &mut Db<'_>, mut target: Collection) -> Result<()> {
         (target.len, target.head.extra) = (Some(self.len(db)?), self.head.extra.clone());
+        let mut stale_names = HashSet::new();
         let mut scan = if self.kind() == Kind::SortedSet { self.elements.scan(.., false) } else { self.scan() };
         while let Some((suffix, value)) = scan.next(db)? {
-            if !self.is_summary(&suffix) && !sorted_set::is_stale(db, self, &suffix, &value)? {
+            if sorted_set::is_stale(db, self, &suffix, &value)? {
+                stale_names.extend(long_name_row(&suffix[sorted_set::NAMES_START.len()..]));
+            } else if !self.is_summary(&suffix) {
                 target.elements.put(db, &suffix, value)?;
             }
         }
         if let Some(index) = self.head.has_index.then(|| target.index_mut(db)).flatten() {
             let mut scan = self.index().scan(.., false);
             while let Some((suffix, value)) = scan.next(db)? {
-                index.put(db, &suffix, value)?;
+                if !stale_names.contains(&suffix[..]) {
+                    index.put(db, &suffix, value)?;
+                }
             }
         }
         target.save(db)
@@ -250,7 +257,7 @@ impl Collection {
             self.delete_summary(db)?;
         }
         let packed_bytes = self.elements.with_packed(|packed| self.head.packed_bytes(packed));
-        if self.head.has_index || packed_bytes.is_some_and(|bytes| bytes > db.settings.value_bytes_max) {
+        if self.head.has_index || packed_bytes.is_some_and(|bytes| !db.may_pack(&self.key, bytes, self.is_created)) {
             self.elements.unpack(db)?;
         }
         self.repay(db, len.saturating_sub(self.head.len))?;

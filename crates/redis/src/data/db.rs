@@ -2,7 +2,7 @@
 
 use std::{
     cell::Cell,
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     time::{Duration, Instant},
 };
 
@@ -24,6 +24,8 @@ const KEPT_BYTES_MAX: usize = 256 << 20;
 const WRITTEN_BYTES_MAX: usize = 1 << 30;
 /// Approximate memory overhead per row, excluding its key and value.
 pub(super) const ROW_BYTES: usize = 64;
+/// Size above which the undo log drops a value as soon as no rollback needs it.
+const UNDONE_BYTES_MAX: usize = 256;
 /// A key that never holds a value.
 const REMOVAL: &[u8] = b"!redis!q3";
 /// [Cost](cpu) of one lookup or seek.
@@ -46,6 +48,12 @@ pub(crate) struct Settings<'a> {
     pub(crate) layout: Layout,
     /// Whether the cluster format permits packed collections, gaps in lists and [claims](super::relocation).
     pub(crate) has_third_layout: bool,
+    /// Whether the cluster format permits [`Effect::Edit`].
+    pub(crate) has_edits: bool,
+    /// Whether the store keeps history.
+    pub(crate) has_history: bool,
+    /// Whether an earlier attempt was too large for its entry, so that even small collections are staged as rows.
+    pub(crate) is_oversized: bool,
     /// The node's value limit, which also applies to a packed collection as a whole.
     pub(crate) value_bytes_max: usize,
     /// Returns whether no user's roles distinguish two store keys.
@@ -78,6 +86,9 @@ impl<'a> Settings<'a> {
             clock,
             layout,
             has_third_layout: false,
+            has_edits: false,
+            has_history: false,
+            is_oversized: false,
             value_bytes_max: usize::MAX,
             has_same_roles: &|_, _| false,
             user: None,
@@ -125,6 +136,8 @@ pub(crate) struct Changes {
     pub(crate) writes: Vec<(Bytes, Effect)>,
     /// Shorter forms of some writes to strings and packed collections, in key order.
     pub(crate) patches: Vec<Patch>,
+    /// Shorter forms of other writes to packed collections.
+    pub(crate) edits: BTreeMap<Bytes, Effect>,
     /// Row prefixes for the collections that the procedure has created.
     pub(crate) created: Vec<Bytes>,
     pub(crate) messages: Vec<Message>,
@@ -165,6 +178,12 @@ pub(crate) struct Db<'a> {
     pub(super) writes: Overlay,
     /// The undo log: the previous effect for each write, oldest first.
     undo: Vec<(Bytes, Option<Effect>)>,
+    /// The number of commands that are running: a script, and the command that it has called.
+    depth: usize,
+    /// The keys for which the undo log holds a large value from an earlier command in the current script.
+    restorable: HashSet<Bytes>,
+    /// Total size of the elements that trims have found.
+    pub(super) trimmed_bytes: usize,
     pub(super) changes: Changes,
     /// The current command's [time](Db::probable_time), once it has asked for it.
     pub(super) time: Cell<Option<Duration>>,
@@ -187,6 +206,9 @@ impl<'a> Db<'a> {
             seen: BTreeMap::new(),
             writes: Overlay::default(),
             undo: Vec::new(),
+            depth: 0,
+            restorable: HashSet::new(),
+            trimmed_bytes: 0,
             changes: Changes { margin: Margin::Full, ..Changes::default() },
             time: Cell::new(None),
             spent: 0,
@@ -202,15 +224,16 @@ impl<'a> Db<'a> {
             value: seen.value.as_deref().map(fingerprint),
             expiry: seen.expiry,
         };
+        let edits = self.edits();
         let patch = |(key, seen): (&Bytes, &Seen)| match self.writes.effect(key)? {
-            Effect::Put(new, Expiry::Keep) if CollectionHead::parse(new).is_none() => {
+            Effect::Put(new, Expiry::Keep) if CollectionHead::parse(new).is_none() && !edits.contains_key(key) => {
                 Patch::between(key, seen.value.as_ref()?, new)
             }
             _ => None,
         };
         let patches = self.seen.iter().filter_map(patch).collect();
         let expected = self.seen.into_iter().map(expected).collect();
-        Changes { expected, patches, writes: self.writes.into_writes(), ..self.changes }
+        Changes { expected, patches, edits, writes: self.writes.into_writes(), ..self.changes }
     }
 
     pub(crate) fn settings(&self) -> &Settings<'a> {
@@ -244,10 +267,28 @@ impl<'a> Db<'a> {
 
     /// Starts a command, which can be undone by rolling back to the result.
     pub(crate) fn begin_command(&mut self) -> Savepoint {
+        self.depth += 1;
         self.kept_bytes = 0;
         self.time.set(None);
         let Changes { created, messages, events, .. } = &self.changes;
         Savepoint { undo: self.undo.len(), created: created.len(), messages: messages.len(), events: events.len() }
+    }
+
+    /// Ends a command, and frees the values that only it could restore. Each change to a packed collection replaces the
+    /// whole head, so a long script would otherwise hold thousands of copies.
+    pub(crate) fn end_command(&mut self, savepoint: Savepoint) {
+        self.depth -= 1;
+        let unneeded = self.undo.extract_if(savepoint.undo.., |(key, previous)| {
+            let Some(Effect::Put(value, _)) = previous else { return false };
+            let is_unneeded =
+                value.len() > UNDONE_BYTES_MAX && (self.depth == 0 || !self.restorable.insert(key.clone()));
+            self.written_bytes -= if is_unneeded { value.len() } else { 0 };
+            is_unneeded
+        });
+        unneeded.for_each(drop);
+        if self.depth == 0 {
+            self.restorable.clear();
+        }
     }
 
     pub(crate) fn has_written_since(&self, savepoint: Savepoint) -> bool {
@@ -348,6 +389,7 @@ impl<'a> Db<'a> {
             Some(Effect::Put(value, _)) => Ok(Some(value.clone())),
             Some(Effect::Delete | Effect::Release) => Ok(None),
             Some(Effect::Expire(_)) | None => self.read_stored(key),
+            Some(Effect::Edit(..)) => unreachable!("only log entries hold edits"),
         }
     }
 
@@ -380,6 +422,7 @@ impl<'a> Db<'a> {
             Some(Effect::Put(_, Expiry::Keep)) => true,
             Some(Effect::Put(_, expiry) | Effect::Expire(expiry)) => return Ok(Some(*expiry)),
             Some(Effect::Delete | Effect::Release) => return Ok(None),
+            Some(Effect::Edit(..)) => unreachable!("only log entries hold edits"),
             None => false,
         };
         let exists = self.read_stored(key)?.is_some();
@@ -393,7 +436,12 @@ impl<'a> Db<'a> {
     /// Writes a row by its store key, without a permission check.
     pub(crate) fn write_row(&mut self, key: Bytes, effect: Effect) -> Result<()> {
         self.count_write(key.len() + if let Effect::Put(value, _) = &effect { value.len() } else { 0 })?;
+        let is_expiry = matches!(effect, Effect::Expire(_));
         let previous = self.writes.write(key.clone(), effect, 0);
+        // A new expiry leaves the value in both places, and `end_command` subtracts it for each.
+        if let (true, Some(Effect::Put(value, _))) = (is_expiry, &previous) {
+            self.written_bytes += value.len();
+        }
         self.undo.push((key, previous));
         Ok(())
     }

@@ -26,8 +26,10 @@ pub(crate) const ALARMS: &[u8] = b"!redis!ta";
 pub(crate) const BY_FIELD: &[u8] = b"f";
 /// Prefix for the index rows that are ordered by deadline.
 pub(crate) const BY_DEADLINE: &[u8] = b"t";
-/// Maximum number and total size of fields purged per procedure.
+/// Maximum number of fields purged per procedure, and total size of their names.
 const PURGED_MAX: (usize, usize) = (1000, 256 << 10);
+/// Maximum total size of their values, which the entry reads and copies into the history.
+const PURGED_VALUE_BYTES_MAX: usize = 4 << 20;
 
 /// An open hash. Changes take effect with [`Hash::save`].
 pub(crate) struct Hash {
@@ -226,12 +228,17 @@ pub(crate) fn purge(db: &mut Db<'_>, collection: Collection) -> Result<bool> {
     let (name, mut hash) = (collection.name().clone(), Hash::new(db, collection)?);
     let Some(mut due) = hash.scan_due() else { return set_timer(db, &name, hash.earliest).map(|()| false) };
     let (mut fields, mut bytes) = (0, 0);
+    let mut value_bytes = 0;
     while fields < PURGED_MAX.0
+        && value_bytes < PURGED_VALUE_BYTES_MAX
         && bytes < PURGED_MAX.1
         && let Some((row, _)) = due.next(db)?
     {
         let encoded = row.get(BY_DEADLINE.len() + size_of::<u64>()..).unwrap_or_default();
-        if hash.is_due(db, encoded)? && hash.collection.elements().get(db, encoded)?.is_some() {
+        if hash.is_due(db, encoded)?
+            && let Some(value) = hash.collection.elements().get(db, encoded)?
+        {
+            value_bytes += value.len();
             hash.remove_rows(db, encoded)?;
         } else {
             // Only raw writes can leave such a row, but it would keep the sweeper busy forever.

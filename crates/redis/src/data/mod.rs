@@ -3,6 +3,7 @@
 mod clock;
 mod collection;
 mod db;
+mod fit;
 pub(crate) mod hash;
 mod head;
 pub(crate) mod keys;

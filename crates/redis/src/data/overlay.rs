@@ -116,6 +116,7 @@ fn merge<'a>(
         match effect {
             Effect::Put(value, _) => merged.push((key.clone(), value.clone())),
             Effect::Expire(_) => merged.extend(replaced),
+            Effect::Edit(..) => unreachable!("only log entries hold edits"),
             Effect::Delete | Effect::Release => {}
         }
         if merged.len() > limit {
@@ -137,6 +138,7 @@ impl Source for Layered<'_> {
         let uncommitted = |value| (value, Revision(u64::MAX));
         Ok(match self.pending.effect(key) {
             None => self.below.get(key)?,
+            Some(Effect::Edit(..)) => unreachable!("only log entries hold edits"),
             Some(Effect::Put(value, _)) => Some(uncommitted(value.clone())),
             Some(Effect::Expire(_)) => self.below.get(key)?.map(|(value, _)| uncommitted(value)),
             Some(Effect::Delete | Effect::Release) => None,
@@ -153,6 +155,7 @@ impl Source for Layered<'_> {
     fn expiry(&self, key: &Bytes) -> Result<Option<Expiry>> {
         Ok(match self.pending.effect(key) {
             None => self.below.expiry(key)?,
+            Some(Effect::Edit(..)) => unreachable!("only log entries hold edits"),
             Some(Effect::Put(_, Expiry::Keep)) => Some(self.below.expiry(key)?.unwrap_or_default()),
             Some(Effect::Put(_, expiry) | Effect::Expire(expiry)) => Some(*expiry),
             Some(Effect::Delete | Effect::Release) => None,

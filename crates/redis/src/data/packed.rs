@@ -4,13 +4,13 @@
 //! is the order in which Redis returns a small hash or set. A sorted set stores only its member rows, and derives its
 //! score rows.
 
-use std::ops::Range;
+use std::{collections::HashMap, ops::Range};
 
 use bytes::{BufMut, Bytes};
-use coracle_kv::{collections::Score, internal::simulation::limit};
+use coracle_kv::{collections::Score, internal::simulation::limit, procedure::Splice};
 
 use super::{
-    Kind,
+    Head, Kind,
     sorted_set::{KEYS, NAMES_START, SCORES_START},
 };
 use crate::{cpu, number};
@@ -173,6 +173,33 @@ impl Packed {
     }
 }
 
+/// Returns the splices that turn one packed head into another, and leave out the elements that both have in the same
+/// order. Returns `None` for other values.
+pub(super) fn splices(old: &Bytes, new: &Bytes) -> Option<Vec<Splice>> {
+    let spans = |head: &Bytes| {
+        let packed = Head::decode(head)?.packed?;
+        let start = head.len() - packed.bytes.len();
+        let elements = packed.elements().map(|it| start + it.span.start..start + it.span.end);
+        Some(Vec::from_iter(std::iter::once(0..start).chain(elements)))
+    };
+    let old_starts: HashMap<&[u8], usize> = spans(old)?.into_iter().map(|it| (&old[it.clone()], it.start)).collect();
+    let shared = spans(new)?.into_iter().filter_map(|span| Some((*old_starts.get(&new[span.clone()])?, span)));
+    let mut splices = Vec::new();
+    let mut old_next = 0;
+    let mut new_next = 0;
+    for (old_start, span) in shared.chain([(old.len(), new.len()..new.len())]) {
+        if old_start < old_next {
+            continue;
+        }
+        if old_start > old_next || span.start > new_next {
+            splices.push(Splice::new(old_next..old_start, new.slice(new_next..span.start))?);
+        }
+        old_next = old_start + span.len();
+        new_next = span.end;
+    }
+    Some(splices)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,6 +216,17 @@ mod tests {
         assert_eq!(hash.as_bytes(), b"\0\x01b\0\x0222\0\x01a\0\0");
         assert_eq!(Packed::decode(Kind::Hash, hash.bytes.clone()), Some((hash.clone(), 2)));
         assert_eq!(Packed::decode(Kind::Hash, hash.bytes.slice(..hash.bytes.len() - 1)), None);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn splices_reproduce_any_change(old in "[a-h]{1,12}", new in "[a-h]{1,12}") {
+            let [old, new] = [old, new].map(|text| {
+                let rows = Vec::from_iter((0..text.len()).map(|at| (&text[at..=at], &"v"[..at % 2])));
+                Head { packed: Some(packed(Kind::Hash, &rows)), ..Head::empty(Kind::Hash, 0) }.encode()
+            });
+            assert_eq!(Splice::apply_all(&splices(&old, &new).unwrap(), &old).unwrap(), new);
+        }
     }
 
     #[test]

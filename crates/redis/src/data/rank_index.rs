@@ -15,6 +15,7 @@
 use std::{mem, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
+use coracle_kv::procedure::Margin;
 
 use super::{
     Collection, Db, Failure, Kind, Result, Rows, list,
@@ -151,6 +152,8 @@ pub(super) fn update(db: &mut Db<'_>, collection: &mut Collection, changes: Vec<
     let len = collection.len(db)?;
     match Index::open(db, collection)? {
         Some(index) if len > 0 => index.update(db, changes),
+        // A list does without its index while the store is full. That takes less than a byte per element.
+        None if collection.kind() == Kind::List && (db.settings.room)(Margin::Full) < len => Ok(()),
         None if len > BUCKET_MAX && collection.index_mut(db).is_some() => {
             let all = Child { start: Bytes::new(), count: len, link: Link::Bucket };
             Index::new(collection, Node { height: 0, children: vec![all] }).update(db, Vec::new())
@@ -269,6 +272,12 @@ impl Index {
     pub(super) fn prune(self, db: &mut Db<'_>, removed: &Range<Bytes>) -> Result<()> {
         let root = self.pruned(db, &self.root, &self.all, removed)?;
         self.set_root(db, root)
+    }
+
+    /// Deletes all nodes. Ranks are then found by scanning, until a later change builds the index again.
+    pub(super) fn remove(self, db: &mut Db<'_>) -> Result<()> {
+        self.root.children.iter().try_for_each(|child| self.delete_subtree(db, child, self.root.height))?;
+        self.nodes.delete(db, ROOT)
     }
 
     fn set_root(&self, db: &mut Db<'_>, mut root: Node) -> Result<()> {

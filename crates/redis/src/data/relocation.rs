@@ -10,6 +10,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use coracle_kv::{
     Expiry, KeyRange,
+    auth::User,
     internal::simulation::limit,
     procedure::{CollectionHead, Effect, Margin, claim_row, elements_prefix},
 };
@@ -23,7 +24,7 @@ use super::{
 use crate::resp::Reply;
 
 /// Size of the rows that one step deletes or moves, beyond its first row.
-const STEP_BYTES: usize = 256 << 10;
+pub(super) const STEP_BYTES: usize = 256 << 10;
 
 /// Returns the number of elements up to which a command deletes or copies them itself.
 pub(crate) fn eager_len_max() -> u64 {
@@ -44,6 +45,26 @@ pub(super) fn load(db: &mut Db<'_>, key: &Bytes, head: &Head) -> Result<Placemen
         }
     }
     Ok(placement)
+}
+
+/// Checks the user's roles for the current owner, if a head's rows belong to a collection that was renamed away from
+/// its key. A raw write can leave such a head.
+pub(super) fn check_owner(db: &mut Db<'_>, key: &Bytes, version: u64) -> Result<()> {
+    if db.settings.user.is_none_or(User::writes_everything) {
+        return Ok(());
+    }
+    let row = claim_row(key, version);
+    // The procedure writes a claim only for a collection that it has already opened.
+    let claim = if db.writes.effect(&row).is_some() { None } else { db.fetch(&row)? };
+    let is_stored = |db: &mut Db<'_>| -> Result<bool> {
+        Ok(db.fetch(key)?.as_deref().and_then(CollectionHead::parse).is_some_and(|head| head.version == version))
+    };
+    match claim.as_deref().and_then(CollectionHead::parse) {
+        // The rename may also have been applied since the head was read.
+        Some(claim) if claim.body != key && !is_stored(db)? => Err(Failure::inconsistent()),
+        Some(claim) if claim.body != key => db.check_access(claim.body, true),
+        _ => Ok(()),
+    }
 }
 
 impl Collection {
@@ -93,7 +114,7 @@ impl Collection {
         let Some(mut placement) = self.movable_placement(db) else { return Ok(false) };
         let prefix = elements_prefix(&self.key, self.head.version);
         placement.rename(key.clone());
-        // Until the rows have moved, the key-value API applies the old key's roles to them.
+        // Nodes before 0.1.4 apply the old key's roles to the rows, and so does a node that has yet to see the claims.
         if self.len(db)? <= eager_len_max() && !self.head.has_index
             || placement.uses_first_layout()
             || placement.is_oversized()
@@ -172,6 +193,16 @@ impl Collection {
             self.place(placement);
         }
         Ok(())
+    }
+
+    /// Deletes dead rows with a total size of at least `bytes`. Returns the bytes by which they fall short.
+    pub(super) fn free(&mut self, db: &mut Db<'_>, bytes: usize) -> Result<usize> {
+        let mut room = Room { rows: u64::MAX, bytes };
+        if let Some(mut placement) = self.placement().cloned() {
+            self.reclaim(db, &mut placement, &mut room)?;
+            self.place(placement);
+        }
+        Ok(room.bytes)
     }
 
     fn reclaim(&self, db: &mut Db<'_>, placement: &mut Placement, room: &mut Room) -> Result<()> {

@@ -35,7 +35,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Condition, Error, Result,
     internal::simulation::Bug,
-    procedure::{Effects, Expected},
+    procedure::{Effect, Effects, Expected, PACKED},
     store::{Call, KvPipeline, WriteRequest, WriteResponse},
 };
 
@@ -378,12 +378,12 @@ impl Executor {
         let (number, attempt) = (self.next_number, fastrand::u64(..));
         self.next_number += 1;
         if Bug::StagedRowsHidden.is_on() {
-            self.runner.outbox().stage(&mut changes).ok();
+            self.runner.outbox().stage(&mut changes, job.is_oversized).ok();
         }
         let work = self.speculation.add(number, &changes.writes);
         self.proposed_work += work as u64;
         job.account.charge_write(work);
-        let staged = self.runner.outbox().stage(&mut changes);
+        let staged = self.runner.outbox().stage(&mut changes, job.is_oversized);
         let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
             Ok(reply) => reply,
             Err(error)
@@ -400,8 +400,15 @@ impl Executor {
         if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) && !Bug::WatchedKeysIgnored.is_on() {
             conditions.extend(job.invocation.watches(Layout::Versioned));
         }
-        let Changes { expected, mut writes, patches, margin, .. } = changes;
+        let Changes { expected, mut writes, patches, mut edits, created, margin, .. } = changes;
         writes.retain(|(key, _)| patches.binary_search_by(|patch| patch.key.cmp(key)).is_err());
+        for (key, effect) in &mut writes {
+            if let Some(edit) = edits.remove(key) {
+                *effect = edit;
+            }
+        }
+        let is_packed = |(_, effect): &(Bytes, Effect)| matches!(effect, Effect::Put(it, _) if it.starts_with(PACKED));
+        job.may_stage_more = !job.is_oversized && (!created.is_empty() || writes.iter().any(is_packed));
         let effects =
             Effects { author: job.author, expected, conditions, writes, patches, reply, is_announced: !job.is_local() };
         let update = WriteRequest::Effects(Box::new(effects.within(margin)));
@@ -490,6 +497,9 @@ impl Executor {
             }
             Ok(_) => {}
             Err(Error::Unavailable(_)) if follows_retry => job.attempts = 0,
+            Err(Error::LimitExceeded { limit, .. }) if limit == "command_bytes_max" && job.may_stage_more => {
+                job.is_oversized = true
+            }
             // The error goes through the session, which may hold an earlier attempt's reply.
             Err(error) if is_final(&error) && job.verdict.is_none() => {
                 (job.verdict, job.attempts) = (Some(Err(error)), 0)

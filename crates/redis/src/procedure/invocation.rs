@@ -140,6 +140,11 @@ impl Invocation {
             (db.scripts_started, db.script_heap) = (started, Some(heap));
             outcome = db.hold(heap).and_then(|()| self.run(&mut db, services));
         }
+        if outcome.is_ok()
+            && let Err(failure) = db.fit()
+        {
+            outcome = Err(if let Failure::Store(error) = failure { error } else { Error::Conflict });
+        }
         let (cost, mut changes) = (db.spent(), db.finish());
         if let Ok(Outcome::Replies { has_messages, .. }) = &mut outcome {
             *has_messages = !changes.messages.is_empty();

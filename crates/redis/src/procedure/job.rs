@@ -64,6 +64,10 @@ pub(super) struct Job {
     pub(super) has_yielded: bool,
     /// Whether the procedure runs alone at a pinned revision, as it must to scan or count keys.
     pub(super) needs_pin: bool,
+    /// Whether an attempt was too large for its entry.
+    pub(super) is_oversized: bool,
+    /// Whether the last attempt wrote small collections, whose rows could be staged instead.
+    pub(super) may_stage_more: bool,
 }
 
 impl Job {
@@ -80,6 +84,8 @@ impl Job {
             verdict: None,
             has_yielded: false,
             needs_pin: false,
+            is_oversized: false,
+            may_stage_more: false,
         }
     }
 

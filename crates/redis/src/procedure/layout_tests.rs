@@ -31,15 +31,21 @@ struct Store {
     db: Level,
     services: Services,
     has_third_layout: bool,
+    has_same_roles: bool,
 }
 
 impl Store {
     fn new(has_third_layout: bool) -> Store {
         let db = Level::new(Arc::new(MemoryKv::new()));
         let hub = Arc::new(Hub::new(db.clone(), Arc::default()));
-        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(false));
+        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(true));
         let show_script_call = Box::new(|_, _: &[Bytes]| {});
-        Store { db, services: Services { clock, cursors, hub, scripts, show_script_call }, has_third_layout }
+        Store {
+            db,
+            services: Services { clock, cursors, hub, scripts, show_script_call },
+            has_third_layout,
+            has_same_roles: true,
+        }
     }
 
     /// Runs and commits a transaction. Returns its replies and its writes.
@@ -47,7 +53,11 @@ impl Store {
         let state = self.db.kv().replica().unwrap().state();
         let source = LocalSource { state: &*state, at: None, remote: None };
         let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
-        let settings = Settings { has_third_layout: self.has_third_layout, has_same_roles: &|_, _| true, ..settings };
+        let settings = Settings {
+            has_third_layout: self.has_third_layout,
+            has_same_roles: &|_, _| self.has_same_roles,
+            ..settings
+        };
         let invocation = Invocation { requests, is_transaction: true, ..Invocation::default() };
         let execution = invocation.execute(&self.services, settings);
         let Ok(Outcome::Replies { replies, .. }) = execution.outcome else {
@@ -242,4 +252,47 @@ async fn entry_size_does_not_depend_on_the_number_of_elements() {
     // The rank index has two children per node in this build, so its path grows by two nodes.
     let (small, large) = (writes(500).await, writes(2000).await);
     assert!(small.iter().zip(&large).all(|(small, large)| *large <= small + 4 && *large < 30), "{small:?} {large:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_omit_the_long_names_of_a_removed_range() {
+    let store = Store::new(true);
+    let members = String::from_iter((0..200).map(|number| format!(" {number} {number}")));
+    let long = "x".repeat(50_000);
+    store.run(&[format!("ZADD a 5 {long}1 500 {long}2{members}")]).await;
+    store.run(&["ZREMRANGEBYSCORE a 0 99".to_owned(), "COPY a b".to_owned()]).await;
+    assert_eq!(check(&store.db).await.unwrap().damaged, []);
+    assert_eq!(check(&store.copy(true).await.db).await.unwrap().damaged, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_outlives_the_rows_of_a_deleted_collection_if_roles_differ() {
+    let mut store = Store::new(true);
+    for command in [format!("RPUSH a{}", " x".repeat(3000)), "RENAME a b".to_owned(), "DEL b".to_owned()] {
+        store.run(&[command]).await;
+    }
+    store.has_same_roles = false;
+    while store.settle(&mut Rng::with_seed(0)).await {}
+    assert_eq!(store.rows(ELEMENTS).await.len(), 0);
+}
+
+#[tokio::test]
+async fn repeated_changes_to_a_packed_hash_hold_few_copies_of_it() {
+    let store = Store::new(true);
+    store.run(&[format!("HSET a f {}", "v".repeat(4000))]).await;
+    let state = store.db.kv().replica().unwrap().state();
+    let source = LocalSource { state: &*state, at: None, remote: None };
+    let reserve = &|total| coracle_kv::internal::within("memory", 1 << 20, total);
+    let settings = Settings {
+        has_third_layout: true,
+        reserve,
+        ..Settings::new(&source, &store.services.clock, Layout::Versioned)
+    };
+    let script = "for i = 1, 500 do redis.call('HINCRBY', 'a', 'n', 1) redis.call('EXPIRE', 'a', 99) end";
+    for requests in [vec![words("HINCRBY a n 1"); 500], vec![["EVAL", script, "0"].map(Bytes::from).into()]] {
+        let invocation = Invocation { requests, is_transaction: true, ..Invocation::default() };
+        let execution = invocation.execute(&store.services, settings);
+        execution.outcome.unwrap();
+        assert_eq!(execution.changes.writes.len(), 2, "the head and one row of hints");
+    }
 }

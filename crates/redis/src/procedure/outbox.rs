@@ -3,14 +3,18 @@
 //! Its visible effects are always one entry (C23). If they are too large, the rows for newly created collections are
 //! staged in earlier entries, since they are invisible until their head is written.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, Result,
     auth::UserId,
     internal::simulation::limit,
-    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, Margin, elements_prefix, fingerprint},
+    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, Margin, fingerprint, split_versioned},
     store::{Kv, WriteRequest, WriteResponse},
 };
 use tokio::runtime::Handle;
@@ -38,70 +42,100 @@ impl Outbox<'_> {
         })
     }
 
-    /// Stages a large procedure's new collection rows in earlier entries, and removes them from `changes`.
-    pub(super) fn stage(&self, changes: &mut Changes) -> Result<()> {
-        if changes.created.is_empty() || changes.writes.iter().map(size).sum::<usize>() <= entry_bytes() {
+    /// Stages a large procedure's new collection rows in earlier entries, and removes them from `changes`. Small
+    /// collections stay, unless the procedure `is_oversized` with them.
+    pub(super) fn stage(&self, changes: &mut Changes, is_oversized: bool) -> Result<()> {
+        if changes.created.is_empty()
+            || !is_oversized && changes.writes.iter().map(size).sum::<usize>() <= entry_bytes()
+        {
             return Ok(());
         }
-        let head = |(key, effect): &(Bytes, Effect)| match effect {
-            Effect::Put(value, _) => Some((key.clone(), CollectionHead::parse(value)?.version)),
-            _ => None,
-        };
-        for (key, version) in changes.writes.iter().filter_map(head).collect::<Vec<_>>() {
-            let prefix = elements_prefix(&key, version);
-            if !changes.created.iter().any(|created| created.starts_with(&prefix)) {
-                continue;
+        // If a later part is refused, the earlier ones stay until their guard expires.
+        let margin = changes.margin.min(Margin::Half);
+        let mut part = Part::default();
+        for ((key, version), rows) in take_new_rows(changes, if is_oversized { 0 } else { entry_bytes() / 8 }) {
+            let guard = Bytes::from([GUARDS, &key].concat());
+            let mut rows = rows.into_iter().peekable();
+            let mut written = None;
+            let mut number = 0_u64;
+            while rows.peek().is_some() {
+                if part.bytes >= entry_bytes() {
+                    self.write(mem::take(&mut part), margin)?;
+                }
+                while let Some(row) = rows.next_if(|_| part.bytes < entry_bytes()) {
+                    part.push(row);
+                }
+                number += 1;
+                let value = CollectionHead { version, body: &number.to_be_bytes() }.encode();
+                // Each of a collection's parts depends on the previous one.
+                let state = Expected { key: guard.clone(), value: Some(fingerprint(&value)), expiry: None };
+                part.expected.extend(written.replace(state));
+                part.push((guard.clone(), Effect::Put(value, Expiry::After(GUARD_TTL))));
             }
-            let is_row = |(row, _): &(Bytes, Effect)| row.starts_with(&prefix);
-            if changes.writes.iter().filter(|write| is_row(write)).map(size).sum::<usize>() >= entry_bytes() / 8 {
-                let rows = changes.writes.extract_if(.., |write| is_row(write)).collect();
-                // If a later part is refused, the earlier ones stay until their guard expires.
-                let margin = changes.margin.min(Margin::Half);
-                let guard = self.write_guarded([GUARDS, &key].concat().into(), version, rows, margin)?;
-                changes.writes.push((guard.key.clone(), Effect::Release));
-                changes.expected.push(guard);
-            }
+            changes.writes.push((guard, Effect::Release));
+            changes.expected.extend(written);
         }
-        Ok(())
+        if part.writes.is_empty() { Ok(()) } else { self.write(part, margin) }
     }
 
-    /// Writes rows in parts, each of which depends on the previous one. Returns the guard's final state.
-    fn write_guarded(
-        &self,
-        guard: Bytes,
-        version: u64,
-        rows: Vec<(Bytes, Effect)>,
-        margin: Margin,
-    ) -> Result<Expected> {
-        let (mut rows, mut expected, mut part) = (rows.into_iter().peekable(), None, 0_u64);
-        loop {
-            let (mut writes, mut bytes) = (Vec::new(), 0);
-            while let Some(row) = rows.next_if(|_| bytes < entry_bytes()) {
-                bytes += size(&row);
-                writes.push(row);
-            }
-            part += 1;
-            let value = CollectionHead { version, body: &part.to_be_bytes() }.encode();
-            let written = Expected { key: guard.clone(), value: Some(fingerprint(&value)), expiry: None };
-            writes.push((guard.clone(), Effect::Put(value, Expiry::After(GUARD_TTL))));
-            let (author, conditions, reply) = (UserId::PROGRAM, Vec::new(), Bytes::new());
-            let effects = Effects {
-                author,
-                expected: Vec::from_iter(expected),
-                conditions,
-                writes,
-                patches: Vec::new(),
-                reply,
-                is_announced: false,
-            };
-            let update = WriteRequest::Effects(Box::new(effects.within(margin)));
-            match self.runtime.block_on(self.kv.update(update, None))? {
-                WriteResponse::Completed(..) if rows.peek().is_none() => return Ok(written),
-                WriteResponse::Completed(..) => expected = Some(written),
-                _ => return Err(Error::Conflict),
-            }
+    fn write(&self, Part { writes, expected, .. }: Part, margin: Margin) -> Result<()> {
+        let effects = Effects {
+            author: UserId::PROGRAM,
+            expected,
+            conditions: Vec::new(),
+            writes,
+            patches: Vec::new(),
+            reply: Bytes::new(),
+            is_announced: false,
+        };
+        let update = WriteRequest::Effects(Box::new(effects.within(margin)));
+        match self.runtime.block_on(self.kv.update(update, None))? {
+            WriteResponse::Completed(..) => Ok(()),
+            _ => Err(Error::Conflict),
         }
     }
+}
+
+type Writes = Vec<(Bytes, Effect)>;
+
+/// An entry with staged rows and their guards.
+#[derive(Default)]
+struct Part {
+    writes: Writes,
+    expected: Vec<Expected>,
+    bytes: usize,
+}
+
+impl Part {
+    fn push(&mut self, write: (Bytes, Effect)) {
+        self.bytes += size(&write);
+        self.writes.push(write);
+    }
+}
+
+/// Removes the rows of each new collection that has at least `bytes_min`, and returns them by key and version.
+fn take_new_rows(changes: &mut Changes, bytes_min: usize) -> BTreeMap<(Bytes, u64), Writes> {
+    let owner = |row: &Bytes| split_versioned(row).map(|(key, version)| (row.slice_ref(key), version));
+    let head = |(key, effect): &(Bytes, Effect)| match effect {
+        Effect::Put(value, _) => Some((key.clone(), CollectionHead::parse(value)?.version)),
+        _ => None,
+    };
+    let created = BTreeSet::from_iter(changes.created.iter().filter_map(owner));
+    let heads = changes.writes.iter().filter_map(head).filter(|head| created.contains(head));
+    let mut sizes = BTreeMap::from_iter(heads.map(|head| (head, 0)));
+    for write in &changes.writes {
+        if let Some(bytes) = owner(&write.0).and_then(|owner| sizes.get_mut(&owner)) {
+            *bytes += size(write);
+        }
+    }
+    let mut taken = BTreeMap::<_, Writes>::new();
+    for write in mem::take(&mut changes.writes) {
+        match owner(&write.0).filter(|owner| sizes.get(owner).is_some_and(|bytes| *bytes >= bytes_min)) {
+            Some(owner) => taken.entry(owner).or_default().push(write),
+            None => changes.writes.push(write),
+        }
+    }
+    taken
 }
 
 /// Returns the size above which an entry is split, if possible.

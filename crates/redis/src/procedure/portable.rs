@@ -185,6 +185,7 @@ pub(super) fn step((key, effect): (Bytes, Effect)) -> Step {
     match effect {
         Effect::Put(value, expiry) => Step::Put { key, value, expiry },
         Effect::Expire(expiry) => Step::Expire { key, expiry },
+        Effect::Edit(..) => unreachable!("only log entries hold edits"),
         Effect::Delete | Effect::Release => Step::Delete(key),
     }
 }

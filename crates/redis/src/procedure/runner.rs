@@ -137,7 +137,15 @@ impl Runner {
         let room = &|margin| self.state.room(margin);
         let has_same_roles = &|one: &[u8], other: &[u8]| self.state.has_same_roles(one, other);
         let (has_third_layout, value_bytes_max) = (self.state.has_third_layout(), self.replica.value_bytes_max());
-        let settings = Settings { has_third_layout, value_bytes_max, has_same_roles, ..settings };
+        let settings = Settings {
+            has_third_layout,
+            value_bytes_max,
+            has_same_roles,
+            has_edits: self.state.has_edits(),
+            has_history: self.state.has_history(),
+            is_oversized: job.is_oversized,
+            ..settings
+        };
         let settings = Settings { reserve: &reserve, promised: &promised, read_clock: &read_clock, room, ..settings };
         let execute = AssertUnwindSafe(|| job.invocation.execute(&self.services, settings));
         // A bug in one command must not kill the thread that all others depend on.

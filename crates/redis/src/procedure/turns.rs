@@ -68,6 +68,7 @@ impl Turns {
             Effect::Put(value, _) => Head::decode(value).map_or(0, |head| head.len) < self.promised(key, None),
             Effect::Delete | Effect::Release => self.promised(key, None) > 0,
             Effect::Expire(_) => false,
+            Effect::Edit(..) => unreachable!("only log entries hold edits"),
         };
         if self.queues.is_empty() { None } else { writes.iter().find(is_broken).map(|(key, _)| key.clone()) }
     }

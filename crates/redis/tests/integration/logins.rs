@@ -296,3 +296,29 @@ async fn sentinel_port_needs_a_login_but_no_role() {
     assert_eq!(client.ask(master).await, format!(r#"["127.0.0.1", "{port}"]"#));
     assert_eq!(client.ask("PSUBSCRIBE *").await, r#"["psubscribe", "*", :1]"#);
 }
+
+#[tokio::test]
+async fn head_under_a_former_key_gives_no_access_to_a_renamed_collection() {
+    let kv = Arc::new(MemoryKv::new());
+    let db = coracle_level::Level::new(kv.clone());
+    let mut admin = Client::connect(crate::hashes::start_follower(kv.clone()).await).await;
+    admin.ask_long("HSET a:old", (0..1200).map(|number| number.to_string())).await;
+    let head = db.get("a:old").await.unwrap().unwrap();
+    assert_eq!(admin.ask("RENAME a:old new").await, "+OK");
+    db.put("a:old", head).await.unwrap();
+
+    let users = kv.users().unwrap();
+    set(&users, "admin", UserRole::Admin).await;
+    set(&users, "app", UserRole::Write(Bytes::from("a:"))).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let status = Arc::new(|| coracle_redis::Status { is_leader: false, fields: Vec::new() });
+    let options = Options { gate: Some(Arc::new(Names(users))), status, ..Options::default() };
+    tokio::spawn(serve(listener, kv, options, std::future::pending()));
+    let mut app = Client::connect(address).await;
+    assert_eq!(app.ask("AUTH app app").await, "+OK");
+    for request in ["HGET a:old 0", "HSET a:old 0 changed", "COPY a:old a:copy"] {
+        let reply = app.ask(request).await;
+        assert!(reply.starts_with("-NOPERM"), "{request}: {reply}");
+    }
+}

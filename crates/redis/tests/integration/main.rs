@@ -34,6 +34,7 @@ mod sentinel;
 mod server;
 mod sets;
 mod several_nodes;
+mod sizes;
 mod slow_store;
 mod sorted_sets;
 mod streams;

@@ -133,6 +133,8 @@ impl List {
 
     pub(crate) fn set(&self, db: &mut Db<'_>, index: u64, element: Bytes) -> Result<()> {
         let row = self.suffix(db, index)?;
+        // Reading the old element tells the procedure how much its entry replaces.
+        self.collection.elements().get(db, &row)?;
         self.collection.elements().put(db, &row, element)
     }
 
@@ -242,7 +244,8 @@ impl List {
             End::Left => bound(self.first)..[&innermost[..], &[0]].concat().into(),
             End::Right => innermost.clone()..bound(self.end()),
         };
-        if count > eager_len_max() && self.collection.remove_range(db, ELEMENT, KeyRange::new(rows.clone()))? {
+        let is_large = count > eager_len_max() || self.is_heavy(db, rows.clone(), count)?;
+        if is_large && self.collection.remove_range(db, ELEMENT, KeyRange::new(rows.clone()))? {
             self.resize(self.first, rest);
             Index::open(db, &self.collection)?.map_or(Ok(()), |index| index.prune(db, &rows))?;
         } else if List::should_rebuild(db, count, kept) {
@@ -258,6 +261,21 @@ impl List {
             removed.into_iter().try_for_each(|index| self.delete_row(db, bound(self.position(index))))?;
         }
         self.narrow(end, &innermost).map(|()| true)
+    }
+
+    /// Returns whether the `count` rows in a range hold too many bytes to be deleted one by one.
+    fn is_heavy(&self, db: &mut Db<'_>, rows: Range<Bytes>, count: u64) -> Result<bool> {
+        if !db.settings().has_third_layout || self.collection.is_packed() {
+            return Ok(false);
+        }
+        let mut scan = self.collection.elements().scan(rows, false).expecting(count as usize);
+        for _ in 0..count {
+            let (_, element) = scan.next(db)?.ok_or_else(Failure::inconsistent)?;
+            if db.add_trimmed(element.len()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Lets the list have gaps from now on. Returns `false` if the cluster format does not permit that.

@@ -12,7 +12,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::{Buf, Bytes};
-use coracle_kv::KeyRange;
+use coracle_kv::{KeyRange, procedure::Margin};
 
 use super::{Id, Stream, next};
 use crate::{
@@ -22,6 +22,8 @@ use crate::{
 
 /// Maximum length of a group or consumer name. A row key holds both.
 const NAME_BYTES_MAX: usize = 16 << 10;
+/// Room below which consumers must not grow, so that they can still read their pending entries.
+const ROOM_BYTES_MIN: u64 = 4 << 10;
 
 /// The state stored in a group's row.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -188,8 +190,9 @@ impl Group {
             db.notify(b't', "xgroup-createconsumer", stream.key());
         }
         let known = known.unwrap_or(Consumer { seen_at: now, active_at: -1, pending: 0 });
-        // Older formats have one time for both (C26).
-        let active_at = if db.settings().has_third_layout { known.active_at } else { now };
+        // Older formats have one time for both (C26), and so does a store without room for a second.
+        let has_both = db.settings().has_third_layout && (db.settings().room)(Margin::Full) >= ROOM_BYTES_MIN;
+        let active_at = if has_both { known.active_at } else { now };
         self.changed.insert(name.clone(), Consumer { seen_at: now, active_at, ..known });
         Ok(())
     }

@@ -186,6 +186,7 @@ impl Stream {
             }
         }
         let (mut scan, mut ids) = (self.scan(Id::MIN..=Id::MAX, false, expected), Vec::new());
+        let mut is_heavy = false;
         loop {
             let (removed, rest) = (ids.len(), self.len - ids.len() as u64);
             let len = step.min(rest);
@@ -193,17 +194,21 @@ impl Stream {
                 break;
             }
             db.keep(len as usize * size_of::<Id>())?;
+            let mut batch_bytes = 0;
             for _ in 0..len {
-                ids.push(next(db, &mut scan)?.ok_or_else(Failure::inconsistent)?.0);
+                let (id, value) = next(db, &mut scan)?.ok_or_else(Failure::inconsistent)?;
+                ids.push(id);
+                batch_bytes += value.len();
             }
             if let Some(end) = ids.last().filter(|end| min_id.is_some_and(|min_id| **end >= min_id)) {
                 self.meta.batch_end = *end;
                 ids.truncate(removed);
                 break;
             }
+            is_heavy = db.add_trimmed(batch_bytes);
         }
         let count = ids.len() as u64;
-        if count <= eager_len_max() || !self.remove_until(db, ids[ids.len() - 1], count)? {
+        if count <= eager_len_max() && !is_heavy || !self.remove_until(db, ids[ids.len() - 1], count)? {
             ids.into_iter().try_for_each(|id| self.remove(db, id))?;
         }
         Ok(count)

@@ -1,0 +1,104 @@
+//! Commands and background work whose method depends on the size of the data.
+
+use std::sync::Arc;
+
+use coracle::testing::TestCluster;
+use coracle_level::{
+    Level, MemoryKv,
+    history::{HistoryCommand, Retention},
+    store::{Kv, WriteRequest},
+};
+use coracle_redis::check::check;
+
+use crate::{
+    common::{Client, start},
+    hashes::{start_follower, wait_for_no_rows},
+};
+
+/// Runs a command in one script, for each `i` from 1 to `count`.
+async fn repeat(client: &mut Client, count: usize, arguments: &str) {
+    let reply = client.ask(&format!(r#"EVAL "for i = 1, {count} do redis.call({arguments}) end" 0"#)).await;
+    assert_eq!(reply, "nil", "{arguments}");
+}
+
+#[tokio::test]
+async fn c33_small_changes_to_many_packed_hashes_fit_into_one_entry() {
+    for format in [15, 16] {
+        let cluster = TestCluster::start_with(1, move |_, builder| {
+            builder.options(|it| {
+                it.replica.format_max = format;
+                it.replica.command_bytes_max = 2200 << 10;
+            })
+        })
+        .await;
+        let mut client = Client::connect(start(cluster.node(0).kv()).await).await;
+        for first in [0, 300] {
+            repeat(&mut client, 300, &format!("'HSET', {first} + i, 'z', 9, 'y', '', 'a', string.rep('v', 4000)"))
+                .await;
+        }
+        repeat(&mut client, 600, "'HINCRBY', i, 'z', 1").await;
+        repeat(&mut client, 600, "'HDEL', i, 'y'").await;
+        // Without edits, the hashes are unpacked.
+        assert_eq!(client.ask("HKEYS 600").await, if format == 16 { r#"["z", "a"]"# } else { r#"["a", "z"]"# });
+        repeat(&mut client, 600, "'HSET', i, 'b', string.rep('v', 100)").await;
+        assert_eq!(client.ask("HMGET 1 z y").await, r#"["10", nil]"#);
+        assert_eq!(client.ask("HSTRLEN 600 a").await, ":4000");
+        assert_eq!(check(&Level::new(cluster.node(0).kv())).await.unwrap().damaged, []);
+    }
+}
+
+/// Returns a store with history whose key `k` has 92 elements, of which an entry cannot replace 90.
+async fn with_large_elements(add: &str) -> (Level, Client) {
+    let kv = Arc::new(MemoryKv::new());
+    let mut client = Client::connect(start(kv.clone()).await).await;
+    for number in 1..=92 {
+        client.ask_long(&add.replace('#', &number.to_string()), ["v".repeat(1_500_000)]).await;
+    }
+    kv.update(WriteRequest::History(HistoryCommand::Enable(Retention::default())), None).await.unwrap();
+    (Level::new(kv), client)
+}
+
+fn numbers(count: usize) -> String {
+    Vec::from_iter((1..=count).map(|number| number.to_string())).join(" ")
+}
+
+#[tokio::test]
+async fn large_expired_fields_are_purged() {
+    let (_, mut client) = with_large_elements("HSET k #").await;
+    client.ask(&format!("HPEXPIRE k 1 FIELDS 92 {}", numbers(92))).await;
+    client.ask_until("EXISTS k", ":0").await;
+}
+
+#[tokio::test]
+async fn c33_removal_of_a_few_large_elements_stays_within_the_read_limit() {
+    for (add, remove, len) in
+        [("RPUSH k", "LTRIM k 90 -1".to_owned(), "LLEN k"), ("HSET k #", format!("HDEL k {}", numbers(90)), "HLEN k")]
+    {
+        let (db, mut client) = with_large_elements(add).await;
+        client.ask("EXPIRE k 9999").await;
+        let reply = client.ask(&remove).await;
+        assert_eq!(client.ask(len).await, ":2", "{reply}");
+        assert_eq!(client.ask("PERSIST k").await, ":1");
+        assert_eq!(check(&db).await.unwrap().damaged, []);
+    }
+}
+
+#[tokio::test]
+async fn damaged_hash_does_not_stop_the_purging_of_others() {
+    let kv = Arc::new(MemoryKv::new());
+    let db = Level::new(kv.clone());
+    let mut client = Client::connect(start_follower(kv.clone()).await).await;
+    for request in
+        ["HSET old f v", "HEXPIRE old 9999 FIELDS 1 f", "RENAME old a", "HSET b f v", "HPEXPIRE b 1 FIELDS 1 f"]
+    {
+        client.ask(request).await;
+    }
+    // The hash loses its claims and its alarm.
+    for prefix in ["!redis!tw", "!redis!taa"] {
+        for row in db.prefix(prefix).keys().collect_all().await.unwrap() {
+            db.del(row).await.unwrap();
+        }
+    }
+    start(kv).await;
+    wait_for_no_rows(&db, "b").await;
+}
