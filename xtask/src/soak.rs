@@ -265,7 +265,8 @@ impl Soak {
     /// Runs every test that uses a released binary once, however short the soak is.
     fn upgrade(&mut self) -> Result<String> {
         self.build_releases()?;
-        Ok(format!("{} tests with released binaries", self.run_tests(PROCESSES, UPGRADE_TESTS, &[], &[])?))
+        let tests = self.run_tests(PROCESSES, UPGRADE_TESTS, &[("CORACLE_THRESHOLDS_FULL", 1)], &[])?;
+        Ok(format!("{tests} tests with released binaries"))
     }
 
     /// Runs the greedy test at its full scale, on a release build: a debug build is too slow for such requests.

@@ -42,6 +42,7 @@ mod redis_handovers;
 mod redis_histories;
 mod redis_queues;
 mod redis_sentinel;
+mod redis_thresholds;
 mod redis_upgrade;
 mod released_data;
 mod released_logs;

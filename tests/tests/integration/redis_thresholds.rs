@@ -1,0 +1,153 @@
+//! Redis commands that a release accepts still work, with the same replies and data.
+//!
+//! The [cases] have sizes around the thresholds at which a command changes its method. `CORACLE_THRESHOLDS_FULL` adds
+//! more sizes, and the cases with hundreds of megabytes.
+
+mod cases;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    hash::{DefaultHasher, Hash, Hasher},
+    path::Path,
+    slice,
+    time::Duration,
+};
+
+use coracle_tests::{
+    cluster::Cluster,
+    ports,
+    release::{V0_1_2, V0_1_3},
+    wait::{eventually, wait_until},
+};
+use redis::{Commands, Connection, Value};
+
+use self::cases::{Case, Expect};
+use super::redis_clients::connect_with_timeout;
+
+#[derive(Clone, Copy, Debug)]
+struct Mode {
+    has_history: bool,
+    /// Whether the data exceeds the quota and its margin.
+    is_full: bool,
+}
+
+/// A hash of the replies and the remaining data, or the error.
+type Outcome = Result<u64, String>;
+
+fn digest(value: &Value, hasher: &mut DefaultHasher) {
+    match value {
+        Value::BulkString(bytes) => bytes.hash(hasher),
+        Value::Array(items) => items.iter().for_each(|item| digest(item, hasher)),
+        value => format!("{value:?}").hash(hasher),
+    }
+}
+
+/// Hashes a key's contents. Releases order hashes and sets differently.
+fn digest_key(connection: &mut Connection, key: &str, hasher: &mut DefaultHasher) {
+    let kind: String = redis::cmd("TYPE").arg(key).query(connection).unwrap();
+    (&kind, connection.ttl::<_, i64>(key).unwrap() > 0).hash(hasher);
+    match &*kind {
+        "hash" => connection.hgetall::<_, BTreeMap<String, String>>(key).unwrap().hash(hasher),
+        "set" => connection.smembers::<_, BTreeSet<String>>(key).unwrap().hash(hasher),
+        "list" => digest(&connection.lrange(key, 0, -1).unwrap(), hasher),
+        "zset" => digest(&connection.zrange_withscores(key, 0, -1).unwrap(), hasher),
+        "stream" => digest(&redis::cmd("XRANGE").arg(&[key, "-", "+"]).query(connection).unwrap(), hasher),
+        _ => {}
+    }
+}
+
+fn act(connection: &mut Connection, case: &Case) -> Outcome {
+    let mut hasher = DefaultHasher::new();
+    let reply = case.action.query(connection).and_then(Value::extract_error).map_err(|error| error.to_string())?;
+    digest(&reply, &mut hasher);
+    case.keys.iter().for_each(|key| digest_key(connection, key, &mut hasher));
+    Ok(hasher.finish())
+}
+
+/// Runs cases on a new node of a release, or of the current version.
+fn run(program: Option<&Path>, mode: Mode, cases: &[Case]) -> Vec<Outcome> {
+    let mut address = String::new();
+    let cluster = Cluster::configured(1, &[], |nodes| {
+        address = format!("127.0.0.1:{}", ports::free());
+        nodes[0].program = program.map(Path::to_owned);
+        nodes[0].extra.extend(["--redis".to_owned(), address.clone()]);
+    });
+    let mut connection = eventually("the Redis port serves", || {
+        let connected = connect_with_timeout(&address, Duration::from_secs(120));
+        connected.and_then(|mut it| it.set("ready", "").map(|()| it)).map_err(|error| error.to_string())
+    });
+    for case in cases {
+        case.setup.iter().try_for_each(|command| command.exec(&mut connection)).expect(&case.name);
+    }
+    if mode.has_history {
+        cluster.cli(&["history", "enable"]).expect(0);
+    }
+    if mode.is_full {
+        (0..6).for_each(|key| connection.set(key, vec![0_u8; 1 << 20]).unwrap());
+        cluster.cli(&["quota", "set", "1MiB"]).expect(0);
+        assert_eq!(connection.set::<_, _, ()>("more", "").unwrap_err().code(), Some("OOM"));
+    }
+    let outcomes = cases.iter().map(|case| act(&mut connection, case)).collect();
+    if program.is_none() {
+        wait_until("the sweeper has finished", || {
+            cluster.cli(&["count", "--prefix", "!redis!tw"]).expect(0).stdout.trim() == "0"
+        });
+        cluster.cli(&["verify"]).expect(0);
+    }
+    outcomes
+}
+
+fn compare(mode: Mode) {
+    let releases = Vec::from_iter([V0_1_2, V0_1_3].into_iter().filter_map(|it| Some((it.version, it.binary()?))));
+    let mut failures = Vec::new();
+    let mut check = |cases: &[Case]| {
+        let current = run(None, mode, cases);
+        for (case, outcome) in cases.iter().zip(&current) {
+            let Err(error) = outcome else { continue };
+            let is_expected = match case.expect {
+                Expect::Works => false,
+                Expect::NeedsRoom | Expect::NeedsRoomForCopy => mode.is_full && error.contains("OOM"),
+                Expect::ExceedsReadLimit => error.contains("268435456"),
+            };
+            failures.extend((!is_expected).then(|| format!("{}: {error}", case.name)));
+        }
+        for (version, program) in &releases {
+            for ((case, new), old) in cases.iter().zip(&current).zip(run(Some(program), mode, cases)) {
+                let is_exempt = new.is_err() && *version == V0_1_2.version && case.expect.is_exception();
+                let line = format!("{}: {old:?} in {version}, now {new:?}", case.name);
+                if old.is_ok() != new.is_ok() {
+                    println!("{mode:?}: {line}");
+                }
+                failures.extend((old.is_ok() && old != *new && !is_exempt).then_some(line));
+            }
+        }
+    };
+    let is_long = env::var_os("CORACLE_THRESHOLDS_FULL").is_some();
+    check(&cases::light(is_long));
+    if is_long {
+        check(&cases::around_the_entry_size());
+        cases::around_the_read_limit(mode.has_history).for_each(|case| check(slice::from_ref(&case)));
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn commands_of_0_1_2_and_0_1_3_work_by_default() {
+    compare(Mode { has_history: false, is_full: false });
+}
+
+#[test]
+fn commands_of_0_1_2_and_0_1_3_work_with_history() {
+    compare(Mode { has_history: true, is_full: false });
+}
+
+#[test]
+fn commands_of_0_1_2_and_0_1_3_work_on_a_full_store() {
+    compare(Mode { has_history: false, is_full: true });
+}
+
+#[test]
+fn commands_of_0_1_2_and_0_1_3_work_when_full_with_history() {
+    compare(Mode { has_history: true, is_full: true });
+}
