@@ -10,7 +10,6 @@ use std::{
     env,
     hash::{DefaultHasher, Hash, Hasher},
     path::Path,
-    slice,
     time::Duration,
 };
 
@@ -77,12 +76,13 @@ fn run(program: Option<&Path>, mode: Mode, cases: &[Case]) -> Vec<Outcome> {
         let connected = connect_with_timeout(&address, Duration::from_secs(120));
         connected.and_then(|mut it| it.set("ready", "").map(|()| it)).map_err(|error| error.to_string())
     });
-    for case in cases {
-        case.setup.iter().try_for_each(|command| command.exec(&mut connection)).expect(&case.name);
-    }
     if mode.has_history {
         cluster.cli(&["history", "enable"]).expect(0);
     }
+    for case in cases {
+        case.setup.iter().try_for_each(|command| command.exec(&mut connection)).expect(&case.name);
+    }
+
     if mode.is_full {
         (0..6).for_each(|key| connection.set(key, vec![0_u8; 1 << 20]).unwrap());
         cluster.cli(&["quota", "set", "1MiB"]).expect(0);
@@ -98,56 +98,57 @@ fn run(program: Option<&Path>, mode: Mode, cases: &[Case]) -> Vec<Outcome> {
     outcomes
 }
 
-fn compare(mode: Mode) {
-    let releases = Vec::from_iter([V0_1_2, V0_1_3].into_iter().filter_map(|it| Some((it.version, it.binary()?))));
+/// Returns a line for each case that fails unexpectedly, or differs from a release that accepts it.
+fn compare(mode: Mode, cases: &[Case]) -> Vec<String> {
     let mut failures = Vec::new();
-    let mut check = |cases: &[Case]| {
-        let current = run(None, mode, cases);
-        for (case, outcome) in cases.iter().zip(&current) {
-            let Err(error) = outcome else { continue };
-            let is_expected = match case.expect {
-                Expect::Works => false,
-                Expect::NeedsRoom | Expect::NeedsRoomForCopy => mode.is_full && error.contains("OOM"),
-                Expect::ExceedsReadLimit => error.contains("268435456"),
-            };
-            failures.extend((!is_expected).then(|| format!("{}: {error}", case.name)));
-        }
-        for (version, program) in &releases {
-            for ((case, new), old) in cases.iter().zip(&current).zip(run(Some(program), mode, cases)) {
-                let is_exempt = new.is_err() && *version == V0_1_2.version && case.expect.is_exception();
-                let line = format!("{}: {old:?} in {version}, now {new:?}", case.name);
-                if old.is_ok() != new.is_ok() {
-                    println!("{mode:?}: {line}");
-                }
-                failures.extend((old.is_ok() && old != *new && !is_exempt).then_some(line));
+    let current = run(None, mode, cases);
+    for (case, outcome) in cases.iter().zip(&current) {
+        let Err(error) = outcome else { continue };
+        let is_expected = match case.expect {
+            Expect::Works => false,
+            Expect::NeedsRoom | Expect::NeedsRoomForCopy => mode.is_full && error.contains("OOM"),
+            Expect::ExceedsReadLimit => error.contains(&(256 << 20).to_string()),
+        };
+        failures.extend((!is_expected).then(|| format!("{}: {error}", case.name)));
+    }
+    for release in [V0_1_2, V0_1_3] {
+        let Some(program) = release.binary() else { continue };
+        for ((case, new), old) in cases.iter().zip(&current).zip(run(Some(&program), mode, cases)) {
+            let is_exempt = new.is_err() && release == V0_1_2 && case.expect.is_exception();
+            if old.is_ok() && old != *new && !is_exempt {
+                failures.push(format!("{}: {old:?} in {}, now {new:?}", case.name, release.version));
             }
         }
-    };
-    let is_long = env::var_os("CORACLE_THRESHOLDS_FULL").is_some();
-    check(&cases::light(is_long));
-    if is_long {
-        check(&cases::around_the_entry_size());
-        cases::around_the_read_limit(mode.has_history).for_each(|case| check(slice::from_ref(&case)));
     }
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    println!("{mode:?}: {} cases from {}, failures: {failures:#?}", cases.len(), cases[0].name);
+    failures
+}
+
+fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
+    let modes = [(true, true), (false, false), (true, false), (false, true)];
+    let failures = modes.map(|(has_history, is_full)| compare(Mode { has_history, is_full })).concat();
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+fn is_long() -> bool {
+    env::var_os("CORACLE_THRESHOLDS_FULL").is_some()
 }
 
 #[test]
-fn commands_of_0_1_2_and_0_1_3_work_by_default() {
-    compare(Mode { has_history: false, is_full: false });
+fn single_collections_work_as_in_0_1_2_and_0_1_3() {
+    in_each_mode(|mode| compare(mode, &cases::light(is_long())));
 }
 
 #[test]
-fn commands_of_0_1_2_and_0_1_3_work_with_history() {
-    compare(Mode { has_history: true, is_full: false });
+fn many_small_collections_work_as_in_0_1_2_and_0_1_3() {
+    in_each_mode(|mode| compare(mode, &cases::around_the_entry_size(is_long())));
 }
 
 #[test]
-fn commands_of_0_1_2_and_0_1_3_work_on_a_full_store() {
-    compare(Mode { has_history: false, is_full: true });
-}
-
-#[test]
-fn commands_of_0_1_2_and_0_1_3_work_when_full_with_history() {
-    compare(Mode { has_history: true, is_full: true });
+fn large_elements_work_as_in_0_1_2_and_0_1_3() {
+    if is_long() {
+        in_each_mode(|mode| {
+            cases::around_the_read_limit(mode.has_history).flat_map(|case| compare(mode, &[case])).collect()
+        });
+    }
 }

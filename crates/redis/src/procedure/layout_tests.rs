@@ -293,6 +293,7 @@ async fn repeated_changes_to_a_packed_hash_hold_few_copies_of_it() {
         let invocation = Invocation { requests, is_transaction: true, ..Invocation::default() };
         let execution = invocation.execute(&store.services, settings);
         execution.outcome.unwrap();
-        assert_eq!(execution.changes.writes.len(), 2, "the head and one row of hints");
+        let bytes: usize = execution.changes.writes.iter().map(super::outbox::size).sum();
+        assert!((4000..6000).contains(&bytes), "{bytes} bytes for one head and one hint");
     }
 }

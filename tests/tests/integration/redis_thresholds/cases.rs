@@ -33,13 +33,13 @@ pub(super) struct Case {
     pub(super) expect: Expect,
 }
 
-/// The Lua arguments that add element number `i`, which is `e` when padded to its size.
-const HASH: &str = "'HSET', k, i, e";
-const LIST: &str = "'RPUSH', k, e";
-const SET: &str = "'SADD', k, e";
-const SORTED_SET: &str = "'ZADD', k, i, e";
-const STREAM: &str = "'XADD', k, i, 'f', e";
-const STRING: &str = "'SET', k, e";
+/// The commands that add elements.
+const HASH: &str = "HSET";
+const LIST: &str = "RPUSH";
+const SET: &str = "SADD";
+const SORTED_SET: &str = "ZADD";
+const STREAM: &str = "XADD";
+const STRING: &str = "SET";
 
 /// In the commands, `@` is the key, `%` another key, `$` the second element, and `+` a new one that is a byte longer.
 /// `#` is the number of elements to remove, `*` their numbers, and `~` the number to keep.
@@ -76,15 +76,18 @@ fn element(number: usize, bytes: usize) -> String {
 
 /// Returns the commands that fill the first key, at most a megabyte or one element at a time, and copy it.
 fn fill(add: &str, keys: &[String], Size { len, element_bytes, .. }: Size) -> Vec<Pipeline> {
-    let script = format!(
-        "local pad = string.rep('x', {element_bytes} - 4) local k = KEYS[1] for i = ARGV[1], ARGV[2] do \
-        local e = string.format('%04d', i) .. pad redis.call({add}) end redis.call('EXPIRE', k, 99999)"
-    );
-    let step = ((1 << 20) / element_bytes).clamp(1, 500);
     let mut commands = Vec::new();
-    for first in (1..=len).step_by(step) {
-        let last = len.min(first + step - 1);
-        commands.push(redis::pipe().cmd("EVAL").arg(&script).arg(1).arg(&keys[0]).arg(first).arg(last).clone());
+    for numbers in Vec::from_iter(1..=len).chunks(((1 << 20) / element_bytes).clamp(1, 600)) {
+        let mut part = redis::pipe();
+        for number in numbers {
+            if add == STREAM || *number == numbers[0] {
+                part.cmd(add).arg(&keys[0]);
+            }
+            part.arg([HASH, SORTED_SET, STREAM].contains(&add).then_some(number));
+            part.arg((add == STREAM).then_some("f")).arg(element(*number, element_bytes));
+        }
+        part.atomic().expire(&keys[0], 99_999);
+        commands.push(part);
     }
     for copies in keys[1..].chunks(100) {
         let script = "for i = 2, #KEYS do redis.call('COPY', KEYS[1], KEYS[i]) end";
@@ -155,7 +158,7 @@ pub(super) fn light(is_long: bool) -> Vec<Case> {
 }
 
 /// Returns small changes to packed collections whose heads together are below and above the size of an entry.
-pub(super) fn around_the_entry_size() -> Vec<Case> {
+pub(super) fn around_the_entry_size(is_long: bool) -> Vec<Case> {
     let actions = [
         (HASH, "HDEL @ 2 7; EXPIRE @ 88888", Works),
         (HASH, "HSET @ 1 +; HINCRBY @ n 1", NeedsRoom),
@@ -163,8 +166,10 @@ pub(super) fn around_the_entry_size() -> Vec<Case> {
         (SET, "SREM @ $", Works),
         (SORTED_SET, "ZPOPMIN @", Works),
     ];
-    let all =
-        [16, 17, 1700].into_iter().flat_map(|keys| actions.map(|it| (Size { keys, len: 8, element_bytes: 490 }, it)));
+    let all = [16, 17]
+        .into_iter()
+        .chain(is_long.then_some(1700))
+        .flat_map(|keys| actions.map(|it| (Size { keys, len: 8, element_bytes: 490 }, it)));
     all.enumerate().map(|(number, (size, action))| case(number, size, action)).collect()
 }
 
