@@ -105,8 +105,8 @@ macro_rules! process_setters {
             self
         }
 
-        /// Keeps the cluster from switching to a later cluster format than `format`, so that every node can roll back to
-        /// the previous Coracle release with its data and backups. Pass the number that
+        /// Keeps the cluster from switching to a later cluster format than `format`, so that every node can roll back
+        /// to the previous Coracle release with its data and backups. Pass the number that
         /// [`Node::format`](coracle_node::Node::format) returns before the upgrade, which is 15 for version 0.1.3.
         ///
         /// Set it on every node. The upgrade becomes final once no member has a hold; until then,

@@ -25,7 +25,8 @@ pub enum ClusterFormat {
     /// reads. It also gains a margin above the quota, history that expires without writes, given-up states, the third
     /// collection layout, and smaller expiry steps for long keys.
     V0_1_3 = 15,
-    /// Adds long rows on `sled:` storage.
+    /// Adds initial states to typed state machines. The key-value store gains oversized rows on `sled:` storage, edits
+    /// of packed collections, permission checks for renamed collections, and a limit on the ranking members in a reply.
     V0_1_4 = 16,
 }
 

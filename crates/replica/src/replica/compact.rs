@@ -42,7 +42,7 @@ pub(super) struct Compaction {
     /// Last index that the application's policy has asked to delete.
     last_wanted: Index,
     /// Applied index at which the state was last made durable for a repair.
-    last_secured: Index,
+    last_repair_flush: Index,
     /// Earliest time for the next snapshot after one found no space or was refused.
     retry_at: Option<Time>,
     /// Time at which an oversized log or snapshot is shrunk.
@@ -77,7 +77,7 @@ impl Compaction {
             is_due: true,
             last_attempt: (Index::ZERO, 0),
             last_wanted: Index::ZERO,
-            last_secured: Index::ZERO,
+            last_repair_flush: Index::ZERO,
             retry_at: None,
             shrink_at: None,
             is_shrinking: false,
@@ -124,7 +124,7 @@ impl Compaction {
     pub(super) fn restart(&mut self, snapshot: Option<SnapshotMeta>) {
         (self.newest, self.activity, self.is_shrinking) = (snapshot, Activity::Nothing, false);
         (self.last_attempt, self.last_wanted) = ((Index::ZERO, 0), Index::ZERO);
-        self.last_secured = Index::ZERO;
+        self.last_repair_flush = Index::ZERO;
     }
 
     /// Records that a snapshot is no longer stored.
@@ -147,7 +147,7 @@ impl Compaction {
 impl Replica {
     /// Begins to compact the log if it is over its limits.
     pub(super) fn consider_compaction(&mut self) {
-        self.secure_state();
+        self.flush_for_repair();
         if !self.compaction.is_due || self.compaction.activity != Activity::Nothing || self.is_behind_log() {
             return;
         }
@@ -182,16 +182,16 @@ impl Replica {
 
     /// Makes the state durable if the log could not restore it after a crash (C19): a repair has moved the log's start
     /// past the durable state, or the only voter's log is damaged.
-    fn secure_state(&mut self) {
+    fn flush_for_repair(&mut self) {
         let Applied { applied, flushed } = self.applying.applied;
         let is_at_risk = flushed < self.compaction.base_index || (self.raft.is_repairing() && !self.has_other_voters());
         if is_at_risk
-            && applied > flushed.max(self.compaction.last_secured)
+            && applied > flushed.max(self.compaction.last_repair_flush)
             && self.compaction.is_idle()
             && !self.is_behind_log()
             && !self.options.raft.has_bug(Bug::CompactUnflushed)
         {
-            self.compaction.last_secured = applied;
+            self.compaction.last_repair_flush = applied;
             self.make_state_durable();
         }
     }
@@ -364,7 +364,7 @@ impl Replica {
             self.compaction.retry_at = None;
             self.compaction.last_attempt = (Index::ZERO, 0);
             self.compaction.last_wanted = Index::ZERO;
-            self.compaction.last_secured = Index::ZERO;
+            self.compaction.last_repair_flush = Index::ZERO;
             self.compaction.mark_due();
         }
     }

@@ -51,8 +51,8 @@ impl Branch {
         }
     }
 
-    /// Translates a scan bound for this branch, whose keys begin with `prefix`. Returns `None` if the bound lies outside
-    /// of the branch.
+    /// Translates a scan bound for this branch, whose keys begin with `prefix`. Returns `None` if the bound lies
+    /// outside of the branch.
     fn bound(self, prefix: &[u8], bound: &Bound<Bytes>) -> Option<Bound<Vec<u8>>> {
         let (Bound::Included(key) | Bound::Excluded(key)) = bound else { return None };
         let rest = key.strip_prefix(prefix)?;
