@@ -36,6 +36,8 @@ pub(super) struct Server {
     /// Name for messages.
     pub(super) name: String,
     pub(super) address: String,
+    /// Other nodes in the same cluster, in the order in which they take over.
+    pub(super) fallbacks: Vec<String>,
     pub(super) tls: Option<Arc<ClientConfig>>,
     /// The arguments for `AUTH`, if any.
     pub(super) login: Vec<String>,
@@ -64,6 +66,13 @@ impl Server {
     /// Describes another Redis server with the same credentials.
     pub(super) fn at(&self, address: String) -> Server {
         Server { name: format!("Redis at {address}"), address, ..self.clone() }
+    }
+
+    /// Describes the node that takes over from this one, which is the same server if there are no fallbacks.
+    fn fallback(&self) -> Server {
+        let Some((address, rest)) = self.fallbacks.split_first() else { return self.clone() };
+        let fallbacks = rest.iter().chain([&self.address]).cloned().collect();
+        Server { name: format!("Coracle at {address}"), address: address.clone(), fallbacks, ..self.clone() }
     }
 
     fn open(&self) -> io::Result<Connection> {
@@ -177,16 +186,21 @@ impl Connection {
         Err(Failure::new(Code::Unavailable, problem))
     }
 
-    /// Opens another connection to the same data, which after a Redis failover is on the new master. Retries until the
-    /// timeout has passed after `since`.
-    pub(super) fn reopen(&self, since: Instant) -> Outcome<Connection> {
-        let mut server = self.server.clone();
+    /// Opens a second connection to the same data.
+    pub(super) fn duplicate(&self) -> Outcome<Connection> {
+        self.reopen(self.server.clone(), Instant::now())
+    }
+
+    /// Connects to the same data, which may have moved from `server` to a fallback or a new Redis master. Retries until
+    /// the timeout has passed after `since`.
+    fn reopen(&self, mut server: Server, since: Instant) -> Outcome<Connection> {
         loop {
             let opened = server.connect().and_then(|mut connection| {
                 self.selection.iter().try_for_each(|select| connection.call::<()>(select))?;
                 let info = connection.info()?;
                 // A node that has no leader yet may not know its cluster either.
                 if info.is_coracle() {
+                    connection.require_coracle()?;
                     connection.ask(&request!["DBSIZE"])?;
                     return Ok((connection.info()?, connection));
                 }
@@ -209,7 +223,7 @@ impl Connection {
                     }
                 },
                 Err(failure) => {
-                    server = self.server.clone();
+                    server = if server.fallbacks.is_empty() { self.server.clone() } else { server.fallback() };
                     failure
                 }
             };
@@ -227,15 +241,8 @@ impl Connection {
             return Err(failure);
         }
         thread::sleep(RETRY_PAUSE);
-        *self = self.reopen(since)?;
+        *self = self.reopen(self.server.fallback(), since)?;
         Ok(())
-    }
-
-    /// Returns whether the server has closed the connection. No reply may be outstanding.
-    pub(super) fn is_closed(&self) -> bool {
-        let peeked = self.socket.set_nonblocking(true).and_then(|()| self.socket.peek(&mut [0]));
-        self.socket.set_nonblocking(false).is_err()
-            || !peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
     /// Returns whether an error reply means that the command had no effect, and may succeed on a new connection.
@@ -296,7 +303,9 @@ impl Connection {
                 }
                 let failure = match self.send(&window).and_then(|()| self.receive()) {
                     Ok(reply) => match error_text(&reply) {
-                        Some(error) if self.is_transient(&error) => self.server.refused(&request[0], &error),
+                        Some(error) if self.is_transient(&error) || error.starts_with("UNKNOWN ") => {
+                            self.server.refused(&request[0], &error)
+                        }
                         _ => break reply,
                     },
                     Err(failure) => failure,
@@ -354,7 +363,7 @@ impl Connection {
         let mut databases: BTreeMap<u64, u64> = info.0.lines().filter_map(parse).collect();
         // A node's `INFO` may be stale, and leaves out the databases that the user cannot read.
         for database in (0..DATABASES).filter(|_| info.is_coracle()) {
-            match error_text(&self.ask(&request!["SELECT", database.to_string()])?) {
+            match error_text(&self.ask(&select(database))?) {
                 None => _ = databases.insert(database, self.call(&request!["DBSIZE"])?),
                 // An old cluster format has fewer databases.
                 Some(error) if error.starts_with("ERR ") => {}
@@ -387,7 +396,7 @@ impl Connection {
         database: u64,
         mut each: impl FnMut(&mut Connection, Vec<Bytes>) -> Outcome,
     ) -> Outcome {
-        self.call::<()>(&request!["SELECT", database.to_string()])?;
+        self.call::<()>(&select(database))?;
         let mut last = None;
         self.scan(&request!["SCAN"], |connection, mut keys| {
             // Coracle returns keys in order, but starts again if it cannot find its cursor.
@@ -396,6 +405,10 @@ impl Connection {
             each(connection, keys)
         })
     }
+}
+
+pub(super) fn select(database: u64) -> Request {
+    request!["SELECT", database.to_string()]
 }
 
 pub(super) fn encode(request: &[Bytes]) -> Vec<u8> {

@@ -7,7 +7,7 @@
 
 use std::{
     collections::HashSet,
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
@@ -61,7 +61,7 @@ impl Deadlines {
         if !self.has_keys && !self.has_fields {
             return Ok(());
         }
-        let mut reader = target.connection.reopen(Instant::now())?;
+        let mut reader = target.connection.duplicate()?;
         let databases = reader.databases()?;
         let (mut done, total) = (0, databases.iter().map(|(_, keys)| keys).sum());
         for (database, _) in databases {

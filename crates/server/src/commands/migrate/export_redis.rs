@@ -40,9 +40,10 @@ pub(crate) struct ExportRedisArgs {
     /// The server: redis://HOST:PORT, or rediss://HOST:PORT for TLS
     #[arg(value_name = "URL")]
     url: String,
-    /// Redis port of a node [default: port 9690 on the first endpoint's host]
-    #[arg(long, value_name = "HOST:PORT", value_parser = remote::port_address)]
-    from: Option<String>,
+    /// Redis port of a node. Further nodes, separated by commas, take over if it fails
+    /// [default: port 9690 on the first endpoint's host]
+    #[arg(long, value_name = "HOST:PORT", value_parser = remote::port_address, value_delimiter = ',')]
+    from: Vec<String>,
     /// Export to a server that has data, and replace the keys with the same names
     #[arg(long)]
     overwrite: bool,
@@ -52,8 +53,7 @@ pub(crate) struct ExportRedisArgs {
 
 pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
     let server = args.remote.redis(cluster, &args.url)?;
-    let (mut source, mut connection) =
-        (remote::redis_port(cluster, args.from.as_deref())?.connect()?, server.connect()?);
+    let (mut source, mut connection) = (remote::redis_port(cluster, &args.from)?.connect()?, server.connect()?);
     source.require_coracle()?;
     source.pin()?;
     // With --overwrite, a copy onto the same cluster would delete large keys before it has read them.

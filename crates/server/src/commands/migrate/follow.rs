@@ -170,13 +170,9 @@ impl Follower<'_> {
                 let reason = "the source replicates scripts instead of their effects; set lua-replicate-commands";
                 loader.target.skip_change(database, &request, reason)
             }
-            // Only on its own can a flush delete any number of keys.
-            "flushall" | "flushdb" => {
-                loader.target.flush()?;
-                loader.target.push(if name == "flushall" { 0 } else { database }, Purpose::Change, request)?;
-                loader.target.flush()
-            }
-            "function" | "swapdb" => loader.target.push(0, Purpose::Change, request),
+            "flushdb" => loader.target.apply_alone(database, request),
+            "flushall" | "swapdb" => loader.target.apply_alone(0, request),
+            "function" => loader.target.push(0, Purpose::Change, request),
             _ => {
                 let received_at = self.replica.changes.received_at;
                 let mut rewriter = Rewriter { deadlines: &mut loader.deadlines, received_at, is_shortened: false };

@@ -44,9 +44,10 @@ pub(crate) struct ImportRedisArgs {
     /// An RDB file, - for standard input, or a server: redis://HOST:PORT, or rediss://HOST:PORT for TLS
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// Redis port of a node, preferably the leader [default: port 9690 on the first endpoint's host]
-    #[arg(long, value_name = "HOST:PORT", value_parser = remote::port_address)]
-    to: Option<String>,
+    /// Redis port of a node, preferably the leader. Further nodes, separated by commas, take over if it fails
+    /// [default: port 9690 on the first endpoint's host]
+    #[arg(long, value_name = "HOST:PORT", value_parser = remote::port_address, value_delimiter = ',')]
+    to: Vec<String>,
     /// Keep copying the server's changes. To switch over, stop its writers, then press Ctrl-C or send SIGTERM
     #[arg(long, conflicts_with = "overwrite")]
     follow: bool,
@@ -68,7 +69,7 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
         return Err(Failure::new(Code::Usage, "--follow requires a running server, such as redis://10.0.0.9:6379"));
     }
     let server = is_server.then(|| args.remote.redis(cluster, source)).transpose()?;
-    let mut connection = remote::redis_port(cluster, args.to.as_deref())?.connect()?;
+    let mut connection = remote::redis_port(cluster, &args.to)?.connect()?;
     connection.require_coracle()?;
     let mut target = Target::new(connection, Report::new(cluster))?;
     if !args.overwrite {

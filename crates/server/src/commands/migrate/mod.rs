@@ -7,6 +7,8 @@ macro_rules! request {
     ($($word:expr),+ $(,)?) => { Vec::from([$(bytes::Bytes::from($word)),+]) };
 }
 
+mod batch;
+mod checkpoint;
 mod connection;
 mod deadlines;
 mod differences;

@@ -59,6 +59,7 @@ impl RemoteArgs {
         let files = self.tls_files()?;
         Ok(Server {
             name: format!("Redis at {address}"),
+            fallbacks: Vec::new(),
             address,
             tls: (requires_tls || files.iter().any(Option::is_some)).then(|| tls_config(files)).transpose()?,
             login: self.login()?,
@@ -69,9 +70,9 @@ impl RemoteArgs {
 }
 
 /// Describes the cluster's Redis port, which is by default on the first endpoint's host.
-pub(super) fn redis_port(cluster: &ClusterArgs, address: Option<&str>) -> Outcome<Server> {
+pub(super) fn redis_port(cluster: &ClusterArgs, addresses: &[String]) -> Outcome<Server> {
     let host = cluster.endpoints.first().and_then(|endpoint| endpoint.rsplit_once(':')).unwrap_or_default().0;
-    let address = address.map_or_else(|| format!("{host}:9690"), str::to_owned);
+    let address = addresses.first().cloned().unwrap_or_else(|| format!("{host}:9690"));
     #[cfg(feature = "tls")]
     let tls = cluster.tls.load()?.map(|_| tls_config(cluster.tls.files()?)).transpose()?;
     #[cfg(not(feature = "tls"))]
@@ -84,6 +85,7 @@ pub(super) fn redis_port(cluster: &ClusterArgs, address: Option<&str>) -> Outcom
     Ok(Server {
         name: format!("Coracle at {address}"),
         address,
+        fallbacks: addresses.iter().skip(1).cloned().collect(),
         tls,
         login,
         timeout: cluster.timeout_or(REQUEST_TIMEOUT),

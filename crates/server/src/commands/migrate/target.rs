@@ -1,20 +1,23 @@
-//! Writes commands to a Redis port, in order and at most once each.
+//! Writes commands to a Redis port, in order and exactly once each.
 //!
 //! Commands travel in batches, each as one transaction, and the next batch is sent only after the last one's reply.
-//! A refused transaction has had no effect, so it can be retried or split. An unknown outcome ends the move.
+//! A refused transaction has had no effect, so it can be retried or split. A [`Checkpoint`] resolves an unknown
+//! outcome.
 
 use std::{
     collections::{HashMap, HashSet},
     fmt::Display,
     mem,
-    time::Instant,
+    net::Shutdown,
 };
 
 use bytes::Bytes;
 use redis::Value;
 
 use super::{
-    connection::{Connection, Request, encode, encoded_len, error_text, number},
+    batch::{Attempt, Pending, encode_batch, succeeds_with_transaction},
+    checkpoint::{self, Checkpoint},
+    connection::{Connection, Request, encoded_len, error_text, number, select},
     differences::{self, Differences},
     info::Info,
     report::{self, Report, key_name},
@@ -51,6 +54,20 @@ struct Command {
     request: Request,
 }
 
+impl Command {
+    /// Returns whether this command copies a pending ID, which fails with an empty reply instead of an error.
+    fn is_claim(&self) -> bool {
+        matches!(self.purpose, Purpose::Key(_)) && self.request[0] == "XCLAIM"
+    }
+}
+
+/// A batch that has been sent.
+struct Sent {
+    pending: Pending,
+    /// Whether its first request sets the checkpoint.
+    has_checkpoint: bool,
+}
+
 pub(super) struct Target {
     pub(super) connection: Connection,
     pub(super) report: Report,
@@ -63,7 +80,11 @@ pub(super) struct Target {
     confirmed: Info,
     batch: Vec<Command>,
     batch_weight: usize,
-    in_flight: Vec<Command>,
+    in_flight: Option<(Vec<Command>, Sent)>,
+    /// The checkpoint for the batches since the last flush.
+    checkpoint: Option<Checkpoint>,
+    /// Whether the user may write checkpoints. Finding out takes a write, so it waits for the first batch.
+    may_checkpoint: Option<bool>,
     /// Whether each database that has been used exists.
     databases: HashMap<u64, bool>,
     /// Keys that could not be copied, and have not been deleted yet.
@@ -89,7 +110,9 @@ impl Target {
             confirmed: info,
             batch: Vec::new(),
             batch_weight: 0,
-            in_flight: Vec::new(),
+            in_flight: None,
+            checkpoint: None,
+            may_checkpoint: None,
             databases: HashMap::new(),
             failed: HashSet::new(),
             differences: Differences::default(),
@@ -143,10 +166,21 @@ impl Target {
         Ok(())
     }
 
-    /// Waits until all queued commands have been executed.
+    /// Applies a change to whole databases, which would delete or move a checkpoint. Also, a flush can delete any
+    /// number of keys only outside a transaction.
+    pub(super) fn apply_alone(&mut self, database: u64, request: Request) -> Outcome {
+        if !self.has_database(database)? {
+            return Ok(());
+        }
+        self.flush()?;
+        self.execute(&[Command { database, purpose: Purpose::Change, request }], false)
+    }
+
+    /// Waits until all queued commands have been executed, and deletes the checkpoint.
     pub(super) fn flush(&mut self) -> Outcome {
         self.send_batch()?;
-        self.send_batch()
+        self.send_batch()?;
+        self.checkpoint.take().map_or(Ok(()), |checkpoint| checkpoint.delete(&mut self.connection))
     }
 
     /// Fails unless the server still has all earlier batches. No batch may be in flight.
@@ -162,105 +196,141 @@ impl Target {
 
     /// Waits for the batch in flight, and sends the next one.
     fn send_batch(&mut self) -> Outcome {
-        let sent = mem::take(&mut self.in_flight);
-        self.settle(&sent)?;
+        if let Some((batch, sent)) = self.in_flight.take() {
+            self.settle(&batch, sent)?;
+        }
         let batch = mem::take(&mut self.batch);
-        self.send(&batch)?;
-        (self.in_flight, self.batch_weight) = (batch, 0);
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let has_checkpoint = match self.may_checkpoint {
+            Some(known) => known,
+            None => *self.may_checkpoint.insert(Checkpoint::is_permitted(&mut self.connection)?),
+        };
+        let sent = self.send(&batch, has_checkpoint)?;
+        self.in_flight = Some((batch, sent));
+        self.batch_weight = 0;
         Ok(())
     }
 
-    fn send(&mut self, batch: &[Command]) -> Outcome {
-        let Some(first) = batch.first() else { return Ok(()) };
-        // Once the batch is sent, a closed connection would leave its outcome unknown.
-        if self.connection.is_closed() {
-            self.connection = self.connection.reopen(Instant::now())?;
+    fn execute(&mut self, batch: &[Command], has_checkpoint: bool) -> Outcome {
+        let sent = self.send(batch, has_checkpoint)?;
+        self.settle(batch, sent)
+    }
+
+    fn send(&mut self, batch: &[Command], has_checkpoint: bool) -> Outcome<Sent> {
+        // Either request replaces a connection that has broken since the last batch.
+        let mark = if has_checkpoint {
+            Some(self.checkpoint.get_or_insert_with(Checkpoint::new).watch(&mut self.connection)?)
+        } else {
             self.confirm()?;
+            None
+        };
+        let mut requests: Vec<_> = mark.iter().map(|request| (checkpoint::DATABASE, request)).collect();
+        requests.extend(batch.iter().map(|command| (command.database, &command.request)));
+        let (bytes, pending) = encode_batch(&requests);
+        if self.connection.send(&bytes).is_err() {
+            // Reading the replies then fails at once, which starts the recovery. The socket may be closed already.
+            let _ = self.connection.socket.shutdown(Shutdown::Both);
         }
-        let (mut out, mut database) = (encode(&select(first.database)), first.database);
-        out.extend(if batch.len() > 1 { encode(&request!["MULTI"]) } else { Vec::new() });
-        for command in batch {
-            if mem::replace(&mut database, command.database) != database {
-                out.extend(encode(&select(database)));
-            }
-            out.extend(encode(&command.request));
-        }
-        out.extend(if batch.len() > 1 { encode(&request!["EXEC"]) } else { Vec::new() });
-        self.connection.send(&out)?;
-        self.report.sent(out.len())
+        self.report.sent(bytes.len())?;
+        Ok(Sent { pending, has_checkpoint })
     }
 
-    /// Returns a batch's replies, or the error for the whole batch.
-    fn receive(&mut self, batch: &[Command]) -> Outcome<Result<Vec<Value>, String>> {
-        let has_select = |at: usize| at > 0 && batch[at - 1].database != batch[at].database;
-        let queued =
-            if batch.len() > 1 { 1 + batch.len() + (0..batch.len()).filter(|at| has_select(*at)).count() } else { 0 };
-        let mut errors = Vec::new();
-        for _ in 0..=queued {
-            errors.push(error_text(&self.connection.receive()?));
-        }
-        let reply = self.connection.receive()?;
-        // After a failed `SELECT` or `MULTI`, the commands run in another database or one by one, unless they fail too.
-        if let Some(error) = errors.iter().take(2).flatten().next() {
-            let had_no_effect = errors.iter().skip(1).all(Option::is_some) && error_text(&reply).is_some();
-            if had_no_effect && self.connection.is_transient(error) {
-                return Ok(Err(error.clone()));
-            }
-            return Err(self.connection.server.refused(if errors[0].is_some() { b"SELECT" } else { b"MULTI" }, error));
-        }
-        Ok(match (error_text(&reply), reply) {
-            (Some(error), _) => Err(error),
-            (None, reply) if queued == 0 => Ok(vec![reply]),
-            (None, Value::Array(replies)) if replies.len() + 1 == queued => {
-                let mut replies = replies.into_iter();
-                Ok((0..batch.len()).filter_map(|at| replies.nth(has_select(at).into())).collect())
-            }
-            _ => return Err(self.connection.unexpected(b"EXEC")),
-        })
-    }
-
-    /// Reads the replies to a batch that has been sent, and sends it again if it had no effect.
-    fn settle(&mut self, batch: &[Command]) -> Outcome {
+    /// Reads a batch's replies, and sends it again if it had no effect.
+    fn settle(&mut self, batch: &[Command], Sent { mut pending, has_checkpoint }: Sent) -> Outcome {
         let mut first_failure = None;
-        while let Some(first) = batch.first() {
-            let error = match self.receive(batch)? {
-                Ok(replies) => {
-                    // Redis replicates asynchronously, so a successor must prove that it has reached this position.
-                    if !self.is_coracle {
-                        let earlier = self.confirmed.clone();
-                        self.confirm()?;
-                        if !self.confirmed.is_same_process(&earlier) {
-                            return Err(self.connection.server.lost("its successor may lack the last writes"));
+        loop {
+            match pending.receive(&mut self.connection)? {
+                Attempt::Applied(replies) => {
+                    if !self.has_failed_over()? || has_checkpoint && self.resolve()? {
+                        let (mark, replies) = replies.split_at(has_checkpoint.into());
+                        if let Some(error) = mark.first().and_then(error_text) {
+                            return Err(self.connection.server.refused(b"SET", &error));
                         }
+                        return batch.iter().zip(replies).try_for_each(|(command, reply)| self.check(command, reply));
                     }
-                    return batch.iter().zip(replies).try_for_each(|(it, reply)| self.check(it, &reply));
+                    if !has_checkpoint {
+                        return Err(self.connection.server.lost("its successor may lack the last writes"));
+                    }
                 }
-                Err(error) => error,
-            };
-            let failure = self.connection.server.refused(b"a write", &error);
-            if self.connection.is_transient(&error) {
-                self.connection.recover(failure, &mut first_failure)?;
-                self.confirm()?;
-                self.send(batch)?;
-            } else if is_fatal(&error) {
-                return Err(failure);
-            } else if batch.len() == 1 {
-                return self.reject(first, error);
-            } else {
-                // Either one command is invalid, or all together exceed a limit.
-                let (front, back) = batch.split_at(batch.len() / 2);
-                return [front, back].into_iter().try_for_each(|half| self.send(half).and_then(|()| self.settle(half)));
+                Attempt::Unknown(failure) if has_checkpoint => {
+                    self.connection.recover(failure, &mut first_failure)?;
+                    if self.resolve()? {
+                        return batch.iter().try_for_each(|command| self.check_without_reply(command));
+                    }
+                }
+                Attempt::Unknown(mut failure) => {
+                    let name = text::line(&batch[0].request[0]).to_uppercase();
+                    failure.message = format!("cannot tell whether {name} was applied: {}", failure.message);
+                    return Err(failure);
+                }
+                Attempt::Refused(error) if self.connection.is_transient(&error) => {
+                    let failure = self.connection.server.refused(b"a write", &error);
+                    self.connection.recover(failure, &mut first_failure)?;
+                }
+                Attempt::Refused(error) => return self.narrow_down(batch, has_checkpoint, &error),
+            }
+            pending = self.send(batch, has_checkpoint)?.pending;
+        }
+    }
+
+    /// Finds out why a batch was refused: either one command is invalid, or all together exceed a limit.
+    fn narrow_down(&mut self, batch: &[Command], has_checkpoint: bool, error: &str) -> Outcome {
+        match batch {
+            // The checkpoint itself may have exceeded the limit or the quota.
+            _ if has_checkpoint && (batch.len() == 1 || is_fatal(error)) => self.execute(batch, false),
+            _ if is_fatal(error) => Err(self.connection.server.refused(b"a write", error)),
+            [command] => self.reject(command, error),
+            _ => batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| self.execute(half, has_checkpoint)),
+        }
+    }
+
+    /// Returns whether another Redis server has taken over since the last confirmation. Redis replicates
+    /// asynchronously, so that server may lack the writes since then.
+    fn has_failed_over(&mut self) -> Outcome<bool> {
+        if self.is_coracle {
+            return Ok(false);
+        }
+        let earlier = self.confirmed.clone();
+        self.confirm()?;
+        Ok(!self.confirmed.is_same_process(&earlier))
+    }
+
+    /// Returns whether the current server has applied the last batch.
+    fn resolve(&mut self) -> Outcome<bool> {
+        loop {
+            let checkpoint = self.checkpoint.as_ref().expect("the batch was sent with a checkpoint");
+            let is_applied = checkpoint.resolve(&mut self.connection)?;
+            if !self.has_failed_over()? {
+                return Ok(is_applied);
             }
         }
-        Ok(())
+    }
+
+    /// Accounts for a command whose batch was applied, but whose reply was lost.
+    fn check_without_reply(&mut self, command: &Command) -> Outcome {
+        let Command { database, purpose, request } = command;
+        match purpose {
+            Purpose::Library(_) => {
+                // Replacing a library is idempotent.
+                let reply = self.connection.ask(request)?;
+                self.check(command, &reply)
+            }
+            _ if command.is_claim() || !succeeds_with_transaction(request) => {
+                let name = text::line(&request[0]).to_uppercase();
+                self.name_written_keys(*database, request, &format!("may differ: the reply to {name} was lost"))
+            }
+            Purpose::Key(_) => Ok(()),
+            Purpose::Change => self.name_derived_keys(command),
+        }
     }
 
     fn check(&mut self, command: &Command, reply: &Value) -> Outcome {
-        let is_lost = matches!(command.purpose, Purpose::Key(_)) && command.request[0] == "XCLAIM";
         match error_text(reply) {
             Some(error) if is_fatal(&error) => Err(self.connection.server.refused(&command.request[0], &error)),
             Some(error) => self.reject(command, error),
-            None if is_lost && *reply == Value::Array(Vec::new()) => {
+            None if command.is_claim() && *reply == Value::Array(Vec::new()) => {
                 let problem = format!("pending ID {} not copied: its entry is gone", text::line(&command.request[5]));
                 self.report.problem(key_name(command.database, &command.request[1]), problem)
             }
@@ -298,13 +368,17 @@ impl Target {
     /// Reports a change in the source that the target has missed.
     pub(super) fn skip_change(&mut self, database: u64, request: &[Bytes], reason: impl Display) -> Outcome {
         let problem = format!("{} not applied: {reason}", text::line(&request[0]).to_uppercase());
+        self.name_written_keys(database, request, &problem)
+    }
+
+    fn name_written_keys(&mut self, database: u64, request: &[Bytes], problem: &str) -> Outcome {
         let keys = differences::written(request);
         if keys.is_empty() {
             return self.report.problem(format_args!("database {database}"), problem);
         }
         keys.into_iter().try_for_each(|key| {
             self.differences.insert(key);
-            self.report.problem(key_name(database, key), &problem)
+            self.report.problem(key_name(database, key), problem)
         })
     }
 
@@ -326,10 +400,6 @@ impl Target {
         self.flush()?;
         Ok(mem::take(&mut self.failed).len() as u64)
     }
-}
-
-fn select(database: u64) -> Request {
-    request!["SELECT", database.to_string()]
 }
 
 /// Returns whether an error concerns the server or the user rather than the command.

@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 
 use super::*;
 
+mod lost_replies;
+
 /// A proxy's reaction to the bytes that pass through it.
 #[derive(PartialEq)]
 enum Action {
