@@ -168,7 +168,7 @@ fn rows_in_key_order_load_whole() {
 fn incomplete_collections_are_reported_and_change_nothing() {
     let mut store = Store::filled();
     let (code, messages) = store.load(&lines("app:hash", "hash", []));
-    assert!(code == 0 && messages.contains("with no elements, starting with \"app:hash\""), "{messages}");
+    assert!(code == 65 && messages.contains("\"app:hash\" has no elements"), "{messages}");
     let (code, messages) = store.load(lines("app:hash", "hash", fields(1)).split_once('\n').unwrap().1);
     assert!(code == 0 && messages.contains("whose key is not in the file"), "{messages}");
     let too_large = lines("app:hash", "hash", fields(3).chain([("f".repeat(70_000), String::new())]));
@@ -341,6 +341,7 @@ fn head_that_refers_to_the_rows_of_another_key_is_not_copied() {
     store.node.ok(&["backup", &backup]);
     for command in [&["dump", "--prefix", "mine"][..], &["restore", &backup, "--prefix", "old/"]] {
         let output = feed(&store.node, command, b"");
+        assert_eq!(output.status.code(), Some(65));
         let [out, messages] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
         assert!(!out.contains("secret") && messages.contains("skipped \"mine\""), "{out}{messages}");
     }

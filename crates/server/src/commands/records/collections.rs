@@ -41,7 +41,9 @@ pub(crate) struct CollectionWriter<'a> {
     destination: Option<Destination>,
     /// The last handled collection's input key.
     last: Option<Bytes>,
-    /// Number of markers without elements, and the first such key.
+    /// Whether the input is known to have all rows, so that skipping a marker without elements loses nothing.
+    is_input_complete: bool,
+    /// Number of skipped markers without elements, and the first such key.
     empty: Option<(u64, Bytes)>,
 }
 
@@ -76,6 +78,15 @@ pub(crate) fn warn_of_forged_head(key: &[u8]) {
     out::message(format_args!("warning: skipped \"{key}\": its value refers to another Redis collection's elements"));
 }
 
+/// Fails a finished copy that has skipped forged heads. A collection whose claims were lost looks the same.
+pub(crate) fn require_none_skipped(skipped: u64) -> Outcome {
+    if skipped == 0 {
+        return Ok(());
+    }
+    let skipped = text::count(skipped, "damaged Redis collection", "damaged Redis collections");
+    Err(Failure::new(Code::Damaged, format!("skipped {skipped}")).hint("All other keys were copied."))
+}
+
 /// Returns the cluster's log time.
 pub(super) async fn log_time(level: &Level) -> Outcome<Duration> {
     match level.kv().lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {
@@ -93,7 +104,21 @@ impl<'a> CollectionWriter<'a> {
         input_time: Duration,
         after: Option<Bytes>,
     ) -> Self {
-        CollectionWriter { level, spool, prefix, input_time, destination: None, last: after, empty: None }
+        CollectionWriter {
+            level,
+            spool,
+            prefix,
+            input_time,
+            destination: None,
+            last: after,
+            is_input_complete: false,
+            empty: None,
+        }
+    }
+
+    /// Skips markers without elements instead of rejecting them, for an input such as a verified backup.
+    pub(crate) fn with_complete_input(self) -> Self {
+        CollectionWriter { is_input_complete: true, ..self }
     }
 
     /// Writes the next collections. At the end, warns about those that had no elements, and returns `None`.
@@ -102,9 +127,7 @@ impl<'a> CollectionWriter<'a> {
         let Some(last) = batch.last() else {
             if let Some((count, first)) = self.empty.take() {
                 let (count, first) = (text::count(count, "collection", "collections"), text::line(&first));
-                out::message(format_args!(
-                    "warning: skipped {count} with no elements, starting with \"{first}\"; older versions left Redis elements out of partial dumps"
-                ));
+                out::message(format_args!("warning: skipped {count} with no elements, starting with \"{first}\""));
             }
             return Ok(None);
         };
@@ -178,14 +201,15 @@ impl<'a> CollectionWriter<'a> {
         Ok(destination)
     }
 
-    /// Prepares a collection's transfer. Returns `None` if it has no elements but needs some.
+    /// Prepares a collection's transfer. Returns `None` if it is skipped.
     fn open(&self, Marker { collection, ttl, line }: Marker, destination: Destination) -> Outcome<Option<Transfer>> {
         let summary = collection.summary_key().map(|key| self.spool.rows(&KeyRange::key(key), 1, 0)).transpose()?;
         let (_, summary) = summary.and_then(|mut rows| rows.pop()).unwrap_or_default();
         let elements = collection.parts(collection.elements(&summary));
         let count = elements.iter().map(|range| self.spool.count(range)).sum::<Outcome<u64>>()?;
         let missing = collection.recorded_len(&summary).map_or(0, |len| len.saturating_sub(count));
-        if count == 0 && missing == 0 && !collection.may_be_empty() {
+        let lacks_elements = count == 0 && missing == 0 && !collection.may_be_empty();
+        if lacks_elements && self.is_input_complete {
             return Ok(None);
         }
         let copier = Copier::new(collection.clone(), self.prefix, destination);
@@ -193,6 +217,9 @@ impl<'a> CollectionWriter<'a> {
         let failure = if missing > 0 {
             let missing = text::count(missing, "element", "elements");
             let text = format!("collection \"{key}\" is truncated: the input is missing {missing}");
+            Some(Failure::new(Code::Damaged, text))
+        } else if lacks_elements {
+            let text = format!("collection \"{key}\" has no elements; older versions left them out of partial dumps");
             Some(Failure::new(Code::Damaged, text))
         } else {
             copier.unsupported().map(|feature| {

@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::{
     Format, Record, View,
-    collections::{log_time, warn_of_forged_head},
+    collections::{log_time, require_none_skipped, warn_of_forged_head},
     resume::StateFile,
 };
 use crate::{
@@ -85,6 +85,9 @@ struct Progress {
     /// The part of `keys` that is internal rows, such as Redis scripts.
     #[serde(default)]
     internal: u64,
+    /// Number of forged heads that were left out.
+    #[serde(default)]
+    skipped: u64,
     /// File size up to and including the last key.
     bytes: u64,
 }
@@ -136,11 +139,13 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     }
     dump.output.publish()?;
     dump.state.remove()?;
-    let Some(file) = file else { return Ok(()) };
-    let (file, Progress { revision, keys, internal, .. }) = (file.display(), dump.progress);
+    let Progress { revision, keys, internal, skipped, .. } = dump.progress;
+    let Some(file) = file else { return require_none_skipped(skipped) };
+    let file = file.display();
     let summary = json!({ "file": file.to_string(), "keys": keys, "revision": revision });
     let keys = text::count(keys.saturating_sub(internal), "key", "keys");
-    out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))
+    out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))?;
+    require_none_skipped(skipped)
 }
 
 /// Pins the newest revision, or reopens an interrupted dump's revision.
@@ -219,6 +224,7 @@ impl Dump {
             {
                 warn_of_forged_head(&record.key);
                 self.progress.keys -= 1;
+                self.progress.skipped += 1;
                 continue;
             }
             lines.push_str(&line(self.format, &record));

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::{LossArgs, blocking, source::Source};
 use crate::{
-    commands::records::{CollectionWriter, Record, Spool, Written, warn_of_forged_head},
+    commands::records::{CollectionWriter, Record, Spool, Written, require_none_skipped, warn_of_forged_head},
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -40,18 +40,20 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String, 
         let (backup, prefix) = (backup.clone(), prefix.clone());
         blocking(move || read_keys(&backup, prefix.as_bytes(), loss, sender))
     };
-    let (spool, stored) = tokio::join!(read, store(&level, batches));
-    let stored = match (stored, spool) {
-        (Ok(stored), Ok((spool, log_time))) => {
-            store_collections(CollectionWriter::new(&level, &spool, prefix.as_bytes(), log_time, None), stored).await
+    let (collections, stored) = tokio::join!(read, store(&level, batches));
+    let stored = match (stored, collections) {
+        (Ok(stored), Ok(Collections { spool, log_time, skipped })) => {
+            let writer = CollectionWriter::new(&level, &spool, prefix.as_bytes(), log_time, None).with_complete_input();
+            store_collections(writer, stored).await.map(|stored| (stored, skipped))
         }
         // If a write fails, the reader only reports that nobody takes its keys.
         (Err(failure), _) | (_, Err(failure)) => Err(failure),
     };
     connect::close(level).await;
-    let Stored { keys, internal } = stored?;
+    let (Stored { keys, internal }, skipped) = stored?;
     let text = format!("{} stored from {backup} under the prefix \"{prefix}\"", count(keys, "key", "keys"));
-    out::result(cluster, json!({ "stored": keys + internal, "prefix": prefix }), text)
+    out::result(cluster, json!({ "stored": keys + internal, "prefix": prefix }), text)?;
+    require_none_skipped(skipped)
 }
 
 #[derive(Clone, Copy, Default)]
@@ -99,8 +101,17 @@ struct Batch {
     bytes: usize,
 }
 
-/// Reads a backup's keys, and sends them in batches. Returns the Redis collections and the backup's log time.
-fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<Batch>) -> Outcome<(Spool, Duration)> {
+/// A backup's Redis collections.
+struct Collections {
+    spool: Spool,
+    /// The time that hash field deadlines are relative to.
+    log_time: Duration,
+    /// Number of forged heads that were left out.
+    skipped: u64,
+}
+
+/// Reads a backup's keys, and sends all except the Redis collections in batches.
+fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<Batch>) -> Outcome<Collections> {
     // The first pass verifies the whole backup before anything is stored. It also finds the log time that the deadlines
     // are relative to, and the claims of renamed collections.
     let mut claims = HashSet::new();
@@ -114,6 +125,7 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
             .map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
     };
     let (mut batch, mut spool, mut failure) = (Batch::default(), Spool::default(), None);
+    let mut skipped = 0;
     let read = Source::open(backup, loss)?.read_keys(|key| {
         let ttl = time_to_live(&key, &summary);
         if ttl == Some(Duration::ZERO) {
@@ -123,6 +135,7 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
             && !collection.claims().into_iter().all(|(row, claim)| claims.contains(&[row.into(), claim.into()]))
         {
             warn_of_forged_head(&key.key);
+            skipped += 1;
             return Ok(());
         }
         let added = spool.add(0, Record { key: key.key, value: key.value, ttl });
@@ -150,7 +163,7 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
         // A failed write reports its own error.
         let _ = send(batch);
     }
-    Ok((spool, Duration::from_millis(summary.time.as_millis())))
+    Ok(Collections { spool, log_time: Duration::from_millis(summary.time.as_millis()), skipped })
 }
 
 /// Returns a key's remaining TTL when the backup was taken, or `None` if the key does not expire.

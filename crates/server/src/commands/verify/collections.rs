@@ -49,8 +49,13 @@ async fn run(cluster: &ClusterArgs, level: &Level, repairs: bool, json: &mut Jso
             damaged.push(damage_json(&name, &repair));
         }
     }
-    if unrepaired == 0 {
+    if unrepaired == 0 && report.skipped.is_empty() {
         return Ok(());
+    }
+    if unrepaired == 0 {
+        let skipped = count(report.skipped.len() as u64, "Redis collection", "Redis collections");
+        return Err(Failure::new(Code::Unavailable, format!("{skipped} could not be checked"))
+            .hint("The others are intact. Pass --replicas-only to compare only the replicas."));
     }
     let text = format!("{} damaged", count(unrepaired, "Redis collection is", "Redis collections are"));
     Err(Failure::new(Code::Damaged, text).hint(if repairs { UNREPAIRED } else { REPAIR }))
