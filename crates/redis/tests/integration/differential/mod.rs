@@ -18,7 +18,7 @@ use coracle_level::MemoryKv;
 
 use self::value::{Connection, Value, normalize};
 use crate::{
-    common::{DEADLINE, RedisServer},
+    common::{DEADLINE, RedisServer, start},
     hashes::start_follower,
 };
 
@@ -41,17 +41,18 @@ struct Pair {
     subscribers: [Connection; 2],
     /// The commands since the databases were empty.
     log: Vec<Command>,
+    uses_watch: bool,
 }
 
 impl Pair {
-    fn connect(coracle: SocketAddr, redis: &str) -> Pair {
+    fn connect(coracle: SocketAddr, redis: &str, uses_watch: bool) -> Pair {
         let connect = || {
             let (ours, theirs) = (TcpStream::connect(coracle).unwrap(), UnixStream::connect(redis).unwrap());
             ours.set_nodelay(true).and(ours.set_read_timeout(Some(DEADLINE))).unwrap();
             theirs.set_read_timeout(Some(DEADLINE)).unwrap();
             [Connection::new(ours), Connection::new(theirs)]
         };
-        let mut pair = Pair { clients: connect(), subscribers: connect(), log: Vec::new() };
+        let mut pair = Pair { clients: connect(), subscribers: connect(), log: Vec::new(), uses_watch };
         for words in [&["CONFIG", "SET", "notify-keyspace-events", "EA"][..], &["FLUSHALL"]] {
             assert!(pair.ask(words, Rule::Equal).is_ok(), "{words:?} failed");
         }
@@ -102,7 +103,7 @@ impl Pair {
                 // that extends its string. `PFCOUNT` never does.
                 let name = commands[0].words[0].to_uppercase();
                 let may_fail = name == "BITFIELD" && commands[0].words.iter().any(|word| word == "FAIL");
-                if way == 8 && !name.starts_with('X') && name != "PFCOUNT" && !may_fail {
+                if way == 8 && self.uses_watch && !name.starts_with('X') && name != "PFCOUNT" && !may_fail {
                     let key = commands[0].words.iter().find(|word| word.ends_with("-1") && word.len() > 4).cloned();
                     commands.insert(0, plain(&["WATCH", &key.unwrap_or_else(|| generator.value("any"))]));
                 }
@@ -195,15 +196,17 @@ async fn random_commands_behave_as_on_redis() {
     // Redis checks the timeouts of blocking commands at this frequency.
     control.ask("CONFIG SET hz 500").await;
     let socket = control.ask("CONFIG GET unixsocket").await.split('"').nth(3).unwrap().to_owned();
-    // A leader's sweeper would abort a `WATCH` at random moments after a large removal or rename.
-    let coracle = start_follower(Arc::new(MemoryKv::new())).await;
+    let with_sweeper = start(Arc::new(MemoryKv::new())).await;
+    let without_sweeper = start_follower(Arc::new(MemoryKv::new())).await;
 
     let (families, first) = (families(REDIS_7_0), variable("CORACLE_SEED", 0));
     let rounds = 2 * families.len() as u64 * variable("CORACLE_TEST_FACTOR", 1);
     // The shortest failed round for each command.
     let mut failures = BTreeMap::<String, (usize, String)>::new();
     for seed in (0..rounds).map(|round| first.wrapping_add(round)) {
-        let mut pair = Pair::connect(coracle, &socket);
+        // The sweeper aborts a `WATCH` at random moments after a large removal or rename, so the two take turns.
+        let uses_watch = (seed / families.len() as u64).is_multiple_of(2);
+        let mut pair = Pair::connect(if uses_watch { without_sweeper } else { with_sweeper }, &socket, uses_watch);
         let Err(Difference { command, text }) = pair.round(Generator::new(seed, &families)) else { continue };
         let commands: String = pair.log.iter().map(|command| format!("  {command}\n")).collect();
         let failure = (pair.log.len(), format!("== CORACLE_SEED={seed}\n{commands}{text}\n"));

@@ -182,15 +182,16 @@ impl Connection {
 /// shortest form of a number, as Redis does since 7.2. Redis 7.0 prints 17 digits, and at least two in an exponent.
 fn score(text: &str) -> Option<String> {
     let digits = text.trim_start_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
-    let may_differ = text == "-0" || text.contains("e+") || text.contains("e-") || digits == 17;
-    let number = text.parse::<f64>().ok().filter(|_| may_differ)?;
-    Some((number + 0.0).to_string())
+    let number = text.parse::<f64>().ok()?;
+    // An integer that no double equals is not a score from Redis.
+    let is_padded = digits == 17 && (text.contains('.') || text == format!("{number:.0}"));
+    (text == "-0" || text.contains("e+") || text.contains("e-") || is_padded).then(|| (number + 0.0).to_string())
 }
 
 #[test]
 fn spellings_of_one_score_compare_equal() {
     for (ours, theirs) in [("1.52587890625e-5", "1.52587890625e-05"), ("36028797018963970", "36028797018963968")] {
-        assert_eq!(score(ours).unwrap(), score(theirs).unwrap());
+        assert_eq!(score(ours).as_deref().unwrap_or(ours), score(theirs).unwrap());
     }
-    assert_eq!(score("9223372036854775807"), None, "an integer must match exactly");
+    assert_eq!(score("36028797018963969"), None, "an integer must match exactly");
 }
