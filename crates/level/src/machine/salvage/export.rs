@@ -19,7 +19,7 @@ use super::{
 use crate::{
     api::{
         KeyRange, User, UserId, UserRole,
-        collection::{self, ELEMENTS, claim_row, split_claim, split_element},
+        collection::{self, claim_row, split_claim, split_versioned},
     },
     machine::{
         batch::Batch,
@@ -271,9 +271,8 @@ impl Export<'_> {
     }
 
     fn track_collection(&mut self, key: &[u8], head: ValueHead) {
-        if let Some((prefix, owner)) = split_element(key).filter(|_| key.starts_with(ELEMENTS)) {
-            let version = key[prefix.len()..].first_chunk().copied().map(u64::from_be_bytes);
-            self.collections.extend(version.map(|version| (owner.to_vec(), version)));
+        if let Some((owner, version)) = split_versioned(key) {
+            self.collections.insert((owner.to_vec(), version));
         } else if let Some(version) = head.collection {
             let owner = collection::owner(key).or_else(|| split_claim(key).map(|(owner, _)| owner));
             self.owned.extend(owner.map(|owner| (owner.to_vec(), version)));

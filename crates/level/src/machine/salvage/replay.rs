@@ -15,7 +15,13 @@ use super::{
     footprint::{Footprint, WriteId},
     ranges::{Span, kind, only, span},
 };
-use crate::machine::{LevelMachine, LevelOptions, layout::DATA};
+use crate::{
+    api::collection::CLAIMS,
+    machine::{
+        LevelMachine, LevelOptions,
+        layout::{DATA, data_key},
+    },
+};
 
 /// The kinds of rows, besides current values, that can affect what an entry writes. The others hold the history, key
 /// counts and comparisons.
@@ -76,7 +82,10 @@ impl PartialState {
         }
         // A clear also decides which deletions later conditions can see.
         self.accuracy = if is_coupled || footprint.clears_range { Accuracy::Stalled } else { Accuracy::Approximate };
-        if footprint.is_blind && !is_undecided {
+        // A claim decides whether a user may write a renamed collection's rows.
+        let claims = data_key(CLAIMS);
+        let lacks_claim = reads.iter().any(|read| read.start.starts_with(&claims) && self.unknown.overlaps(read));
+        if footprint.is_blind && !is_undecided && !lacks_claim {
             self.rewritten.extend(writes.into_iter().filter(|row| self.unknown.contains(row)));
             return Ok(());
         }
