@@ -6,7 +6,7 @@
 use coracle_core::ClusterFormat;
 use coracle_level::{
     Error, Result, Step,
-    procedure::Effect,
+    procedure::{Effect, is_client_key},
     store::{Call, WriteRequest},
     wire::Op,
 };
@@ -21,7 +21,7 @@ const HISTORY_ROW_BYTES: usize = 1 + 2 + 8;
 /// Maximum escaped size of the position or score that a list or ranking appends to its key.
 const SUFFIX_BYTES: usize = 1 + 2 * 8;
 
-/// Checks that a call stores no key whose rows can exceed `bytes_max`, unless the cluster format allows that.
+/// Checks that a call writes no key whose rows can exceed `bytes_max`, unless the cluster format allows that.
 pub(crate) fn check(call: &Call, bytes_max: usize, node: &Node) -> Result<()> {
     if node.format() >= FORMAT {
         return Ok(());
@@ -35,16 +35,16 @@ pub(crate) fn check(call: &Call, bytes_max: usize, node: &Node) -> Result<()> {
     )))
 }
 
-/// Returns the escaped size of the longest key that a call stores.
+/// Returns the escaped size of the longest key that a call writes. Deleting a key can write a history row too.
 fn longest_key(call: &Call) -> Option<usize> {
     match call.uncapped() {
-        Call::Commit { txn, .. } => txn.ops.iter().filter_map(op_key).max(),
+        Call::Commit { txn, .. } => txn.ops.iter().map(op_key).max(),
         Call::Update { update: WriteRequest::Transaction(transaction), .. } => {
             transaction.then.iter().chain(&transaction.otherwise).filter_map(step_key).max()
         }
         Call::Update { update: WriteRequest::Effects(effects), .. } => {
-            let stored =
-                effects.writes.iter().filter(|(_, effect)| matches!(effect, Effect::Put(..) | Effect::Expire(_)));
+            // Background work must stay able to delete elements.
+            let stored = effects.writes.iter().filter(|(key, effect)| is_client_key(key) || *effect != Effect::Delete);
             let patched = effects.patches.iter().map(|patch| &patch.key);
             stored.map(|(key, _)| key).chain(patched).map(|key| escaped_len(key)).max()
         }
@@ -52,16 +52,15 @@ fn longest_key(call: &Call) -> Option<usize> {
     }
 }
 
-fn op_key(op: &Op) -> Option<usize> {
-    match op {
-        Op::Put { key, .. } | Op::Increment { key, .. } => Some(escaped_len(key)),
-        _ => None,
-    }
+fn op_key(op: &Op) -> usize {
+    let (Op::Put { key, .. } | Op::Increment { key, .. } | Op::Delete { key }) = op;
+    escaped_len(key)
 }
 
 fn step_key(step: &Step) -> Option<usize> {
     match step {
         Step::Put { key, .. }
+        | Step::Delete(key)
         | Step::Increment(key, _)
         | Step::TryIncrement(key, _)
         | Step::Expire { key, .. }

@@ -146,9 +146,13 @@ async fn c26_hold_refuses_long_rows_only_on_sled() {
     assert!(added.unwrap_err().to_string().contains("remove the format hold"));
     assert!(matches!(put, Err(Error::Unsupported(_))), "{put:?}");
     assert_eq!(connect(&sled.nodes[0]).sadd("set", "m".repeat(6000)), Ok(1));
+    let staged: Vec<_> = (0..1000).map(|number| format!("{number:07000}")).collect();
+    let refused = connect(&sled.nodes[0]).sadd::<_, _, usize>("staged", staged).unwrap_err();
+    assert!(refused.code() == Some("ERR") && refused.to_string().contains("format hold"), "{refused}");
     // The longest key that is accepted still fits as a history row.
     let db = sled.level();
     assert!(db.put(vec![0; 3067], "1").await.is_err());
+    assert!(db.del(vec![0; 3067]).await.is_err());
     for value in ["1", "2"] {
         db.put([&[1][..], &[0; 3066]].concat(), value).await.unwrap();
     }

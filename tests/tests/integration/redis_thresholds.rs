@@ -29,6 +29,8 @@ struct Mode {
     has_history: bool,
     /// Whether the data exceeds the quota and its margin.
     is_full: bool,
+    /// Whether the current version keeps the cluster format of 0.1.3.
+    is_held: bool,
 }
 
 /// A hash of the replies and the remaining data, or the error.
@@ -71,6 +73,9 @@ fn run(program: Option<&Path>, mode: Mode, cases: &[Case]) -> Vec<Outcome> {
         address = format!("127.0.0.1:{}", ports::free());
         nodes[0].program = program.map(Path::to_owned);
         nodes[0].extra.extend(["--redis".to_owned(), address.clone()]);
+        if mode.is_held {
+            nodes[0].variables.push(("CORACLE_HOLD_FORMAT".to_owned(), V0_1_3.format.to_string()));
+        }
     });
     let mut connection = eventually("the Redis port serves", || {
         let connected = connect_with_timeout(&address, Duration::from_secs(120));
@@ -120,13 +125,15 @@ fn compare(mode: Mode, cases: &[Case]) -> Vec<String> {
             }
         }
     }
-    println!("{mode:?}: {} cases from {}, failures: {failures:#?}", cases.len(), cases[0].name);
+    eprintln!("{mode:?}: {} cases from {}, failures: {failures:#?}", cases.len(), cases[0].name);
     failures
 }
 
 fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
     let modes = [(true, true), (false, false), (true, false), (false, true)];
-    let failures = modes.map(|(has_history, is_full)| compare(Mode { has_history, is_full })).concat();
+    let mut failures =
+        modes.map(|(has_history, is_full)| compare(Mode { has_history, is_full, is_held: false })).concat();
+    failures.extend(compare(Mode { has_history: true, is_full: false, is_held: true }));
     assert!(failures.is_empty(), "{failures:#?}");
 }
 

@@ -24,13 +24,13 @@ pub struct Reach<'a> {
     /// Each range, with whether it is written.
     ranges: Vec<(KeyRange, bool)>,
     /// Whether the request reads or watches their history.
-    has_history: bool,
+    reads_history: bool,
 }
 
 impl<'a> Reach<'a> {
     /// Returns an empty reach.
     pub fn new(user: &'a User) -> Reach<'a> {
-        Reach { user, ranges: Vec::new(), has_history: false }
+        Reach { user, ranges: Vec::new(), reads_history: false }
     }
 
     /// Adds a call's rows.
@@ -118,7 +118,7 @@ impl<'a> Reach<'a> {
 
     /// Adds a range that is watched, or read at a past revision.
     pub fn add_history(&mut self, range: &KeyRange) {
-        self.has_history |= self.depends_on_claims(range, false);
+        self.reads_history |= self.depends_on_claims(range, false);
     }
 
     fn add_key(&mut self, key: &[u8], is_write: bool) {
@@ -149,7 +149,7 @@ impl<'a> Reach<'a> {
     /// # Errors
     /// [`Error::PermissionDenied`] for the history of element rows. It outlives the claims that named their owner.
     pub fn into_checks(self) -> Result<Vec<ClaimCheck>> {
-        if self.has_history {
+        if self.reads_history {
             let why = "watching a Redis collection's rows or reading their history requires read access to all keys";
             return Err(Error::PermissionDenied(why.to_owned()));
         }
@@ -177,7 +177,7 @@ fn single_version(range: &KeyRange) -> Option<(&[u8], u64)> {
     split_versioned(range.start()?).filter(|(key, version)| range.has_prefix(&elements_prefix(key, *version)))
 }
 
-/// Claims that decide about a request.
+/// Claims that authorize a request.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClaimCheck {
@@ -188,7 +188,7 @@ pub struct ClaimCheck {
 }
 
 impl ClaimCheck {
-    /// Checks the request against one claim. If that concerns it, returns the role for reading the claimed rows.
+    /// Checks the request against one claim. If the claim applies, returns the role for reading the claimed rows.
     ///
     /// # Errors
     /// [`Error::PermissionDenied`] if the user's roles do not cover the collection's current key.

@@ -10,7 +10,14 @@ const FEATURES: [(ClusterFormat, &[&str]); 4] = [
     (ClusterFormat::V0_1_1, &["transactions", "expiry", "leases", "watches", "users"]),
     (ClusterFormat::V0_1_2, &["MVCC history", "quotas", "Lua scripts", "replica comparisons", "page checksums"]),
     (ClusterFormat::V0_1_3, &["checked typed commands", "unlimited range deletes", "packed Redis collections"]),
-    (ClusterFormat::V0_1_4, &["keys and collection members above 6 KiB on sled: storage"]),
+    (
+        ClusterFormat::V0_1_4,
+        &[
+            "keys and members above 6 KiB on sled storage",
+            "compact edits of small Redis collections",
+            "replicated initial states for typed state machines",
+        ],
+    ),
 ];
 
 /// A node's view of its cluster's upgrade. Returned by [`Node::upgrade_status`].

@@ -25,7 +25,7 @@ const WRITTEN_BYTES_MAX: usize = 1 << 30;
 /// Approximate memory overhead per row, excluding its key and value.
 pub(super) const ROW_BYTES: usize = 64;
 /// Size above which the undo log drops a value as soon as no rollback needs it.
-const UNDONE_BYTES_MAX: usize = 256;
+const UNDO_VALUE_BYTES_MAX: usize = 256;
 /// A key that never holds a value.
 const REMOVAL: &[u8] = b"!redis!q3";
 /// [Cost](cpu) of one lookup or seek.
@@ -281,7 +281,7 @@ impl<'a> Db<'a> {
         let unneeded = self.undo.extract_if(savepoint.undo.., |(key, previous)| {
             let Some(Effect::Put(value, _)) = previous else { return false };
             let is_unneeded =
-                value.len() > UNDONE_BYTES_MAX && (self.depth == 0 || !self.restorable.insert(key.clone()));
+                value.len() > UNDO_VALUE_BYTES_MAX && (self.depth == 0 || !self.restorable.insert(key.clone()));
             self.written_bytes -= if is_unneeded { value.len() } else { 0 };
             is_unneeded
         });

@@ -63,7 +63,7 @@ impl Db<'_> {
     }
 
     /// Counts elements that a trim removes. Returns whether they should be removed as a range, however few they are.
-    pub(super) fn add_trimmed(&mut self, bytes: usize) -> bool {
+    pub(super) fn exceeds_trim_limit(&mut self, bytes: usize) -> bool {
         self.trimmed_bytes += bytes;
         self.trimmed_bytes > TRIMMED_BYTES_MAX
     }
@@ -122,6 +122,10 @@ impl Db<'_> {
             if let Some(owner) = split_versioned(row) {
                 *weights.entry(owner).or_insert(0) += copies * len;
             }
+        }
+        if total - weights.values().sum::<usize>() > READ_BYTES_MAX {
+            // No copy would make the entry fit.
+            return Ok(());
         }
         let mut weights = Vec::from_iter(weights);
         weights.sort_by_key(|(_, weight)| *weight);
@@ -193,7 +197,7 @@ impl Db<'_> {
             return Ok(true);
         }
         let lists = self.written_heads(|_, head| head.kind == Kind::List && head.has_index);
-        // A push must not buy its space with the index.
+        // Only removals may drop the index.
         if self.changes.margin == Margin::Full && !lists.is_empty() && self.growth(0)? > room {
             for key in lists {
                 let list = self.open_stored(&key)?;

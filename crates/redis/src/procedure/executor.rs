@@ -529,6 +529,8 @@ impl Executor {
 fn is_final(error: &Error) -> bool {
     match error {
         Error::LimitExceeded { limit, .. } => !limit.starts_with("session_"),
-        error => matches!(error, Error::PermissionDenied(_) | Error::Rejected(_) | Error::LowSpace),
+        error => {
+            matches!(error, Error::PermissionDenied(_) | Error::Rejected(_) | Error::Unsupported(_) | Error::LowSpace)
+        }
     }
 }

@@ -12,7 +12,7 @@ use coracle::level::{
 /// Number of claims per read.
 const PAGE_LEN: usize = 1024;
 
-/// The claims that decide about a call.
+/// The claims that authorize a call.
 ///
 /// A read is checked before and after it runs, because a claim may appear or disappear in between.
 pub(super) struct Claims {
@@ -139,7 +139,7 @@ mod tests {
         let scan = async || Level::new(old.clone()).prefix("!redis!s+3:old").collect_all().await;
         assert!(matches!(scan().await, Err(Error::PermissionDenied(_))));
 
-        // The past stays closed after the rows have moved.
+        // The history remains inaccessible after the rows have moved.
         let pinned = old.call(Call::Snapshot { hold: Duration::from_secs(600) }).await.unwrap().try_into().unwrap();
         db.del(&row).await.unwrap();
         db.del(claim_row(b"old", 7)).await.unwrap();

@@ -271,7 +271,7 @@ impl List {
         let mut scan = self.collection.elements().scan(rows, false).expecting(count as usize);
         for _ in 0..count {
             let (_, element) = scan.next(db)?.ok_or_else(Failure::inconsistent)?;
-            if db.add_trimmed(element.len()) {
+            if db.exceeds_trim_limit(element.len()) {
                 return Ok(true);
             }
         }

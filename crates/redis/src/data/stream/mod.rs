@@ -205,7 +205,7 @@ impl Stream {
                 ids.truncate(removed);
                 break;
             }
-            is_heavy = db.add_trimmed(batch_bytes);
+            is_heavy = db.exceeds_trim_limit(batch_bytes);
         }
         let count = ids.len() as u64;
         if count <= eager_len_max() && !is_heavy || !self.remove_until(db, ids[ids.len() - 1], count)? {
