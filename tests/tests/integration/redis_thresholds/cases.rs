@@ -89,7 +89,7 @@ fn fill(add: &str, keys: &[String], Size { len, element_bytes, .. }: Size) -> Ve
         part.atomic().expire(&keys[0], 99_999);
         commands.push(part);
     }
-    for copies in keys[1..].chunks(100) {
+    for copies in keys[1..].chunks(((1 << 20) / (len * element_bytes)).clamp(1, 100)) {
         let script = "for i = 2, #KEYS do redis.call('COPY', KEYS[1], KEYS[i]) end";
         commands.push(redis::pipe().cmd("EVAL").arg(script).arg(1 + copies.len()).arg(&keys[0]).arg(copies).clone());
     }
