@@ -200,6 +200,13 @@ impl Collection {
         let mut room = Room { rows: u64::MAX, bytes };
         if let Some(mut placement) = self.placement().cloned() {
             self.reclaim(db, &mut placement, &mut room)?;
+            // An empty range needs no move, and its bounds can be as long as the removed names.
+            while !placement.has_dead_rows()
+                && let Some(extent) = placement.next_away().cloned()
+                && drain(db, &placement, &extent, &mut Room { rows: 0, bytes: 0 }, |_, _, _| Ok(()))?.is_none()
+            {
+                placement.moved(extent, None);
+            }
             self.place(placement);
         }
         Ok(room.bytes)

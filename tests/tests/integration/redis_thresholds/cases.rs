@@ -130,23 +130,16 @@ fn case(number: usize, size: Size, (add, commands, expect): (&str, &str, Expect)
 
 /// Returns each action for single collections around the limits for packing, range removals, indexes and names.
 pub(super) fn light(is_long: bool) -> Vec<Case> {
-    let mut shapes = vec![(6, 8), (KEPT + 257, 8), (6, (48 << 10) + 1)];
+    let mut shapes = vec![(6, 8), (KEPT + 257, 8), (6, 48 << 10), (6, (48 << 10) + 1)];
     if is_long {
         // Packed elements and rank buckets, range removals, packed fields, sweeper steps, and a second index level.
         for len in [128, KEPT + 256, 512, KEPT + 1000, 2048] {
             shapes.extend([(len, 8), (len + 1, 8)]);
         }
         // Packed lists, long and short packed elements, packed hashes, removed names, long names, and staged rows.
-        for (len, bytes) in [
-            (8, 116),
-            (8, 507),
-            (128, 64),
-            (238, 63),
-            (KEPT + 8, 16 << 10),
-            (6, 48 << 10),
-            (31, 32 << 10),
-            (32, 32 << 10),
-        ] {
+        for (len, bytes) in
+            [(8, 116), (8, 507), (128, 64), (238, 63), (KEPT + 8, 16 << 10), (31, 32 << 10), (32, 32 << 10)]
+        {
             shapes.extend([(len, bytes), (len, bytes + 1)]);
         }
     }
