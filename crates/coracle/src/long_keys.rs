@@ -6,7 +6,7 @@
 use coracle_core::ClusterFormat;
 use coracle_level::{
     Error, Result, Step,
-    procedure::{Effect, is_client_key},
+    procedure::{CollectionHead, Effect, is_client_key, split_claim},
     store::{Call, WriteRequest},
     wire::Op,
 };
@@ -20,11 +20,19 @@ const FORMAT: u32 = ClusterFormat::V0_1_4.number();
 const HISTORY_ROW_BYTES: usize = 1 + 2 + 8;
 /// Maximum escaped size of the position or score that a list or ranking appends to its key.
 const SUFFIX_BYTES: usize = 1 + 2 * 8;
+/// Maximum number of bytes by which a rename may lengthen a large collection's key. Its rows move later, so their sizes
+/// are unknown here, and an earlier release would stop if one of them outgrew the limit.
+const RENAME_GROWTH_MAX: usize = 256;
 
 /// Checks that a call writes no key whose rows can exceed `bytes_max`, unless the cluster format allows that.
 pub(crate) fn check(call: &Call, bytes_max: usize, node: &Node) -> Result<()> {
     if node.format() >= FORMAT {
         return Ok(());
+    }
+    if let Some(growth) = rename_growth(call).filter(|growth| *growth > RENAME_GROWTH_MAX) {
+        return Err(Error::Unsupported(format!(
+            "new key too large for this storage before cluster format {FORMAT}: {growth} bytes longer than the old key, maximum {RENAME_GROWTH_MAX}; use COPY, or upgrade all members and remove the format hold"
+        )));
     }
     let bytes = longest_key(call).unwrap_or(0) + HISTORY_ROW_BYTES;
     if bytes <= bytes_max {
@@ -33,6 +41,17 @@ pub(crate) fn check(call: &Call, bytes_max: usize, node: &Node) -> Result<()> {
     Err(Error::Unsupported(format!(
         "key or member too large for this storage before cluster format {FORMAT}: {bytes} bytes when stored, maximum {bytes_max}; upgrade all members and remove the format hold"
     )))
+}
+
+/// Returns the most bytes that the rows of a collection will gain because a call renames it.
+fn rename_growth(call: &Call) -> Option<usize> {
+    let Call::Update { update: WriteRequest::Effects(effects), .. } = call.uncapped() else { return None };
+    let growths = effects.writes.iter().filter_map(|(row, effect)| {
+        let Effect::Put(claim, _) = effect else { return None };
+        let (old_key, _) = split_claim(row)?;
+        escaped_len(CollectionHead::parse(claim)?.body).checked_sub(escaped_len(old_key))
+    });
+    growths.max()
 }
 
 /// Returns the escaped size of the longest key that a call writes. Deleting a key can write a history row too.

@@ -149,6 +149,11 @@ async fn c26_hold_refuses_long_rows_only_on_sled() {
     let staged: Vec<_> = (0..1000).map(|number| format!("{number:07000}")).collect();
     let refused = connect(&sled.nodes[0]).sadd::<_, _, usize>("staged", staged).unwrap_err();
     assert!(refused.code() == Some("ERR") && refused.to_string().contains("format hold"), "{refused}");
+    let mut redis = connect(&sled.nodes[0]);
+    assert_eq!(redis.sadd("set", Vec::from_iter(0..300)), Ok(300));
+    let refused = redis.rename::<_, _, ()>("set", "k".repeat(4000)).unwrap_err();
+    assert!(refused.to_string().contains("use COPY"), "{refused}");
+    assert_eq!(redis.rename("set", "renamed"), Ok(()));
     // The longest key that is accepted still fits as a history row.
     let db = sled.level();
     assert!(db.put(vec![0; 3067], "1").await.is_err());
