@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::api::{
     Call, Condition, Effect, Effects, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest,
-    collection::{CollectionHead, ELEMENTS, EVENTS, is_client_key},
+    collection::{CLAIMS, CollectionHead, ELEMENTS, EVENTS, is_client_key},
     history::Operand,
     packed::KEY_BYTES_MAX,
 };
@@ -171,9 +171,13 @@ impl Limits {
         within("batch_bytes_max", self.batch_bytes_max, bytes)
     }
 
-    /// Returns the limit for a key. An element's row contains its collection's key and its own name.
+    /// Returns the limit for a key. The rows of elements and claims contain their collection's key, and more.
     fn key_bytes_max_for(&self, key: &[u8]) -> usize {
-        if key.starts_with(ELEMENTS) { Limits::CEILING.key_bytes_max } else { self.key_bytes_max }
+        if key.starts_with(ELEMENTS) || key.starts_with(CLAIMS) {
+            Limits::CEILING.key_bytes_max
+        } else {
+            self.key_bytes_max
+        }
     }
 
     /// Checks the keys in a read.
@@ -300,6 +304,13 @@ mod tests {
             Err(Error::LimitExceeded { limit, max, got }) if got > max => limit,
             other => panic!("expected LimitExceeded, got {other:?}"),
         }
+    }
+
+    #[test]
+    fn claim_on_the_longest_key_can_be_read() {
+        let limits = Limits::default();
+        let claim = crate::api::collection::claim_row(&vec![0; limits.key_bytes_max], 1);
+        assert_eq!(limits.check_keys(&[claim]), Ok(()));
     }
 
     #[test]
