@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle::level::procedure::CollectionHead;
+use coracle::level::procedure::{CollectionHead, PACKED};
 use coracle_tests::{
     release::{Release, V0_1_1, V0_1_2, V0_1_3},
     wait::{eventually, wait_until},
@@ -166,7 +166,11 @@ fn upgrade_under_queue_traffic(release: Release) {
     let db = cluster.level();
     for key in IDLE_KEYS.into_iter().chain(["hash", "set", "zset", "done"]) {
         let head = || tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(db.get(key)));
-        wait_until(&format!("{key} is converted"), || CollectionHead::parse(&head().unwrap().unwrap()).is_some());
+        wait_until(&format!("{key} is converted"), || {
+            let head = head().unwrap().unwrap();
+            // Only collections that were created in format 15 can be packed.
+            CollectionHead::parse(&head).is_some() || (release == V0_1_3 && head.starts_with(PACKED))
+        });
     }
     for address in &addresses {
         check_idle(address);
