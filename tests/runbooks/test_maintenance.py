@@ -6,7 +6,10 @@ from _manual import MANUAL
 from _site import NODES, Site, until
 from _steps import with_id
 
-NOT_RUN = {"maintenance.md#upgrade-from-010": "needs version 0.1.0"}
+NOT_RUN = {
+    "maintenance.md#reversible-upgrades": "needs the previous release; the format_hold tests run these steps with it",
+    "maintenance.md#upgrade-from-010": "needs version 0.1.0",
+}
 
 
 def test_routine_work(site: Site) -> None:
