@@ -8,7 +8,7 @@ use crate::wire::Command;
 /// Maximum size of an initial state in the log. A larger one is made durable by snapshots.
 pub(crate) const INITIAL_BYTES_MAX: usize = 1 << 20;
 
-/// What the log says about the initial state. Rows store the discriminant.
+/// The initial state's status in the log. Rows store the discriminant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recorded {
     Nothing = 0,
@@ -18,7 +18,7 @@ pub(crate) enum Recorded {
     Stored = 2,
 }
 
-/// Where a replica's state comes from.
+/// The origin of a replica's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The application's value, which no entry has changed yet.

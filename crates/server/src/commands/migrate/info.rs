@@ -1,4 +1,4 @@
-//! What a server's `INFO` tells about its identity and its replication history.
+//! A server's identity and replication history, according to `INFO`.
 
 /// A position in a replication stream. Offsets are comparable only within one history.
 #[derive(Clone, Debug, PartialEq, Eq)]
