@@ -30,10 +30,10 @@ pub mod redis;
 pub mod release;
 pub mod resp;
 pub mod rng;
-pub mod skip;
 pub mod small_disk;
 pub mod state;
 pub mod tools;
 pub mod trace;
 
+pub use coracle_test_scope as scope;
 pub use coracle_wait as wait;

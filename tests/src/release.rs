@@ -4,7 +4,7 @@
 
 use std::{env, path::PathBuf};
 
-use crate::skip::skip;
+use crate::scope::skip;
 
 /// A released version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

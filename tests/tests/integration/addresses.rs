@@ -8,7 +8,7 @@ use coracle_tests::{
     files::copy_folder,
     node::Node,
     ports,
-    skip::skip,
+    scope::skip,
     wait::{eventually, wait_until},
 };
 

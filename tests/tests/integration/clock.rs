@@ -10,7 +10,7 @@ use std::{
 use coracle_tests::{
     binary::binary,
     cluster::Cluster,
-    skip::skip,
+    scope::skip,
     wait::{eventually, eventually_correct, wait_until},
 };
 use serde_json::Value;

@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use coracle_tests::{binary::binary, browser::Browser, cluster::Cluster, http, skip::skip, wait::wait_until};
+use coracle_tests::{binary::binary, browser::Browser, cluster::Cluster, http, scope::skip, wait::wait_until};
 use serde_json::json;
 
 use crate::redis_clients;

@@ -6,7 +6,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use coracle_tests::{binary::binary, node::Node, skip::skip, wait::eventually};
+use coracle_tests::{binary::binary, node::Node, scope::skip, wait::eventually};
 
 use crate::clock::create_script;
 

@@ -8,7 +8,7 @@ use coracle::level::wire::{Op, Txn};
 use coracle_tests::{
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,
-    skip::skip,
+    scope::skip,
     small_disk::SmallDisk,
     wait::{eventually, eventually_correct, wait_until},
 };

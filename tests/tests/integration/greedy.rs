@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_tests::{cluster::Cluster, http, redis::Redis, skip::skip, wait::eventually_correct};
+use coracle_tests::{cluster::Cluster, http, redis::Redis, scope::skip, wait::eventually_correct};
 use tokio::{
     runtime::{Builder, Handle},
     task::JoinSet,

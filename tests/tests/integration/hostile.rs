@@ -28,7 +28,7 @@ use coracle_tests::{
     http,
     node::Node,
     peer::{handshake, preamble, read_until_closed, send_until_closed},
-    skip::skip,
+    scope::skip,
     wait::{TIMEOUT, eventually_correct},
 };
 use serde_json::Value;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, io::BufRead, path::Path};
 
 use coracle::level::wire::{Op, Txn};
 use coracle_tests::{
-    cluster::Cluster, http, node::Node, prometheus::Prometheus, skip::skip, small_disk::SmallDisk, wait::TIMEOUT,
+    cluster::Cluster, http, node::Node, prometheus::Prometheus, scope::skip, small_disk::SmallDisk, wait::TIMEOUT,
 };
 use serde_json::Value;
 

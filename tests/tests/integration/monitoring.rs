@@ -19,7 +19,7 @@ use coracle_tests::{
     node::Node,
     ports,
     prometheus::Prometheus,
-    skip::skip,
+    scope::skip,
     wait::{eventually, wait_until},
 };
 use serde_json::{Value, json};

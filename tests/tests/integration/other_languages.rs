@@ -7,7 +7,7 @@ use std::{
     sync::OnceLock,
 };
 
-use coracle_tests::{cluster::Cluster, skip::skip};
+use coracle_tests::{cluster::Cluster, scope::skip};
 
 /// Language of the programs in a folder of `tests/clients`.
 pub(super) struct Language {

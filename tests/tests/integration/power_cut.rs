@@ -15,7 +15,7 @@ use coracle_tests::{
     files::wait_until_unlocked,
     history::{self, Acknowledged},
     power::Rig,
-    skip::skip,
+    scope::skip,
     wait::TIMEOUT,
 };
 

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle::level::Level;
-use coracle_tests::{cluster::Cluster, files, node::Node, power::Rig, rng::SeededRng, skip::skip};
+use coracle_tests::{cluster::Cluster, files, node::Node, power::Rig, rng::SeededRng, scope::skip};
 use tokio::{task::JoinHandle, time};
 
 /// Number of power cuts, unless `CORACLE_POWER_CUTS` sets another one. With that variable, the test fails on machines

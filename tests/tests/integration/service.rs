@@ -11,7 +11,7 @@ use coracle_tests::{
     binary::binary,
     cli::{coracle, shell},
     node::Node,
-    skip::skip,
+    scope::skip,
     wait::TIMEOUT,
 };
 

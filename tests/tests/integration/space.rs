@@ -120,7 +120,7 @@ fn c26_quota_holds_in_a_cluster_mixed_with_0_1_2() {
 #[cfg(target_os = "linux")]
 #[test]
 fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
-    use coracle_tests::{skip::skip, small_disk::SmallDisk};
+    use coracle_tests::{scope::skip, small_disk::SmallDisk};
     let disks: Result<Vec<_>, String> = (0..3).map(|_| SmallDisk::new(96 << 20)).collect();
     let disks = match disks {
         Ok(disks) => disks,
@@ -221,7 +221,7 @@ fn defrag_returns_the_space_of_deleted_data() {
 #[cfg(target_os = "linux")]
 #[test]
 fn c30_backup_of_more_than_half_a_disk_can_be_restored_and_status_warns_before_a_repair_would_fail() {
-    use coracle_tests::{cli::coracle, skip::skip, small_disk::SmallDisk};
+    use coracle_tests::{cli::coracle, scope::skip, small_disk::SmallDisk};
     let disk = match SmallDisk::new(160 << 20) {
         Ok(disk) => disk,
         Err(missing) => return skip("mounts", &missing),
@@ -257,7 +257,7 @@ fn c30_backup_of_more_than_half_a_disk_can_be_restored_and_status_warns_before_a
 #[cfg(target_os = "linux")]
 #[test]
 fn c30_leader_compacts_the_history_before_it_refuses_writes() {
-    use coracle_tests::{skip::skip, small_disk::SmallDisk};
+    use coracle_tests::{scope::skip, small_disk::SmallDisk};
     let disk = match SmallDisk::new(96 << 20) {
         Ok(disk) => disk,
         Err(missing) => return skip("mounts", &missing),
@@ -274,7 +274,7 @@ fn c30_leader_compacts_the_history_before_it_refuses_writes() {
 #[cfg(target_os = "linux")]
 #[test]
 fn c30_node_with_a_smaller_disk_catches_up_after_the_data_is_deleted() {
-    use coracle_tests::{skip::skip, small_disk::SmallDisk};
+    use coracle_tests::{scope::skip, small_disk::SmallDisk};
     let disk = match SmallDisk::new(64 << 20) {
         Ok(disk) => disk,
         Err(missing) => return skip("mounts", &missing),

@@ -2,7 +2,7 @@
 //! bits.
 #![cfg(target_os = "linux")]
 
-use coracle_tests::{cluster::Cluster, node::NotReady, skip::skip, small_disk::SmallDisk, wait::eventually_correct};
+use coracle_tests::{cluster::Cluster, node::NotReady, scope::skip, small_disk::SmallDisk, wait::eventually_correct};
 
 /// Starts three nodes, the first one on btrfs. Returns `None` if this machine does not support that.
 fn on_btrfs(extra: &[&str]) -> Option<(SmallDisk, Cluster)> {

@@ -9,7 +9,7 @@ use coracle_tests::{
     http,
     prometheus::Prometheus,
     release::{V0_1_1, V0_1_2},
-    skip::skip,
+    scope::skip,
     wait::{eventually, wait_until},
 };
 use serde_json::{Value, json};

@@ -1,0 +1,31 @@
+//! Tells tests how much to run, and reports what they skip.
+
+use std::{
+    env,
+    io::{self, Write},
+    thread,
+};
+
+/// Variable that `cargo xtask test --full` sets.
+pub const FULL_VARIABLE: &str = "CORACLE_TEST_FULL";
+
+/// Returns whether tests run their long repetitions, and may download other programs.
+pub fn is_full() -> bool {
+    env::var_os(FULL_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0")
+}
+
+/// Returns `full` in a full run, and `quick` otherwise.
+pub fn quick_or_full<T>(quick: T, full: T) -> T {
+    if is_full() { full } else { quick }
+}
+
+/// Reports that the current test, or a part of it, is skipped because `requirement` is missing.
+///
+/// `cargo xtask test` counts these lines, and `--allow-skips` selects them by the requirement, which is one word.
+pub fn skip(requirement: &str, reason: &str) {
+    let test = thread::current();
+    let line =
+        format!("skipped: {} needs {requirement}: {}\n", test.name().unwrap_or("a test"), reason.replace('\n', " "));
+    // The test harness captures the output of `eprintln`, and hides it when the test passes.
+    io::stderr().write_all(line.as_bytes()).expect("standard error is writable");
+}
