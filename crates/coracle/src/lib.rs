@@ -161,8 +161,8 @@ pub use coracle_transport_memory::MemoryNetwork;
 struct BackupGuide;
 
 #[cfg(all(doctest, feature = "memory"))]
-#[doc = include_str!("../../../docs/guides/change-data-capture.md")]
-struct ChangeDataCaptureGuide;
+#[doc = include_str!("../../../docs/guides/state-machines.md")]
+struct StateMachineGuide;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/groups.md")]

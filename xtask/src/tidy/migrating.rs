@@ -1,4 +1,4 @@
-//! Checks docs/migrating.md: each feature of the older projects has a row, and the names of Coracle in it exist.
+//! Checks docs/reference/nodejs.md: each of the older projects' features has a row, whose Coracle names exist.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::{Findings, read, tracked};
 
-const PAGE: &str = "docs/migrating.md";
+const PAGE: &str = "docs/reference/nodejs.md";
 /// The features, with the same headings as the page.
 const LIST: &str = "xtask/src/tidy/older_features.txt";
 

@@ -1,5 +1,5 @@
-//! The examples of `docs/migrating.md`. Each block of Rust code there is a part of this file, so that it compiles and
-//! runs.
+//! The examples of `docs/reference/nodejs.md`. Each block of Rust code there is a part of this file, so that it
+//! compiles and runs.
 //!
 //! rustfmt skips the examples: on the page, they stand beside the code that they replace, and need short lines.
 
@@ -19,7 +19,7 @@ fn blocks_of_the_page_are_in_this_file() {
         // The published package has no such page.
         return;
     }
-    let page = fs::read_to_string(docs.join("migrating.md")).unwrap();
+    let page = fs::read_to_string(docs.join("reference/nodejs.md")).unwrap();
     let blocks = page.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next());
     // The example for clusterix is a test of the crate `coracle-presence`.
     let blocks: Vec<&str> = blocks.filter(|block| !block.contains("Presence::")).collect();

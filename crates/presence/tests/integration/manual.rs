@@ -1,5 +1,5 @@
-//! The examples of `docs/guides/presence.md`, and the one for clusterix in `docs/migrating.md`. Each block of Rust
-//! there is a part of this file, so that it compiles and runs.
+//! The examples of `docs/guides/presence.md`, and the one for clusterix in `docs/reference/nodejs.md`. Each block of
+//! Rust there is a part of this file, so that it compiles and runs.
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ fn blocks_of_the_manual_are_in_this_file() {
         // The published package has no manual.
         return;
     }
-    for (page, count) in [("guides/presence.md", 2), ("migrating.md", 1)] {
+    for (page, count) in [("guides/presence.md", 2), ("reference/nodejs.md", 1)] {
         let text = fs::read_to_string(docs.join(page)).unwrap();
         let blocks = text.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next());
         // The other examples for migrating are tests of the crate `coracle`.
