@@ -15,6 +15,9 @@ use crate::{
 /// Every method passes the call to `inner` by default, and so does [`Intercepted`] with the methods that are not listed
 /// here, including those that later releases add. Errors have the same effect as in [`StateMachine`].
 ///
+/// The exception is an incoming snapshot, which is never streamed into `inner`: the node stores it first, so that it
+/// passes through [`Interceptor::install`].
+///
 /// ```
 /// use bytes::Bytes;
 /// use coracle_core::EntryBatch;

@@ -15,6 +15,11 @@ use crate::ApplyContext;
 /// Values are encoded as MessagePack with field and variant names, so you can add enum variants, and fields that have a
 /// `#[serde(default)]`. Every release must decode the commands of all earlier ones: a node that cannot decode a
 /// committed command stops.
+///
+/// Types use their human-readable form. Values that round-trip through `serde_json` also do here, including under
+/// `tag`, `untagged` and `flatten`, and so do `Some(None)`, `Some(Value::Null)` and maps with any keys. If a double
+/// option inside one of those attributes has a `deserialize_with` function, all such options behave as in JSON. These
+/// guarantees do not hold while a member runs Coracle 0.1.2.
 pub trait TypedMachine: Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;

@@ -123,6 +123,24 @@ impl Level {
     /// a `Level`, whose keys are not known in advance: [`Level::clear`], [`WriteBatch::del_range`] and [`Step::Clear`].
     /// No hook runs for keys that expire or are deleted with their lease, for [`Lock`] and [`Election`] keys, or for
     /// writes through [`Level::kv`].
+    ///
+    /// | Write | `before_write` | `after_write` |
+    /// |---|---|---|
+    /// | The handle's own puts, deletes, increments and conditional writes | Runs | Runs |
+    /// | `batch.sublevel(&handle)`, sent with `write` or `write_if` | Runs as the write is added, which returns any rejection | Runs |
+    /// | The same batch converted to a `Transaction` | Has already run | Does not run |
+    /// | `txn.sublevel(&handle)` | Runs at each attempt to commit, for the last write to each key | Runs once |
+    /// | `Sublevel::clear` | Runs for each key, as a delete | Sees one `Step::Clear` |
+    /// | `clear(range).at(&snapshot)` | Runs for each key, as a delete | Sees the deletes |
+    /// | `Level::clear`, `del_range` and `Step::Clear` | Does not run | A `Level`'s hook sees one `Step::Clear` |
+    /// | A raw key in a batch, a transaction or a `Step` | Only the `Level`'s hooks run | Only the `Level`'s hooks run |
+    /// | Expiry, lease revocation, locks and elections | Does not run | Does not run |
+    /// | `Level::kv` and `OrderedWriter` | Does not run | Does not run |
+    ///
+    /// A `Level`'s hooks run when a batch is sent, once per write, even if the batch's sublevels have inherited them.
+    /// Writes that hooks add are applied after the application's, in the same log entry. They pass through the hooks of
+    /// their own sublevel, and of the adding handle's parents. An index entry for an expiring key needs the same
+    /// expiry, which the hook finds in `write.step()`.
     #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,
