@@ -22,7 +22,7 @@ MEMORY_REQUEST = 1 << 30
 
 def create_secrets() -> None:
     """Creates the certificates with the command in the manual."""
-    manual = (PACKAGING.parent / "docs/operations/install.md").read_text()
+    manual = (PACKAGING.parent / "docs/operations/kubernetes.md").read_text()
     run("bash", "-c", "root/opt/" + manual[manual.index("coracle certs --user admin") : manual.index("secret() {")])
     for secret in SECRETS:
         owner = "coracle.default.svc" if secret == "node" else secret

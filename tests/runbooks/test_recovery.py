@@ -30,7 +30,7 @@ def test_backup_and_restore(site: Site) -> None:
     site.run(BACKUP.block(0))
     site.run(BACKUP.block(1))
     assert site.path("monday.backup", "backup").exists()
-    site.run(MANUAL["recovery.md#restore-into-a-running-cluster"].block())
+    site.run(MANUAL["recovery.md#undo-a-delete"].block())
     assert site.run("coracle get monday/check/1") == "written"
     site.run(MANUAL["recovery.md#repair-corrupted-data"].block())
 
@@ -39,6 +39,21 @@ def test_backup_and_restore(site: Site) -> None:
     site.check()
     site.run("coracle get monday/check/1", code=1)
     site.run("env -u CORACLE_CLIENT_TLS_CERT -u CORACLE_CLIENT_TLS_KEY coracle get check/1", code=77)
+
+
+def test_undo_a_delete(site: Site) -> None:
+    site.production()
+    undo = MANUAL["recovery.md#undo-a-delete"]
+    site.run("coracle put orders/1 boat; coracle put other old")
+    site.run(BACKUP.block(0))
+    site.run("coracle del orders/1; coracle put other new")
+    site.run(undo.block(0))
+    site.run(undo.block(1))
+    assert site.run("coracle get orders/1") == "boat"
+    assert site.run("coracle get other") == "new"
+    assert int(site.run("coracle count --prefix monday/")) == 0
+    site.run(f"coracle restore monday.backup {undo.inline('--prefix')}")
+    assert site.run("coracle get other") == "old"
 
 
 def test_salvage(site: Site) -> None:

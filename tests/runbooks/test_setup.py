@@ -7,11 +7,11 @@ CHART = "needs Kubernetes; tests/packaging/chart.py runs the same steps"
 NOT_RUN = {
     "install.md#build-from-source": "needs a release build",
     "install.md#run-in-a-container": "needs Docker; tests/packaging/compose.py runs the Compose file's commands",
-    "install.md#run-on-kubernetes": CHART,
-    "install.md#scale-and-replace-pods": CHART,
-    "install.md#upgrade-on-kubernetes": "needs the StatefulSet controller",
-    "install.md#recover-from-quorum-loss-on-kubernetes": CHART,
-    "install.md#restore-on-kubernetes": CHART,
+    "kubernetes.md#install-the-chart": CHART,
+    "kubernetes.md#scale-and-replace-pods": CHART,
+    "kubernetes.md#upgrade": "needs the StatefulSet controller",
+    "kubernetes.md#recover-from-quorum-loss": CHART,
+    "kubernetes.md#restore-a-backup": CHART,
 }
 
 
@@ -32,13 +32,13 @@ def test_bootstrap_without_a_missing_peer(site: Site) -> None:
 
 
 def test_discovery(site: Site) -> None:
-    bootstrap = "discovery.md#bootstrap-a-cluster"
+    bootstrap = "clustering.md#discovery"
     serve(site, bootstrap, NODES)
     site.check()
-    serve(site, "discovery.md#add-and-restart-nodes", ["10.0.0.4"])
+    serve(site, "clustering.md#join-through-discovery", ["10.0.0.4"])
     site.check([*NODES, "10.0.0.4"])
     # The moment at which a node must fail for this command to apply is too short to hit from here.
-    site.run(MANUAL["discovery.md#replace-a-node-during-bootstrap"].block(), code=77)
+    site.run(MANUAL["clustering.md#replace-a-node-during-bootstrap"].block(), code=77)
 
 
 def test_single_node(site: Site) -> None:
