@@ -40,6 +40,17 @@ Keys that are not in the file are left alone. Redis collections are stored last,
 Invalid lines are reported with their line number and skipped. The rest are still stored, and the exit code is 65.
 UTF-8, UTF-16 and Windows-1252 are detected automatically; use --encoding for anything else.
 
+A CSV row is rejected if it has no key (write \"\" for an empty one), or more cells than the header (quote values that contain the separator).
+ttl_ms may be written as 5000.0, 3.6E+06 or 3,600,000, but 5.000 and 5,000 are rejected as ambiguous. JSON numbers are stored as written.
+Only the first 100 rejected lines are reported.
+
+These cause a warning:
+  - Data above the header is skipped, and empty input stores nothing.
+  - A repeated header, or a row such as \"Total\", is stored as a key.
+  - Other TTL fields, such as ttl or expires_at, are ignored because their unit is unknown.
+  - A repeated key keeps its last value. Only the first ten million keys are checked.
+  - Redis elements without their collection are skipped.
+
 Examples:
   coracle load backup.ndjson
   coracle load customers.csv --columns id,email
