@@ -14,6 +14,43 @@
 //! For TCP addresses, the suite does that with a proxy; other transports can implement [`Factory::cut`].
 //! [`Report::skipped`] lists the checks that could not run. Assert on it, so that you notice when it changes.
 //!
+//! # Contract
+//!
+//! A transport delivers frames in order or drops them, and never blocks its caller.
+//! Delivery is not guaranteed, even for a frame that was `Queued`, because Raft retransmits.
+//!
+//! ## Delivery
+//!
+//! - Frames between two nodes of a group arrive in order, at most once and unmodified, in both directions. None is lost
+//!   while the connection lasts and its queue has room. Only a frame that is sent with `send_urgent` may overtake
+//!   others.
+//! - A frame of half the size limit is delivered. A frame of twice the limit is dropped and counted, without affecting
+//!   other frames or the connection.
+//! - When a peer stops reading, its bounded queue fills and `send` returns `Full` immediately, without delaying other
+//!   peers.
+//! - Sent, received and dropped frames are counted per node.
+//!
+//! ## Admission
+//!
+//! - No frame is delivered until both sides have admitted each other. A refused process is told why, and can reconnect
+//!   once the reason no longer applies.
+//! - A different node, or a different incarnation, is never admitted in place of a member.
+//! - Raft groups in one process share a connection, but are admitted separately, can start and stop at any time, and do
+//!   not delay each other.
+//! - Requests of up to 1 MiB are answered without admission, and a missing response is an error. A request can arrive
+//!   twice if its connection breaks.
+//!
+//! ## Connections
+//!
+//! - A node's addresses are tried in order, and may change at any time.
+//! - Unreachable nodes are reported, and so are lost connections, even when idle. A lost connection is reported once to
+//!   each group, and a failed reconnect only to the groups that tried to send.
+//! - Connections are reestablished after a restart, or after an interruption at any point in a handshake or frame.
+//!   Partial frames are dropped, and snapshot transfers resume from their last chunk.
+//! - Shutdown briefly flushes queued frames, then closes all connections.
+//!
+//! # Example
+//!
 //! ```no_run
 //! # use std::sync::Arc;
 //! # use coracle_transport::{Address, Transport, conformance::{self, Factory}};

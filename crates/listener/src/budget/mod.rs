@@ -5,6 +5,14 @@
 //!
 //! Each [`Purpose`] may fill the budget only up to its own ceiling, so large reads leave room for writes, and both
 //! leave room for small requests. Below the ceiling, an owner must leave a part of the remaining room to the others.
+//!
+//! | Use | Ceiling | An owner's limit, relative to the remaining room |
+//! |---|---|---|
+//! | Large replies to reads, and watch events | 3/8 | As much |
+//! | The same, while other reads hold at most 1/8 | 11/16 | Four times, and 9/16 of the budget |
+//! | Large requests, and replies to writes | 5/8 | Twice |
+//! | Small requests and replies | 6/8 | Four times |
+//! | Streams and watches | A separate 2/8 | As much |
 
 mod account;
 mod eviction;
