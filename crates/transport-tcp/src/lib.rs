@@ -59,7 +59,7 @@
 //! sends a welcome or a refusal. With TLS, all of this is encrypted, and the ALPN protocol is `coracle-msgpack`.
 //! On a question connection, a welcome after the first answer invites further questions, which are answered in order.
 //! Positional fields are only read between builds with the same preamble version; see
-//! `docs/internals/decisions/peer-protocol.md`.
+//! `docs/internals/peer-protocol.md`.
 
 mod connection;
 mod dial;
