@@ -9,6 +9,7 @@ mod cluster;
 mod compat;
 mod debian;
 mod dist;
+mod docs;
 mod examples;
 mod fuzz;
 mod lint;
@@ -64,6 +65,10 @@ enum Task {
     /// Both contain the server for this machine's architecture, its systemd unit, man pages and shell completions.
     /// Needs GNU tar and strip, and dpkg-dev for the Debian package.
     Dist(dist::Options),
+    /// Build the manual as a searchable book in target/manual
+    ///
+    /// The first run builds mdBook in target/tools if it is not installed.
+    Docs(docs::Options),
     /// Check the public API against every release with cargo-semver-checks
     ///
     /// Needs the full git history. The first run builds cargo-semver-checks in target/tools if it is not installed.
@@ -139,6 +144,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Soak(options) => soak::run(&options)?,
         Task::Compat(options) => compat::run(&options)?,
         Task::Dist(options) => dist::run(&options)?,
+        Task::Docs(options) => docs::run(&options)?,
         Task::CheckAlone(options) => alone::run(&options)?,
         Task::Redis => redis::run()?,
         Task::Released { version } => println!("{}", version.binary()?.display()),

@@ -59,7 +59,7 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Returns the targets of links within the repository, with the numbers of their lines.
-fn links(text: &str) -> Vec<(usize, String)> {
+pub(crate) fn links(text: &str) -> Vec<(usize, String)> {
     let mut links = Vec::new();
     for (number, line) in prose(text) {
         // The parts between backquotes are code.
@@ -80,7 +80,7 @@ fn anchors(page: &str) -> impl Iterator<Item = String> {
 }
 
 /// Returns the path of a link's target from the root of the repository.
-fn resolve(page: &str, target: &str) -> String {
+pub(crate) fn resolve(page: &str, target: &str) -> String {
     if target.is_empty() {
         return page.to_owned();
     }

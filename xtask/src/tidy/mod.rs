@@ -5,7 +5,7 @@ mod cycles;
 mod examples;
 mod files;
 mod layers;
-mod links;
+pub(crate) mod links;
 mod migrating;
 mod packages;
 
@@ -58,7 +58,7 @@ fn read(name: &str) -> Result<String> {
 
 /// Returns the paths of all tracked files that match one of the patterns, without those that are deleted and not
 /// committed yet.
-fn tracked(patterns: &[&str]) -> Result<Vec<String>> {
+pub(crate) fn tracked(patterns: &[&str]) -> Result<Vec<String>> {
     let listed = stdout_of(Command::new("git").current_dir(root()).args(["ls-files", "-z", "--"]).args(patterns))?;
     let names = listed.split('\0').filter(|name| root().join(name).is_file());
     Ok(names.map(str::to_owned).collect())
