@@ -13,6 +13,7 @@ mod examples;
 mod fuzz;
 mod lint;
 mod nostd;
+mod platforms;
 mod process;
 mod redis;
 mod released;
@@ -72,6 +73,11 @@ enum Task {
     CheckExamples,
     /// Compile each published crate and example on its own, and `coracle` with each feature on its own
     CheckAlone(alone::Options),
+    /// Compile for macOS, Windows and Linux on Arm, and with the oldest supported Rust version
+    ///
+    /// Uses your rustup targets, and zig or a GCC cross compiler for C code. micromamba installs whatever is missing
+    /// from conda-forge into ~/.cache/coracle/toolchains, or into the folder in CORACLE_TOOLCHAINS.
+    CheckPlatforms(platforms::Options),
     /// Print the path of a Redis server for tests, downloading one if necessary
     Redis,
     /// Print the path of a released binary for tests, building it in target/released if necessary
@@ -140,6 +146,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Compat(options) => compat::run(&options)?,
         Task::Dist(options) => dist::run(&options)?,
         Task::CheckAlone(options) => alone::run(&options)?,
+        Task::CheckPlatforms(options) => platforms::run(&options)?,
         Task::Redis => redis::run()?,
         Task::Released { version } => println!("{}", version.binary()?.display()),
         Task::Semver(options) => semver::run(&options)?,

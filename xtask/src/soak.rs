@@ -17,6 +17,7 @@ use clap::{Args, ValueEnum};
 
 use crate::{
     alone, examples,
+    platforms::Platform,
     process::{build_binary, builder, cargo, root, shown, stdout_of, step},
     redis,
     released::Release,
@@ -59,6 +60,14 @@ enum Stage {
     ServerBugs,
     /// Each crate on its own (not timed)
     Alone,
+    /// The workspace, checked for macOS (not timed)
+    Macos,
+    /// The library crates, checked for Windows (not timed)
+    Windows,
+    /// The workspace, checked for Linux on Arm (not timed)
+    LinuxArm,
+    /// The workspace, built with the oldest supported Rust version (not timed)
+    MinimumRust,
     /// The API documentation (not timed)
     Docs,
     /// The public API against every release (not timed)
@@ -193,7 +202,7 @@ fn run_stages(options: &Options, mut run: impl FnMut(Stage) -> Result<String>) -
             failures.push(stage.to_string());
             format!("FAILED: {error:#}")
         });
-        let line = format!("{:5} s  {stage:11}  {outcome}", start.elapsed().as_secs());
+        let line = format!("{:5} s  {stage:12}  {outcome}", start.elapsed().as_secs());
         println!("== {line}");
         summary.push(line);
     }
@@ -231,6 +240,10 @@ impl Soak {
                 step("deliberate bugs in the server", cargo().args(sim::RUN_SERVER_SIMULATOR).arg("--bugs")).map(passed)
             }
             Stage::Alone => alone::run(&alone::Options::default()).map(passed),
+            Stage::Macos => Platform::Macos.check().map(passed),
+            Stage::Windows => Platform::Windows.check().map(passed),
+            Stage::LinuxArm => Platform::LinuxArm.check().map(passed),
+            Stage::MinimumRust => Platform::MinimumRust.check().map(passed),
             Stage::Docs => {
                 let arguments = ["doc", "--locked", "--quiet", "--workspace", "--no-deps"];
                 step("documentation", cargo().args(arguments).env("RUSTDOCFLAGS", "-D warnings")).map(passed)
@@ -335,6 +348,7 @@ impl Soak {
         let suite = self.suites.iter().find(|suite| suite.name == name);
         let mut command = suite.with_context(|| format!("test binary {name} was not built"))?.process(&[]);
         command.arg(filter).args(arguments).env("CORACLE_BIN", &self.binary);
+        command.env(coracle_test_scope::FULL_VARIABLE, "1");
         command.envs(self.released.iter().cloned());
         command.envs(numbers.iter().map(|(name, number)| (name, number.to_string())));
         let result = command.stdin(Stdio::null()).output().with_context(|| format!("could not run {name}"))?;
