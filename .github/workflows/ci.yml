@@ -22,7 +22,46 @@ jobs:
         with:
           fetch-depth: 0
       - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy && rustup default stable
+      - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       - run: .ci/run
+
+  macos:
+    name: macOS
+    runs-on: macos-latest
+    timeout-minutes: 120
+    env:
+      RUSTFLAGS: -D warnings
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: cargo xtask cluster
+      - run: cargo xtask test
+
+  windows:
+    name: Windows
+    runs-on: windows-latest
+    timeout-minutes: 120
+    env:
+      RUSTFLAGS: -D warnings
+    defaults:
+      run:
+        shell: bash
+    steps:
+      # Tests compare files byte for byte.
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - name: Test the library and the tutorial
+        run: >
+          cargo test --locked --no-fail-fast
+          --package coracle --package coracle-node --package coracle-typed --package coracle-tutorial
+          --package 'coracle-storage*' --package 'coracle-transport*'
+      - name: Check that the server and xtask point to WSL
+        run: |
+          for package in coracle-server xtask; do
+            cargo build --locked --package "$package"
+            (cargo run --quiet --package "$package" 2>&1 || true) | grep WSL
+          done
 
   minimum-rust:
     name: Minimum Rust version
