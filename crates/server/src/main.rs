@@ -3,13 +3,18 @@
 //! [`cli`] parses the command line and dispatches to [`serve`], which runs a node, or to one of the [`commands`].
 //! Imports only point down, in the order `cli`, `serve`, `commands`, [`common`].
 
+#[cfg(unix)]
 mod cli;
+#[cfg(unix)]
 mod commands;
+#[cfg(unix)]
 mod common;
+#[cfg(unix)]
 mod serve;
 
 use std::process::ExitCode;
 
+#[cfg(unix)]
 use crate::{
     cli::{Cli, Command},
     common::{exit::Failure, runtime},
@@ -19,6 +24,7 @@ use crate::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+#[cfg(unix)]
 fn main() -> ExitCode {
     let cli = Cli::from_env().unwrap_or_else(|error| error.exit());
     if let Command::Serve(args) = &cli.command {
@@ -35,4 +41,10 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(is_json),
     }
+}
+
+#[cfg(not(unix))]
+fn main() -> ExitCode {
+    eprintln!("error: the coracle server and CLI need Linux or macOS; on Windows, run them in WSL (`wsl --install`)");
+    ExitCode::FAILURE
 }

@@ -244,13 +244,16 @@ fn newer_version() -> Steps {
     )
 }
 
+/// Command that lists the listening TCP ports and their processes.
+const LIST_LISTENERS: &str = if cfg!(target_os = "linux") { "ss -ltnp" } else { "lsof -nP -iTCP -sTCP:LISTEN" };
+
 /// Returns the next steps if the node cannot listen for peers. Without --bind, a node listens on the addresses at which
 /// peers reach it.
 fn listen(address: &str, error: &io::Error, args: &ServeArgs) -> Steps {
     let (text, command) = match error.kind() {
         io::ErrorKind::AddrInUse => (
             "Another process may be using this port. Stop it, or choose another port. To find the process:",
-            "ss -ltnp".to_owned(),
+            LIST_LISTENERS.to_owned(),
         ),
         _ if address.starts_with("/unix/") => return options(),
         io::ErrorKind::PermissionDenied => (
@@ -427,7 +430,7 @@ pub(super) mod tests {
             (io(io::ErrorKind::PermissionDenied).into(), "file:~/coracle-data"),
             (io(io::ErrorKind::Other).into(), "coracle doctor "),
             (StorageError::Full { place, needed: 5 }.into(), "coracle doctor "),
-            (StartError::from(listen(io::ErrorKind::AddrInUse)).into(), "ss -ltnp"),
+            (StartError::from(listen(io::ErrorKind::AddrInUse)).into(), LIST_LISTENERS),
             (StartError::from(listen(io::ErrorKind::AddrNotAvailable)).into(), "--bind 0.0.0.0:9490"),
             (StartError::from(FoundingRefusal::Wiped { member }).into(), "leave 0000000000000007"),
             (
