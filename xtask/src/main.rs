@@ -129,6 +129,13 @@ struct Passed {
 }
 
 fn main() -> ExitCode {
+    if cfg!(windows) {
+        eprintln!("error: cargo xtask needs Linux or macOS; on Windows, run it in WSL (`wsl --install`)");
+        eprintln!("The library works without WSL: cargo test --package coracle");
+        return ExitCode::FAILURE;
+    }
+    #[cfg(target_os = "macos")]
+    process::raise_open_file_limit();
     match run(Cli::parse().task) {
         Ok(code) => code,
         Err(error) => {

@@ -45,6 +45,21 @@ fn remove_package_variables(command: &mut Command, names: impl Iterator<Item = O
     }
 }
 
+/// Raises the open file limit, which child processes inherit. The default of 256 is too low for parallel tests.
+#[cfg(target_os = "macos")]
+pub(crate) fn raise_open_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    /// Highest soft limit that every macOS version accepts.
+    const OPEN_MAX: u64 = 10_240;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.unwrap_or(OPEN_MAX).min(OPEN_MAX);
+    if current.is_some_and(|current| current < wanted)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+    {
+        eprintln!("warning: could not raise the open file limit to {wanted}: {error}");
+    }
+}
+
 /// Runs a step, and prints its description and duration.
 pub(crate) fn step(description: &str, command: &mut Command) -> Result<()> {
     println!("== {description}");

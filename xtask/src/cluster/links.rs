@@ -1,21 +1,19 @@
 //! Links between the nodes, which the dashboard can cut in each direction.
 //!
 //! The port at which peers reach a node belongs to a proxy.
-//! The proxy finds the node that made a connection in the system's table of sockets, so that this needs Linux.
+//! The proxy finds the node that made a connection in the system's table of sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     io::{self, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
-    path::Path,
     sync::{Arc, OnceLock},
     thread,
 };
 
 use parking_lot::{Mutex, MutexGuard};
 
-const SOCKETS: &str = "/proc/net/tcp";
+use super::sockets;
 
 /// Connection to a node.
 struct Connection {
@@ -41,7 +39,7 @@ struct State {
 impl Links {
     /// Returns the links, unless this system does not support them.
     pub(super) fn new() -> Option<Links> {
-        Path::new(SOCKETS).exists().then(|| Links(Arc::default()))
+        sockets::can_find_owners().then(|| Links(Arc::default()))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -124,29 +122,13 @@ impl Links {
 
     /// Returns the number of the node that has a socket with this local port.
     fn owner(&self, port: u16) -> Option<usize> {
-        let sockets = sockets(&fs::read_to_string(SOCKETS).ok()?, port);
         let processes = self.lock().processes.clone();
-        let has_socket = |process: u32| {
-            let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-            let mut open = files.filter_map(|file| fs::read_link(file.path()).ok());
-            open.any(|file| sockets.iter().any(|socket| file.as_os_str() == socket.as_str()))
-        };
-        processes.into_iter().find(|&(_, process)| has_socket(process)).map(|(number, _)| number)
+        let owner = sockets::owner(port, &Vec::from_iter(processes.values().copied()))?;
+        processes.into_iter().find(|&(_, process)| process == owner).map(|(number, _)| number)
     }
 }
 
-/// Returns the names of the sockets with this local port, as `/proc/PID/fd` has them.
-fn sockets(table: &str, port: u16) -> Vec<String> {
-    let ending = format!(":{port:04X}");
-    let name = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_local = fields.get(1).is_some_and(|local| local.ends_with(&ending));
-        fields.get(9).filter(|_| is_local).map(|inode| format!("socket:[{inode}]"))
-    };
-    table.lines().filter_map(name).collect()
-}
-
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

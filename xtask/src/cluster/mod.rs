@@ -11,6 +11,7 @@ mod peer_transport;
 mod redis;
 mod restart;
 mod scenario;
+mod sockets;
 mod state;
 mod storage;
 mod summary;

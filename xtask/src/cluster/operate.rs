@@ -274,7 +274,7 @@ impl Operator<'_> {
     }
 
     fn links(&self) -> Result<&Links> {
-        self.faults.links.as_ref().context("links can only be cut on Linux")
+        self.faults.links.as_ref().context("cutting links requires /proc or lsof")
     }
 
     fn disks(&self) -> Result<&DiskFaults> {

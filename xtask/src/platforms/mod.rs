@@ -71,12 +71,14 @@ fn check(target: Target, packages: &[String]) -> Result<()> {
     step(target.triple, command.args(["--keep-going", "--all-targets"]).args(packages))
 }
 
-/// Returns the cargo arguments that select the published libraries and the tutorial.
+/// Returns the cargo arguments that select the published crates, the tutorial and xtask.
+///
+/// The server and xtask must compile in order to point to WSL.
 fn windows_packages(metadata: &Value) -> Vec<String> {
     let packages = metadata["packages"].as_array().into_iter().flatten();
     let published = packages.filter(|package| package["publish"].is_null());
-    let libraries = published.filter_map(|package| package["name"].as_str()).filter(|name| *name != "coracle-server");
-    libraries.chain(["coracle-tutorial"]).map(|name| format!("--package={name}")).collect()
+    let names = published.filter_map(|package| package["name"].as_str());
+    names.chain(["coracle-tutorial", "xtask"]).map(|name| format!("--package={name}")).collect()
 }
 
 #[cfg(test)]
@@ -89,9 +91,11 @@ mod tests {
     fn windows_check_covers_published_libraries_and_the_tutorial() {
         let metadata = json!({ "packages": [
             { "name": "coracle-core", "publish": null },
-            { "name": "coracle-server", "publish": null },
             { "name": "coracle-tests", "publish": [] },
         ] });
-        assert_eq!(windows_packages(&metadata), ["--package=coracle-core", "--package=coracle-tutorial"]);
+        assert_eq!(
+            windows_packages(&metadata),
+            ["--package=coracle-core", "--package=coracle-tutorial", "--package=xtask"]
+        );
     }
 }
