@@ -1,10 +1,14 @@
 //! Tells tests how much to run, and reports what they skip.
 
+mod redis;
+
 use std::{
     env,
     io::{self, Write},
     thread,
 };
+
+pub use self::redis::{has_redis, has_redis_7_0, redis_server};
 
 /// Variable that `cargo xtask test --full` sets.
 pub const FULL_VARIABLE: &str = "CORACLE_TEST_FULL";
@@ -28,4 +32,23 @@ pub fn skip(requirement: &str, reason: &str) {
         format!("skipped: {} needs {requirement}: {}\n", test.name().unwrap_or("a test"), reason.replace('\n', " "));
     // The test harness captures the output of `eprintln`, and hides it when the test passes.
     io::stderr().write_all(line.as_bytes()).expect("standard error is writable");
+}
+
+/// Returns whether this is Linux, and reports a skip with `reason` if not.
+pub fn is_linux(reason: &str) -> bool {
+    let is_linux = cfg!(target_os = "linux");
+    if !is_linux {
+        skip("linux", reason);
+    }
+    is_linux
+}
+
+/// Returns from a test unless a check such as [`has_redis`] passes. The check reports the skip.
+#[macro_export]
+macro_rules! require {
+    ($check:expr) => {
+        if !$check {
+            return;
+        }
+    };
 }

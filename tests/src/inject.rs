@@ -7,7 +7,20 @@ use std::{
     time::Duration,
 };
 
-use crate::{tools, trace::Trace, wait::eventually};
+use crate::{power::check_root, scope::skip, tools, trace::Trace, wait::eventually};
+
+/// Returns whether `strace` can attach to a running node, and reports a skip if not.
+pub fn can_attach() -> bool {
+    if !tools::has_strace() {
+        return false;
+    }
+    let scope = fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope");
+    let is_denied = scope.is_ok_and(|scope| scope.trim() != "0") && check_root().is_err();
+    if is_denied {
+        skip("ptrace", "kernel.yama.ptrace_scope allows only root to attach to a process");
+    }
+    !is_denied
+}
 
 /// Process whose syncs are traced, and of which some fail.
 #[derive(Debug)]

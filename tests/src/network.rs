@@ -53,6 +53,11 @@ impl Default for Network {
 }
 
 impl Network {
+    /// Returns whether this system can isolate nodes, and reports a skip if not.
+    pub fn can_isolate() -> bool {
+        crate::scope::is_linux("partitions look up sockets in /proc")
+    }
+
     /// Starts a proxy on `port` that forwards to `target`. Returns `false` if another process uses the port. Has to be
     /// called within a tokio runtime.
     ///

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     binary::binary,
-    ports,
+    ports, tools,
     wait::{eventually, wait_until},
 };
 
@@ -273,12 +273,12 @@ impl Node {
     /// # Panics
     /// Panics if the node does not run.
     pub fn signal(&self, name: &str) {
-        let sent = Command::new("kill").args([&format!("-{name}"), &self.pid().to_string()]).status().unwrap();
-        assert!(sent.success(), "kill -{name}: {sent}");
+        tools::signal(self.pid(), name);
         if name == "STOP" {
             // The process may run for a moment after the signal was sent.
             wait_until("the process has stopped", || {
-                self.proc_status("State:").is_none_or(|state| state.starts_with('T'))
+                let ps = || tools::run("ps", ["-o", "state=", "-p", &self.pid().to_string()]).ok();
+                self.proc_status("State:").or_else(ps).is_none_or(|state| state.starts_with('T'))
             });
         }
     }

@@ -51,7 +51,8 @@ pub fn send_until_closed(port: u16, bytes: &[u8]) -> Vec<u8> {
 #[track_caller]
 pub fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let deadline = Instant::now() + TIMEOUT;
-    stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    // Ignore the error that macOS returns for a closed connection, where reads cannot block.
+    let _ = stream.set_read_timeout(Some(Duration::from_millis(100)));
     let mut response = Vec::new();
     let mut buffer = [0; 4096];
     loop {

@@ -125,6 +125,9 @@ impl Rig {
 
 /// Returns an error if this process may not mount file systems.
 pub(crate) fn check_root() -> Result<(), String> {
+    if !cfg!(target_os = "linux") {
+        return Err("the test mounts Linux file systems".to_owned());
+    }
     if tools::run("id", ["-u"])?.trim() == "0" { Ok(()) } else { Err("only root can mount file systems".to_owned()) }
 }
 

@@ -1,17 +1,19 @@
 //! Redis server for a test.
 
 use std::{
-    env, fs,
+    fs,
     io::{Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::OnceLock,
 };
 
 use tempfile::TempDir;
 
-use crate::wait::{TIMEOUT, eventually};
+use crate::{
+    scope::redis_server,
+    wait::{TIMEOUT, eventually},
+};
 
 /// Server on a Unix socket that syncs before it responds. Its data is deleted when this is dropped.
 #[derive(Debug)]
@@ -24,7 +26,7 @@ impl Redis {
     /// Starts a server, and waits until it responds.
     ///
     /// # Panics
-    /// Panics if the server does not start.
+    /// Panics if the server does not start. Check [`has_redis`](crate::scope::has_redis) first.
     pub fn start() -> Redis {
         // The path has to be short, since the length of socket paths is limited.
         let mut folder = tempfile::Builder::new();
@@ -55,7 +57,7 @@ impl Redis {
         assert!(self.process.is_none(), "the server already runs");
         let log_file = self.folder.path().join("log");
         let log = fs::File::create(&log_file).unwrap();
-        let mut command = Command::new(server());
+        let mut command = Command::new(redis_server());
         command.args(["--port", "0", "--save", "", "--appendonly", "yes", "--appendfsync", "always", "--unixsocket"]);
         command.arg(self.socket()).arg("--dir").arg(self.folder.path());
         command.stdin(Stdio::null()).stderr(log.try_clone().unwrap()).stdout(log);
@@ -134,20 +136,4 @@ fn copy_files(from: &Path, to: &Path) {
         let path = file.unwrap().path();
         fs::copy(&path, to.join(path.file_name().unwrap())).unwrap();
     }
-}
-
-/// Returns the server's program: the one that `CORACLE_REDIS_SERVER` names, or one that `cargo xtask redis` finds or
-/// downloads.
-fn server() -> &'static Path {
-    static SERVER: OnceLock<PathBuf> = OnceLock::new();
-    SERVER.get_or_init(|| env::var_os("CORACLE_REDIS_SERVER").map_or_else(find, PathBuf::from))
-}
-
-fn find() -> PathBuf {
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(cargo);
-    command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).args(["xtask", "redis"]);
-    let found = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output().expect("could not run cargo");
-    assert!(found.status.success(), "there is no Redis server; `cargo xtask redis` prints the reason");
-    PathBuf::from(String::from_utf8_lossy(&found.stdout).trim())
 }

@@ -7,16 +7,21 @@ use std::{
     sync::OnceLock,
 };
 
+use crate::scope::{is_full, is_linux, skip};
+
 const FOLDERS: [&str; 4] = ["usr/bin", "usr/sbin", "bin", "sbin"];
 
 /// Returns a command for a program.
 ///
 /// # Errors
-/// Returns an error if the program is not installed and cannot be downloaded.
+/// Returns an error if the program is not installed and cannot be downloaded. Only a full run downloads programs.
 pub fn command(name: &str) -> Result<Command, String> {
     static FETCHED: OnceLock<Result<(), String>> = OnceLock::new();
     if let Some(found) = installed(name).or_else(|| unpacked(name)) {
         return Ok(found);
+    }
+    if !is_full() {
+        return Err(format!("{name} is not installed; on Debian, `cargo xtask tools` downloads it"));
     }
     FETCHED.get_or_init(fetch).clone()?;
     unpacked(name).ok_or_else(|| format!("{name} is not installed, and `cargo xtask tools` does not download it"))
@@ -34,6 +39,20 @@ pub fn run<A: AsRef<Path>>(name: &str, args: impl IntoIterator<Item = A>) -> Res
         return Err(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim()));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns whether `strace` can trace a program that it starts, and reports a skip if not.
+pub fn has_strace() -> bool {
+    is_linux("the test uses strace")
+        && run("strace", ["-o", "/dev/null", "true"]).inspect_err(|missing| skip("strace", missing)).is_ok()
+}
+
+/// Sends a signal by its name. Uses the shell's `kill`, because minimal systems lack the program.
+///
+/// # Panics
+/// Panics if the process does not exist.
+pub fn signal(pid: u32, name: &str) {
+    run("sh", ["-c", &format!("kill -{name} {pid}")]).unwrap();
 }
 
 /// Returns a command for a program, if it is installed.

@@ -1,11 +1,8 @@
 //! Runs the simulator as `cargo xtask sim --server` does.
 
-#![cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
+use std::process::Command;
 
-use std::{
-    io::{self, Write},
-    process::Command,
-};
+use coracle_test_scope::skip;
 
 /// Returns the output of a run that must succeed.
 fn simulate(args: &[&str]) -> String {
@@ -19,12 +16,13 @@ fn simulate(args: &[&str]) -> String {
 
 #[test]
 fn seed_has_the_same_trace_in_every_process() {
+    if !cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")) {
+        return skip("linux", "the simulator replaces functions in 64-bit glibc");
+    }
     // Both are quick, and together use every API and embedded groups.
     let traces = ["33", "80"].map(|seed| [(); 2].map(|()| simulate(&["--seed", seed])));
     if traces[0][0].contains("cannot disable address randomization") {
-        // The test harness does not capture this.
-        let test = "seed_has_the_same_trace_in_every_process";
-        return writeln!(io::stderr(), "skipped: {test} needs fixed-addresses: the system refuses them").unwrap();
+        return skip("fixed-addresses", "the system refuses them");
     }
     for [first, second] in &traces {
         assert_eq!(first.lines().zip(second.lines()).find(|(one, other)| one != other), None);

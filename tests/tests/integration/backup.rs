@@ -9,6 +9,7 @@ use coracle_tests::{
     ledger::Ledger,
     node::Node,
     redis::Redis,
+    scope::has_redis,
     state,
     wait::{TIMEOUT, wait_until},
 };
@@ -57,16 +58,17 @@ async fn backup_under_load_has_equal_counts_in_clusters_of_one_three_and_five_no
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn highest_start_revision_works_in_every_storage() {
     const START: u64 = 8_000_000_000_000_000;
-    let (original, redis) = (Cluster::with_nodes(1, &[]), Redis::start());
+    let original = Cluster::with_nodes(1, &[]);
+    let redis = has_redis().then(Redis::start);
     original.cli(&["put", "key", "value"]).expect(0);
     let file = text(&original.folder().join("backup"));
     original.cli(&["backup", &file]).expect(0);
-    for engine in ["file", "file-memory", "sled", "redis"] {
+    for engine in ["file", "file-memory", "sled"].into_iter().chain(redis.is_some().then_some("redis")) {
         let configure = |node: &mut Node| match engine {
             "file" => node.store_in_files(node.data.clone(), ""),
             "file-memory" => node.store_in_files(node.data.clone(), "?state=memory"),
             "sled" => node.store_in_sled(),
-            _ => node.storage = Some(redis.url(&node.name)),
+            _ => node.storage = redis.as_ref().map(|redis| redis.url(&node.name)),
         };
         let mut cluster = Cluster::configured(1, &["--log-entries-max", "20"], |nodes| {
             configure(&mut nodes[0]);

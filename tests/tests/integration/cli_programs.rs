@@ -6,6 +6,7 @@ use coracle_tests::{
     binary::binary,
     cli::{coracle, coracle_with},
     cluster::Cluster,
+    scope::{is_linux, require},
     wait::eventually,
 };
 use serde_json::Value;
@@ -44,9 +45,9 @@ fn leader_that_loses_its_lease_is_stopped() {
     cluster.cli(&["elect", "chair", "me", "--ttl", "3s", "--", "sh", "-c", &script]).expect(3).stderr_has(&["lost"]);
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn descendant_that_ignores_sigterm_is_killed_with_a_lost_lock() {
+    require!(is_linux("other systems cannot adopt orphaned processes"));
     let cluster = start();
     let revoke = format!("{0} lease revoke $({0} lease list | cut -f 1)", inner(&cluster));
     // A survivor would keep the output open, so the call would not return.
@@ -54,9 +55,9 @@ fn descendant_that_ignores_sigterm_is_killed_with_a_lost_lock() {
     cluster.cli(&["lock", "job", "--ttl", "3s", "--", "sh", "-c", &script]).expect(3).stderr_has(&["lost"]);
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn lock_is_held_for_the_orphans_of_a_killed_command() {
+    require!(is_linux("other systems cannot adopt orphaned processes"));
     let cluster = start();
     let contend = format!("{} lock job --no-wait -- true; echo $?", inner(&cluster));
     let script = format!("(kill -9 $$; while kill -0 $$; do :; done; {contend}; {contend}); true");

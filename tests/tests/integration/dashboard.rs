@@ -1,5 +1,4 @@
 //! The dashboard of `cargo xtask cluster` in a browser: the tour, each button, health verdicts and keys.
-#![cfg(target_os = "linux")]
 
 use std::{
     env, fs,
@@ -9,7 +8,14 @@ use std::{
     thread,
 };
 
-use coracle_tests::{binary::binary, browser::Browser, cluster::Cluster, http, scope::skip, wait::wait_until};
+use coracle_tests::{
+    binary::binary,
+    browser::Browser,
+    cluster::Cluster,
+    http,
+    scope::{is_full, is_linux, require, skip},
+    wait::wait_until,
+};
 use serde_json::json;
 
 use crate::redis_clients;
@@ -74,6 +80,10 @@ impl Drop for XtaskCluster {
 
 #[test]
 fn tour_and_all_buttons_of_the_dashboard_work() {
+    require!(is_linux("the disk faults replace functions in glibc"));
+    if !is_full() {
+        return skip("--full", "the test runs `cargo xtask cluster`, which may build and replaces target/cluster");
+    }
     let browser = match Browser::start() {
         Ok(browser) => browser,
         Err(missing) => return skip("chromium", &missing),

@@ -12,7 +12,12 @@ use coracle::{
     },
 };
 use coracle_core::FORMAT_MAX;
-use coracle_tests::{cluster::Cluster, redis::Redis, wait::TIMEOUT};
+use coracle_tests::{
+    cluster::Cluster,
+    redis::Redis,
+    scope::{has_redis, require},
+    wait::TIMEOUT,
+};
 
 use crate::{format_hold::connect, rolling_upgrade::restart_with};
 
@@ -130,6 +135,7 @@ async fn c34_longest_rows_fit_in_memory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c34_longest_rows_fit_in_redis() {
+    require!(has_redis());
     let redis = Redis::start();
     check(|name| redis.url(name)).await;
 }

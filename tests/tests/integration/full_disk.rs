@@ -1,6 +1,5 @@
 //! Nodes with `file:` storage on a full disk reject writes and serve reads. They accept writes again as soon as there
 //! is space.
-#![cfg(target_os = "linux")]
 
 use std::time::Duration;
 

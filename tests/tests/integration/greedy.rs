@@ -22,7 +22,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_tests::{cluster::Cluster, http, redis::Redis, scope::skip, wait::eventually_correct};
+use coracle_tests::{
+    cluster::Cluster,
+    http,
+    redis::Redis,
+    scope::{has_redis, skip},
+    wait::eventually_correct,
+};
 use tokio::{
     runtime::{Builder, Handle},
     task::JoinSet,
@@ -153,11 +159,11 @@ fn entries(scale: &Scale) -> Vec<Entry> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c34_every_entry_runs_on_sled_redis_and_memory() {
     let scale = &SHORT;
-    let redis = Redis::start();
+    let redis = has_redis().then(Redis::start);
     let cluster = Cluster::configured(3, &[&PORTS[..], &BUDGETS].concat(), |nodes| {
         nodes.iter_mut().for_each(|node| node.timeouts = scale.timeouts);
         nodes[0].store_in_sled();
-        nodes[1].storage = Some(redis.url(&nodes[1].peer_port.to_string()));
+        nodes[1].storage = redis.as_ref().map(|redis| redis.url(&nodes[1].peer_port.to_string()));
         nodes[2].storage = Some("memory:".to_owned());
     });
     let site = Site::prepare(&cluster, scale).await;
@@ -176,7 +182,7 @@ fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
     let cluster =
         Cluster::configured(3, &options, |nodes| nodes.iter_mut().for_each(|it| it.timeouts = scale.timeouts));
     if cluster.nodes[0].peak_bytes().is_none() {
-        return skip("proc", "the memory cap reads /proc");
+        return skip("procfs", "the memory cap reads /proc");
     }
     // Parsing the greedy user's replies can starve a runtime's I/O for seconds, so each user has a separate runtime.
     let greedy_runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();

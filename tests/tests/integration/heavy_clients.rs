@@ -1,6 +1,11 @@
 //! Tests for the reports on heavy clients, and for the log traffic of idle ones.
 
-use coracle_tests::{cluster::Cluster, http, wait::wait_until};
+use coracle_tests::{
+    cluster::Cluster,
+    http,
+    scope::{is_linux, require},
+    wait::wait_until,
+};
 
 use crate::redis_clients;
 
@@ -47,8 +52,8 @@ fn c34_polls_of_an_empty_queue_write_nothing() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn node_with_little_memory_uses_no_huge_pages_and_returns_freed_memory_early() {
+    require!(is_linux("the test reads /proc"));
     let cluster = Cluster::with_nodes(1, &["--client-memory", "512MiB"]);
     let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
     assert!(!status.contains("THP_enabled:\t1"), "{status}");

@@ -182,7 +182,8 @@ fn send(address: &str, bytes: &[u8]) -> Vec<u8> {
     // The node may close the connection early, or wait for more bytes. Both are allowed.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(std::net::Shutdown::Write);
-    stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    // Ignore the error that macOS returns for a closed connection, where reads cannot block.
+    let _ = stream.set_read_timeout(Some(Duration::from_secs(5)));
     let mut response = Vec::new();
     let _ = stream.read_to_end(&mut response);
     response

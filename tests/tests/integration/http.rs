@@ -1,11 +1,16 @@
 //! The HTTP port with real processes: metrics with their dashboard and alerts, and the viewers of the page.
-#![cfg(target_os = "linux")]
 
 use std::{collections::BTreeSet, fs, io::BufRead, path::Path};
 
 use coracle::level::wire::{Op, Txn};
 use coracle_tests::{
-    cluster::Cluster, http, node::Node, prometheus::Prometheus, scope::skip, small_disk::SmallDisk, wait::TIMEOUT,
+    cluster::Cluster,
+    http,
+    node::Node,
+    prometheus::Prometheus,
+    scope::{is_linux, require, skip},
+    small_disk::SmallDisk,
+    wait::TIMEOUT,
 };
 use serde_json::Value;
 
@@ -21,6 +26,7 @@ fn metrics_in(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn dashboard_and_alerts_use_existing_metrics() {
+    require!(is_linux("process statistics come from /proc"));
     let cluster = Cluster::with_nodes(1, &HTTP);
     cluster.cli(&["quota", "set", "1GiB"]).expect(0);
     let metrics = http::get(&http::address_of(&cluster.nodes[0]), "/metrics");
@@ -87,6 +93,7 @@ fn read_updates(stream: &mut impl BufRead, count: usize) {
 
 #[test]
 fn ten_viewers_cost_little_memory_and_slow_ones_delay_nobody() {
+    require!(is_linux("process statistics come from /proc"));
     let cluster = Cluster::with_nodes(1, &HTTP);
     let put = |key: u32| Op::Put { key: format!("key/{key}").into(), value: "v".repeat(1000).into() };
     cluster.commit(Txn { ops: (0..100).map(put).collect() }, TIMEOUT).unwrap();
@@ -121,6 +128,7 @@ fn listeners(node: &Node) -> usize {
 
 #[test]
 fn http_port_needs_its_option_and_changes_nothing() {
+    require!(is_linux("process statistics come from /proc"));
     let (without, with) = (Cluster::with_nodes(1, &[]), Cluster::with_nodes(1, &HTTP));
     assert_eq!((listeners(&without.nodes[0]), listeners(&with.nodes[0])), (2, 3));
     // `cargo xtask cluster` serves the controls, and nodes never do.

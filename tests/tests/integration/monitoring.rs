@@ -1,5 +1,4 @@
 //! Node names, readiness, and the alerts for partitions, backups, the quota and certificates.
-#![cfg(target_os = "linux")]
 
 use std::{
     fs,
@@ -19,7 +18,7 @@ use coracle_tests::{
     node::Node,
     ports,
     prometheus::Prometheus,
-    scope::skip,
+    scope::{require, skip},
     wait::{eventually, wait_until},
 };
 use serde_json::{Value, json};
@@ -127,6 +126,7 @@ async fn metrics_follow_keys_leases_watches_and_connections() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alerts_fire_for_missing_backups_the_quota_and_a_cut_off_node() {
+    require!(Network::can_isolate());
     let network = Network::default();
     let mut cluster = Cluster::configured(3, &[], |nodes| {
         nodes.iter_mut().for_each(serve_http);

@@ -7,7 +7,10 @@ use std::{
     sync::OnceLock,
 };
 
-use coracle_tests::{cluster::Cluster, scope::skip};
+use coracle_tests::{
+    cluster::Cluster,
+    scope::{is_full, skip},
+};
 
 /// Language of the programs in a folder of `tests/clients`.
 pub(super) struct Language {
@@ -95,12 +98,15 @@ impl Language {
         if output.status.success() { Ok(()) } else { Err(errors.next().unwrap_or("a library is missing").to_owned()) }
     }
 
-    /// Returns whether the libraries are installed. Installs them if necessary, and otherwise reports a test as
-    /// skipped.
+    /// Returns whether the libraries are installed. A full run installs them if necessary. Reports a skip if they are
+    /// missing.
     pub(super) fn is_installed(&self) -> bool {
         let checked = self.check_libraries().or_else(|missing| {
             if self.is_optional {
                 return Err(format!("{missing}; `cargo xtask clients --all` installs it"));
+            }
+            if !is_full() {
+                return Err(format!("{missing}; `cargo xtask clients` installs the libraries"));
             }
             install();
             self.check_libraries()

@@ -8,7 +8,14 @@ use std::{
 
 use coracle::{MemoryNetwork, Node as CoracleNode, level::Level};
 use coracle_presence::{Event, Node, Observer, Options, Presence, Store};
-use coracle_tests::{binary::binary, cli::coracle, cluster::Cluster, redis::Redis, wait::TIMEOUT};
+use coracle_tests::{
+    binary::binary,
+    cli::coracle,
+    cluster::Cluster,
+    redis::Redis,
+    scope::{has_redis, require},
+    wait::TIMEOUT,
+};
 use coracle_wait::until;
 use tokio::{
     sync::{Mutex, mpsc},
@@ -163,6 +170,7 @@ fn set_clock(redis: &mut Redis, by_ms: i64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_of_50_killed_processes_is_reported_once_on_redis() {
+    require!(has_redis());
     const HOUR: i64 = 3_600_000;
     let mut redis = Redis::start();
     let url = redis.url("unused");
@@ -204,6 +212,7 @@ impl Requests {
 
 #[test]
 fn repeated_registration_on_redis_is_a_heartbeat() {
+    require!(has_redis());
     let requests = Requests(Redis::start());
     assert!(requests.send("30000", "join") <= 31_000);
     assert!(requests.send("60000", "join") > 31_000);
@@ -211,6 +220,7 @@ fn repeated_registration_on_redis_is_a_heartbeat() {
 
 #[test]
 fn observer_on_redis_keeps_the_timeout_of_the_nodes() {
+    require!(has_redis());
     let requests = Requests(Redis::start());
     requests.send("60000", "join");
     // No request has come for long, so all nodes get the full timeout.
@@ -255,6 +265,7 @@ async fn presence_continues_at_other_nodes_of_a_cluster_in_the_process() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicates_and_wrong_options_are_rejected_on_the_command_line() {
+    require!(has_redis());
     let redis = Redis::start();
     let url = redis.url("unused");
     let store = Store::redis(&url).unwrap();

@@ -13,6 +13,8 @@ use coracle_tests::{
     cluster::Cluster,
     node::Node,
     redis::Redis,
+    scope::{has_redis, require},
+    tools,
     wait::{eventually, wait_until},
 };
 
@@ -23,11 +25,10 @@ fn text(path: &Path) -> String {
 }
 
 /// Runs `coracle recover` with faults in the calls that rename the node's directory. The last fault kills it.
-#[cfg(target_os = "linux")]
 #[track_caller]
 fn kill_recovery(cluster: &Cluster, node: usize, faults: &[&str]) {
     let data = text(&cluster.nodes[node].data);
-    let mut strace = coracle_tests::tools::command("strace").unwrap();
+    let mut strace = tools::command("strace").unwrap();
     // Of the two paths of `rename`, strace compares only the first.
     let new = format!("{data}.new");
     strace.args(["-f", "-o", "/dev/null", "-e", "trace=/^rename", "-P", &data, "-P", &new]);
@@ -39,9 +40,9 @@ fn kill_recovery(cluster: &Cluster, node: usize, faults: &[&str]) {
     assert_eq!(output.status.code(), None, "{output:?}");
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn interrupted_recovery_does_not_start_as_an_empty_cluster() {
+    require!(tools::has_strace());
     let mut cluster = Cluster::with_nodes(2, &[]);
     cluster.cli(&["put", "key", "value"]).expect(0);
     wait_until("the node has the write", || cluster.cli_at(0, &["get", "--stale", "key"]).stdout == "value");
@@ -113,6 +114,7 @@ fn interrupted_restore_does_not_start_as_an_empty_cluster() {
 
 #[test]
 fn interrupted_restore_into_redis_does_not_start_as_an_empty_cluster() {
+    require!(has_redis());
     let (cluster, redis) = (cluster_with_backup(), Redis::start());
     let (mut node, storage) = (Node::new("restored", cluster.folder()), redis.url("restored"));
     node.storage = Some(storage.clone());

@@ -1,6 +1,11 @@
 //! Redis servers are killed during the word count. The counts are exact, or a node stops and reports the reason.
 
-use coracle_tests::{cluster::Cluster, demo::WordCount, redis::Redis};
+use coracle_tests::{
+    cluster::Cluster,
+    demo::WordCount,
+    redis::Redis,
+    scope::{has_redis, require},
+};
 
 const WORDS: u64 = 1500;
 /// Message and exit code of a node whose server has lost acknowledged writes.
@@ -26,6 +31,7 @@ fn restart(server: &mut Redis) {
 
 #[test]
 fn word_count_is_exact_after_restarts_of_redis_servers() {
+    require!(has_redis());
     let (cluster, mut servers) = start(3);
     let words = WordCount::start(&cluster.endpoints(), WORDS);
     words.wait_for(WORDS / 10);
@@ -42,6 +48,7 @@ fn word_count_is_exact_after_restarts_of_redis_servers() {
 
 #[test]
 fn node_whose_redis_server_lost_writes_stops_and_the_word_count_is_exact() {
+    require!(has_redis());
     for is_leader in [false, true] {
         let (mut cluster, mut servers) = start(3);
         let words = WordCount::start(&cluster.endpoints(), WORDS);
@@ -64,6 +71,7 @@ fn node_whose_redis_server_lost_writes_stops_and_the_word_count_is_exact() {
 
 #[test]
 fn word_count_is_exact_after_restarts_of_a_shared_redis_server() {
+    require!(has_redis());
     let (cluster, mut servers) = start(1);
     let words = WordCount::start(&cluster.endpoints(), WORDS);
     for tenth in [2, 4, 6] {
@@ -76,6 +84,7 @@ fn word_count_is_exact_after_restarts_of_a_shared_redis_server() {
 
 #[test]
 fn all_nodes_stop_after_their_shared_redis_server_lost_writes() {
+    require!(has_redis());
     let (mut cluster, mut servers) = start(1);
     let words = WordCount::start(&cluster.endpoints(), WORDS);
     words.wait_for(WORDS / 10);
@@ -92,6 +101,7 @@ fn all_nodes_stop_after_their_shared_redis_server_lost_writes() {
 
 #[test]
 fn status_and_members_show_the_current_durability_of_redis() {
+    require!(has_redis());
     let mut servers: Vec<Redis> = (0..3).map(|_| Redis::start()).collect();
     servers[1].command(&["CONFIG", "SET", "appendfsync", "everysec"]).unwrap();
     let cluster = Cluster::configured(3, &["--allow-weaker-durability"], |nodes| {
@@ -130,6 +140,7 @@ fn status_and_members_show_the_current_durability_of_redis() {
 
 #[test]
 fn missing_permission_for_redis_settings_is_shown_as_unknown() {
+    require!(has_redis());
     let server = Redis::start();
     server.command(&["ACL", "SETUSER", "default", "-config"]).unwrap();
     let cluster =

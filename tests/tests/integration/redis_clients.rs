@@ -13,6 +13,7 @@ use coracle_tests::{
     ports,
     recorder::Recorder,
     rng::SeededRng,
+    scope::require,
     wait::{TIMEOUT, eventually, wait_until},
 };
 use redis::{Connection, RedisResult};
@@ -210,6 +211,7 @@ async fn record_with_faults(
     rounds: usize,
     start_clients: impl FnOnce(&Cluster, &[String], &mut SeededRng) -> Recorder,
 ) {
+    require!(Network::can_isolate());
     let (mut rng, network) = (SeededRng::from_env(), Network::default());
     let (mut cluster, addresses) = start_behind(&network);
     let recorder = start_clients(&cluster, &addresses, &mut rng);

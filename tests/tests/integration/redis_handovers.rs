@@ -14,6 +14,8 @@ use std::{
 
 use coracle_tests::{
     cluster::Cluster,
+    inject,
+    scope::require,
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value, from_redis_value};
@@ -245,12 +247,12 @@ fn c33_collections_are_exact_if_the_leader_has_no_redis_port() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn c33_collections_are_exact_if_a_follower_applies_slowly() {
+    require!(inject::can_attach());
     let (mut cluster, addresses) = start(|_| {});
     // A replica applies only the entries that it has synced.
     let delay = std::time::Duration::from_millis(20);
-    let _slow = coracle_tests::inject::slow_syncs(cluster.nodes[2].pid(), delay).unwrap();
+    let _slow = inject::slow_syncs(cluster.nodes[2].pid(), delay).unwrap();
     let plan = Plan { transfers: 20, restarts: 5, leaders: &[0, 1] };
     exercise(&mut cluster, &Vec::from_iter(addresses.into_iter().enumerate()), &plan);
 }

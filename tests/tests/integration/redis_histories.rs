@@ -18,6 +18,7 @@ use coracle_tests::{
     cluster::Cluster,
     network::{Direction, Network},
     rng::SeededRng,
+    scope::require,
     wait::{eventually, wait_until},
 };
 use redis::{Connection, RedisResult, Value};
@@ -299,6 +300,7 @@ fn inject_faults(cluster: &mut Cluster, network: &Network, rng: &mut SeededRng, 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn c23_procedures_are_strictly_serializable_under_kills_and_partitions() {
+    require!(Network::can_isolate());
     let (mut rng, network) = (SeededRng::from_env(), Network::default());
     let (mut cluster, mut addresses) = start_behind(&network);
     let (record, is_over) = (Arc::new(Mutex::new(Record::default())), Arc::new(AtomicBool::new(false)));

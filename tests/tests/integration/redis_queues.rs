@@ -17,6 +17,7 @@ use std::{
 use coracle_tests::{
     cluster::Cluster,
     network::{Direction, Network},
+    scope::require,
     wait::{TIMEOUT, wait_until},
 };
 use redis::{Commands, Connection};
@@ -96,6 +97,7 @@ fn start_worker(address: &str, taken: Arc<AtomicUsize>) -> JoinHandle<Vec<usize>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn workers_receive_each_job_once_while_leaders_fail() {
+    require!(Network::can_isolate());
     let network = Network::default();
     let (mut cluster, addresses) = start_behind(&network);
     let jobs = 2000 * factor();
@@ -137,6 +139,7 @@ async fn workers_receive_each_job_once_while_leaders_fail() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn pop_through_a_follower_survives_the_leader_exactly_once() {
+    require!(Network::can_isolate());
     let network = Network::default();
     let (mut cluster, addresses) = start_behind(&network);
     let script = ["EVAL", "return {KEYS[1], redis.call('LPOP', KEYS[1])}", "1", "jobs"];
@@ -168,6 +171,7 @@ async fn pop_through_a_follower_survives_the_leader_exactly_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn pipelines_keep_their_order_while_links_stall() {
+    require!(Network::can_isolate());
     let network = Network::default();
     let (cluster, addresses) = start_behind(&network);
     let (pushed, is_done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));

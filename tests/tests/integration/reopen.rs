@@ -6,7 +6,11 @@ use std::{
 };
 
 use coracle::{Builder, Node};
-use coracle_tests::{cli::coracle, node};
+use coracle_tests::{
+    cli::coracle,
+    node,
+    scope::{is_linux, require},
+};
 
 fn urls(folder: &Path) -> [String; 3] {
     let path = |name: &str| folder.join(name).display().to_string();
@@ -52,9 +56,9 @@ async fn check_directory_in_use(url: String, folder: PathBuf) {
 }
 
 /// Files in memory do not survive a power loss, even if they are synced.
-#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn directory_in_memory_does_not_claim_to_survive_a_power_loss() {
+    require!(is_linux("the test uses /dev/shm"));
     let folder = tempfile::tempdir_in("/dev/shm").unwrap();
     for url in urls(folder.path()) {
         let node = builder(&url).build().await.unwrap();

@@ -1,10 +1,12 @@
 //! The quota, the disk reserve and `coracle defrag`, with real processes (C30).
 
 use coracle_tests::{
-    cli::{CommandOutput, coracle_with},
+    cli::{CommandOutput, coracle, coracle_with},
     cluster::Cluster,
     http, ports,
     release::{V0_1_1, V0_1_2},
+    scope::skip,
+    small_disk::SmallDisk,
     wait::{eventually, eventually_correct},
 };
 use redis::Connection;
@@ -117,10 +119,8 @@ fn c26_quota_holds_in_a_cluster_mixed_with_0_1_2() {
 }
 
 /// Three disks of 96 MiB fill up together.
-#[cfg(target_os = "linux")]
 #[test]
 fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
-    use coracle_tests::{scope::skip, small_disk::SmallDisk};
     let disks: Result<Vec<_>, String> = (0..3).map(|_| SmallDisk::new(96 << 20)).collect();
     let disks = match disks {
         Ok(disks) => disks,
@@ -218,10 +218,8 @@ fn defrag_returns_the_space_of_deleted_data() {
 }
 
 /// Fills a single node's disk of 160 MiB to more than half.
-#[cfg(target_os = "linux")]
 #[test]
 fn c30_backup_of_more_than_half_a_disk_can_be_restored_and_status_warns_before_a_repair_would_fail() {
-    use coracle_tests::{cli::coracle, scope::skip, small_disk::SmallDisk};
     let disk = match SmallDisk::new(160 << 20) {
         Ok(disk) => disk,
         Err(missing) => return skip("mounts", &missing),
@@ -254,10 +252,8 @@ fn c30_backup_of_more_than_half_a_disk_can_be_restored_and_status_warns_before_a
     });
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn c30_leader_compacts_the_history_before_it_refuses_writes() {
-    use coracle_tests::{scope::skip, small_disk::SmallDisk};
     let disk = match SmallDisk::new(96 << 20) {
         Ok(disk) => disk,
         Err(missing) => return skip("mounts", &missing),
@@ -271,10 +267,8 @@ fn c30_leader_compacts_the_history_before_it_refuses_writes() {
     cluster.nodes[0].wait_for_log("compacting the history early");
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn c30_node_with_a_smaller_disk_catches_up_after_the_data_is_deleted() {
-    use coracle_tests::{scope::skip, small_disk::SmallDisk};
     let disk = match SmallDisk::new(64 << 20) {
         Ok(disk) => disk,
         Err(missing) => return skip("mounts", &missing),

@@ -2,12 +2,16 @@
 //! sync it again. No acknowledged write is lost.
 //!
 //! With `CORACLE_SYNC_FAULTS=30`, each of the first 30 syncs fails in a run of its own, instead of only a few of them.
-#![cfg(target_os = "linux")]
 #![allow(clippy::print_stderr, reason = "the failed syncs are useful in addition to the result")]
 
 use std::{collections::BTreeMap, env, path::Path};
 
-use coracle_tests::{cluster::Cluster, inject::FailingSyncs, ledger::Ledger};
+use coracle_tests::{
+    cluster::Cluster,
+    inject::{FailingSyncs, can_attach},
+    ledger::Ledger,
+    scope::require,
+};
 
 const DEFAULT_FAULTS: [usize; 3] = [1, 8, 30];
 const DEFAULT_STATE_FAULTS: [usize; 1] = [1];
@@ -83,16 +87,19 @@ async fn syncs_fail(is_leader: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p06_leader_stops_after_a_failed_sync_without_loss() {
+    require!(can_attach());
     syncs_fail(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p06_follower_stops_after_a_failed_sync_without_loss() {
+    require!(can_attach());
     syncs_fail(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p06_node_stops_after_a_failed_sync_of_its_state_without_loss() {
+    require!(can_attach());
     let mut cluster = on_files(&COMPACTING);
     let ledger = Ledger::start(&cluster);
     for nth in faults(&DEFAULT_STATE_FAULTS) {

@@ -1,7 +1,6 @@
 //! Durable stores sync each write before they acknowledge it, which a trace of system calls shows.
-#![cfg(target_os = "linux")]
 
-use coracle_tests::{history, trace::Trace};
+use coracle_tests::{history, scope::require, tools::has_strace, trace::Trace};
 
 const WRITES: &str = "100";
 
@@ -26,17 +25,20 @@ fn syncs_before_each_acknowledgement(engine: &str) {
 
 #[test]
 fn c18_sled_syncs_before_each_acknowledgement() {
+    require!(has_strace());
     syncs_before_each_acknowledgement("sled");
 }
 
 #[test]
 fn c18_files_are_synced_before_each_acknowledgement() {
+    require!(has_strace());
     syncs_before_each_acknowledgement("file");
 }
 
 /// The mark is a hint outside the log, and is written without a sync.
 #[test]
 fn log_write_takes_one_write_call_and_one_sync() {
+    require!(has_strace());
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file:{}", folder.path().join("store").display());
     let writer = env!("CARGO_BIN_EXE_store-writer");

@@ -1,6 +1,5 @@
 //! Sectors that the device cannot read (EIO) under a node with `file:` storage. btrfs returns this error for flipped
 //! bits.
-#![cfg(target_os = "linux")]
 
 use coracle_tests::{cluster::Cluster, node::NotReady, scope::skip, small_disk::SmallDisk, wait::eventually_correct};
 

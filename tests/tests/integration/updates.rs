@@ -12,6 +12,7 @@ use coracle_tests::{
     binary::binary,
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,
+    tools,
     wait::{TIMEOUT, eventually},
 };
 use serde_json::{Value, json};
@@ -116,8 +117,7 @@ fn lease_is_renewed_until_the_command_is_interrupted_or_the_lease_has_ended() {
     let (lease, output) = (granted.stdout.trim(), cluster.folder().join("renewals"));
 
     let mut interrupted = KeepAlive::start(&cluster, lease, &output, 2);
-    let id = interrupted.0.id().to_string();
-    assert!(Command::new("kill").args(["-INT", &id]).status().unwrap().success());
+    tools::signal(interrupted.0.id(), "INT");
     assert_eq!(interrupted.wait(), Some(0));
 
     let mut expired = KeepAlive::start(&cluster, lease, &output, 1);

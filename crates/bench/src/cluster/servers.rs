@@ -94,10 +94,13 @@ pub(crate) fn free_ports(number: usize) -> io::Result<Vec<u16>> {
 
 #[cfg(test)]
 mod tests {
+    use coracle_test_scope::{is_linux, require};
+
     use super::*;
 
     #[test]
     fn dropping_a_server_ends_its_process() {
+        require!(is_linux("the benchmark reads /proc"));
         let dir = tempfile::tempdir().unwrap();
         let server = Server::start(Path::new("sleep"), &["1000".to_owned()], dir.path().join("log")).unwrap();
         server.check().unwrap();
@@ -108,6 +111,7 @@ mod tests {
 
     #[test]
     fn error_for_an_ended_server_contains_its_log() {
+        require!(is_linux("the benchmark reads /proc"));
         let dir = tempfile::tempdir().unwrap();
         let arguments = ["-c", "echo why it ended"].map(str::to_owned);
         let server = Server::start(Path::new("sh"), &arguments, dir.path().join("log")).unwrap();

@@ -112,6 +112,8 @@ fn field(text: &str, name: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use coracle_test_scope::{is_linux, require};
+
     use super::*;
 
     #[test]
@@ -131,6 +133,7 @@ mod tests {
 
     #[test]
     fn resources_of_this_process_are_counted() {
+        require!(is_linux("the benchmark reads /proc"));
         let pids = [std::process::id()];
         let before = Usage::read(&pids).unwrap();
         let mut used = Usage::default();

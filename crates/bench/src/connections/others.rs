@@ -260,6 +260,7 @@ mod tests {
         task::{Context, Poll},
     };
 
+    use coracle_test_scope::{is_linux, require};
     use tokio::net::TcpListener;
     use tonic::{
         body::Body,
@@ -326,9 +327,9 @@ mod tests {
         assert_eq!(idle.load(Relaxed), 0);
     }
 
-    #[cfg(target_os = "linux")]
     #[test]
     fn lower_priority_belongs_to_one_thread() {
+        require!(is_linux("other systems have one priority per process"));
         let priority = || rustix::process::getpriority_process(None).unwrap();
         let own = priority();
         let lower = std::thread::spawn(move || {

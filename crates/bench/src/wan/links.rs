@@ -155,10 +155,13 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
+    use coracle_test_scope::{is_linux, require};
+
     use super::*;
 
     #[test]
     fn bytes_arrive_no_earlier_than_the_link_allows() {
+        require!(is_linux("the benchmark reads /proc"));
         let distance = Distance { round_trip: Duration::from_millis(40), bytes_per_second: 1e6 };
         let (links, listener) = (Links::open(1, distance).unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
         links.set_nodes(vec![(std::process::id(), listener.local_addr().unwrap().port())]);

@@ -1,11 +1,7 @@
 //! Runs the example, which checks its own results.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
-use std::{
-    env,
-    io::{self, Write},
-    process::Command,
-};
+use std::{env, process::Command};
 
 /// Returns a command that runs a program for at most a minute, in a network of its own, which only has a loopback
 /// interface.
@@ -23,9 +19,7 @@ fn three_nodes_find_each_other() {
         Err(error) => Some(error.to_string()),
     };
     if let Some(missing) = missing {
-        // The test harness captures the output of `eprintln`, and hides it when the test passes.
-        let _ = writeln!(io::stderr(), "skipped: three_nodes_find_each_other needs namespaces: {missing}");
-        return;
+        return coracle_test_scope::skip("namespaces", &missing);
     }
     let test = env::current_exe().unwrap();
     let example = test.ancestors().nth(2).unwrap().join("examples/three_nodes");

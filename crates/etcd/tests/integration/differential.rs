@@ -267,10 +267,7 @@ fn variable(name: &str, default: u64) -> u64 {
 #[tokio::test]
 async fn random_requests_behave_as_on_etcd() {
     let Ok(program) = env::var("CORACLE_TEST_ETCD") else {
-        let line =
-            b"skipped: differential::random_requests_behave_as_on_etcd needs etcd: CORACLE_TEST_ETCD is not set\n";
-        // The test harness would capture the output of `eprintln`.
-        return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
+        return coracle_test_scope::skip("etcd", "CORACLE_TEST_ETCD is not set");
     };
     let ((_cluster, coracle), (_etcd, client)) = (Etcd::start().await, RealEtcd::start(&program).await);
     let mut sides = [coracle.client.clone(), client].map(|client| Side { client, revisions: Vec::new() });

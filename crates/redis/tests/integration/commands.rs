@@ -10,6 +10,7 @@ use coracle_level::{
     Level, MemoryKv, ReadAt,
     store::{Kv, ReadRequest, ReadResponse},
 };
+use coracle_test_scope::{has_redis_7_0, require};
 use tokio::{
     task::yield_now,
     time::{self, sleep, timeout},
@@ -63,6 +64,7 @@ async fn replies_are_those_of_redis() {
 
 #[tokio::test]
 async fn file_has_the_replies_of_a_real_server() {
+    require!(has_redis_7_0());
     let server = RedisServer::start();
     check(server.connect().await).await;
 }

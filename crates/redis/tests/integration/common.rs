@@ -1,9 +1,7 @@
 //! Servers for tests, and a client that shows replies as text.
 
 use std::{
-    env,
     net::SocketAddr,
-    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::Arc,
     time::Duration,
@@ -124,7 +122,7 @@ pub(crate) struct RedisServer {
 impl RedisServer {
     pub(crate) fn start() -> RedisServer {
         let directory = tempfile::tempdir().unwrap();
-        let mut command = Command::new(program());
+        let mut command = Command::new(coracle_test_scope::redis_server());
         command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(directory.path().join("socket"));
         // Scripts compare strings in the server's locale.
         command.env("LC_ALL", "C");
@@ -154,16 +152,6 @@ impl Drop for RedisServer {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
-}
-
-/// Returns the path of the server's program. A test fails without one.
-fn program() -> PathBuf {
-    let fetched = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/redis/redis-server");
-    let path = env::var_os("PATH").unwrap_or_default();
-    let on_path = env::split_paths(&path).map(|directory| directory.join("redis-server"));
-    let named = env::var_os("CORACLE_REDIS_SERVER").map(PathBuf::from);
-    let mut found = named.into_iter().chain([fetched]).chain(on_path).filter(|file| file.is_file());
-    found.next().expect("there is no redis-server: run `cargo xtask redis` to get one")
 }
 
 /// Waits until a field of `INFO clients` has a value.

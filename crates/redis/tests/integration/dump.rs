@@ -2,6 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use coracle_test_scope::{has_redis_7_0, require};
+
 use crate::common::{Client, RedisServer, new_client};
 
 /// Returns a key's payload as a quoted word for an inline command.
@@ -15,6 +17,7 @@ fn quoted(payload: &[u8]) -> String {
 
 #[tokio::test]
 async fn every_type_moves_from_redis_and_back() {
+    require!(has_redis_7_0());
     let server = RedisServer::start();
     let (mut real, mut ours) = (server.connect().await, new_client().await);
     let long = "long".repeat(40);
@@ -56,6 +59,7 @@ async fn every_type_moves_from_redis_and_back() {
 
 #[tokio::test]
 async fn options_and_errors_are_those_of_redis() {
+    require!(has_redis_7_0());
     let server = RedisServer::start();
     let (mut real, mut ours) = (server.connect().await, new_client().await);
     let value = quoted(&coracle_rdb::Value::String("v".into()).dump());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_level::MemoryKv;
+use coracle_test_scope::{has_redis_7_0, require};
 
 use crate::{
     common::{Client, RedisServer, new_client, start},
@@ -15,6 +16,7 @@ fn library(name: &str, function: &str, body: &str) -> String {
 
 #[tokio::test]
 async fn functions_have_the_replies_of_redis() {
+    require!(has_redis_7_0());
     let (server, mut client) = (RedisServer::start(), new_client().await);
     let mut redis = server.connect().await;
     let setter = library("one", "Set", "return redis.call('set', keys[1], args[1])");
@@ -55,6 +57,7 @@ async fn functions_have_the_replies_of_redis() {
 
 #[tokio::test]
 async fn dumps_move_libraries_to_and_from_redis() {
+    require!(has_redis_7_0());
     let (server, mut client) = (RedisServer::start(), new_client().await);
     let mut redis = server.connect().await;
     // Redis compresses the repetition.

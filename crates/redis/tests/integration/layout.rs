@@ -9,6 +9,7 @@ use coracle_level::{
     auth::{UserChange, UserCommand, UserRole},
     store::Kv,
 };
+use coracle_test_scope::{has_redis_7_0, require};
 
 use crate::{
     common::{Client, RedisServer, new_client, start},
@@ -32,6 +33,7 @@ async fn count_rows(db: &Level, key: &str) -> usize {
 
 #[tokio::test]
 async fn small_collections_have_the_order_of_redis() {
+    require!(has_redis_7_0());
     let server = RedisServer::start();
     let (mut redis, mut ours) = (server.connect().await, new_client().await);
     let requests = "HSET h z 1 a 2 m 3; HSET h a 4; HDEL h z; HSET h z 5; HGETALL h; HKEYS h; HVALS h; HSCAN h 0 COUNT 1; \

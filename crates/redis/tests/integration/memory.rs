@@ -6,6 +6,7 @@ use coracle::testing::TestCluster;
 use coracle_level::{MemoryKv, WriteBatch, store::Kv};
 use coracle_listener::Budget;
 use coracle_redis::Server;
+use coracle_test_scope::{is_linux, require};
 use futures_util::future::join_all;
 use tokio::net::TcpListener;
 
@@ -83,8 +84,8 @@ async fn c34_subscriber_and_blocked_reader_outlast_a_flush_that_hides_its_keys()
 }
 
 #[tokio::test]
-#[cfg(target_os = "linux")]
 async fn c34_reset_ends_a_connection_that_has_stopped_reading() {
+    require!(is_linux("the server relies on epoll to report a reset"));
     let address = serve(&Budget::default()).await;
     let stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.set_zero_linger().unwrap();

@@ -1,6 +1,7 @@
 //! Commands on a store that has reached its quota.
 
 use coracle::testing::TestCluster;
+use coracle_test_scope::{has_redis_7_0, require};
 
 use crate::common::{Client, RedisServer, new_client, start};
 
@@ -41,6 +42,7 @@ async fn is_refused(client: &mut Client, request: &str) -> bool {
 
 #[tokio::test]
 async fn c30_quota_refuses_what_redis_refuses_above_maxmemory() {
+    require!(has_redis_7_0());
     let (server, (_cluster, mut client)) = (RedisServer::start(), full_store(15).await);
     let mut redis = server.connect().await;
     set_up(&mut redis).await;
@@ -126,6 +128,7 @@ async fn release_lock(client: &mut Client) {
 
 #[tokio::test]
 async fn commands_have_the_denyoom_flag_of_redis() {
+    require!(has_redis_7_0());
     let (server, mut client) = (RedisServer::start(), new_client().await);
     let mut redis = server.connect().await;
     let names = client.ask("COMMAND LIST FILTERBY ACLCAT write").await;

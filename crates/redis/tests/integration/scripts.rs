@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_level::MemoryKv;
+use coracle_test_scope::{has_redis_7_0, require};
 
 use crate::common::{Client, RedisServer, new_client, start};
 
@@ -20,6 +21,7 @@ fn eval(code: &str) -> String {
 
 #[tokio::test]
 async fn scripts_have_the_results_of_redis() {
+    require!(has_redis_7_0());
     let (server, mut client) = (RedisServer::start(), new_client().await);
     let (mut redis, mut differences) = (server.connect().await, Vec::new());
     for protocol in ["HELLO 2", "HELLO 3"] {
@@ -83,6 +85,7 @@ async fn check_writes_stay(mut client: Client) {
 #[tokio::test]
 async fn script_keeps_its_writes_after_an_error_that_redis_raises() {
     check_writes_stay(new_client().await).await;
+    require!(has_redis_7_0());
     let server = RedisServer::start();
     check_writes_stay(server.connect().await).await;
 }
@@ -90,6 +93,7 @@ async fn script_keeps_its_writes_after_an_error_that_redis_raises() {
 /// A script could otherwise take a missing command for a typo, and keep its writes.
 #[tokio::test]
 async fn every_redis_command_is_supported_or_named_as_missing() {
+    require!(has_redis_7_0());
     let (server, mut client) = (RedisServer::start(), new_client().await);
     let names = server.connect().await.ask("COMMAND LIST").await;
     let names: Vec<&str> = names.split('"').skip(1).step_by(2).filter(|name| !name.contains('|')).collect();

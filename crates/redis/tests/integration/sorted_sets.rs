@@ -3,11 +3,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use coracle_level::MemoryKv;
+use coracle_test_scope::{has_redis_7_0, require};
 
 use crate::common::{Client, RedisServer, new_client, start, wait_for_clients};
 
 /// Checks that requests, separated by semicolons or lines, have Redis's replies and keyspace events in both protocols.
 pub(crate) async fn compare(requests: &str) {
+    require!(has_redis_7_0());
     for protocol in [2, 3] {
         let (redis, address) = (RedisServer::start(), start(Arc::new(MemoryKv::new())).await);
         let mut clients = [Client::connect(address).await, redis.connect().await];

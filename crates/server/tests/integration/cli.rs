@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
 pub(crate) fn coracle(args: &[&str]) -> Command {
@@ -296,8 +297,7 @@ fn node_continues_when_the_reader_of_its_log_ends() {
 #[test]
 fn node_exits_with_0_after_sigterm() {
     let mut node = Served::start(&["--storage", "memory:"]);
-    let id = node.child.id().to_string();
-    assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
+    kill_process(Pid::from_child(&node.child), Signal::TERM).unwrap();
     assert_eq!(node.wait(), 0);
 }
 

@@ -1,4 +1,5 @@
 //! Tests of the binary. All are in one test binary, since linking one is faster than linking one for each file.
+#![cfg(unix)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 #[cfg(feature = "tls")]
@@ -9,8 +10,15 @@ mod damage;
 mod embedded;
 mod following;
 mod moving;
+#[cfg(target_os = "linux")]
 mod open_files;
 mod privacy;
 mod scripts;
 mod terminal;
 mod user_keys;
+
+#[cfg(not(target_os = "linux"))]
+#[test]
+fn open_files() {
+    coracle_test_scope::skip("linux", "the tests use prlimit and /proc");
+}

@@ -1,13 +1,14 @@
 //! `import redis`, `export redis` and `export etcd`.
 
 use std::{
-    env, fs,
+    fs,
     io::{BufRead, BufReader, Lines, Write},
     net::TcpListener,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, ChildStdout, Command, Stdio},
 };
 
+use coracle_test_scope::{has_redis, redis_server, require};
 use coracle_wait::wait_until;
 use redis::{Connection, FromRedisValue, Value};
 use rustix::process::{Pid, Signal, kill_process};
@@ -62,17 +63,14 @@ impl Drop for Process {
 }
 
 fn start_redis() -> (Port, (Process, TempDir)) {
-    let fetched = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/redis/redis-server");
-    let named = env::var_os("CORACLE_REDIS_SERVER").map(PathBuf::from);
-    let program = named.or(fetched.is_file().then_some(fetched)).unwrap_or_else(|| "redis-server".into());
     // Another process can take the port before the server does, which then exits.
     for _ in 0..10 {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let (directory, mut command) = (tempfile::tempdir().unwrap(), Command::new(&program));
+        let (directory, mut command) = (tempfile::tempdir().unwrap(), Command::new(redis_server()));
         command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--save", "", "--databases", "20"]);
         command.args(["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes", "--dir"]);
         let child = command.arg(directory.path()).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let mut process = Process(child.expect("there is no redis-server: run `cargo xtask redis` to get one"));
+        let mut process = Process(child.unwrap());
         let mut log = BufReader::new(process.0.stdout.as_mut().unwrap()).lines();
         if log.any(|line| line.unwrap().contains("Ready to accept connections")) {
             return (Port::connect(&address.to_string()).unwrap(), (process, directory));
@@ -126,6 +124,7 @@ fn file_is_imported_only_if_it_is_intact_and_the_cluster_is_empty() {
 
 #[test]
 fn whatever_cannot_be_imported_is_named_and_left_out_whole() {
+    require!(has_redis());
     let ((mut source, _server), (mut port, _node)) = (start_redis(), start_node());
     source.script("redis.call('rpush', 'list', 'small', string.rep('x', 2000000), 'small')");
     source.run(&["SET !redis!x 1", "SET good 1", "SELECT 17", "SET far 1"]);
@@ -139,6 +138,7 @@ fn whatever_cannot_be_imported_is_named_and_left_out_whole() {
 
 #[test]
 fn small_and_large_keys_move_in_and_back_out() {
+    require!(has_redis());
     let ((mut source, _server), (port, _node), (mut back, _other)) = (start_redis(), start_node(), start_redis());
     source.script(
         "for size, count in pairs({small = 3, large = 300}) do
@@ -176,6 +176,7 @@ fn small_and_large_keys_move_in_and_back_out() {
 
 #[test]
 fn following_survives_a_lost_link_and_keeps_a_key_whose_ttl_was_removed_in_time() {
+    require!(has_redis());
     let ((mut source, _server), (mut port, _node)) = (start_redis(), start_node());
     source.run(&["SET counter 1", "SET session 1 EX 5000"]);
     let (mut importer, pid, lines) = follow(&source, &port);
@@ -209,6 +210,7 @@ fn following_survives_a_lost_link_and_keeps_a_key_whose_ttl_was_removed_in_time(
 
 #[test]
 fn following_a_replica_starts_in_its_masters_database_and_outlives_its_output() {
+    require!(has_redis());
     let ((mut master, _first), (mut replica, _second), (mut port, _node)) =
         (start_redis(), start_redis(), start_node());
     replica.run(&[&format!("REPLICAOF {}", master.address.replace(':', " ")), "SELECT 3"]);
@@ -227,6 +229,7 @@ fn following_a_replica_starts_in_its_masters_database_and_outlives_its_output() 
 
 #[test]
 fn switch_over_without_the_source_is_incomplete() {
+    require!(has_redis());
     let ((source, server), (port, _node)) = (start_redis(), start_node());
     let (mut importer, pid, _lines) = follow(&source, &port);
     drop(server);
@@ -236,6 +239,7 @@ fn switch_over_without_the_source_is_incomplete() {
 
 #[test]
 fn switch_over_from_a_replica_without_its_master_is_incomplete() {
+    require!(has_redis());
     let ((master, server), (mut replica, _second), (port, _node)) = (start_redis(), start_redis(), start_node());
     replica.run(&[&format!("REPLICAOF {}", master.address.replace(':', " "))]);
     wait_until("the link is up", || replica.query::<String>("INFO replication").contains("master_link_status:up"));
@@ -248,6 +252,7 @@ fn switch_over_from_a_replica_without_its_master_is_incomplete() {
 
 #[test]
 fn keys_that_are_derived_from_a_missing_key_are_named() {
+    require!(has_redis());
     let ((mut source, _server), (mut port, _node)) = (start_redis(), start_node());
     source.script("redis.call('rpush', 'list', 'small', string.rep('x', 2000000))");
     source.run(&["SET good 1"]);
@@ -279,6 +284,7 @@ fn port_in_cluster_mode_is_refused() {
 
 #[test]
 fn export_fails_if_the_server_evicts_keys() {
+    require!(has_redis());
     let ((mut port, _node), (mut back, _server)) = (start_node(), start_redis());
     port.script("for n = 1, 500 do redis.call('set', n, string.rep('x', 10000)) end");
     let used = back.query::<redis::InfoDict>("INFO memory").get::<u64>("used_memory").unwrap();

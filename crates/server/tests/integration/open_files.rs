@@ -1,8 +1,6 @@
 //! Tests of nodes with a low limit of open files: they reject surplus connections, and nothing else fails.
 //! The test's own process needs a file for each client, so that there are only a few hundred.
 
-#![cfg(target_os = "linux")]
-
 use std::{
     fs::{self, OpenOptions},
     io::{BufRead, BufReader, ErrorKind, Read, Write},

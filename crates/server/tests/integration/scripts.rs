@@ -1,12 +1,8 @@
 //! Commands as scripts use them: with any bytes, with JSON, and with files of other programs.
 
-use std::{
-    fs,
-    io::Write,
-    process::{Command, Stdio},
-    time::Instant,
-};
+use std::{fs, io::Write, process::Stdio, time::Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
 
 use crate::cli::{Served, coracle, feed, run};
@@ -118,7 +114,7 @@ fn interrupted_measurement_prints_its_results_and_removes_its_keys() {
     while node.ok(&["count"]).trim().parse::<u64>().unwrap() < 2 {
         assert!(start.elapsed().as_secs() < 30, "the measurement does not begin");
     }
-    assert!(Command::new("kill").args(["-INT", &bench.id().to_string()]).status().unwrap().success());
+    kill_process(Pid::from_child(&bench), Signal::INT).unwrap();
     let output = bench.wait_with_output().unwrap();
     let results: Json = serde_json::from_slice(&output.stdout).unwrap();
     assert!(output.status.success() && results["writes"]["count"].as_u64() > Some(0), "{results}");

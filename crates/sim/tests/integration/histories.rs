@@ -1,10 +1,6 @@
 //! Histories with known verdicts: small ones in this file, and larger ones in an external folder.
 
-use std::{
-    fs,
-    io::{Write, stderr},
-    path::Path,
-};
+use std::{fs, path::Path};
 
 use coracle_sim::linearizability::{
     History, Model, Register, STEPS_MAX, Store, StoreInput, StoreOp, StoreOutput, Strings, Verdict, check,
@@ -34,10 +30,7 @@ fn verdict_of_file(folder: &Path, name: &str, model: &str) -> String {
 #[test]
 fn external_histories_get_their_known_verdicts() {
     let Some(folder) = std::env::var_os(FOLDER) else {
-        // `eprintln!` would not show this line for a test that passes.
-        let test = "histories::external_histories_get_their_known_verdicts";
-        writeln!(stderr(), "skipped: {test} needs histories: {FOLDER} is not set").unwrap();
-        return;
+        return coracle_test_scope::skip("histories", &format!("{FOLDER} is not set"));
     };
     let folder = Path::new(&folder);
     let verdicts = fs::read_to_string(folder.join("verdicts.tsv")).unwrap();

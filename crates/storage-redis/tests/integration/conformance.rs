@@ -15,6 +15,7 @@ use coracle_storage::{
     conformance::{self, Subject},
 };
 use coracle_storage_redis::RedisStore;
+use coracle_test_scope::{has_redis, require};
 
 /// A store in a namespace of its own on the test's server.
 struct Redis<'a> {
@@ -72,6 +73,7 @@ impl Subject for Redis<'_> {
 
 #[test]
 fn it_conforms() {
+    require!(has_redis());
     let server = Mutex::new(Server::start());
     let next = AtomicU64::new(1);
     let subject = || Redis::open(&server, format!("n{}", next.fetch_add(1, Ordering::Relaxed)));
@@ -82,6 +84,7 @@ fn it_conforms() {
 
 #[test]
 fn deletion_leaves_no_key_of_the_group() {
+    require!(has_redis());
     let (server, group) = (Server::start(), GroupId(1));
     let store = server.open("n1");
     store.log().write(&[LogBatch::append(group, Vec::new())]).unwrap();

@@ -10,6 +10,7 @@ use crate::common::{
 };
 use coracle_storage::{Durability, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore};
+use coracle_test_scope::{has_redis, require};
 use coracle_wait::wait_until;
 
 /// Opens a store that must be rejected, and returns the error's text.
@@ -34,6 +35,7 @@ fn is_rewriting(server: &Server) -> bool {
 
 #[test]
 fn unsaved_settings_are_rejected_until_saved() {
+    require!(has_redis());
     let mut server = Server::configured("appendonly no\n");
     let advice = refusal(&server, "", options());
     assert!(advice.contains("wait until") && advice.contains("CONFIG REWRITE"), "{advice}");
@@ -62,6 +64,7 @@ fn unsaved_settings_are_rejected_until_saved() {
 
 #[test]
 fn unsaved_settings_without_config_file_are_rejected() {
+    require!(has_redis());
     let server = Server::with(&["--appendonly", "no"]);
     set_durable(&server);
     let advice = refusal(&server, "", options());
@@ -70,6 +73,7 @@ fn unsaved_settings_without_config_file_are_rejected() {
 
 #[test]
 fn existing_namespace_opens_with_unsaved_settings() {
+    require!(has_redis());
     let server = Server::start();
     drop(server.open("n1"));
     server.ask(&["BGREWRITEAOF"]);
@@ -83,6 +87,7 @@ fn existing_namespace_opens_with_unsaved_settings() {
 
 #[test]
 fn open_waits_for_first_append_only_file() {
+    require!(has_redis());
     let server = Server::configured("appendfsync always\n");
     server.ask(&["SET", "other", "data"]);
     // The delay is in microseconds for each key. The first rewrite does not end before it is restarted without a delay.
@@ -104,6 +109,7 @@ fn open_waits_for_first_append_only_file() {
 
 #[test]
 fn version_that_hides_failed_syncs_has_lower_durability() {
+    require!(has_redis());
     let server = Server::start();
     let proxy = Proxy::start(&server.dir.path().join("proxy.sock"), &server.socket());
     let url = url_of(proxy.socket(), "n1");
@@ -121,6 +127,7 @@ fn version_that_hides_failed_syncs_has_lower_durability() {
 
 #[test]
 fn only_policy_that_evicts_store_keys_is_rejected() {
+    require!(has_redis());
     let with = |policy| {
         let memory = ["--maxmemory", "100mb", "--maxmemory-policy", policy];
         Server::with(&[&["--appendonly", "yes", "--appendfsync", "always"], &memory[..]].concat())
@@ -135,6 +142,7 @@ fn only_policy_that_evicts_store_keys_is_rejected() {
 
 #[test]
 fn open_reports_connection_limit() {
+    require!(has_redis());
     let server = Server::start();
     server.ask(&["CONFIG", "SET", "requirepass", "secret"]);
     let ask = |words: &[&str]| server.ask_as("secret", words);
@@ -154,6 +162,7 @@ fn open_reports_connection_limit() {
 
 #[test]
 fn password_comes_from_a_file() {
+    require!(has_redis());
     let server = Server::start();
     server.ask(&["CONFIG", "SET", "requirepass", "secret"]);
     let file = server.dir.path().join("password");
@@ -166,6 +175,7 @@ fn password_comes_from_a_file() {
 
 #[test]
 fn configuration_errors_fail_open_at_once() {
+    require!(has_redis());
     let server = Server::start();
     let why = refusal(&server, "&password=secret", options());
     assert!(why.contains("has none configured"), "{why}");
@@ -189,6 +199,7 @@ fn configuration_errors_fail_open_at_once() {
 
 #[test]
 fn open_works_with_acl_of_first_release() {
+    require!(has_redis());
     let server = Server::start();
     server.ask(&["ACL", "SETUSER", "default", "-exists"]);
     write(&server.open("n1"), 1);
@@ -196,6 +207,7 @@ fn open_works_with_acl_of_first_release() {
 
 #[test]
 fn weak_durability_is_rejected_or_reported() {
+    require!(has_redis());
     let allowed = weaker();
     for (settings, expected) in [
         (&["--appendonly", "no"][..], Durability::Volatile),
@@ -220,6 +232,7 @@ fn weak_durability_is_rejected_or_reported() {
 
 #[test]
 fn settings_are_checked_at_each_connection() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     server.ask(&["CONFIG", "SET", "appendfsync", "everysec"]);
@@ -242,6 +255,7 @@ fn open_times_out_without_server() {
 
 #[test]
 fn wrong_password_fails_open_at_once() {
+    require!(has_redis());
     let server = Server::with(&["--appendonly", "yes", "--appendfsync", "always"]);
     server.ask(&["CONFIG", "SET", "requirepass", "secret"]);
     let url = |password: &str| format!("redis+unix://{}?namespace=n1{password}", server.socket().display());

@@ -14,10 +14,12 @@ use crate::common::{
 use coracle_core::{Entry, EntryBatch, Index, LogRead, NodeId, Term};
 use coracle_storage::{KvOp, LogBatch, ScanRange, StorageError, Store};
 use coracle_storage_redis::RedisStore;
+use coracle_test_scope::{has_redis, require};
 use coracle_wait::wait_until;
 
 #[test]
 fn c18_acknowledged_writes_survive_server_kill() {
+    require!(has_redis());
     let mut server = Server::start();
     let store = server.open("n1");
     let writer = Writer::start(&store, 1);
@@ -40,6 +42,7 @@ fn c18_acknowledged_writes_survive_server_kill() {
 
 #[test]
 fn c18_server_that_lost_writes_is_rejected() {
+    require!(has_redis());
     for is_read in [false, true] {
         let mut server = Server::start();
         let store = server.open("n1");
@@ -76,6 +79,7 @@ fn c18_server_that_lost_writes_is_rejected() {
 
 #[test]
 fn c18_server_restored_from_before_open_is_rejected() {
+    require!(has_redis());
     let mut server = Server::start();
     let store = server.open("n1");
     write(&store, 1);
@@ -90,6 +94,7 @@ fn c18_server_restored_from_before_open_is_rejected() {
 
 #[test]
 fn c18_emptied_server_is_rejected() {
+    require!(has_redis());
     let server = Server::start();
     let check = |request: fn(&RedisStore) -> Result<(), StorageError>| {
         let store = server.open("n1");
@@ -105,6 +110,7 @@ fn c18_emptied_server_is_rejected() {
 
 #[test]
 fn c18_requests_wait_for_absent_server() {
+    require!(has_redis());
     let mut server = Server::start();
     let store = server.open("n1");
     write(&store, 1);
@@ -128,6 +134,7 @@ fn c18_requests_wait_for_absent_server() {
 
 #[test]
 fn close_ends_waiting_requests() {
+    require!(has_redis());
     let mut server = Server::start();
     let store = server.open("n1");
     server.kill();
@@ -143,6 +150,7 @@ fn close_ends_waiting_requests() {
 
 #[test]
 fn c18_writes_wait_for_server_without_memory() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     write(&store, 1);
@@ -160,6 +168,7 @@ fn c18_writes_wait_for_server_without_memory() {
 
 #[test]
 fn namespaces_have_separate_data() {
+    require!(has_redis());
     let server = Server::start();
     let stores = ["n1", "n2"].map(|namespace| server.open(namespace));
     for (store, count) in stores.iter().zip([2, 5]) {
@@ -178,6 +187,7 @@ fn namespaces_have_separate_data() {
 
 #[test]
 fn overwritten_key_is_damage_and_write_changes_nothing() {
+    require!(has_redis());
     for (command, what) in [
         (vec!["SET", "coracle:{n1}:log:1:rows", "x"], "expected a hash"),
         (vec!["HSET", "coracle:{n1}:log:1", "last", "7"], "expected \"1\""),
@@ -199,6 +209,7 @@ fn overwritten_key_is_damage_and_write_changes_nothing() {
 
 #[test]
 fn c18_error_with_unknown_effect_stops_store() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     write(&store, 1);
@@ -213,6 +224,7 @@ fn c18_error_with_unknown_effect_stops_store() {
 
 #[test]
 fn scripts_are_reloaded_after_flush() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     write(&store, 1);
@@ -223,6 +235,7 @@ fn scripts_are_reloaded_after_flush() {
 
 #[test]
 fn c19_damaged_rows_are_reported_and_repairable() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     (1..=6).for_each(|index| write(&store, index));
@@ -246,6 +259,7 @@ fn c19_damaged_rows_are_reported_and_repairable() {
 
 #[test]
 fn deleted_key_or_value_is_damage() {
+    require!(has_redis());
     for command in [["DEL", "coracle:{n1}:kv:1:values"], ["DEL", "coracle:{n1}:kv:1:keys"]] {
         let server = Server::start();
         let store = server.open("n1");
@@ -261,6 +275,7 @@ fn deleted_key_or_value_is_damage() {
 
 #[test]
 fn scan_reads_only_returned_values() {
+    require!(has_redis());
     let server = Server::start();
     // A long takeover time avoids renewals, which would be counted, too.
     let takeover = Duration::from_secs(1_000);
@@ -280,6 +295,7 @@ fn scan_reads_only_returned_values() {
 
 #[test]
 fn compacted_rows_are_deleted_in_portions() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     let entries: Vec<Entry> = (1..=3_500).map(|index| Entry::command(data(index))).collect();
@@ -299,6 +315,7 @@ fn compacted_rows_are_deleted_in_portions() {
 
 #[test]
 fn c18_write_with_lost_reply_is_applied_once() {
+    require!(has_redis());
     let server = Server::start();
     let socket = server.dir.path().join("proxy.sock");
     let proxy = Proxy::start(&socket, &server.socket());
@@ -318,6 +335,7 @@ fn c18_write_with_lost_reply_is_applied_once() {
 
 #[test]
 fn identity_of_another_node_is_rejected() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     let identity = coracle_storage::Identity {

@@ -16,6 +16,7 @@ use crate::common::{
 use coracle_core::Index;
 use coracle_storage::{StorageError, Store};
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
+use coracle_test_scope::{has_redis, require};
 use coracle_wait::wait_until;
 
 /// Takeover time for tests that wait for a takeover.
@@ -34,6 +35,7 @@ fn assert_locked(opened: Result<RedisStore, StorageError>) {
 
 #[test]
 fn namespace_of_running_holder_is_locked() {
+    require!(has_redis());
     let mut server = Server::start();
     let store = RedisStore::open(&server.url("n1"), options()).unwrap();
     assert_locked(RedisStore::open(&server.url("n1"), options()));
@@ -49,6 +51,7 @@ fn namespace_of_running_holder_is_locked() {
 
 #[test]
 fn store_of_a_client_has_the_namespace_in_the_clients_database() {
+    require!(has_redis());
     let server = Server::start();
     let client = RedisClient::open(format!("redis+unix://{}?db=3", server.socket().display())).unwrap();
     let store = RedisStore::open_with_client(&client, "n1", options()).unwrap();
@@ -62,6 +65,7 @@ fn store_of_a_client_has_the_namespace_in_the_clients_database() {
 
 #[test]
 fn server_never_accepts_writes_of_two_stores() {
+    require!(has_redis());
     let server = Server::start();
     let mut last = 0;
     for round in 0..4 {
@@ -92,6 +96,7 @@ fn server_never_accepts_writes_of_two_stores() {
 
 #[test]
 fn holder_without_renewal_completes_no_request() {
+    require!(has_redis());
     let server = Server::start();
     let (store, proxy) = open_through_proxy(&server, "p", SHORT_TAKEOVER);
     let writer = Writer::start(&store, 1);
@@ -111,6 +116,7 @@ fn holder_without_renewal_completes_no_request() {
 
 #[test]
 fn lost_connections_do_not_shorten_takeover() {
+    require!(has_redis());
     let server = Server::start();
     let (first, proxy) = open_through_proxy(&server, "p", SHORT_TAKEOVER);
     write(&first, 1);
@@ -130,6 +136,7 @@ fn lost_connections_do_not_shorten_takeover() {
 #[cfg(target_os = "linux")]
 #[test]
 fn namespace_is_free_as_soon_as_its_holder_on_this_machine_has_ended() {
+    require!(has_redis());
     let server = Server::start();
     let (store, proxy) = open_through_proxy(&server, "p", Duration::from_secs(1_000));
     write(&store, 1);
@@ -146,6 +153,7 @@ fn namespace_is_free_as_soon_as_its_holder_on_this_machine_has_ended() {
 
 #[test]
 fn closed_store_releases_namespace_at_once() {
+    require!(has_redis());
     let server = Server::start();
     let open = || RedisStore::open_with_takeover(&server.url("n1"), options(), Duration::from_secs(1_000)).unwrap();
     let first = open();
@@ -161,6 +169,7 @@ fn closed_store_releases_namespace_at_once() {
 
 #[test]
 fn idle_store_stops_after_losing_fence() {
+    require!(has_redis());
     let server = Server::start();
     let takeover = Duration::from_secs(20);
     let store = RedisStore::open_with_takeover(&server.url("n1"), options(), takeover).unwrap();
@@ -173,6 +182,7 @@ fn idle_store_stops_after_losing_fence() {
 
 #[test]
 fn store_with_same_epoch_and_other_token_is_fenced() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     write(&store, 1);
@@ -184,6 +194,7 @@ fn store_with_same_epoch_and_other_token_is_fenced() {
 
 #[test]
 fn c18_reads_work_while_server_refuses_writes() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     write(&store, 1);
@@ -207,6 +218,7 @@ fn c18_reads_work_while_server_refuses_writes() {
 
 #[test]
 fn open_connection_is_fenced() {
+    require!(has_redis());
     let server = Server::start();
     for is_read in [true, false] {
         let store = server.open("n1");
@@ -222,6 +234,7 @@ fn open_connection_is_fenced() {
 
 #[test]
 fn open_waits_for_connection_of_old_version() {
+    require!(has_redis());
     let server = Server::start();
     drop(server.open("n1"));
     // Earlier versions do not renew, and leave the renewal of the previous store.
@@ -242,6 +255,7 @@ fn open_waits_for_connection_of_old_version() {
 
 #[test]
 fn renewals_need_no_sync_and_no_memory() {
+    require!(has_redis());
     let server = Server::start();
     let store = RedisStore::open_with_takeover(&server.url("n1"), options(), SHORT_TAKEOVER).unwrap();
     let info = |section: &str, name: &str| {

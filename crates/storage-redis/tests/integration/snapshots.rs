@@ -4,6 +4,7 @@ use crate::common::{Server, options, proxy::Proxy, url_of};
 use coracle_core::{GroupId, Index, Membership, NodeId, SnapshotMeta, Term};
 use coracle_storage::{SnapshotStore, StorageError, Store};
 use coracle_storage_redis::RedisStore;
+use coracle_test_scope::{has_redis, require};
 
 const GROUP: GroupId = GroupId(1);
 const PIECE: usize = 256 << 10;
@@ -35,6 +36,7 @@ fn hashes(server: &Server) -> String {
 
 #[test]
 fn received_pieces_survive_restart() {
+    require!(has_redis());
     let server = Server::start();
     let data = bytes(3 * PIECE + 1_000);
     let meta = meta(5, &data);
@@ -55,6 +57,7 @@ fn received_pieces_survive_restart() {
 
 #[test]
 fn open_deletes_unfinished_snapshot() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     let mut writer = store.snapshots(GROUP).unwrap().begin().unwrap();
@@ -69,6 +72,7 @@ fn open_deletes_unfinished_snapshot() {
 
 #[test]
 fn replaced_snapshots_are_deleted() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     let snapshots = store.snapshots(GROUP).unwrap();
@@ -92,6 +96,7 @@ fn replaced_snapshots_are_deleted() {
 
 #[test]
 fn p07_damaged_piece_is_detected() {
+    require!(has_redis());
     let server = Server::start();
     let store = server.open("n1");
     let snapshots = store.snapshots(GROUP).unwrap();
@@ -107,6 +112,7 @@ fn p07_damaged_piece_is_detected() {
 
 #[test]
 fn c18_piece_with_lost_reply_is_stored_once() {
+    require!(has_redis());
     let server = Server::start();
     let socket = server.dir.path().join("proxy.sock");
     let proxy = Proxy::start(&socket, &server.socket());

@@ -9,6 +9,7 @@ const BRIEF: Duration = Duration::from_millis(300);
 use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_storage::{LogBatch, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore, RedisTls, RedisUrl};
+use coracle_test_scope::{has_redis, require};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
@@ -68,6 +69,7 @@ fn open(
 
 #[test]
 fn tls_checks_both_certificates() {
+    require!(has_redis());
     let files = tempfile::tempdir().unwrap();
     let (trusted, other) = (authority(), authority());
     let (_server, port) = start(files.path(), &trusted);
@@ -84,6 +86,7 @@ fn tls_checks_both_certificates() {
 /// `serve --storage` can only name certificates in the URL.
 #[test]
 fn url_certificates_are_used() {
+    require!(has_redis());
     let files = tempfile::tempdir().unwrap();
     let trusted = authority();
     let (_server, port) = start(files.path(), &trusted);

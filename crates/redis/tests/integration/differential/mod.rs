@@ -15,6 +15,7 @@ use std::{
 
 use coracle_commands::{Command, Generator, REDIS_7_0, Rule, families};
 use coracle_level::MemoryKv;
+use coracle_test_scope::{has_redis_7_0, require};
 
 use self::value::{Connection, Value, normalize};
 use crate::{
@@ -185,14 +186,9 @@ fn variable(name: &str, default: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_commands_behave_as_on_redis() {
+    require!(has_redis_7_0());
     let redis = RedisServer::start();
     let mut control = redis.connect().await;
-    if !control.ask("INFO server").await.contains("redis_version:7.0.") {
-        let line = b"skipped: differential::random_commands_behave_as_on_redis needs redis-7.0: \
-            other versions reply differently; set CORACLE_REDIS_SERVER\n";
-        // The test harness would capture the output of `eprintln`.
-        return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
-    }
     // Redis checks the timeouts of blocking commands at this frequency.
     control.ask("CONFIG SET hz 500").await;
     let socket = control.ask("CONFIG GET unixsocket").await.split('"').nth(3).unwrap().to_owned();

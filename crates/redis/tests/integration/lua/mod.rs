@@ -28,14 +28,8 @@ struct Pair {
 impl Pair {
     /// Returns `None` if the server is not Redis 7.0.
     async fn start() -> Option<Pair> {
-        let server = RedisServer::start();
-        let mut redis = server.connect().await;
-        if !redis.ask("INFO server").await.contains("redis_version:7.0.") {
-            let line = b"skipped: lua needs redis-7.0: other versions reply differently; set CORACLE_REDIS_SERVER\n";
-            // The test harness would capture the output of `eprintln`.
-            std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
-            return None;
-        }
+        let server = coracle_test_scope::has_redis_7_0().then(RedisServer::start)?;
+        let redis = server.connect().await;
         Some(Pair { clients: [new_client().await, redis], differences: Vec::new(), _server: server })
     }
 

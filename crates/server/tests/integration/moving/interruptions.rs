@@ -104,6 +104,7 @@ fn switch_over(mut importer: Process) -> Option<i32> {
 
 #[test]
 fn silently_restarted_source_fails_the_switch_over_without_another_snapshot() {
+    require!(has_redis());
     let (source, server) = start_redis();
     let (mut restarted, _server) = start_redis();
     let (port, _node) = start_node();
@@ -118,6 +119,7 @@ fn silently_restarted_source_fails_the_switch_over_without_another_snapshot() {
 
 #[test]
 fn switch_over_from_a_lagging_replica_is_incomplete() {
+    require!(has_redis());
     let (mut master, _first) = start_redis();
     let (replica, _second) = start_replica(&Proxy::once(&master.address, "withheld", || Action::Swallow).address);
     let (port, _node) = start_node();
@@ -128,6 +130,7 @@ fn switch_over_from_a_lagging_replica_is_incomplete() {
 
 #[test]
 fn failover_never_chooses_the_import_which_continues_after_it() {
+    require!(has_redis());
     let (mut master, _first) = start_redis();
     let (mut port, _node) = start_node();
     let (importer, ..) = follow(&master, &port);
@@ -144,6 +147,7 @@ fn failover_never_chooses_the_import_which_continues_after_it() {
 
 #[test]
 fn wait_counts_the_import_on_request() {
+    require!(has_redis());
     let (mut source, _server) = start_redis();
     let (mut port, _node) = start_node();
     let _importer = follow_with(&source.address, &port.address, &["--count-for-wait"]);
@@ -153,6 +157,7 @@ fn wait_counts_the_import_on_request() {
 
 #[test]
 fn source_does_not_wait_for_the_import_when_it_shuts_down() {
+    require!(has_redis());
     let (mut source, (mut server, _directory)) = start_redis();
     let (port, _node) = start_node();
     let _importer = follow(&source, &port);
@@ -163,6 +168,7 @@ fn source_does_not_wait_for_the_import_when_it_shuts_down() {
 
 #[test]
 fn idle_import_reconnects_only_to_the_same_cluster() {
+    require!(has_redis());
     for (is_replaced, code) in [(false, 0), (true, 69)] {
         let (mut source, _server) = start_redis();
         let (mut port, _node) = start_node();
@@ -177,6 +183,7 @@ fn idle_import_reconnects_only_to_the_same_cluster() {
 
 #[test]
 fn export_survives_a_lost_source_connection_and_a_failover_of_its_target() {
+    require!(has_redis());
     let (mut port, _node) = start_node();
     let (mut master, _first) = start_redis();
     let (mut replica, _second) = start_replica(&master.address);
@@ -195,6 +202,7 @@ fn export_survives_a_lost_source_connection_and_a_failover_of_its_target() {
 
 #[test]
 fn export_authenticates_again_after_it_was_logged_out() {
+    require!(has_redis());
     let (mut port, _node) = start_node();
     let (mut back, (_server, directory)) = start_redis();
     let password = directory.path().join("password").display().to_string();

@@ -5,7 +5,7 @@ pub(crate) mod proxy;
 pub(crate) mod writer;
 
 use std::{
-    env, fs,
+    fs,
     io::{ErrorKind, Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
@@ -96,7 +96,7 @@ impl Server {
         assert!(self.child.is_none(), "the server is already running");
         let log_path = self.dir.path().join("log");
         let log = fs::File::create(&log_path).unwrap();
-        let mut command = Command::new(binary());
+        let mut command = Command::new(coracle_test_scope::redis_server());
         if self.is_configured {
             command.arg(self.dir.path().join("redis.conf"));
         }
@@ -183,16 +183,6 @@ pub(crate) fn options() -> RedisOptions {
 
 pub(crate) fn url_of(socket: &Path, namespace: &str) -> RedisUrl {
     RedisUrl::parse(&format!("redis+unix://{}?namespace={namespace}", socket.display())).unwrap()
-}
-
-/// Returns the path of the server's program. A test fails without one.
-pub(crate) fn binary() -> PathBuf {
-    let fetched = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/redis/redis-server");
-    let path = env::var_os("PATH").unwrap_or_default();
-    let on_path = env::split_paths(&path).map(|dir| dir.join("redis-server"));
-    let named = env::var_os("CORACLE_REDIS_SERVER").map(PathBuf::from);
-    let mut found = named.into_iter().chain([fetched]).chain(on_path).filter(|file| file.is_file());
-    found.next().expect("there is no redis-server: run `cargo xtask redis` to get one")
 }
 
 /// Sends one command on a new connection.

@@ -9,6 +9,7 @@ use coracle::{
 };
 use coracle_tests::{
     redis::Redis,
+    scope::has_redis,
     state::{self, State},
     wait::{TIMEOUT, wait_until},
 };
@@ -24,13 +25,15 @@ pub(crate) struct InProcess {
     /// Address of each node on the network.
     addresses: Vec<usize>,
     network: MemoryNetwork,
-    redis: Redis,
+    redis: Option<Redis>,
     folder: TempDir,
 }
 
 impl InProcess {
     pub(crate) async fn start() -> InProcess {
-        let (network, redis, folder) = (MemoryNetwork::new(), Redis::start(), tempfile::tempdir().unwrap());
+        let network = MemoryNetwork::new();
+        let redis = has_redis().then(Redis::start);
+        let folder = tempfile::tempdir().unwrap();
         let addresses: Vec<usize> = (1..=STORAGES.len()).collect();
         let peers: Vec<String> = addresses.iter().map(|address| format!("/memory/{address}")).collect();
         let mut cluster = InProcess { nodes: Vec::new(), addresses, network, redis, folder };
@@ -47,7 +50,7 @@ impl InProcess {
         Node::builder()
             .address(format!("/memory/{}", self.addresses[node]))
             .network(&self.network)
-            .storage(STORAGES[node].url(&data, &self.redis, "node"))
+            .storage(STORAGES[node].url(&data, self.redis.as_ref(), "node"))
             .heartbeat_interval(Duration::from_millis(50))
             .election_timeout(Duration::from_millis(300)..=Duration::from_millis(600))
     }

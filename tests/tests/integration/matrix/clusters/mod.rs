@@ -36,11 +36,11 @@ pub(crate) const STORAGES: [Storage; 5] =
     [Storage::Redis, Storage::Sled, Storage::File, Storage::FileAndMemory, Storage::Memory];
 
 impl Storage {
-    /// Returns the storage URL of a node.
-    fn url(self, data: &Path, redis: &Redis, namespace: &str) -> String {
+    /// Returns the storage URL of a node. Without a Redis server, files take its place.
+    fn url(self, data: &Path, redis: Option<&Redis>, namespace: &str) -> String {
         let data = data.display();
         match self {
-            Storage::Redis => redis.url(namespace),
+            Storage::Redis => redis.map_or_else(|| format!("file:{data}"), |redis| redis.url(namespace)),
             Storage::Sled => format!("sled:{data}"),
             Storage::File => format!("file:{data}"),
             Storage::FileAndMemory => format!("file:{data}?state=memory"),

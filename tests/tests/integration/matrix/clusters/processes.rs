@@ -10,6 +10,7 @@ use coracle_tests::{
     node::Node,
     ports,
     redis::Redis,
+    scope::has_redis,
     state::{self, State},
     wait::eventually,
 };
@@ -22,7 +23,7 @@ const HOST: &str = "127.0.0.1";
 pub(crate) struct Processes {
     transport: Transport,
     cluster: Cluster,
-    redis: Redis,
+    redis: Option<Redis>,
     network: Network,
     /// ID of the node that has crashed last.
     crashed: String,
@@ -30,20 +31,26 @@ pub(crate) struct Processes {
 
 impl Processes {
     pub(crate) fn start(transport: Transport) -> Processes {
-        let (redis, network) = (Redis::start(), Network::default());
+        let redis = has_redis().then(Redis::start);
+        let network = Network::default();
         let cluster = Cluster::configured(STORAGES.len(), &[], |nodes| {
             for (node, storage) in nodes.iter_mut().zip(STORAGES) {
-                configure(node, transport, storage, &redis, &network);
+                configure(node, transport, storage, redis.as_ref(), &network);
             }
             let peers: Vec<String> = nodes.iter().map(Node::address).collect();
             nodes.iter_mut().for_each(|node| node.peers.clone_from(&peers));
         });
         Processes { transport, cluster, redis, network, crashed: String::new() }
     }
+
+    /// Returns whether proxies can isolate a node. If not, stopping its process holds back the same messages.
+    fn can_partition(&self) -> bool {
+        self.transport != Transport::Unix && Network::can_isolate()
+    }
 }
 
 /// Sets the storage, the certificate and the proxy of a node.
-fn configure(node: &mut Node, transport: Transport, storage: Storage, redis: &Redis, network: &Network) {
+fn configure(node: &mut Node, transport: Transport, storage: Storage, redis: Option<&Redis>, network: &Network) {
     node.storage = Some(storage.url(&node.data, redis, &format!("n{}", node.api_port)));
     match transport {
         Transport::Tcp | Transport::Memory => {}
@@ -91,7 +98,7 @@ impl TestCluster for Processes {
         if STORAGES[node] == Storage::Memory {
             self.cluster.cli(&["leave", &self.crashed]).expect(0);
             let mut new = Node::new(&format!("new{node}"), self.cluster.folder());
-            configure(&mut new, self.transport, STORAGES[node], &self.redis, &self.network);
+            configure(&mut new, self.transport, STORAGES[node], self.redis.as_ref(), &self.network);
             let members = self.cluster.addresses(&self.cluster.others(node));
             new.extra.extend(["--join".to_owned(), members]);
             self.cluster.nodes[node] = new;
@@ -111,18 +118,11 @@ impl TestCluster for Processes {
 
     fn isolate(&self, node: usize) {
         let node = &self.cluster.nodes[node];
-        match self.transport {
-            // There is no proxy for Unix sockets. A stopped process holds back the same messages.
-            Transport::Unix => node.signal("STOP"),
-            _ => self.network.isolate(node.peer_port, node.pid()),
-        }
+        if self.can_partition() { self.network.isolate(node.peer_port, node.pid()) } else { node.signal("STOP") }
     }
 
     fn heal(&self, node: usize) {
-        match self.transport {
-            Transport::Unix => self.cluster.nodes[node].signal("CONT"),
-            _ => self.network.heal(),
-        }
+        if self.can_partition() { self.network.heal() } else { self.cluster.nodes[node].signal("CONT") }
     }
 
     async fn wait_for_state(&self, node: usize, expected: &State) {

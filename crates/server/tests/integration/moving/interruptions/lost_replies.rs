@@ -28,6 +28,7 @@ fn expect_only_marker(port: &mut Port) {
 
 #[test]
 fn unanswered_batch_is_applied_once_in_both_directions() {
+    require!(has_redis());
     let (mut redis, _server) = start_redis();
     let (mut port, _node) = start_node();
     redis.run(&["RPUSH marker a b c"]);
@@ -54,6 +55,7 @@ fn unanswered_batch_is_applied_once_in_both_directions() {
 
 #[test]
 fn batch_that_arrives_after_its_retry_on_a_fallback_has_no_effect() {
+    require!(has_redis());
     let (mut source, _server) = start_redis();
     let (mut port, _node) = start_node();
     source.run(&["RPUSH marker a b c"]);
@@ -91,6 +93,7 @@ fn batch_that_arrives_after_its_retry_on_a_fallback_has_no_effect() {
 
 #[test]
 fn lost_reply_does_not_hide_a_rejected_key() {
+    require!(has_redis());
     let (mut source, _server) = start_redis();
     let (mut port, _node) = start_node();
     source.run(&["RPUSH marker a b c", "SET !redis!x 1"]);
@@ -102,6 +105,7 @@ fn lost_reply_does_not_hide_a_rejected_key() {
 
 #[test]
 fn unanswered_change_is_applied_once_and_no_checkpoint_is_swapped_away() {
+    require!(has_redis());
     let (mut source, _server) = start_redis();
     let (mut port, _node) = start_node();
     let (importer, ..) = follow_with(&source.address, &lose_reply(&port.address).address, &[]);
@@ -113,6 +117,7 @@ fn unanswered_change_is_applied_once_and_no_checkpoint_is_swapped_away() {
 
 #[test]
 fn user_without_rights_to_a_checkpoint_fails_only_if_a_reply_is_lost() {
+    require!(has_redis());
     let (mut port, _node) = start_node();
     let (mut back, _server) = start_redis();
     port.run(&["RPUSH marker a b c"]);
