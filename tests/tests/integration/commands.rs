@@ -75,7 +75,9 @@ fn status_includes_nodes_that_are_down() {
         assert_eq!(status["up"], json!(node != down), "{status}");
     }
     let status = &statuses[leader];
-    assert_eq!((&status["storage"], &status["durability"]), (&json!("file"), &json!("power-loss")));
+    // The temporary directory may be a tmpfs.
+    let durability = coracle::storage::files::durability(cluster.folder()).unwrap().to_string();
+    assert_eq!((&status["storage"], &status["durability"]), (&json!("file"), &json!(durability)));
     assert_eq!(status["members"].as_array().map(Vec::len), Some(3));
     assert!(status["format"].as_u64().is_some_and(|format| format > 0), "{status}");
     let table = cluster.cli(&["status"]).expect(0).stdout;

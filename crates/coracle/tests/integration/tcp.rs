@@ -113,7 +113,9 @@ mod sled {
         for n in 0..30 {
             assert_eq!(get(&nodes[(n + 1) % 3].db(), &format!("key-{n}")).await, Some(format!("value-{n}")));
         }
-        assert_eq!(nodes[0].status().durability.to_string(), "power-loss");
+        // The temporary directory may be a tmpfs.
+        let durability = coracle::storage::files::durability(directory.path()).unwrap();
+        assert_eq!(nodes[0].status().durability.to_string(), durability.to_string());
     }
 
     #[tokio::test(flavor = "multi_thread")]

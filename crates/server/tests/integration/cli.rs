@@ -236,7 +236,9 @@ fn node_shuts_down_when_standard_input_closes_and_keeps_its_data() {
     let directory = tempfile::tempdir().unwrap();
     let storage = format!("sled:{}/n1", directory.path().display());
     let mut node = Served::start(&["--storage", &storage]);
-    assert!(node.ready.contains("durability=power-loss"), "{}", node.ready);
+    // The temporary directory may be a tmpfs.
+    let durability = coracle::storage::files::durability(directory.path()).unwrap().to_string();
+    assert!(node.ready.contains(&format!("durability={durability}")), "{}", node.ready);
     node.ok(&["put", "boat", "coracle"]);
     drop(node.child.stdin.take());
     assert_eq!(node.wait(), 0);
