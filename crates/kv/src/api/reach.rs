@@ -144,7 +144,7 @@ impl<'a> Reach<'a> {
             && !self.user.may(is_write, |prefix| range.has_prefix(prefix))
     }
 
-    /// Returns the claims to look up, without duplicates.
+    /// Returns the claims to look up, without duplicates. The request must also pass the user's own check.
     ///
     /// # Errors
     /// [`Error::PermissionDenied`] for the history of element rows. It outlives the claims that named their owner.
@@ -158,7 +158,10 @@ impl<'a> Reach<'a> {
         for (range, is_write) in &self.ranges {
             if let Some(collection) = single_version(range) {
                 *exact.entry(collection).or_insert(false) |= is_write;
-            } else if let Some((_, key)) = range.start().and_then(split_element) {
+            } else if let Some((_, key)) = range.start().and_then(split_element)
+                // A claim grants only one version, so without this role the request is denied anyway.
+                && self.user.check_key(key, *is_write).is_ok()
+            {
                 *any_version.entry(copy(key)).or_insert(false) |= is_write;
             }
         }

@@ -19,6 +19,8 @@ pub(super) struct Claims {
     checks: Vec<ClaimCheck>,
     /// The pinned revision that the call reads.
     at: Option<Revision>,
+    /// The roles that the claims have granted, if the user's own roles do not cover the call.
+    granted: Vec<UserRole>,
 }
 
 impl Claims {
@@ -31,11 +33,31 @@ impl Claims {
         reach.add_call(call);
         let checks = reach.into_checks()?;
         let at = if let Some(ReadAt::Revision(revision)) = call.read_at() { Some(revision) } else { None };
-        Ok((!checks.is_empty()).then_some(Claims { checks, at }))
+        Ok((!checks.is_empty()).then_some(Claims { checks, at, granted: Vec::new() }))
+    }
+
+    /// Checks a call against the user's roles and the claims.
+    pub(super) fn authorize(&mut self, user: &User, call: &Call, kv: &dyn Kv) -> Result<()> {
+        let granted = self.check(user, kv)?;
+        if user.check_call(call).is_ok() {
+            return Ok(());
+        }
+        self.granted = granted;
+        User { roles: [&user.roles[..], &self.granted].concat(), ..user.clone() }.check_call(call)
+    }
+
+    /// Checks that the claims still authorize a read that has its answer.
+    pub(super) fn confirm(&self, user: &User, kv: &dyn Kv) -> Result<()> {
+        let granted = self.check(user, kv)?;
+        if self.granted.is_empty() || self.granted == granted {
+            return Ok(());
+        }
+        // Without their claim, the rows belong to the key in their names again.
+        Err(Error::PermissionDenied("a Redis collection's rows have moved during the read".to_owned()))
     }
 
     /// Checks the claims in the local replica. Returns the roles for the rows that they let the user read.
-    pub(super) fn check(&self, user: &User, kv: &dyn Kv) -> Result<Vec<UserRole>> {
+    fn check(&self, user: &User, kv: &dyn Kv) -> Result<Vec<UserRole>> {
         // Only a store with a replica renames a collection without copying it.
         let Some(state) = kv.replica().map(|replica| replica.state()) else { return Ok(Vec::new()) };
         let behind = || Error::Unavailable("cannot check permissions: the node is catching up".to_owned());
@@ -72,7 +94,7 @@ mod tests {
     use coracle::{
         client::Credentials,
         level::{
-            Level, Step,
+            Level, MemoryKv, Step,
             auth::{UserChange, UserCommand},
             history::{EventQuery, Position, RangeQuery},
             procedure::{CollectionHead, claim_row, elements_prefix},
@@ -105,6 +127,34 @@ mod tests {
             Err(Error::PermissionDenied(_)) => true,
             answer => answer.map(|_| false).unwrap(),
         })
+    }
+
+    fn reader(prefixes: &[&'static str]) -> User {
+        User { roles: prefixes.iter().map(|prefix| UserRole::Read((*prefix).into())).collect(), ..User::anyone() }
+    }
+
+    fn count(prefix: &[u8]) -> Call {
+        Call::Lookup { at: ReadAt::Linearizable, lookup: ReadRequest::Count(KeyRange::prefix(prefix)) }
+    }
+
+    #[test]
+    fn user_without_the_role_causes_no_scan_of_the_claims() {
+        let scans = |prefix| Claims::of(&reader(&[prefix]), &count(b"!redis!s+3:old")).unwrap().is_some();
+        assert_eq!(["old", "other"].map(scans), [true, false]);
+    }
+
+    #[tokio::test]
+    async fn read_that_depends_on_a_claim_is_denied_once_the_claim_is_gone() {
+        let db = Level::new(Arc::new(MemoryKv::new()));
+        let call = count(&elements_prefix(b"old", 7));
+        for (user, is_allowed) in [(reader(&["new"]), false), (reader(&["old", "new"]), true)] {
+            db.put(claim_row(b"old", 7), CollectionHead { version: 7, body: b"new" }.encode()).await.unwrap();
+            let mut claims = Claims::of(&user, &call).unwrap().unwrap();
+            claims.authorize(&user, &call, &**db.kv()).unwrap();
+            // The collection has been renamed back, and has settled.
+            db.del(claim_row(b"old", 7)).await.unwrap();
+            assert_eq!(claims.confirm(&user, &**db.kv()).is_ok(), is_allowed);
+        }
     }
 
     #[tokio::test]

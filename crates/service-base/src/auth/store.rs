@@ -53,12 +53,10 @@ fn changed() -> Error {
 ///
 /// Returns the claims to check again once a read has its answer.
 fn check_call(caller: &Caller, user: &User, call: &Call, kv: &dyn Kv) -> Result<Option<Claims>> {
-    let claims = Claims::of(user, call)?;
-    let checked = match &claims {
+    let mut claims = Claims::of(user, call)?;
+    let checked = match &mut claims {
         None => user.check_call(call),
-        Some(claims) => claims
-            .check(user, kv)
-            .and_then(|granted| User { roles: [&user.roles[..], &granted].concat(), ..user.clone() }.check_call(call)),
+        Some(claims) => claims.authorize(user, call, kv),
     };
     match (checked, caller.name()) {
         (Err(Error::PermissionDenied(_)), Some(name)) => {
@@ -127,7 +125,7 @@ impl store::Backend for CheckedKv {
             let claims = check_call(&self.caller, &user, &call, &*self.kv)?;
             let answer = self.kv.call(call).await?;
             check_answer(&user, &answer, || is_same(&self.caller, &user))?;
-            claims.map(|claims| claims.check(&user, &*self.kv)).transpose()?;
+            claims.map(|claims| claims.confirm(&user, &*self.kv)).transpose()?;
             Ok(answer)
         }
         .await;
@@ -237,7 +235,7 @@ impl Pipeline for CheckedPipeline {
         let is_same = self.caller.version() == *version || is_same(&self.caller, user);
         for (number, answer) in &mut answers[before..] {
             if !self.claims.is_empty()
-                && let Some(Err(error)) = self.claims.remove(number).map(|claims| claims.check(user, &*self.kv))
+                && let Some(Err(error)) = self.claims.remove(number).map(|claims| claims.confirm(user, &*self.kv))
             {
                 *answer = Err(error);
             }
