@@ -60,11 +60,14 @@ pub(super) fn effects_may_grow(margin: Margin, writes: &[(Bytes, Effect)]) -> bo
         match effect {
             Effect::Expire(_) => {}
             Effect::Delete | Effect::Release => removals += 1,
+            // Only packed heads are edited.
             Effect::Edit(splices, _) => {
                 let added: usize = splices.iter().map(|splice| splice.bytes.len()).sum();
-                if added > splices.iter().map(|splice| splice.replaced.len()).sum() {
+                let growth = added.saturating_sub(splices.iter().map(|splice| splice.replaced.len()).sum());
+                if growth > INDEX_BYTES_MAX && margin != Margin::Full {
                     return true;
                 }
+                puts += usize::from(growth > 0);
             }
             Effect::Put(value, _) => {
                 let is_head = version(value).is_some() || value.starts_with(collection::PACKED);

@@ -2,7 +2,10 @@
 
 use super::*;
 use crate::{
-    api::procedure::{Margin, Patch},
+    api::{
+        collection::PACKED,
+        procedure::{Margin, Patch},
+    },
     machine::command::{encode_quota, uses_margin},
 };
 
@@ -67,6 +70,23 @@ fn c30_effects_with_a_margin_use_that_of_the_disk_reserve() {
         *effects = effects.clone().within(Margin::Half);
     });
     assert_eq!(class(patched), (false, true));
+}
+
+#[test]
+fn c30_growing_edit_counts_like_a_put_of_its_head() {
+    let class = |effect, removals, margin| {
+        let deletes = (0..removals).map(|number| (element("b", 1, number), Effect::Delete));
+        let request = effects_with(deletes.chain([(key("a"), effect)]).collect(), |it| *it = it.clone().within(margin));
+        let command = encode_update(&request, None);
+        (may_grow(&command), uses_margin(&command))
+    };
+    for margin in [Margin::None, Margin::Half, Margin::Full] {
+        for (bytes, removals) in [(1, 0), (1, 1), (10_000, 1)] {
+            let put = Effect::Put([PACKED, &vec![0; bytes]].concat().into(), Expiry::Keep);
+            let edit = Effect::Edit(vec![Splice::new(0..0, vec![0; bytes].into()).unwrap()], Expiry::Keep);
+            assert_eq!(class(edit, removals, margin), class(put, removals, margin), "{margin:?} {bytes} {removals}");
+        }
+    }
 }
 
 #[test]
