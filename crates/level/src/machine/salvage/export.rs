@@ -71,6 +71,8 @@ struct Export<'a> {
     collections: BTreeSet<(Vec<u8>, u64)>,
     /// The collections that a saved head, guard or claim owns.
     owned: BTreeSet<(Vec<u8>, u64)>,
+    /// The versions of the saved heads. A collection keeps its version when it is renamed.
+    head_versions: BTreeSet<u64>,
     expiring_keys: usize,
     data_bytes: u64,
     losses: Losses,
@@ -101,6 +103,7 @@ impl PartialState {
             leases,
             collections: BTreeSet::new(),
             owned: BTreeSet::new(),
+            head_versions: BTreeSet::new(),
             expiring_keys: 0,
             data_bytes: 0,
             losses,
@@ -276,6 +279,7 @@ impl Export<'_> {
         } else if let Some(version) = head.collection {
             let owner = collection::owner(key).or_else(|| split_claim(key).map(|(owner, _)| owner));
             self.owned.extend(owner.map(|owner| (owner.to_vec(), version)));
+            self.head_versions.extend(collection::is_client_key(key).then_some(version));
         }
     }
 
@@ -285,7 +289,10 @@ impl Export<'_> {
         let mut garbage = Garbage::default();
         for (key, version) in &self.collections - &self.owned {
             // A renamed collection may still use the elements of a lost claim.
-            if self.format >= V0_1_3 && self.state.lacks(&[&[DATA], &claim_row(&key, version)[..]].concat()) {
+            if self.format >= V0_1_3
+                && self.head_versions.contains(&version)
+                && self.state.lacks(&[&[DATA], &claim_row(&key, version)[..]].concat())
+            {
                 continue;
             }
             let row = numbered_key(ENDED, garbage.end(), &[]);

@@ -3,6 +3,7 @@
 mod garbage;
 mod margin;
 mod model;
+mod salvage;
 
 use std::time::Duration;
 
