@@ -49,11 +49,16 @@ async fn run(cluster: &ClusterArgs, level: &Level, repairs: bool, json: &mut Jso
             damaged.push(damage_json(&name, &repair));
         }
     }
-    if unrepaired == 0 && report.skipped.is_empty() {
+    verdict(unrepaired, report.skipped.len() as u64, repairs)
+}
+
+/// Succeeds only if every collection is known to be intact.
+fn verdict(unrepaired: u64, skipped: u64, repairs: bool) -> Outcome {
+    if unrepaired == 0 && skipped == 0 {
         return Ok(());
     }
     if unrepaired == 0 {
-        let skipped = count(report.skipped.len() as u64, "Redis collection", "Redis collections");
+        let skipped = count(skipped, "Redis collection", "Redis collections");
         return Err(Failure::new(Code::Unavailable, format!("{skipped} could not be checked"))
             .hint("The others are intact. Pass --replicas-only to compare only the replicas."));
     }
@@ -96,4 +101,15 @@ fn damage_json(name: &Name, repair: &Repair) -> Json {
     (json["repaired"], json["remaining"]) = (list(&repair.repaired), list(&repair.remaining));
     json["changed_rows"] = repair.changed_rows.into();
     json
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_collection_exits_with_69_unless_another_is_damaged() {
+        let exit = |unrepaired, skipped| verdict(unrepaired, skipped, false).map_err(|failure| failure.code as u8);
+        assert_eq!([exit(0, 0), exit(0, 1), exit(1, 0), exit(1, 1)], [Ok(()), Err(69), Err(65), Err(65)]);
+    }
 }
