@@ -64,10 +64,12 @@ impl Sweeper {
     }
 
     async fn tend_first_layout(self) {
-        let (mut next_pass, mut has_switched) = (Instant::now() + PASS_INTERVAL, false);
+        let mut next_pass = Instant::now() + PASS_INTERVAL;
+        let mut has_switched = false;
         loop {
             sleep(TICK).await;
-            let (started, is_versioned) = (Instant::now(), self.node.caller.has_executor());
+            let started = Instant::now();
+            let is_versioned = self.node.caller.has_executor();
             if !self.is_leader() || started < next_pass && has_switched == is_versioned {
                 continue;
             }
@@ -131,7 +133,8 @@ impl Sweeper {
 
     /// Returns the keys that are absent, or whose value passes a test.
     async fn select(&self, mut keys: &[Bytes], test: impl Fn(&Bytes) -> bool) -> Result<Vec<Bytes>> {
-        let (mut selected, mut count) = (Vec::new(), keys.len());
+        let mut selected = Vec::new();
+        let mut count = keys.len();
         while !keys.is_empty() {
             let (some, rest) = keys.split_at(count.min(keys.len()));
             let values = match self.node.caller.db.kv().get_many(ReadAt::Stale, some.to_vec()).await {
@@ -181,7 +184,8 @@ impl Sweeper {
     /// Takes one step for each claim, so that a large collection does not hold up the others. Returns whether any step
     /// succeeded.
     async fn settle(&self) -> Result<bool> {
-        let (mut rest, mut has_worked) = (KeyRange::prefix(CLAIMS), false);
+        let mut rest = KeyRange::prefix(CLAIMS);
+        let mut has_worked = false;
         loop {
             let claims = self.page(&rest, CLAIMS_PER_STEP).await?;
             let Some(last) = claims.last() else { return Ok(has_worked) };
@@ -234,7 +238,7 @@ impl Sweeper {
         loop {
             let timers = self.page(&rest, PAGE_LEN).await?;
             let mut keys: Vec<Bytes> = timers.iter().map(|timer| timer.slice(TIMERS.len()..)).collect();
-            let (Some(first), Some(last)) = (keys.first(), timers.last()) else { return Ok(is_complete) };
+            let Some((first, last)) = keys.first().zip(timers.last()) else { return Ok(is_complete) };
             rest.from = Bound::Excluded(last.clone());
             let from = Bound::Included([ALARMS, first].concat().into());
             let alarms = self.page(&KeyRange { from, ..KeyRange::prefix(ALARMS) }, PAGE_LEN).await?;

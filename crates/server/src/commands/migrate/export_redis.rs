@@ -53,7 +53,8 @@ pub(crate) struct ExportRedisArgs {
 
 pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
     let server = args.remote.redis(cluster, &args.url)?;
-    let (mut source, mut connection) = (remote::redis_port(cluster, &args.from)?.connect()?, server.connect()?);
+    let mut source = remote::redis_port(cluster, &args.from)?.connect()?;
+    let mut connection = server.connect()?;
     source.require_coracle()?;
     source.pin()?;
     // With --overwrite, a copy onto the same cluster would delete large keys before it has read them.
@@ -99,7 +100,8 @@ fn copy_keys(source: &mut Connection, loader: &mut Loader, database: u64, names:
     let usage: Vec<_> = names.iter().map(|name| request!["MEMORY", "USAGE", name.clone()]).collect();
     let sizes: Vec<Option<u64>> = source.call_all(&usage)?;
     let deadlines: Vec<i64> = source.call_all(&for_each("PEXPIRETIME", &names))?;
-    let (mut small, mut large) = (Vec::new(), Vec::new());
+    let mut small = Vec::new();
+    let mut large = Vec::new();
     for ((name, size), at) in names.into_iter().zip(sizes).zip(deadlines).filter(|(_, at)| *at != -2) {
         let key = Key { database, name, expires_at: (at > 0).then_some(at) };
         if size.is_some_and(|size| size > DUMPED_BYTES_MAX) { large.push(key) } else { small.push(key) }
@@ -208,10 +210,12 @@ fn read_group(source: &mut Connection, key: &Bytes, mut info: Fields) -> Outcome
         ..Group::default()
     };
     for (consumer, mut info) in take::<Vec<Fields>>(source, &mut info, "consumers")?.into_iter().enumerate() {
-        let (name, mut start) = (Bytes::from(take::<Vec<u8>>(source, &mut info, "name")?), Some("-".to_owned()));
+        let name = Bytes::from(take::<Vec<u8>>(source, &mut info, "name")?);
+        let mut start = Some("-".to_owned());
         while let Some(first) = start {
             let range = request!["XPENDING", key.clone(), group.name.clone(), first, "+", "1000", name.clone()];
-            let (page, now): (Vec<(String, Value, i64, u64)>, _) = (source.call(&range)?, unix_millis());
+            let page: Vec<(String, Value, i64, u64)> = source.call(&range)?;
+            let now = unix_millis();
             start = page.last().filter(|_| page.len() == 1000).map(|(id, ..)| format!("({id}"));
             for (id, _, idle, deliveries) in page {
                 group.pending.push(Pending {

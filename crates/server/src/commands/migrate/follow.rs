@@ -69,8 +69,10 @@ fn missed(mut cause: Failure) -> Failure {
 
 /// Returns a flag that the first signal sets. The second ends the process.
 fn watch_signals(loader: &Loader) -> Outcome<Arc<AtomicBool>> {
-    let (mut signals, stop) = (ShutdownRequest::watch(false)?, Arc::new(AtomicBool::new(false)));
-    let (flag, is_json) = (stop.clone(), loader.target.report.is_json);
+    let mut signals = ShutdownRequest::watch(false)?;
+    let stop = Arc::new(AtomicBool::new(false));
+    let flag = stop.clone();
+    let is_json = loader.target.report.is_json;
     tokio::spawn(async move {
         signals.wait().await;
         flag.store(true, Ordering::Relaxed);
@@ -97,7 +99,8 @@ struct Follower<'a> {
 impl Follower<'_> {
     /// Returns the reason why the target may lack changes from before the signal, if there is one.
     fn run(&mut self, stop: &AtomicBool) -> Outcome<Option<Failure>> {
-        let (mut end, mut gap) = (None, None);
+        let mut end = None;
+        let mut gap = None;
         while end.is_none_or(|end| self.offset < end || self.is_in_transaction) {
             if end.is_none() && stop.load(Ordering::Relaxed) {
                 let confirmed = self.replica.catch_up();
@@ -145,7 +148,8 @@ impl Follower<'_> {
     }
 
     fn show_lag(&mut self, millis: i64) -> Outcome {
-        let (changes, bytes) = (self.changes, self.replica.received().saturating_sub(self.offset));
+        let changes = self.changes;
+        let bytes = self.replica.received().saturating_sub(self.offset);
         self.loader.target.report.status("following", || {
             let applied = text::count(changes, "change", "changes");
             let text = format!("lag {:.1} s ({}), {applied}", millis as f64 / 1000.0, ByteSize(bytes));
@@ -154,7 +158,8 @@ impl Follower<'_> {
     }
 
     fn apply(&mut self, name: &str, request: Request) -> Outcome {
-        let (loader, database) = (&mut *self.loader, self.database);
+        let loader = &mut *self.loader;
+        let database = self.database;
         match name {
             "multi" | "exec" => self.is_in_transaction = name == "multi",
             "select" => self.database = request.get(1).and_then(|word| number(word)).unwrap_or(u64::MAX),
@@ -189,7 +194,8 @@ impl Follower<'_> {
 
     /// Writes the value like one in the snapshot, because it may be too large for one request.
     fn restore(&mut self, request: &Request) -> Outcome {
-        let (loader, database) = (&mut *self.loader, self.database);
+        let loader = &mut *self.loader;
+        let database = self.database;
         let [_, name, time, payload, options @ ..] = &request[..] else {
             return loader.target.skip_change(database, request, "unknown syntax");
         };
