@@ -226,6 +226,9 @@ impl Starting {
             Some(hold) if hold >= supported && format < supported => {
                 tracing::warn!(format, hold, "the format hold permits this upgrade; hold the current format instead");
             }
+            Some(hold) if hold < supported => {
+                tracing::info!(format, hold, supported, "holding the cluster format; the upgrade is not final");
+            }
             _ => {}
         }
         let snapshots = identity::format_snapshots(&resources.store, &resources.identity, options.group)?;
