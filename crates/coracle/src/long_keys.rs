@@ -77,18 +77,12 @@ fn op_key(op: &Op) -> usize {
 }
 
 fn step_key(step: &Step) -> Option<usize> {
-    match step {
-        Step::Put { key, .. }
-        | Step::Delete(key)
-        | Step::Increment(key, _)
-        | Step::TryIncrement(key, _)
-        | Step::Expire { key, .. }
-        | Step::Create { key, .. }
-        | Step::Rewrite { key, .. } => Some(escaped_len(key)),
-        Step::Push { list, .. } => Some(escaped_len(list) + SUFFIX_BYTES),
-        Step::Rank { ranking, name, score: Some(_) } => Some(escaped_len(ranking) + escaped_len(name) + SUFFIX_BYTES),
-        _ => None,
-    }
+    let suffix = match step {
+        Step::Push { .. } => SUFFIX_BYTES,
+        Step::Rank { name, score: Some(_), .. } => escaped_len(name) + SUFFIX_BYTES,
+        _ => 0,
+    };
+    Some(escaped_len(step.written_key()?) + suffix)
 }
 
 /// Returns a key's size in a history row, where each zero byte takes two.

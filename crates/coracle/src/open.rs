@@ -138,7 +138,7 @@ fn sled_store(path: &Path) -> Result<Arc<dyn Store>, BuildError> {
 /// Returns the longest row key that a storage engine can write without locking out releases before 0.1.4, or `None` if
 /// no key does that.
 pub(crate) fn compatible_key_bytes_max(engine: &str) -> Option<usize> {
-    (engine == "sled").then_some(6 << 10)
+    (engine == "sled").then_some(coracle_storage::KV_COMPATIBLE_KEY_BYTES_MAX)
 }
 
 #[cfg(feature = "file-redb")]

@@ -14,13 +14,13 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle_storage::{Result, ScanRange, files::codec};
+use coracle_storage::{KV_COMPATIBLE_KEY_BYTES_MAX, Result, ScanRange, files::codec};
 use sled::IVec;
 
 use super::{SledKv, rows};
 
 /// Maximum chunk size. sled's index pages hold up to 256 keys, and must stay below a quarter segment.
-pub(super) const CHUNK_BYTES: usize = 6 * 1024;
+pub(super) const CHUNK_BYTES: usize = KV_COMPATIBLE_KEY_BYTES_MAX;
 
 /// The rows for all keys that begin with the same whole chunks.
 #[derive(Clone, Copy)]
