@@ -112,7 +112,18 @@ impl Builder {
         })
         .await?;
         let id = identify(&store, &options.cluster_name, Some(group), process.new_id).await?;
-        let transport_options = process.transport_options;
-        Ok(PreparedNode { id, options, start, runtime, store, transport, transport_options, machine, kv, new_store })
+        Ok(PreparedNode {
+            id,
+            options,
+            start,
+            runtime,
+            store,
+            transport,
+            transport_options: process.transport_options,
+            machine,
+            kv,
+            waits_for_replay: settings.waits_for_replay,
+            new_store,
+        })
     }
 }

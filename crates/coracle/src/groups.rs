@@ -319,9 +319,8 @@ impl GroupBuilder {
         .await?;
         drop(turn);
         let transport = process.binds.as_deref().map(|(_, transport)| transport.clone()).unwrap_or_default();
-        let waits_for_replay = kv.waits_for_replay;
         let node = Node::new(process.groups.start_with(options, start, machine).await?, changes, kv, space, transport);
-        let node = Box::pin(node.finish_start(waits_for_replay)).await?;
+        let node = Box::pin(node.finish_start(settings.waits_for_replay)).await?;
         let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
         process.nodes.lock().insert(group.0, started);
         Ok(node)

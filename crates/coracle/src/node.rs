@@ -49,7 +49,7 @@ pub(crate) struct NodeParts {
     transport: TransportOptions,
 }
 
-/// Options for a node's key-value store or other state machine.
+/// Options for a node's key-value store.
 #[derive(Clone, Default)]
 pub(crate) struct KvOptions {
     pub(crate) limits: Limits,
@@ -59,7 +59,6 @@ pub(crate) struct KvOptions {
     /// Disk reserve in bytes, or `None` for the default.
     pub(crate) disk_reserve: Option<u64>,
     pub(crate) comparer: ComparerOptions,
-    pub(crate) waits_for_replay: bool,
 }
 
 impl KvOptions {

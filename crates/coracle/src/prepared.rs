@@ -24,6 +24,7 @@ pub struct PreparedNode {
     pub(crate) machine: Machine,
     pub(crate) transport_options: TransportOptions,
     pub(crate) kv: KvOptions,
+    pub(crate) waits_for_replay: bool,
     /// The storage URL, if the node has no data there yet.
     pub(crate) new_store: Option<StorageUrl>,
 }
@@ -49,6 +50,7 @@ impl PreparedNode {
             transport_options,
             machine,
             kv,
+            waits_for_replay,
             new_store,
         } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
@@ -60,7 +62,6 @@ impl PreparedNode {
                 "bootstrapped a new single-node cluster in {url}; to join an existing cluster instead, restart with --join (Builder::join) and a different --storage"
             );
         }
-        let waits_for_replay = kv.waits_for_replay;
         Box::pin(Node::new(node, changes, kv, space, transport_options).finish_start(waits_for_replay)).await
     }
 }

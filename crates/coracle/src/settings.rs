@@ -38,6 +38,7 @@ pub(crate) struct GroupSettings {
     pub(crate) start: StartOptions,
     /// `None` leaves the lease duration in the options alone.
     pub(crate) lease_reads: Option<bool>,
+    pub(crate) waits_for_replay: bool,
 }
 
 impl GroupSettings {
@@ -58,6 +59,7 @@ impl Default for GroupSettings {
             kv: KvOptions::default(),
             start: StartOptions::default(),
             lease_reads: None,
+            waits_for_replay: false,
         }
     }
 }
@@ -245,7 +247,7 @@ macro_rules! group_setters {
         /// This needs no quorum: without a leader, the node starts after three election timeouts, and has applied the
         /// entries that it knows to be committed.
         pub fn wait_for_replay(mut self) -> Self {
-            self.group.kv.waits_for_replay = true;
+            self.group.waits_for_replay = true;
             self
         }
 
