@@ -165,6 +165,12 @@ impl LevelWorkload {
         }
     }
 
+    /// Sets whether clients also edit values in place.
+    pub(crate) fn with_edits(mut self, has_edits: bool) -> LevelWorkload {
+        self.updates.has_edits = has_edits;
+        self
+    }
+
     fn add(&mut self, client: usize, what: What) -> Operation {
         let operation = Operation(self.operations.len() as u64);
         self.operations.push(Pending { client, what, since: self.judge.seen() });
@@ -462,7 +468,7 @@ impl Workload for LevelWorkload {
     }
 
     fn milestones(&self) -> Counts {
-        self.audit.lock().milestones().clone()
+        self.audit.lock().milestones()
     }
 
     fn time(&mut self, now: Time) {

@@ -173,6 +173,7 @@ impl Shape {
             has_moves,
             has_refreshes,
             has_delays,
+            has_edits,
             has_damage,
             has_lulls,
             has_comparisons,
@@ -199,7 +200,7 @@ impl Shape {
         settings.add("shape.is_state_rebuilt", is_state_rebuilt).add("shape.is_upgraded", is_upgraded);
         settings.add("shape.has_moves", has_moves).add("shape.has_refreshes", has_refreshes);
         settings.add("shape.has_delays", has_delays).add("shape.has_lulls", has_lulls);
-        settings.add("shape.has_damage", has_damage);
+        settings.add("shape.has_damage", has_damage).add("shape.has_edits", has_edits);
         settings.add("shape.has_comparisons", has_comparisons).add("shape.has_divergence", has_divergence);
         settings.add("shape.has_hibernation", has_hibernation).add("shape.has_priorities", has_priorities);
         settings.add("shape.has_rejoins", has_rejoins);

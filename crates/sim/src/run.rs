@@ -49,7 +49,7 @@ impl Plan {
     /// # Errors
     /// Returns the violation that a checker found, with the events before it.
     pub fn run(&self) -> Result<Report, Box<Failure>> {
-        run_plan(self, &level(&self.options))
+        run_plan(self, &level(self))
     }
 
     /// Runs the plan with the key-value workload, passing one line per event to `listener`.
@@ -74,19 +74,18 @@ fn run_plan(plan: &Plan, make: &dyn Fn(&mut Rng) -> Box<dyn Workload>) -> Result
     Err(Box::new(failure(plan, again.err(), violation, &trace)))
 }
 
-fn level(options: &Options) -> impl Fn(&mut Rng) -> Box<dyn Workload> {
-    let options = options.clone();
-    move |rng| Box::new(LevelWorkload::new(rng, &options))
+fn level(plan: &Plan) -> impl Fn(&mut Rng) -> Box<dyn Workload> {
+    move |rng| Box::new(LevelWorkload::new(rng, &plan.options).with_edits(plan.shape.has_edits))
 }
 
 /// Runs a plan once, with clients of the level state machine.
 pub(crate) fn attempt_level(plan: &Plan, trace: Trace) -> Result<Report, (Violation, Time)> {
-    attempt(plan, &level(&plan.options), trace)
+    attempt(plan, &level(plan), trace)
 }
 
 /// Returns the number of clients in a plan.
 pub(crate) fn clients(plan: &Plan) -> usize {
-    level(&plan.options)(&mut Rng::new(plan.seed ^ WORKLOAD)).clients()
+    level(plan)(&mut Rng::new(plan.seed ^ WORKLOAD)).clients()
 }
 
 fn attempt(

@@ -106,6 +106,8 @@ pub(crate) struct Shape {
     pub(crate) has_refreshes: bool,
     /// Whether leaders delay commands during a write, as real nodes do. No seed draws it, for the same reason.
     pub(crate) has_delays: bool,
+    /// Whether key-value clients also edit values in place. No seed draws it, for the same reason.
+    pub(crate) has_edits: bool,
     /// Whether key-value data gets damaged at run time, and nodes scrub their logs. No seed draws it, for the same
     /// reason.
     pub(crate) has_damage: bool,
@@ -385,6 +387,7 @@ impl Shape {
             has_moves: false,
             has_refreshes: false,
             has_delays: false,
+            has_edits: false,
             has_damage: false,
             has_lulls: false,
             has_comparisons: false,

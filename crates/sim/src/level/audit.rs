@@ -61,9 +61,11 @@ impl Audit {
         self.difference.as_ref()
     }
 
-    /// Returns the situations that the watchers have reached.
-    pub(super) fn milestones(&self) -> &Counts {
-        &self.watchers.milestones
+    /// Returns the situations that the watchers and the model have reached.
+    pub(super) fn milestones(&self) -> Counts {
+        let mut milestones = self.watchers.milestones.clone();
+        milestones.add(&self.model.milestones);
+        milestones
     }
 
     /// Returns the update, or another one that uses the history.

@@ -26,7 +26,7 @@ use coracle_level::{
 };
 
 use self::history::without_estimates;
-use crate::linearizability::integer;
+use crate::{Counts, linearizability::integer};
 
 /// First cluster format with updates, expiry, pins and watches.
 const UPDATES: u32 = 3;
@@ -58,6 +58,7 @@ pub(super) struct Model {
     floors: BTreeMap<u64, Option<u64>>,
     /// Revisions that changed a key, including garbage collection.
     revisions: BTreeSet<u64>,
+    pub(super) milestones: Counts,
 }
 
 #[derive(Clone, Debug)]
@@ -395,6 +396,7 @@ impl Model {
             Step::Put { key, value, expiry } => {
                 let ends = match expiry {
                     Expiry::Never => Ends::Never,
+                    Expiry::Keep => self.stored(draft, &key).map_or(Ends::Never, |old| old.ends),
                     Expiry::After(ttl) => Ends::At(deadline(self.time_at(index - 1), ttl)),
                     Expiry::Lease(lease) if self.leases.contains_key(&lease) => Ends::WithLease(lease),
                     Expiry::Lease(lease) => return Err(Error::LeaseExpired(lease)),

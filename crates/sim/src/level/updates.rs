@@ -7,7 +7,7 @@ use coracle_core::Rng;
 use coracle_level::{
     Condition, Expiry, KeyRange, LeaseId, Revision, Step, Transaction,
     auth::UserId,
-    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, elements_prefix, fingerprint},
+    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, Splice, elements_prefix, fingerprint},
     store::{WriteRequest, WriteResponse},
 };
 
@@ -23,6 +23,8 @@ const REMEMBERED: usize = 3;
 pub(super) struct Updates {
     leases: Vec<LeaseId>,
     pins: Vec<Revision>,
+    /// Whether some updates are edits.
+    pub(super) has_edits: bool,
 }
 
 impl Updates {
@@ -58,6 +60,7 @@ impl Updates {
             5 => WriteRequest::Unpin(self.pinned(rng).unwrap_or_default()),
             6 => WriteRequest::Signal(value(rng)),
             7..10 => WriteRequest::Effects(Box::new(effects(model, rng))),
+            10..14 if self.has_edits => WriteRequest::Effects(Box::new(edit(model, rng))),
             _ => WriteRequest::Transaction(Transaction {
                 conditions: (0..rng.below(3)).map(|_| condition(model, rng)).collect(),
                 then: (0..=rng.below(3)).map(|_| self.step(rng)).collect(),
@@ -113,6 +116,25 @@ fn effects(model: &Model, rng: &mut Rng) -> Effects {
         patches: Vec::new(),
         is_announced: false,
     }
+}
+
+/// Returns a put and an edit. Without an expected value, the edit may no longer fit, and must then discard the put.
+fn edit(model: &Model, rng: &mut Rng) -> Effects {
+    let number = rng.below(KEYS);
+    let edited = key(number);
+    let old = model.value(&edited).map(|found| &found.value);
+    let mut bounds = [(); 4].map(|()| rng.below(old.map_or(0, Bytes::len) as u64 + 1) as usize);
+    if rng.chance(0.9) {
+        bounds.sort_unstable();
+    }
+    let splices = bounds.chunks(2).filter_map(|ends| Splice::new(ends[0]..ends[1], value(rng))).collect();
+    let expiry = [Expiry::Keep, Expiry::Never, Expiry::After(duration(rng))][rng.below(3) as usize];
+    let mut effects = Effects::put(key((number + 1) % KEYS), value(rng), Expiry::Never);
+    effects.writes.push((edited.clone(), Effect::Edit(splices, expiry)));
+    if rng.chance(0.5) {
+        effects.expected.push(Expected { key: edited, value: old.map(|old| fingerprint(old)), expiry: None });
+    }
+    effects
 }
 
 /// Returns a random condition.

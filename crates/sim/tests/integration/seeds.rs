@@ -84,7 +84,7 @@ fn c29_periodic_comparison_finds_and_repairs_a_diverged_replica() {
     }
 }
 
-/// Runs seeds with a setting that only some seeds draw. All must pass, and together they must reach the milestones.
+/// Runs seeds with a setting that not every seed draws. All must pass, and together they must reach the milestones.
 fn check_feature(setting: &str, seeds: u64, milestones: &[&str]) {
     let mut sum = Report::default();
     for seed in 0..seeds {
@@ -104,6 +104,11 @@ fn c17_hibernating_groups_wake_for_requests_and_replace_dead_leaders() {
         "a leader hibernated while a member lagged",
     ];
     check_feature("shape.has_hibernation", 30, &milestones);
+}
+
+#[test]
+fn c33_edits_match_the_model_on_every_replica() {
+    check_feature("shape.has_edits", 12, &["a value was edited", "an edit did not fit its value"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_level::{
     Result, Revision, Step, Value,
-    procedure::{CollectionHead, Effect, Effects, GUARDS, elements_prefix, fingerprint},
+    procedure::{CollectionHead, Effect, Effects, GUARDS, Splice, elements_prefix, fingerprint},
     store::WriteResponse,
 };
 
@@ -11,6 +11,19 @@ use super::{Draft, Model, missing};
 
 fn version(value: Option<&Value>) -> Option<u64> {
     CollectionHead::parse(&value?.value).map(|head| head.version)
+}
+
+/// Returns an edited value, or `None` if the splices overlap or exceed it. The workload stays below the size limit.
+fn edit(old: &[u8], splices: &[Splice]) -> Option<Bytes> {
+    let bounds = splices.iter().flat_map(|splice| [splice.replaced.start, splice.replaced.end]);
+    if !bounds.map(usize::from).chain([old.len()]).is_sorted() {
+        return None;
+    }
+    let mut new = old.to_vec();
+    for Splice { replaced, bytes, .. } in splices.iter().rev() {
+        new.splice(usize::from(replaced.start)..usize::from(replaced.end), bytes.iter().copied());
+    }
+    Some(new.into())
 }
 
 impl Model {
@@ -31,7 +44,15 @@ impl Model {
             let step = match effect {
                 Effect::Put(value, expiry) => Step::Put { key, value, expiry },
                 Effect::Delete | Effect::Release => Step::Delete(key),
-                Effect::Expire(_) | Effect::Edit(..) => return Err(missing(&effect)),
+                Effect::Edit(splices, expiry) => {
+                    let Some(value) = self.value(&key).and_then(|old| edit(&old.value, &splices)) else {
+                        self.milestones.count("an edit did not fit its value");
+                        return Ok(WriteResponse::Conflict(Some(key)));
+                    };
+                    self.milestones.count("a value was edited");
+                    Step::Put { key, value, expiry }
+                }
+                Effect::Expire(_) => return Err(missing(&effect)),
             };
             self.step(index, step, &mut draft)?;
         }
