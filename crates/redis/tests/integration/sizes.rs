@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use coracle::testing::TestCluster;
 use coracle_level::{
-    Level, MemoryKv,
+    Change, KeyRange, Level, MemoryKv,
     history::{HistoryCommand, Retention},
+    procedure::CLAIMS,
     store::{Kv, WriteRequest},
 };
 use coracle_redis::check::check;
+use futures_util::StreamExt;
+use tokio::time::timeout;
 
 use crate::{
-    common::{Client, start},
+    common::{Client, DEADLINE, start},
     hashes::{start_follower, wait_for_no_rows},
 };
 
@@ -47,15 +50,15 @@ async fn c33_small_changes_to_many_packed_hashes_fit_into_one_entry() {
     }
 }
 
-/// Returns a store with history whose key `k` has 92 elements, of which an entry cannot replace 90.
-async fn with_large_elements(add: &str) -> (Level, Client) {
+/// Returns a store with history and without a sweeper, whose key `k` has `count` elements of 1.5 MB.
+async fn with_large_elements(add: &str, count: usize) -> (Arc<MemoryKv>, Client) {
     let kv = Arc::new(MemoryKv::new());
-    let mut client = Client::connect(start(kv.clone()).await).await;
-    for number in 1..=92 {
+    let mut client = Client::connect(start_follower(kv.clone()).await).await;
+    for number in 1..=count {
         client.ask_long(&add.replace('#', &number.to_string()), ["v".repeat(1_500_000)]).await;
     }
     kv.update(WriteRequest::History(HistoryCommand::Enable(Retention::default())), None).await.unwrap();
-    (Level::new(kv), client)
+    (kv, client)
 }
 
 fn numbers(count: usize) -> String {
@@ -63,24 +66,35 @@ fn numbers(count: usize) -> String {
 }
 
 #[tokio::test]
-async fn large_expired_fields_are_purged() {
-    let (_, mut client) = with_large_elements("HSET k #").await;
-    client.ask(&format!("HPEXPIRE k 1 FIELDS 92 {}", numbers(92))).await;
-    client.ask_until("EXISTS k", ":0").await;
+async fn large_expired_fields_are_purged_in_several_entries() {
+    let (kv, mut client) = with_large_elements("HSET k #", 4).await;
+    client.ask(&format!("HPEXPIRE k 1 FIELDS 4 {}", numbers(4))).await;
+    let mut heads = Level::new(kv.clone()).watch(KeyRange::key("k")).await.unwrap();
+    start(kv).await;
+    let mut next = async || timeout(DEADLINE, heads.next()).await.unwrap().unwrap().unwrap().changes;
+    assert!(matches!(next().await[..], [Change::Put { .. }]), "the first entry leaves a field");
+    assert!(matches!(next().await[..], [Change::Deleted { .. }]));
 }
 
 #[tokio::test]
-async fn c33_removal_of_a_few_large_elements_stays_within_the_read_limit() {
-    for (add, remove, len) in
-        [("RPUSH k", "LTRIM k 90 -1".to_owned(), "LLEN k"), ("HSET k #", format!("HDEL k {}", numbers(90)), "HLEN k")]
-    {
-        let (db, mut client) = with_large_elements(add).await;
-        client.ask("EXPIRE k 9999").await;
-        let reply = client.ask(&remove).await;
-        assert_eq!(client.ask(len).await, ":2", "{reply}");
-        assert_eq!(client.ask("PERSIST k").await, ":1");
-        assert_eq!(check(&db).await.unwrap().damaged, []);
-    }
+async fn c33_trim_of_a_few_large_elements_leaves_their_rows_to_the_sweeper() {
+    let (kv, mut client) = with_large_elements("RPUSH k", 14).await;
+    let db = Level::new(kv);
+    assert_eq!(client.ask("LTRIM k 12 -1").await, "+OK");
+    assert_eq!(client.ask("LLEN k").await, ":2");
+    assert_eq!(db.prefix(CLAIMS).keys().collect_all().await.unwrap().len(), 1);
+    assert_eq!(check(&db).await.unwrap().damaged, []);
+}
+
+#[tokio::test]
+async fn c33_removal_of_a_few_large_fields_stays_within_the_read_limit() {
+    // With history, an entry cannot replace 90 of them.
+    let (kv, mut client) = with_large_elements("HSET k #", 92).await;
+    client.ask("EXPIRE k 9999").await;
+    assert_eq!(client.ask(&format!("HDEL k {}", numbers(90))).await, ":90");
+    assert_eq!(client.ask("HLEN k").await, ":2");
+    assert_eq!(client.ask("PERSIST k").await, ":1");
+    assert_eq!(check(&Level::new(kv)).await.unwrap().damaged, []);
 }
 
 #[tokio::test]
