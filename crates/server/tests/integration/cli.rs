@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
 pub(crate) fn coracle(args: &[&str]) -> Command {
@@ -235,7 +236,9 @@ fn node_shuts_down_when_standard_input_closes_and_keeps_its_data() {
     let directory = tempfile::tempdir().unwrap();
     let storage = format!("sled:{}/n1", directory.path().display());
     let mut node = Served::start(&["--storage", &storage]);
-    assert!(node.ready.contains("durability=power-loss"), "{}", node.ready);
+    // The temporary directory may be a tmpfs.
+    let durability = coracle::storage::files::durability(directory.path()).unwrap().to_string();
+    assert!(node.ready.contains(&format!("durability={durability}")), "{}", node.ready);
     node.ok(&["put", "boat", "coracle"]);
     drop(node.child.stdin.take());
     assert_eq!(node.wait(), 0);
@@ -296,8 +299,7 @@ fn node_continues_when_the_reader_of_its_log_ends() {
 #[test]
 fn node_exits_with_0_after_sigterm() {
     let mut node = Served::start(&["--storage", "memory:"]);
-    let id = node.child.id().to_string();
-    assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
+    kill_process(Pid::from_child(&node.child), Signal::TERM).unwrap();
     assert_eq!(node.wait(), 0);
 }
 
