@@ -119,7 +119,7 @@ async fn c02_each_of_many_groups_bootstraps_its_own_cluster_and_elects_its_own_l
 #[tokio::test(start_paused = true)]
 async fn many_groups_that_wait_for_a_peer_share_a_few_warnings() {
     let warnings = Warnings::default();
-    let _subscribed = tracing::subscriber::set_default(warnings.clone());
+    let _subscribed = warnings.subscribe();
     let options_of_process = ProcessOptions::new("test", vec![Address::memory(1)]);
     let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(MemoryNetwork::new().transport()));
     let process = Groups::open(options_of_process, store, transport).await.unwrap();

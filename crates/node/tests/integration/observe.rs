@@ -82,7 +82,7 @@ async fn an_operator_continues_a_bootstrap_without_an_absent_node() {
 #[tokio::test]
 async fn a_waiting_bootstrap_warns_of_the_peer_without_an_answer() {
     let warnings = Warnings::default();
-    let _subscribed = tracing::subscriber::set_default(warnings.clone());
+    let _subscribed = warnings.subscribe();
     let (network, store) = (MemoryNetwork::new(), stores(1).remove(0));
     let warned = until("there is a warning", || warnings.0.lock().unwrap().contains("/memory/2"));
     tokio::select! {

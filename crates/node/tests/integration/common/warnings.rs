@@ -2,18 +2,30 @@
 
 use std::{
     fmt::{self, Write},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use tracing::{
-    Event, Level, Metadata, Subscriber,
+    Dispatch, Event, Level, Metadata, Subscriber,
     field::{Field, Visit},
     span,
+    subscriber::DefaultGuard,
 };
 
 /// Collects the warnings of its thread.
 #[derive(Clone, Default)]
 pub(crate) struct Warnings(pub(crate) Arc<Mutex<String>>);
+
+impl Warnings {
+    /// Collects until the guard is dropped.
+    pub(crate) fn subscribe(&self) -> DefaultGuard {
+        // With a single subscriber, tracing asks only the first thread that reaches a log line whether the line is
+        // enabled, and caches the answer for all threads. With a second one, it asks every subscriber.
+        static SECOND: OnceLock<Dispatch> = OnceLock::new();
+        SECOND.get_or_init(|| Dispatch::new(Warnings::default()));
+        tracing::subscriber::set_default(self.clone())
+    }
+}
 
 struct Fields<'a>(&'a mut String);
 
@@ -37,4 +49,14 @@ impl Subscriber for Warnings {
     }
     fn enter(&self, _: &span::Id) {}
     fn exit(&self, _: &span::Id) {}
+}
+
+#[test]
+fn warning_is_collected_although_another_thread_logged_it_first() {
+    let warn = || tracing::warn!("disk is slow");
+    let warnings = Warnings::default();
+    let _subscribed = warnings.subscribe();
+    std::thread::spawn(warn).join().unwrap();
+    warn();
+    assert_eq!(*warnings.0.lock().unwrap(), "message: disk is slow\n");
 }
