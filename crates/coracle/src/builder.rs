@@ -2,6 +2,7 @@
 
 use coracle_node::{BootstrapControl, BootstrapMode, DiscoveredNodes, NodeOptions, identify};
 use coracle_transport::Address;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::{
@@ -70,6 +71,15 @@ impl Builder {
     /// Fails if an option is invalid, the store cannot be opened, or it holds an [incomplete
     /// restore](crate::incomplete_restore()).
     pub async fn prepare(self) -> Result<PreparedNode, BuildError> {
+        self.open_boxed().await
+    }
+
+    /// Compiles the future in this crate. An `async fn` is compiled again in every crate that awaits it.
+    fn open_boxed(self) -> BoxFuture<'static, Result<PreparedNode, BuildError>> {
+        Box::pin(self.open())
+    }
+
+    async fn open(self) -> Result<PreparedNode, BuildError> {
         let Builder { process, group: settings, mut options } = self;
         settings.apply_lease_reads(&mut options.replica.raft);
         options.replica.format_hold = process.store_options.format_hold.or(options.replica.format_hold);

@@ -6,6 +6,7 @@ use coracle_core::NodeId;
 use coracle_node::{BootstrapMode, NodeOptions, NodeRuntime, StartOptions};
 use coracle_storage::Store;
 use coracle_transport::Transport;
+use futures_util::future::BoxFuture;
 
 use crate::{BuildError, Node, StorageUrl, TransportOptions, machine::Machine, node::KvOptions, space::Space};
 
@@ -40,6 +41,15 @@ impl PreparedNode {
     /// # Errors
     /// Fails if an address cannot be bound or the node cannot start.
     pub async fn listen(self) -> Result<Node, BuildError> {
+        self.start_boxed().await
+    }
+
+    /// Compiles the future in this crate. An `async fn` is compiled again in every crate that awaits it.
+    fn start_boxed(self) -> BoxFuture<'static, Result<Node, BuildError>> {
+        Box::pin(self.start())
+    }
+
+    async fn start(self) -> Result<Node, BuildError> {
         let PreparedNode {
             id,
             options,

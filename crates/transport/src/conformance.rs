@@ -86,7 +86,7 @@ mod restarts;
 mod scale;
 mod snapshots;
 
-use std::{any::Any, future::Future, sync::Arc, time::Duration};
+use std::{any::Any, future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use crate::{Address, Transport};
 
@@ -160,7 +160,7 @@ macro_rules! run {
         $($(
             let name = concat!(stringify!($module), "::", stringify!($check));
             let factory = $factory.clone();
-            let verdict = run_check(name, async move { $module::$check(factory.as_ref()).await }).await;
+            let verdict = run_check(name, Box::pin(async move { $module::$check(factory.as_ref()).await })).await;
             match verdict {
                 Verdict::Passed => $report.passed.push(name),
                 Verdict::Skipped => $report.skipped.push(name),
@@ -227,7 +227,9 @@ pub async fn group_costs(factory: impl Factory, count: u64) -> Vec<Cost> {
 }
 
 /// Runs a check in its own task, so that its name can be added to the panic message.
-async fn run_check(name: &str, check: impl Future<Output = Verdict> + Send + 'static) -> Verdict {
+///
+/// The check is boxed, because tokio's task code would otherwise be compiled for each check and each factory.
+async fn run_check(name: &str, check: Pin<Box<dyn Future<Output = Verdict> + Send>>) -> Verdict {
     let mut task = tokio::spawn(check);
     match tokio::time::timeout(CHECK_TIMEOUT, &mut task).await {
         Ok(Ok(verdict)) => verdict,
