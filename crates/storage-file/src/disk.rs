@@ -4,16 +4,13 @@ use std::{
     fs::{self, File, OpenOptions},
     io,
     ops::Range,
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use coracle_storage::files::{evict_pages, is_unreadable, private_file};
-use rustix::{
-    fs::{FallocateFlags, fallocate},
-    io::retry_on_intr,
-};
+use coracle_storage::files::{self, evict_pages, is_unreadable, private_file, retry_while_in_use};
+
+use crate::preallocate::preallocate;
 
 /// OS page size. A page is read completely or not at all, so a failed read is retried page by page.
 pub(crate) const PAGE_BYTES: usize = 4096;
@@ -112,15 +109,15 @@ impl Disk for OsDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.path.join(from), self.path.join(to))
+        retry_while_in_use(|| fs::rename(self.path.join(from), self.path.join(to)))
     }
 
     fn sync_names(&self) -> io::Result<()> {
-        File::open(&self.path)?.sync_all()
+        files::open_for_sync(&self.path)?.sync_all()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        match fs::remove_file(self.path.join(name)) {
+        match retry_while_in_use(|| fs::remove_file(self.path.join(name))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             // Sync even if the file is already gone: its deletion may not be durable yet.
             _ => self.sync_names(),
@@ -136,15 +133,9 @@ impl Disk for OsDisk {
 /// system that cannot reserve space, the zeros are always written.
 fn create_zeroed(path: &Path, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
     let file = private_file().truncate(true).open(path)?;
-    match retry_on_intr(|| fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
-        Ok(()) if zeros == ZeroFill::Reserved => {
-            file.sync_all()?;
-            return Ok(file);
-        }
-        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {}
-        Err(error) => return Err(error.into()),
+    if !preallocate(&file, bytes)? || zeros != ZeroFill::Reserved {
+        write_zeros(&file, bytes, zeros)?;
     }
-    write_zeros(&file, bytes, zeros)?;
     file.sync_all()?;
     Ok(file)
 }
@@ -174,11 +165,11 @@ impl DiskFile for File {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read_exact_at(buffer, offset)
+        files::read_exact_at(self, buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
+        files::write_all_at(self, bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -216,8 +207,6 @@ pub(crate) fn read_with_gaps(file: &dyn DiskFile, buffer: &mut [u8], offset: u64
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt;
-
     use super::*;
     use crate::sim_disk::SimDisk;
 
@@ -241,8 +230,7 @@ mod tests {
             let file = disk.allocate("file", bytes.len() as u64, zeros).unwrap();
             file.read_at(&mut bytes, 0).unwrap();
             assert!(bytes.iter().all(|byte| *byte == 0), "{zeros:?}");
-            let metadata = fs::metadata(dir.path().join("file")).unwrap();
-            assert!(metadata.blocks() * 512 >= metadata.len(), "{zeros:?}: {} blocks", metadata.blocks());
+            assert_eq!(files::directory_bytes(dir.path()), bytes.len() as u64, "{zeros:?}");
         }
     }
 }

@@ -53,6 +53,7 @@ pub mod inspect;
 mod layout;
 mod log;
 mod mark;
+mod preallocate;
 mod scan;
 mod scrub;
 mod segment;

@@ -14,6 +14,9 @@ use crate::{
     format::SECTOR,
 };
 
+/// Error code for a bad sector: `ERROR_CRC` on Windows, and `EIO` elsewhere.
+const DEVICE_ERROR: i32 = if cfg!(windows) { 23 } else { 5 };
+
 /// An in-memory disk that separates durable data from cached data. Clones share the same disk.
 #[derive(Clone, Default)]
 pub(crate) struct SimDisk {
@@ -77,7 +80,11 @@ struct FileContent {
 
 impl FileContent {
     fn check_readable(&self, mut pages: impl Iterator<Item = usize>) -> io::Result<()> {
-        if pages.any(|page| self.unreadable.contains(&page)) { Err(io::Error::from_raw_os_error(5)) } else { Ok(()) }
+        if pages.any(|page| self.unreadable.contains(&page)) {
+            Err(io::Error::from_raw_os_error(DEVICE_ERROR))
+        } else {
+            Ok(())
+        }
     }
 
     fn write_sector(&mut self, at: usize, sector: &[u8; SECTOR]) {
@@ -252,7 +259,7 @@ impl Disk for SimDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
         if state.fails_remove {
-            return Err(io::Error::from_raw_os_error(5));
+            return Err(io::Error::from_raw_os_error(DEVICE_ERROR));
         }
         if let Some(file) = state.names.remove(name) {
             state.space = state.space.saturating_add(state.files[&file].durable.len() as u64);
@@ -314,7 +321,7 @@ impl DiskFile for SimFile {
         }
         state.record();
         match (state.fails_write, is_full) {
-            (true, _) => Err(io::Error::from_raw_os_error(5)),
+            (true, _) => Err(io::Error::from_raw_os_error(DEVICE_ERROR)),
             (false, true) => Err(io::ErrorKind::StorageFull.into()),
             (false, false) => Ok(()),
         }
@@ -328,7 +335,7 @@ impl DiskFile for SimFile {
             let file = state.file(self.file);
             let lost = std::mem::take(&mut file.cached);
             file.dropped.extend(lost);
-            return Err(io::Error::from_raw_os_error(5));
+            return Err(io::Error::from_raw_os_error(DEVICE_ERROR));
         }
         state.file(self.file).sync();
         state.record();

@@ -98,7 +98,10 @@ pub(crate) fn rename_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result
     if disk.list(&old)?.is_empty() {
         return disk.rename(from, to);
     }
-    disk.remove_directory(&new)?;
+    // On Windows, the destination may hold this log's segments from an interrupted rename.
+    if cfg!(not(windows)) {
+        disk.remove_directory(&new)?;
+    }
     disk.rename(&old, &new).and_then(|()| disk.rename(from, to)).inspect_err(|_| {
         if matches!(disk.find(from), Ok(Some(_))) {
             // The first error is the one to report.
@@ -308,7 +311,7 @@ impl ValueLog {
 
 /// Returns whether too many files are open: ENFILE or EMFILE, whose numbers are the same on all Unix systems.
 fn is_file_limit(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(23 | 24))
+    cfg!(unix) && matches!(error.raw_os_error(), Some(23 | 24))
 }
 
 fn write(segment: &Segment, place: Range<u64>, rows: &[(&[u8], &[u8])]) -> io::Result<Vec<Pointer>> {

@@ -2,13 +2,19 @@
 //!
 //! A store binds a socket named after its token. The kernel closes the socket when the process exits, even on SIGKILL.
 
-use std::{fs, os::unix::net::UnixDatagram};
+use std::fs;
+
+#[cfg(target_os = "linux")]
+type Socket = std::os::unix::net::UnixDatagram;
+/// Only Linux has abstract sockets.
+#[cfg(not(target_os = "linux"))]
+type Socket = std::convert::Infallible;
 
 #[derive(Debug)]
 pub(crate) struct OpenMark {
     /// Identifies the running kernel and the network namespace in which the socket name is visible. Contains no spaces.
     pub(crate) machine: String,
-    _socket: UnixDatagram,
+    _socket: Socket,
 }
 
 impl OpenMark {
@@ -28,14 +34,14 @@ pub(crate) fn has_ended(token: &str) -> bool {
 
 /// Binds a token's socket. Returns `None` while the name is in use.
 #[cfg(target_os = "linux")]
-fn bind(token: &str) -> Option<UnixDatagram> {
+fn bind(token: &str) -> Option<Socket> {
     use std::os::{linux::net::SocketAddrExt, unix::net::SocketAddr};
 
     let name = SocketAddr::from_abstract_name(format!("coracle-redis-{token}")).ok()?;
-    UnixDatagram::bind_addr(&name).ok()
+    Socket::bind_addr(&name).ok()
 }
 
 #[cfg(not(target_os = "linux"))]
-fn bind(_: &str) -> Option<UnixDatagram> {
+fn bind(_: &str) -> Option<Socket> {
     None
 }

@@ -58,6 +58,11 @@ impl Engine {
         let place = path.display().to_string();
         let db = open_database(path, options)?;
         make_sled_files_private(path);
+        if cfg!(not(target_os = "linux")) {
+            // sled never syncs this file. It accepts an empty one, but not the zeros that a power loss can leave.
+            let conf = path.join("conf");
+            files::open_for_sync(&conf).and_then(|file| file.sync_all()).map_err(files::io("sync", &conf))?;
+        }
         let (syncing, stopped) = (Mutex::new(()), OnceLock::new());
         let engine = Engine { place, db, sync_file, syncing, stopped, lock: Arc::new(lock) };
         engine.sync()?;
@@ -322,7 +327,10 @@ pub(crate) mod tests {
 
     #[test]
     fn an_unreadable_sector_is_damage_and_a_failed_write_is_not() {
-        let fail = || sled::Result::<()>::Err(io::Error::from_raw_os_error(5).into());
+        /// Error code for a bad sector: `ERROR_CRC` on Windows, and `EIO` elsewhere.
+        const DEVICE_ERROR: i32 = if cfg!(windows) { 23 } else { 5 };
+
+        let fail = || sled::Result::<()>::Err(io::Error::from_raw_os_error(DEVICE_ERROR).into());
         let error = FaultyEngine::new().engine.read("read the log", fail).unwrap_err();
         assert!(error.is_damage() && error.to_string().contains("cannot read"), "{error}");
         assert!(matches!(FaultyEngine::new().engine.run("flush", fail), Err(StorageError::Io { .. })));

@@ -36,6 +36,8 @@ impl Subject for FaultySubject {
 
     fn open_again(&self) -> Option<Result<Arc<dyn Store>>> {
         // If the lock file named this process, opening would wait until the process has closed the store.
+        // Windows does not allow this write, so the test waits there.
+        #[cfg(unix)]
         std::fs::write(self.dir.path().join("lock"), "1 1 other").unwrap();
         let again = SledStore::open(self.dir.path(), SledOptions::default());
         Some(again.map(|store| Arc::new(store) as Arc<dyn Store>))

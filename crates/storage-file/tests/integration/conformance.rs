@@ -93,6 +93,8 @@ impl Subject for Files {
 
     fn open_again(&self) -> Option<Result<Arc<dyn Store>>> {
         // If the lock file named this process, opening would wait until the process has closed the store.
+        // Windows does not allow this write, so the test waits there.
+        #[cfg(unix)]
         fs::write(self.dir.path().join("lock"), "1 1 other").expect("name another process");
         let options = FileOptions { segment_bytes: SEGMENT_BYTES };
         let again = FileStore::open(self.dir.path(), options, Arc::new(self.kv.clone()));

@@ -96,6 +96,7 @@ struct Queue {
 
 impl Engine {
     pub(crate) fn open(path: &Path, options: RedbOptions, mode: Mode) -> Result<Engine> {
+        crate::file::rename::recover(path)?;
         let damaged = damaged_path(path);
         if !files::exists(path)? {
             if files::exists(&damaged)? {

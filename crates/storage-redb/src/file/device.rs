@@ -5,7 +5,6 @@ use std::{
     fs::File,
     io,
     ops::Bound,
-    os::unix::fs::FileExt,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -45,11 +44,11 @@ impl DataFile for File {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read_exact_at(buffer, offset)
+        files::read_exact_at(self, buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
+        files::write_all_at(self, bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! The directory operations that the engine needs. Tests simulate them.
 
 use std::{
-    fs::{self, OpenOptions, TryLockError},
+    fs,
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -10,7 +10,7 @@ use std::{
 
 use coracle_storage::{Result, StorageError, files};
 
-use super::device::DataFile;
+use super::{device::DataFile, rename};
 
 /// Timeout for an earlier engine to finish closing.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ pub(crate) trait Disk: Send + Sync {
     fn create_durably(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
     /// Returns the files in a directory, which need not exist.
     fn list(&self, directory: &Path) -> Result<Vec<PathBuf>>;
-    /// Renames a file or directory durably.
+    /// Renames a file or directory durably, even if files are open.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
     /// Deletes a file if it exists.
     fn remove(&self, path: &Path) -> Result<()>;
@@ -55,14 +55,12 @@ impl Disk for FileSystem {
         let deadline = Instant::now() + CLOSING_MAX;
         loop {
             // Open the file each time: the earlier engine may replace it with a copy.
-            let file = OpenOptions::new().read(true).write(true).open(path).map_err(files::io("open", path))?;
-            match file.try_lock() {
-                Ok(()) => return Ok(Arc::new(file)),
-                Err(TryLockError::Error(error)) => return Err(files::io("lock", path)(error)),
-                Err(TryLockError::WouldBlock) if Instant::now() >= deadline => {
+            match files::try_open_locked(path)? {
+                Some(file) => return Ok(Arc::new(file)),
+                None if Instant::now() >= deadline => {
                     return Err(StorageError::Locked { place: path.display().to_string() });
                 }
-                Err(TryLockError::WouldBlock) => thread::sleep(LOCK_INTERVAL),
+                None => thread::sleep(LOCK_INTERVAL),
             }
         }
     }
@@ -92,7 +90,7 @@ impl Disk for FileSystem {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        files::rename(from, to)
+        rename::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
@@ -101,7 +99,7 @@ impl Disk for FileSystem {
 
     fn remove_directory(&self, directory: &Path) -> Result<()> {
         if files::exists(directory)? {
-            fs::remove_dir_all(directory).map_err(files::io("delete", directory))?;
+            files::retry_while_in_use(|| fs::remove_dir_all(directory)).map_err(files::io("delete", directory))?;
         }
         Ok(())
     }

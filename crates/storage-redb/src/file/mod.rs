@@ -3,3 +3,4 @@
 pub(crate) mod checksums;
 pub(crate) mod device;
 pub(crate) mod disk;
+pub(crate) mod rename;

@@ -8,14 +8,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     ops::{Bound, RangeBounds},
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError, crc32};
+use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError, crc32, files};
 
 use self::pages::{Link, Node, Pages, Tree};
 use crate::{
@@ -78,7 +77,7 @@ impl Files {
         let read = |directory: &PathBuf| {
             let file = File::open(directory.join(format!("{:08x}.segment", pointer.segment))).ok()?;
             let mut value = vec![0; u64::from(pointer.len).min(file.metadata().ok()?.len()) as usize];
-            file.read_exact_at(&mut value, pointer.offset).ok()?;
+            files::read_exact_at(&file, &mut value, pointer.offset).ok()?;
             (crc32(key, &value) == pointer.checksum).then(|| value.into())
         };
         self.values.iter().find_map(read).ok_or(pointer)

@@ -3,7 +3,7 @@
 //! Each reference to a page includes the page's 128-bit checksum, up to the commit in the header. A page that matches
 //! is therefore both intact and current, whether or not the file has page checksums of its own.
 
-use std::{fs::File, ops::Bound, os::unix::fs::FileExt, path::Path};
+use std::{fs::File, ops::Bound, path::Path};
 
 use bytes::{Buf, Bytes};
 use coracle_storage::{Page, Result, ScanRange, files};
@@ -126,7 +126,7 @@ impl Pages {
         let file = File::open(path).map_err(files::io("open", path))?;
         let len = file.metadata().map_err(files::io("read", path))?.len();
         let mut sector = [0; HEADER.end];
-        let is_read = file.read_exact_at(&mut sector, 0).is_ok();
+        let is_read = files::read_exact_at(&file, &mut sector, 0).is_ok();
         let commits_at = |header: usize| -> Vec<_> {
             SLOTS_AT.iter().filter(|_| is_read).filter_map(|slot| Tree::of_commit(&sector[header + slot..])).collect()
         };
@@ -150,7 +150,7 @@ impl Pages {
         let mut bytes = vec![0; len as usize];
         for (number, part) in (first..).zip(bytes.chunks_mut(PAGE)) {
             let offset = if self.has_checksums { page_offset(number) } else { number * PAGE as u64 };
-            self.file.read_exact_at(part, offset).ok()?;
+            files::read_exact_at(&self.file, part, offset).ok()?;
         }
         let page = Bytes::from(bytes);
         let (node, used) = Node::decode(&page, key_bytes)?;

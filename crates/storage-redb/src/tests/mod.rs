@@ -176,7 +176,7 @@ fn damaged_row_is_reported_and_the_database_is_only_opened_again_once_it_is_repl
     places.into_iter().for_each(|at| file[at] ^= 1);
     let engine = RedbEngine::open(&path, RedbOptions { cache_bytes: 0, ..RedbOptions::default() }).unwrap();
     let damaged = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&damaged, &file[4096..], 4096).unwrap();
+    coracle_storage::files::write_all_at(&damaged, &file[4096..], 4096).unwrap();
     let kv = engine.kv(GROUP).unwrap();
     let found = kv.get(b"a");
     assert!(matches!(found, Err(StorageError::Damaged { .. })), "{found:?}");
@@ -190,10 +190,13 @@ fn damaged_row_is_reported_and_the_database_is_only_opened_again_once_it_is_repl
 }
 
 #[test]
-#[cfg(unix)]
 fn link_to_a_missing_database_is_not_replaced() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "symbolic links require a privilege on Windows");
+    }
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state");
+    #[cfg(unix)]
     std::os::unix::fs::symlink("not-mounted", &path).unwrap();
     let opened = RedbEngine::open(&path, RedbOptions::default());
     assert!(matches!(opened, Err(StorageError::Io { .. })), "{opened:?}");

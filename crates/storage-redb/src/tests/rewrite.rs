@@ -109,10 +109,14 @@ fn no_call_fails_while_the_file_is_replaced() {
 
 #[test]
 fn defragment_includes_buffered_deletes_and_keeps_a_link() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "symbolic links require a privilege on Windows");
+    }
     let (directory, path, engine) = new_engine();
     drop(engine);
     let target = directory.path().join("elsewhere");
     fs::rename(&path, &target).unwrap();
+    #[cfg(unix)]
     std::os::unix::fs::symlink(&target, &path).unwrap();
     let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
     fill(&*kv, 0..100, 1);

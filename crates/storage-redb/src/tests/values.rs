@@ -436,12 +436,15 @@ fn crash_between_the_renames_deletes_no_values() {
 }
 
 #[test]
-#[cfg(unix)]
 fn linked_database_finds_its_values_next_to_the_link_or_the_file() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "symbolic links require a privilege on Windows");
+    }
     let (_directory, path, engine) = filled_engine();
     drop(engine);
     let target = path.with_extension("moved");
     fs::rename(&path, &target).unwrap();
+    #[cfg(unix)]
     std::os::unix::fs::symlink(&target, &path).unwrap();
     assert_eq!(read(&path), [1; 5]);
     fs::rename(value_log::directory(&path), value_log::directory(&target)).unwrap();

@@ -116,6 +116,8 @@ fn a_store_is_open_only_once() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = open(dir.path()).expect("open");
     // If the lock file named this process, opening would wait until the process has closed the store.
+    // Windows does not allow this write, so the test waits there.
+    #[cfg(unix)]
     fs::write(dir.path().join("lock"), "1 1 other").expect("name another process");
     assert!(matches!(open(dir.path()), Err(StorageError::Locked { .. })));
     let log = store.log();

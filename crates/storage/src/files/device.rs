@@ -1,19 +1,17 @@
 //! Properties of the device and the file system of a directory.
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::Path};
+use std::{fs, io, path::Path};
 
+use super::volume::{self, FileSystem};
 use crate::{Durability, Result};
 
-/// Returns the durability of a synced write in this directory. It survives power loss unless the file system is
-/// memory-backed.
+/// Returns the durability of a synced write in this directory. It survives power loss on APFS and HFS+ on macOS, on
+/// NTFS on Windows, and on every file system that is not memory-backed on Linux.
 ///
 /// # Errors
 /// Fails if the directory's file system cannot be determined.
 pub fn durability(dir: &Path) -> Result<Durability> {
-    const TMPFS: u32 = 0x0102_1994;
-    const RAMFS: u32 = 0x8584_58f6;
-    let is_in_memory = file_system(dir)?.is_some_and(|kind| [TMPFS, RAMFS].contains(&kind));
-    Ok(if is_in_memory { Durability::ProcessCrash } else { Durability::PowerLoss })
+    Ok(if file_system(dir)?.has_durable_syncs { Durability::PowerLoss } else { Durability::ProcessCrash })
 }
 
 /// Returns whether already written space can be overwritten when the disk is full. Copy-on-write file systems need new
@@ -22,10 +20,7 @@ pub fn durability(dir: &Path) -> Result<Durability> {
 /// # Errors
 /// Fails if the directory's file system cannot be determined.
 pub fn can_reserve(dir: &Path) -> Result<bool> {
-    const BTRFS: u32 = 0x9123_683e;
-    const ZFS: u32 = 0x2fc1_2fc1;
-    const BCACHEFS: u32 = 0xca45_1a4e;
-    Ok(file_system(dir)?.is_none_or(|kind| ![BTRFS, ZFS, BCACHEFS].contains(&kind)))
+    Ok(!file_system(dir)?.is_copy_on_write)
 }
 
 /// A file system's total and free space.
@@ -42,10 +37,7 @@ pub struct DiskSpace {
 /// # Errors
 /// Fails if the operating system cannot report them.
 pub fn disk_space(path: &Path) -> Result<DiskSpace> {
-    let found = rustix::io::retry_on_intr(|| rustix::fs::statvfs(path));
-    let found = found.map_err(|error| super::io("check free space in", path)(error.into()))?;
-    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-    Ok(DiskSpace { size_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
+    volume::space(path).map_err(super::io("check free space in", path))
 }
 
 /// Returns the disk reserve that a node keeps by default on a volume of this size.
@@ -69,27 +61,17 @@ pub fn directory_bytes(dir: &Path) -> u64 {
 pub fn allocated_bytes(path: &Path) -> u64 {
     match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_dir() => directory_bytes(path),
-        // Some file systems allocate blocks late, so a small file may have none yet.
-        Ok(metadata) => metadata.len().min(metadata.blocks().max(1).saturating_mul(512)),
+        Ok(metadata) => volume::file_bytes(&metadata),
         Err(_) => 0,
     }
 }
 
-/// Returns Linux's number for the kind of a file system. Other systems have no such numbers: `None`.
-#[cfg(target_os = "linux")]
-fn file_system(dir: &Path) -> Result<Option<u32>> {
-    let found = rustix::io::retry_on_intr(|| rustix::fs::statfs(dir));
-    let found = found.map_err(|error| super::io("identify the file system of", dir)(error.into()))?;
-    Ok(Some(found.f_type as u32))
-}
-
-#[cfg(not(target_os = "linux"))]
-fn file_system(_: &Path) -> Result<Option<u32>> {
-    Ok(None)
+fn file_system(dir: &Path) -> Result<FileSystem> {
+    volume::file_system(dir).map_err(super::io("identify the file system of", dir))
 }
 
 /// Asks the operating system to drop the cached pages covering `len` bytes at `offset`, so that the next read hits the
-/// device. Failures are ignored, since the read then just comes from the cache.
+/// device. Failures are ignored, since the read then just comes from the cache. Only Linux supports this.
 pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
     #[cfg(target_os = "linux")]
     {
@@ -105,9 +87,7 @@ pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
 /// Returns whether a read failed because the device could not return the data (EIO), due to a bad sector or a file
 /// system checksum error. Such data is treated as damaged, just as if it had failed Coracle's own checksum.
 pub fn is_unreadable(error: &io::Error) -> bool {
-    /// This number is the same on all Unix systems.
-    const EIO: i32 = 5;
-    error.raw_os_error() == Some(EIO)
+    error.raw_os_error().is_some_and(|code| volume::READ_ERRORS.contains(&code))
 }
 
 /// Returns whether an operation failed only because the disk is full or a quota was exceeded.
@@ -119,16 +99,31 @@ pub fn is_full(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
-    #[cfg(target_os = "linux")]
     #[test]
     fn tmpfs_survives_only_process_crash() {
+        if cfg!(not(target_os = "linux")) {
+            return coracle_test_scope::skip("linux", "the test uses /dev/shm");
+        }
         assert_eq!(durability(Path::new("/dev/shm")).unwrap(), Durability::ProcessCrash);
-        assert!(durability(Path::new("/no/such/directory")).is_err());
     }
 
     #[test]
-    fn only_eio_counts_as_damage() {
-        assert!(is_unreadable(&io::Error::from_raw_os_error(5)));
+    fn only_existing_paths_have_a_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        assert!(durability(&file).is_err() && disk_space(&file).is_err());
+        fs::write(&file, "x").unwrap();
+        for path in [dir.path(), &file, Path::new(".")] {
+            let space = disk_space(path).unwrap();
+            assert!((1..=space.size_bytes).contains(&space.free_bytes), "{space:?}");
+        }
+    }
+
+    #[test]
+    fn only_device_errors_count_as_damage() {
+        // EIO and ENFILE on Unix, but ERROR_ACCESS_DENIED and ERROR_CRC on Windows.
+        assert_eq!(is_unreadable(&io::Error::from_raw_os_error(5)), cfg!(unix));
+        assert_eq!(is_unreadable(&io::Error::from_raw_os_error(23)), cfg!(windows));
         assert!(!is_unreadable(&io::ErrorKind::PermissionDenied.into()));
     }
 }

@@ -3,36 +3,32 @@
 
 pub mod codec;
 mod device;
+mod entries;
 pub mod identity;
+mod locks;
+mod positional;
 mod private;
 mod snapshot;
+mod volume;
 
 pub use device::{
     DiskSpace, can_reserve, directory_bytes, disk_space, durability, evict_pages, is_full, is_unreadable,
 };
 #[doc(hidden)]
 pub use device::{allocated_bytes, default_reserve};
+pub use entries::{open_for_sync, retry_while_in_use};
+pub use locks::{lock, lock_shared, try_open_locked};
+pub use positional::{read_exact_at, write_all_at};
 pub use private::{ensure_store_dir, make_private, private_file};
 pub use snapshot::{FileSnapshots, SnapshotDirs, read_snapshot_meta};
 
 use std::{
-    fs::{self, File, TryLockError},
+    fs,
     io::{ErrorKind, Write},
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
 };
 
-use crate::{
-    Result, StorageError,
-    lock_file::{self, Holder},
-};
-
-/// Maximum time to wait until this process itself has closed a directory. A node that was dropped closes its store in
-/// the background.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between attempts to lock a directory.
-const LOCK_INTERVAL: Duration = Duration::from_millis(5);
+use crate::{Result, StorageError};
 
 /// Durably creates an owner-only directory and any missing parents. An existing directory is synced too, because a
 /// killed process may have left directory entries that are not yet durable.
@@ -56,7 +52,7 @@ fn parent(path: &Path) -> &Path {
 /// # Errors
 /// Fails if the directory cannot be synced.
 pub fn sync_dir(path: &Path) -> Result<()> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(io("sync the directory", path))
+    open_for_sync(path).and_then(|dir| dir.sync_all()).map_err(io("sync the directory", path))
 }
 
 /// Replaces a file. The new content is durable when this function returns.
@@ -74,15 +70,16 @@ pub fn replace(path: &Path, content: &[u8]) -> Result<()> {
 /// Fails if the file cannot be written.
 pub fn replace_lazily(path: &Path, content: &[u8]) -> Result<()> {
     let temporary = write_temporary(path, content, false)?;
-    fs::rename(&temporary, path).map_err(io("replace", path))
+    retry_while_in_use(|| fs::rename(&temporary, path)).map_err(io("replace", path))
 }
 
-/// Durably renames a file or directory, replacing any file or empty directory at the destination.
+/// Durably renames a file or directory, replacing any file or empty directory at the destination. On Windows, a
+/// directory must not contain open files.
 ///
 /// # Errors
 /// Fails if the file cannot be renamed, or if its directory cannot be synced.
 pub fn rename(from: &Path, to: &Path) -> Result<()> {
-    fs::rename(from, to).map_err(io("replace", to))?;
+    retry_while_in_use(|| fs::rename(from, to)).map_err(io("replace", to))?;
     sync_dir(parent(to))
 }
 
@@ -116,42 +113,10 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 /// # Errors
 /// Fails if the file exists and cannot be deleted.
 pub fn remove(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
+    match retry_while_in_use(|| fs::remove_file(path)) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(io("delete", path)(error)),
         _ => Ok(()),
     }
-}
-
-/// Locks a directory against other processes for as long as the returned file is open.
-///
-/// If this process already has the directory open, waits up to 5 seconds for it to be closed, since a dropped node may
-/// still be writing in the background. Call this only where blocking is allowed.
-///
-/// # Errors
-/// Fails with [`StorageError::Locked`] if another process holds the lock, or if this process does not close the
-/// directory in time.
-pub fn lock(dir: &Path) -> Result<File> {
-    let name = lock_file::path(dir);
-    let file = private_file().open(&name);
-    let mut file = file.map_err(io("open", &name))?;
-    let deadline = Instant::now() + CLOSE_TIMEOUT;
-    loop {
-        match file.try_lock() {
-            Ok(()) => break,
-            Err(TryLockError::Error(error)) => return Err(io("lock", &name)(error)),
-            Err(TryLockError::WouldBlock) => {
-                let is_closing =
-                    Instant::now() < deadline && Holder::read(dir).is_some_and(|holder| holder.is_current());
-                if !is_closing {
-                    return Err(StorageError::Locked { place: dir.display().to_string() });
-                }
-                thread::sleep(LOCK_INTERVAL);
-            }
-        }
-    }
-    // The text only serves error messages, so failing to write it must not keep the store closed. The disk may be full.
-    let _ = file.set_len(0).and_then(|()| file.write_all(Holder::current().encode().as_bytes()));
-    Ok(file)
 }
 
 /// Creates the error for a file that the device cannot read. Such a file counts as damaged.

@@ -1,4 +1,6 @@
 //! Owner-only permissions: a store contains all values, and the users' password hashes.
+//!
+//! Windows has no permission bits. There, files inherit their directory's access control list.
 
 #[cfg(unix)]
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -21,12 +23,7 @@ pub fn private_file() -> OpenOptions {
 
 /// Creates a directory with mode 0700, unless it exists.
 pub(super) fn create_dir(path: &Path) -> io::Result<()> {
-    let create = |path: &Path, mode: u32| {
-        let mut builder = DirBuilder::new();
-        #[cfg(unix)]
-        builder.mode(mode);
-        builder.recursive(true).create(path)
-    };
+    let create = |path: &Path, mode: u32| dir_builder(mode).recursive(true).create(path);
     // Parents stay accessible: root may be creating the directory for a node that runs unprivileged.
     path.parent().map_or(Ok(()), |parent| create(parent, 0o755))?;
     create(path, 0o700)
@@ -34,19 +31,26 @@ pub(super) fn create_dir(path: &Path) -> io::Result<()> {
 
 /// Creates a directory with mode 0700 in an existing one. An existing directory is not an error.
 pub(super) fn create_subdir(path: &Path) -> io::Result<()> {
-    let mut builder = DirBuilder::new();
-    #[cfg(unix)]
-    builder.mode(0o700);
-    builder.create(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
+    dir_builder(0o700).create(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
 }
 
-/// Removes all group and other permissions from a file or directory.
+#[cfg_attr(not(unix), expect(unused_mut, unused_variables, reason = "only Unix has permission bits"))]
+fn dir_builder(mode: u32) -> DirBuilder {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(mode);
+    builder
+}
+
+/// Removes all group and other permissions from a file or directory. Changes nothing on Windows.
 ///
 /// # Errors
 /// Fails if the path does not exist, or belongs to another user.
 pub fn make_private(path: &Path) -> io::Result<()> {
     #[cfg(unix)]
     fs::set_permissions(path, fs::Permissions::from_mode(fs::metadata(path)?.permissions().mode() & !0o077))?;
+    #[cfg(not(unix))]
+    fs::metadata(path)?;
     Ok(())
 }
 

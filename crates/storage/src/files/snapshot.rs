@@ -208,7 +208,7 @@ fn set_aside(path: &Path) -> Result<()> {
     let mut aside = path.as_os_str().to_owned();
     aside.push(".");
     aside.push(DAMAGED);
-    match fs::rename(path, aside) {
+    match files::retry_while_in_use(|| fs::rename(path, &aside)) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(files::io("set aside", path)(error)),
         _ => Ok(()),
     }

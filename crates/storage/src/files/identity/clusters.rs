@@ -4,7 +4,7 @@
 //! stamp names the identity file that the record extends, so replacing that file atomically discards all records.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::OpenOptions,
     io::{ErrorKind, Write},
     path::{Path, PathBuf},
 };
@@ -60,7 +60,7 @@ pub(super) fn read(dir: &Path, stamp: u32) -> Result<Vec<Entry>> {
 /// Makes the file durable, if it exists.
 pub(super) fn sync(dir: &Path) -> Result<()> {
     let path = dir.join(NAME);
-    match File::open(&path) {
+    match files::open_for_sync(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         file => file.and_then(|file| file.sync_data()).map_err(files::io("sync", &path)),
     }

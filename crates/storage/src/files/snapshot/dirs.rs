@@ -54,7 +54,7 @@ impl SnapshotDirs {
     pub fn delete(&self, group: GroupId) -> Result<()> {
         self.open.lock().remove(&group);
         let dir = self.path.join(group.to_string());
-        match fs::remove_dir_all(&dir) {
+        match files::retry_while_in_use(|| fs::remove_dir_all(&dir)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(files::io("delete", &dir)(error)),
             // Sync even if the directory is already gone: its deletion may not be durable yet.
             _ if files::exists(&self.path)? => files::sync_dir(&self.path),
