@@ -13,7 +13,7 @@ use coracle::{
     External, ExternalError, ExternalState,
     core::Index,
     prelude::*,
-    storage::{LoadedState, StatePosition},
+    storage::{LoadedState, StatePosition, files},
 };
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ impl JsonFile {
         serde_json::to_writer_pretty(&mut file, &contents)?;
         file.sync_all()?;
         fs::rename(new, self.folder.join("votes.json"))?;
-        File::open(&self.folder)?.sync_all()?;
+        files::sync_dir(&self.folder)?;
         self.contents = contents;
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::{
     env, fmt,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf, is_separator},
     str::FromStr,
 };
 
@@ -10,9 +10,13 @@ use coracle_storage::{StorageError, files::identity};
 
 /// Data directory for nodes without a storage URL.
 const DEFAULT_DIRECTORY: &str = "./coracle-data";
+/// Environment variable that names the home directory.
+const HOME: &str = if cfg!(windows) { "USERPROFILE" } else { "HOME" };
 
 /// A node's storage location: `file:./directory`, `sled:./directory`, `memory:` or
 /// `redis://host:port/0?namespace=n1`. A leading `~` expands to the home directory, as in `file:~/data`.
+///
+/// Windows paths need no escaping: `file:C:\data`, `file:C:/data` and `file:///C:/data` name the same directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StorageUrl {
@@ -152,14 +156,17 @@ impl FromStr for StorageUrl {
         match scheme {
             "memory" if rest.is_empty() => Ok(StorageUrl::Memory),
             "memory" => Err(wrong(format!("unexpected \"{rest}\" after memory:"))),
-            "sled" if rest.contains(['?', '#']) => Err(wrong("sled storage takes no options".to_owned())),
+            "sled" if rest.contains('#') || split_query(rest).is_some() => {
+                Err(wrong("sled storage takes no options".to_owned()))
+            }
             "sled" => Ok(StorageUrl::Sled { path: directory("sled", rest).map_err(wrong)? }),
             "file" => {
-                let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
+                let (place, query) = split_query(rest).unwrap_or((rest, ""));
                 let path = directory("file", place).map_err(wrong)?;
                 Ok(StorageUrl::File { path, state: state_engine(query).map_err(wrong)? })
             }
             "redis" | "rediss" | "redis+unix" => redis(url),
+            _ if has_windows_prefix(url) => Err(wrong("it has no scheme; put file: before the path".to_owned())),
             _ if may_have_login => {
                 Err(wrong("the scheme must be file, sled, memory, redis, rediss or redis+unix".to_owned()))
             }
@@ -168,28 +175,43 @@ impl FromStr for StorageUrl {
     }
 }
 
+/// Splits off the query. The question mark in a canonical Windows path, `\\?\C:\data`, does not start one.
+fn split_query(text: &str) -> Option<(&str, &str)> {
+    let in_prefix = usize::from(cfg!(windows) && text.starts_with(r"\\?\"));
+    text.match_indices('?').nth(in_prefix).map(|(at, _)| (&text[..at], &text[at + 1..]))
+}
+
+/// Returns whether a path starts with a drive or a network share. Never true on Unix.
+fn has_windows_prefix(path: &str) -> bool {
+    matches!(Path::new(path).components().next(), Some(Component::Prefix(_)))
+}
+
 /// Returns the directory in a URL. `file:///data` and `file:/data` name the same one.
 fn directory(engine: &str, text: &str) -> Result<PathBuf, String> {
     if text.is_empty() {
         return Err(format!("missing directory after {engine}:"));
     }
     if text.starts_with('~') {
-        let home = env::var_os("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
+        let home = env::var_os(HOME).filter(|home| !home.is_empty()).map(PathBuf::from);
         return home_directory(engine, text, home);
     }
     let path = text.strip_prefix("//").filter(|path| path.starts_with('/')).unwrap_or(text);
     if path.starts_with("//") {
         return Err(format!("{engine} storage takes no host; use {engine}:./directory or {engine}:/directory"));
     }
-    Ok(PathBuf::from(path))
+    Ok(PathBuf::from(path.strip_prefix('/').filter(|path| has_windows_prefix(path)).unwrap_or(path)))
 }
 
 /// Expands a leading `~`, which shells do not expand after a colon.
 fn home_directory(engine: &str, text: &str, home: Option<PathBuf>) -> Result<PathBuf, String> {
-    let rest = text.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).ok_or_else(|| {
-        format!("cannot expand {text}; use {engine}:~/directory, or {engine}:./{text} for a directory with that name")
-    })?;
-    let path = home.ok_or("cannot expand ~ because HOME is not set")?.join(rest.trim_start_matches('/'));
+    let rest =
+        text.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with(is_separator)).ok_or_else(|| {
+            format!(
+                "cannot expand {text}; use {engine}:~/directory, or {engine}:./{text} for a directory with that name"
+            )
+        })?;
+    let home = home.ok_or_else(|| format!("cannot expand ~ because {HOME} is not set"))?;
+    let path = home.join(rest.trim_start_matches(is_separator));
     // Early versions did not expand ~, and a node must not start without its data.
     if Path::new(text).exists() {
         let path = path.display();
@@ -247,6 +269,26 @@ mod tests {
         }
     }
 
+    #[cfg(windows)]
+    #[test]
+    fn urls_take_windows_paths() {
+        let literal = [r"C:\my data\n1", "c:/data", r".\data", r"\\server\share\data", r"\\?\C:\data"];
+        for (text, path) in literal.map(|path| (path, path)).into_iter().chain([("///C:/data", r"C:\data")]) {
+            assert_eq!(format!("sled:{text}").parse(), Ok(StorageUrl::Sled { path: path.into() }));
+            for (query, state) in [("", StateEngine::Disk), ("?state=memory", StateEngine::Memory)] {
+                assert_eq!(format!("file:{text}{query}").parse(), Ok(StorageUrl::File { path: path.into(), state }));
+            }
+        }
+        assert_eq!(home_directory("file", r"~\data", Some(r"C:\home".into())), Ok(r"C:\home\data".into()));
+        assert!(r"C:\data".parse::<StorageUrl>().unwrap_err().reason.contains("put file: before"));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn drive_letters_are_ordinary_names_on_unix() {
+        assert_eq!("sled:///C:/data".parse(), Ok(StorageUrl::Sled { path: "/C:/data".into() }));
+    }
+
     #[test]
     fn errors_name_the_invalid_part_of_a_url() {
         for (url, part) in [
@@ -274,8 +316,8 @@ mod tests {
         let path = |text: &str, home: Option<&str>| home_directory("file", text, home.map(PathBuf::from));
         assert_eq!(path("~/data/n1", Some("/h")), Ok("/h/data/n1".into()));
         assert_eq!(path("~", Some("/h")), Ok("/h/".into()));
-        assert!(path("~/data", None).unwrap_err().contains("HOME"));
-        let home = env::var_os("HOME").map(|home| Path::new(&home).join("data"));
+        assert!(path("~/data", None).unwrap_err().contains(HOME));
+        let home = env::var_os(HOME).map(|home| Path::new(&home).join("data"));
         let parsed = "sled:~/data".parse::<StorageUrl>().ok();
         assert_eq!(parsed, home.map(|path| StorageUrl::Sled { path }));
     }

@@ -1,10 +1,10 @@
-//! The tutorial's manual steps: three processes, HTTP requests and a killed leader.
-#![cfg(unix)]
+//! The tutorial's manual steps: three processes, HTTP requests, a killed leader and a full restart.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
+    path::Path,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -38,16 +38,25 @@ fn request(address: &str, line: &str, body: &str) -> String {
     format!("{} {}", response.split(' ').nth(1).unwrap(), response.lines().last().unwrap())
 }
 
+/// Returns three peer addresses: Unix sockets, or on Windows, ports that were free a moment ago.
+fn peer_addresses(directory: &Path) -> [String; 3] {
+    if cfg!(windows) {
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        return listeners.map(|listener| format!("/ip4/127.0.0.1/tcp/{}", listener.local_addr().unwrap().port()));
+    }
+    [0, 1, 2].map(|index| Address::unix(&format!("{}/{index}.sock", directory.display())).unwrap().to_string())
+}
+
 #[test]
-fn seat_is_sold_after_the_leader_is_killed() {
+fn sale_survives_a_leader_kill_and_a_full_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let path = |name: String| directory.path().join(name).display().to_string();
-    let peers = [0, 1, 2].map(|index| Address::unix(&path(format!("{index}.sock"))).unwrap().to_string());
-    let mut processes = [0, 1, 2].map(|index| {
+    let peers = peer_addresses(directory.path());
+    let start = |index: usize| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_seats"));
-        command.args(["127.0.0.1:0", &path(index.to_string()), &peers[index]]).args(&peers);
+        command.arg("127.0.0.1:0").arg(directory.path().join(index.to_string())).arg(&peers[index]).args(&peers);
         Process(command.stderr(Stdio::piped()).spawn().unwrap())
-    });
+    };
+    let mut processes = [0, 1, 2].map(start);
     let addresses = processes.each_mut().map(Process::address);
     assert_eq!(request(&addresses[0], "POST /seats/7/hold", "ada"), "200 ok");
     assert_eq!(request(&addresses[1], "POST /seats/7/hold", "bob"), "409 seat 7 is taken");
@@ -57,4 +66,12 @@ fn seat_is_sold_after_the_leader_is_killed() {
     processes[leader].0.kill().unwrap();
     assert_eq!(request(&addresses[(leader + 1) % 3], "POST /seats/7/confirm", "ada"), "200 ok");
     assert_eq!(request(&addresses[(leader + 2) % 3], "GET /seats/7", ""), "200 sold to ada");
+
+    drop(processes);
+    let mut processes = [0, 1, 2].map(start);
+    let addresses = processes.each_mut().map(Process::address);
+    for address in &addresses {
+        assert_eq!(request(address, "GET /seats/7", ""), "200 sold to ada");
+    }
+    assert_eq!(request(&addresses[leader], "POST /seats/8/hold", "bob"), "200 ok");
 }

@@ -165,7 +165,9 @@ impl Backup {
     fn save_through(self, part: &Path, path: &Path) -> Result<u64, BackupError> {
         let file = files::private_file().create_new(true).open(part).map_err(BackupError::Write)?;
         let size = self.blocking_write_to(&file)?;
-        file.sync_all().and_then(|()| fs::rename(part, path)).map_err(BackupError::Write)?;
+        file.sync_all()
+            .and_then(|()| files::retry_while_in_use(|| fs::rename(part, path)))
+            .map_err(BackupError::Write)?;
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         files::sync_dir(folder.unwrap_or(Path::new(".")))?;
         Ok(size)

@@ -1,12 +1,7 @@
 //! Restores and reads data directories on a node's behalf. The caller often runs under sudo, while the node runs
 //! unprivileged, so new files are given to the directory's owner.
 
-use std::{
-    fs,
-    io::{self, Read},
-    os::unix::{self, fs::MetadataExt},
-    path::Path,
-};
+use std::{fs, io::Read, path::Path};
 
 use coracle_core::ClusterId;
 use coracle_level::{Revision, machine::BackupSummary};
@@ -15,6 +10,7 @@ use coracle_storage::{StorageError, files};
 use super::{
     GROUP, RecoveryError, RestoredGroup, StoppedNode,
     new_cluster::Target,
+    owner::give_to_owner,
     pending::PendingRestore,
     restore::{Accepted, restore_group, with_new_store},
 };
@@ -75,25 +71,4 @@ pub fn is_recovered_from(directory: &Path, cluster: ClusterId) -> bool {
 pub(super) fn record_origin(directory: &Path, former: Option<ClusterId>) -> Result<(), StorageError> {
     let text = former.map(|cluster| format!("{cluster}\n")).unwrap_or_default();
     files::replace(&directory.join(ORIGIN), text.as_bytes())
-}
-
-/// Changes the owner of root-owned files in a directory to match `existing`.
-pub(super) fn give_to_owner(new: &Path, existing: &Path) -> io::Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    let owner = fs::metadata(existing)?;
-    let mut waiting = vec![new.to_owned()];
-    while let Some(path) = waiting.pop() {
-        let metadata = fs::symlink_metadata(&path)?;
-        if metadata.uid() == 0 {
-            unix::fs::lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
-        }
-        if metadata.is_dir() {
-            for entry in fs::read_dir(&path)? {
-                waiting.push(entry?.path());
-            }
-        }
-    }
-    Ok(())
 }

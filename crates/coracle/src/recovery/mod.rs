@@ -5,8 +5,10 @@ mod directory;
 mod format;
 mod groups;
 mod new_cluster;
+mod owner;
 mod pending;
 mod quorum_loss;
+mod rename;
 mod replay;
 mod restore;
 #[cfg(feature = "file-redb")]
@@ -25,7 +27,8 @@ pub mod internal {
         directory::{is_recovered_from, is_restored, open_node, restore_node},
         format::{BackupContents, read_backup},
         pending::PendingRestore,
-        swap::{DirectorySwap, is_mount_point},
+        rename::is_mount_point,
+        swap::DirectorySwap,
     };
 }
 

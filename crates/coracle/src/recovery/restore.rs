@@ -18,6 +18,7 @@ use super::{
     new_cluster::{FirstSnapshot, Target, membership_entry},
     new_id,
     pending::{self, PendingRestore},
+    rename::hold_during_rename,
 };
 use crate::{StorageUrl, StoreOptions, incomplete_restore::with_suffix, open_store_with};
 
@@ -124,7 +125,7 @@ pub(super) fn with_new_store<T>(
     let created = create(&relocated(url, &part));
     // The lock is free when the store has completed its writes.
     let _lock = match files::lock(&part) {
-        Ok(lock) => lock,
+        Ok(lock) => hold_during_rename(lock),
         Err(error) => return created.and(Err(error.into())),
     };
     let restored = created.and_then(|restored| Ok(files::rename(&part, directory).map(|()| restored)?));

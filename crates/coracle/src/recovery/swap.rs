@@ -10,7 +10,6 @@
 
 use std::{
     fs, io,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -23,7 +22,9 @@ use coracle_storage::{
 
 use super::{
     RecoveryError, RestoredCluster, StoppedNode,
-    directory::{give_to_owner, open_node, record_origin},
+    directory::{open_node, record_origin},
+    owner::give_to_owner,
+    rename::{exchange, hold_during_rename, is_mount_point},
     restore::{relocated, restore_at},
 };
 use crate::{StorageUrl, StoreOptions, incomplete_restore::with_suffix};
@@ -103,7 +104,7 @@ impl DirectorySwap {
             return inspect(&self.path);
         }
         let restored = inspect(&self.new)?;
-        let _lock = files::lock(&self.new)?;
+        let _lock = hold_during_rename(files::lock(&self.new)?);
         files::rename(&self.new, &self.path)?;
         Ok(restored)
     }
@@ -114,14 +115,14 @@ impl DirectorySwap {
 
     fn swap_directories(&self, engine: &str) -> Result<(), RecoveryError> {
         let DirectorySwap { path, old, new } = self;
-        let _lock = files::lock(path).inspect_err(|_| {
+        let _lock = files::lock(path).map(hold_during_rename).inspect_err(|_| {
             // The caller gets the first error.
             let _ = fs::remove_dir_all(old);
         })?;
         let rename_both = |_| {
-            fs::rename(old, new)?;
-            fs::rename(path, old)?;
-            fs::rename(new, path)
+            files::retry_while_in_use(|| fs::rename(old, new))?;
+            files::retry_while_in_use(|| fs::rename(path, old))?;
+            files::retry_while_in_use(|| fs::rename(new, path))
         };
         give_to_owner(old, path).and_then(|()| exchange(old, path).or_else(rename_both)).map_err(|source| {
             let storage = format!("{engine}:{}", if new.exists() { new } else { old }.display());
@@ -169,30 +170,4 @@ fn move_data(from: &Path, to: &Path) -> Result<(), StorageError> {
         }
     }
     files::sync_dir(from)
-}
-
-/// Swaps two directories atomically. Not every file system can.
-#[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
-fn exchange(one: &Path, other: &Path) -> io::Result<()> {
-    use rustix::fs::{CWD, RenameFlags, renameat_with};
-    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
-}
-
-#[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
-fn exchange(_: &Path, _: &Path) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
-}
-
-/// Returns whether a directory is a mount point, which cannot be renamed.
-pub fn is_mount_point(path: &Path) -> bool {
-    // A bind mount can be on the same device as its parent.
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-        let found = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
-        if found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
-            return true;
-        }
-    }
-    matches!([path, &path.join("..")].map(fs::metadata), [Ok(own), Ok(outer)] if own.dev() != outer.dev())
 }

@@ -120,10 +120,10 @@ async fn compaction_policy_keeps_the_log_for_a_consumer_of_a_backup() {
     assert_eq!(next(&mut node.subscribe(Index(1))).await.unwrap().data, "old");
 }
 
-#[cfg(all(unix, feature = "file-redb"))]
+#[cfg(feature = "file-redb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn file_log_is_streamed_in_pieces_up_to_a_damaged_entry() {
-    use std::{fs, os::unix::fs::FileExt};
+    use std::{fs, io::Read};
 
     let folder = tempfile::tempdir().unwrap();
     let node = single(&format!("file:{}", folder.path().display())).await;
@@ -134,9 +134,9 @@ async fn file_log_is_streamed_in_pieces_up_to_a_damaged_entry() {
     for segment in fs::read_dir(folder.path().join("log")).unwrap().map(|file| file.unwrap().path()) {
         let mut bytes = vec![0; 1 << 20];
         let file = fs::OpenOptions::new().read(true).write(true).open(segment).unwrap();
-        let len = file.read_at(&mut bytes, 0).unwrap();
+        let len = (&file).read(&mut bytes).unwrap();
         if let Some(at) = bytes[..len].windows(64).position(|window| window == [b'f'; 64]) {
-            file.write_all_at(b"!", at as u64 + 100).unwrap();
+            coracle::storage::files::write_all_at(&file, b"!", at as u64 + 100).unwrap();
         }
     }
     let mut subscription = node.subscribe(Index(1));

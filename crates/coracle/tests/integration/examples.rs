@@ -16,7 +16,8 @@ use crate::common::DEADLINE;
 /// Returns the path of an example, which `cargo test` has built next to this test.
 pub(crate) fn built(example: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let built = test.ancestors().nth(2).unwrap().join("examples").join(example);
+    let built =
+        test.ancestors().nth(2).unwrap().join("examples").join(example).with_extension(std::env::consts::EXE_EXTENSION);
     assert!(built.exists(), "{} is not built: run `cargo build -p coracle --examples`", built.display());
     built
 }

@@ -1,16 +1,25 @@
 //! Several groups in each process, on sockets and disks.
 #![cfg(all(feature = "memory", feature = "sled", feature = "tcp"))]
 
-use std::{path::Path, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use crate::common::{DEADLINE, get};
+use crate::common::{DEADLINE, get, reserve};
 use coracle::{BuildError, Groups, Node, level::Error, transport::Fault};
 use coracle_transport_tcp::{TcpOptions, TcpTransport};
 use coracle_wait::until;
+use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::timeout};
 
-/// Returns the address of process `at`: a Unix socket, which needs no free port.
+/// Returns the address of process `at`: a Unix socket, which needs no free port. Windows has to use TCP.
 fn address(dir: &Path, at: usize) -> String {
+    if cfg!(windows) {
+        static RESERVED: Mutex<BTreeMap<PathBuf, Vec<String>>> = Mutex::new(BTreeMap::new());
+        return RESERVED.lock().entry(dir.to_owned()).or_insert_with(|| reserve(4))[at].clone();
+    }
     let path = dir.join(format!("{at}.sock"));
     format!("/unix/{}", path.display().to_string().replace('/', "%2F"))
 }

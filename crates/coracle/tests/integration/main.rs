@@ -21,6 +21,7 @@ mod observing;
 mod options;
 mod page_checksums;
 mod pins;
+mod portable;
 mod reads;
 mod recovery;
 mod released;

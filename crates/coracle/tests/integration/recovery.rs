@@ -250,14 +250,17 @@ async fn node_does_not_start_in_place_of_an_interrupted_restore() {
     start(&network, "/memory/1", storage).await.db().put("key", "value").await.unwrap();
 }
 
-#[cfg(unix)]
 #[test]
 fn remains_of_a_restore_are_found_in_the_directory_and_beside_it() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "symbolic links require a privilege on Windows");
+    }
     for remains in ["link.part", "data.part", "link/snapshots/1/0000000000000000.new"] {
         let folder = tempfile::tempdir().unwrap();
         let folder = fs::canonicalize(folder.path()).unwrap();
         let (link, remains) = (folder.join("link"), folder.join(remains));
         fs::create_dir(folder.join("data")).unwrap();
+        #[cfg(unix)]
         std::os::unix::fs::symlink("data", &link).unwrap();
         assert_eq!(incomplete_restore(&link), None);
         // An interrupted deletion of the remains can leave any of their files.

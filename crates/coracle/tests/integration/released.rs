@@ -132,7 +132,7 @@ async fn data_of_the_old_format_is_not_replaced_while_it_cannot_be_read() {
         assert!(error.contains(name), "{error}");
     };
     fs::rename(state.join("db"), &away).unwrap();
-    refused("state/db").await;
+    refused(&format!("state{}db", std::path::MAIN_SEPARATOR)).await;
     fs::rename(&away, state.join("db")).unwrap();
     #[cfg(unix)]
     {

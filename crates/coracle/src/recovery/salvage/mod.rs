@@ -9,14 +9,17 @@ mod logs;
 use std::{
     cmp::Reverse,
     collections::BTreeSet,
-    fs::{File, TryLockError},
+    fs::File,
     path::{Path, PathBuf},
 };
 
 use coracle_core::{ClusterFormat, ClusterId, Index, NodeId};
 use coracle_level::internal::{Losses, PartialState};
 use coracle_node::recorded_machine;
-use coracle_storage::{MachineKind, StorageError, files::identity};
+use coracle_storage::{
+    MachineKind, StorageError,
+    files::{self, identity},
+};
 use coracle_storage_file::{Layout, inspect};
 
 use self::{
@@ -124,7 +127,7 @@ impl Salvage {
 impl Sources {
     fn add(&mut self, directory: &Path, needs_cluster: bool) -> Result<(), RecoveryError> {
         let place = || directory.display().to_string();
-        self.locks.extend(lock(directory)?);
+        self.locks.extend(files::lock_shared(directory)?);
         let identity = self.unless_damaged(Layout::of(directory).and_then(|_| identity::read(directory)))?.flatten();
         if identity.is_none() && !directory.join("log").is_dir() {
             return Err(RecoveryError::NoNode { place: place() });
@@ -178,16 +181,6 @@ impl Sources {
             }
             result => result.map(Some),
         }
-    }
-}
-
-/// Takes a shared lock. Unlike a node's lock, it does not write to the file.
-fn lock(directory: &Path) -> Result<Option<File>, StorageError> {
-    let Ok(file) = File::open(directory.join("lock")) else { return Ok(None) };
-    match file.try_lock_shared() {
-        Err(TryLockError::WouldBlock) => Err(StorageError::Locked { place: directory.display().to_string() }),
-        // A read-only or foreign file system may have no locks, and then runs no node either.
-        _ => Ok(Some(file)),
     }
 }
 
