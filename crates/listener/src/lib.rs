@@ -50,8 +50,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Returns the operating system's error, for example if the address is in use.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // A restarted node needs its port while old connections are still in TIME_WAIT.
-    socket.set_reuseaddr(true)?;
+    // A restarted node needs its port while old connections are still in TIME_WAIT. Windows allows that anyway, and
+    // there the option would let two listeners bind the same port.
+    socket.set_reuseaddr(cfg!(not(windows)))?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }

@@ -156,9 +156,17 @@ async fn full_port_rejects_a_bounded_number_of_clients_and_drains_the_others() {
     tokio::join!(serve(listener, &slots, admit, reject, async { stopped.await.unwrap() }), clients);
 }
 
-#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn port_in_use_is_rejected() {
+    let first = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    assert_eq!(bind(first.local_addr().unwrap()).unwrap_err().kind(), std::io::ErrorKind::AddrInUse);
+}
+
 #[tokio::test]
 async fn many_clients_connect_before_the_first_is_accepted() {
+    if cfg!(not(target_os = "linux")) {
+        return coracle_test_scope::skip("linux", "the test reads the backlog limit from /proc");
+    }
     let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
     let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let mut clients = Vec::new();

@@ -118,9 +118,9 @@ mod tests {
 
     #[test]
     fn lines_beyond_the_limit_are_suppressed_and_counted() {
-        let limit = LogLimit::new(2, Duration::from_secs(3600));
+        let mut limit = LogLimit::new(2, Duration::from_secs(3600));
         assert_eq!([limit.permit(), limit.permit(), limit.permit()], [Some(0), Some(0), None]);
-        limit.state.lock().since = Instant::now().checked_sub(Duration::from_secs(3601)).unwrap();
+        limit.interval = Duration::ZERO;
         assert_eq!(limit.permit(), Some(1));
     }
 }

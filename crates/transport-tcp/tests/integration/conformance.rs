@@ -107,6 +107,9 @@ impl Factory for Unix {
 
 #[tokio::test]
 async fn unix_sockets_pass() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "the test uses Unix sockets");
+    }
     let unix = Unix { directory: tempfile::tempdir().unwrap(), next: AtomicU64::new(1) };
     let report = conformance::transport(unix).await;
     assert!(report.passed.len() >= 25, "{report:?}");
@@ -114,6 +117,9 @@ async fn unix_sockets_pass() {
 
 #[tokio::test]
 async fn unix_sockets_carry_many_groups() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "the test uses Unix sockets");
+    }
     let unix = Unix { directory: tempfile::tempdir().unwrap(), next: AtomicU64::new(1) };
     assert_eq!(conformance::many_groups(unix).await.skipped, ["scale::a_backlog_does_not_hold_up_other_groups"]);
 }

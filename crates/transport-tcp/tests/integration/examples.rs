@@ -6,7 +6,7 @@ use std::{env, process::Command};
 fn encoding_example_measures_each_message() {
     // `cargo test` has built the example next to this test.
     let test = env::current_exe().unwrap();
-    let example = test.ancestors().nth(2).unwrap().join("examples/encoding");
+    let example = test.ancestors().nth(2).unwrap().join("examples/encoding").with_extension(env::consts::EXE_EXTENSION);
     assert!(
         example.exists(),
         "{} is not built: run `cargo build -p coracle-transport-tcp --examples`",

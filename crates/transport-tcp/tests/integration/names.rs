@@ -156,7 +156,8 @@ async fn a_process_listens_where_no_other_one_has_its_port() {
     let listen = async || TcpTransport::with_resolver(options(), resolver.clone()).listen(&own, host.clone()).await;
     let listener = listen().await.unwrap();
     let refused = listen().await.unwrap_err().to_string();
-    assert!(refused.contains("in use"), "{refused}");
+    let in_use = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap_err().to_string();
+    assert!(refused.contains(&in_use), "{refused}");
     drop((other, listener));
 }
 

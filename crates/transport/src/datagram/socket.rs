@@ -89,9 +89,17 @@ impl<D: Datagrams> Socket<D> {
     pub(super) async fn receive(self) {
         /// Backoff after an error, which may persist.
         const PAUSE: Duration = Duration::from_millis(100);
+        /// Number of consecutive resets that cause no backoff. Windows reports one for each UDP datagram sent to a
+        /// closed port, and a stopped peer must not delay the others.
+        const RESETS_MAX: u32 = if cfg!(windows) { 1024 } else { 0 };
+        let mut resets_left = RESETS_MAX;
         loop {
             match self.datagrams.receive().await {
                 Ok((from, bytes)) => self.handle(from, &bytes),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset && resets_left > 0 => {
+                    resets_left -= 1;
+                    continue;
+                }
                 Err(error) => {
                     if let Some(suppressed) = self.shared.log.permit() {
                         tracing::warn!(%error, suppressed, "could not receive a datagram");
@@ -99,6 +107,7 @@ impl<D: Datagrams> Socket<D> {
                     sleep(PAUSE).await;
                 }
             }
+            resets_left = RESETS_MAX;
         }
     }
 

@@ -321,3 +321,29 @@ async fn udp_passes() {
     let report = conformance::transport(Loopback).await;
     assert!(report.passed.len() >= 25, "{report:?}");
 }
+
+/// A socket whose every receive fails with a reset. It reports the time of each call.
+struct Resetting(mpsc::UnboundedSender<tokio::time::Instant>);
+
+impl Datagrams for Resetting {
+    async fn send(&self, _: &str, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+
+    async fn receive(&self) -> io::Result<(String, Vec<u8>)> {
+        self.0.send(tokio::time::Instant::now()).map_err(io::Error::other)?;
+        Err(io::ErrorKind::ConnectionReset.into())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn resets_on_windows_cause_a_backoff_only_if_they_persist() {
+    let (sender, mut calls) = mpsc::unbounded_channel();
+    let _transport = DatagramTransport::new(Resetting(sender));
+    let first = calls.recv().await.unwrap();
+    let mut immediate_retries = 0;
+    while calls.recv().await == Some(first) {
+        immediate_retries += 1;
+    }
+    assert_eq!(immediate_retries > 100, cfg!(windows), "{immediate_retries}");
+}
