@@ -1,5 +1,4 @@
 //! Counts the threads of a process with many groups. It has a process of its own, since other tests start threads, too.
-#![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 #[path = "integration/common/mod.rs"]
@@ -56,6 +55,9 @@ fn threads() -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_groups_share_at_most_seven_threads() {
+    if cfg!(not(target_os = "linux")) {
+        return coracle_test_scope::skip("linux", "the test counts threads in /proc");
+    }
     let options = ProcessOptions::new("test", vec![Address::memory(1)]);
     let transport = Arc::new(MemoryNetwork::new().transport());
     let process = Groups::open(options, stores(1).remove(0), transport).await.unwrap();

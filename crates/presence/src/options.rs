@@ -86,10 +86,7 @@ impl Options {
 
 /// Returns the host name, or `localhost` if the system has none.
 fn host_name() -> String {
-    #[cfg(unix)]
-    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    #[cfg(not(unix))]
-    let name = env::var("COMPUTERNAME").unwrap_or_default();
+    let name = gethostname::gethostname().to_string_lossy().into_owned();
     if name.is_empty() { "localhost".to_owned() } else { name }
 }
 

@@ -11,7 +11,12 @@ use std::process::Command;
 fn example_with_websocket_servers_succeeds() {
     // `cargo test` has built the example next to this test.
     let test = std::env::current_exe().unwrap();
-    let example = test.ancestors().nth(2).unwrap().join("examples/websocket_servers");
+    let example = test
+        .ancestors()
+        .nth(2)
+        .unwrap()
+        .join("examples/websocket_servers")
+        .with_extension(std::env::consts::EXE_EXTENSION);
     assert!(example.exists(), "{} is not built: run `cargo build -p coracle-presence --examples`", example.display());
     let output = Command::new(example).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);

@@ -111,7 +111,12 @@ fn server(node: &Node, text: &mut Text<'_>) {
     text.field("os", format_args!("{} {}", env::consts::OS, env::consts::ARCH));
     text.field("arch_bits", usize::BITS);
     text.field("monotonic_clock", "POSIX clock_gettime");
-    text.field("multiplexing_api", if cfg!(target_os = "linux") { "epoll" } else { "kqueue" });
+    let multiplexing_api = match env::consts::OS {
+        "linux" => "epoll",
+        "windows" => "iocp",
+        _ => "kqueue",
+    };
+    text.field("multiplexing_api", multiplexing_api);
     text.field("atomicvar_api", "rust-std");
     text.field("gcc_version", "0.0.0");
     text.field("process_id", std::process::id());

@@ -14,6 +14,6 @@ pub fn is_valid(name: &str) -> bool {
 
 /// Returns the default name: the host name, without any characters that are invalid in a name.
 pub fn of_host() -> String {
-    let name = rustix::system::uname().nodename().to_string_lossy().replace(|c| !is_allowed(c), "");
+    let name = gethostname::gethostname().to_string_lossy().replace(|c| !is_allowed(c), "");
     if is_valid(&name) { name } else { "localhost".to_owned() }
 }

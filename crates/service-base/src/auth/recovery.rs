@@ -3,10 +3,11 @@
 //! `coracle user recover` writes a token's hash to a node's data directory. The node then accepts user changes from a
 //! client with that token. Anyone with access to the directory can already read and modify the data.
 
+#[cfg(unix)]
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::{
     fs,
     io::{self, Write},
-    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -55,14 +56,17 @@ impl RecoveryToken {
 }
 
 /// Writes a file for the user who owns `identity`. The command often runs under sudo, while the node runs unprivileged.
+#[cfg_attr(not(unix), expect(unused_variables, reason = "the file inherits the directory's access control list"))]
 fn write_for_node(path: &Path, hash: &str, identity: &Path) -> io::Result<()> {
     // An existing file would keep its permissions. If it cannot be removed, creating it fails.
     let _ = fs::remove_file(path);
     let mut file = files::private_file().create_new(true).open(path)?;
     file.write_all(hash.as_bytes())?;
     // Only root can change a file's owner. A random token's hash is safe for others to read.
+    #[cfg(unix)]
     fchown(&file, Some(fs::metadata(identity)?.uid()), None)
-        .or_else(|_| file.set_permissions(fs::Permissions::from_mode(0o644)))
+        .or_else(|_| file.set_permissions(fs::Permissions::from_mode(0o644)))?;
+    Ok(())
 }
 
 impl Drop for RecoveryToken {

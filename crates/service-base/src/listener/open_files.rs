@@ -1,5 +1,6 @@
 //! Divides the process's file descriptors between the node and its clients.
 
+#[cfg(unix)]
 use rustix::process::{Resource, getrlimit};
 
 /// Lowest useful connection limit.
@@ -14,7 +15,10 @@ const HANDSHAKES_PER_ADDRESS: usize = 64;
 
 /// Returns the soft limit on open files, if there is one.
 pub fn limit() -> Option<usize> {
-    getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok())
+    #[cfg(unix)]
+    return getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+    #[cfg(not(unix))]
+    return None;
 }
 
 /// Returns the number of descriptors that clients must leave to a node with this many peer addresses.
