@@ -164,9 +164,7 @@ async fn port_in_use_is_rejected() {
 
 #[tokio::test]
 async fn many_clients_connect_before_the_first_is_accepted() {
-    if cfg!(not(target_os = "linux")) {
-        return coracle_test_scope::skip("linux", "the test reads the backlog limit from /proc");
-    }
+    coracle_test_scope::require!(coracle_test_scope::is_linux("the test reads the backlog limit from /proc"));
     let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
     let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let mut clients = Vec::new();

@@ -55,9 +55,7 @@ fn threads() -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_groups_share_at_most_seven_threads() {
-    if cfg!(not(target_os = "linux")) {
-        return coracle_test_scope::skip("linux", "the test counts threads in /proc");
-    }
+    coracle_test_scope::require!(coracle_test_scope::is_linux("the test counts threads in /proc"));
     let options = ProcessOptions::new("test", vec![Address::memory(1)]);
     let transport = Arc::new(MemoryNetwork::new().transport());
     let process = Groups::open(options, stores(1).remove(0), transport).await.unwrap();

@@ -1,7 +1,9 @@
 //! Servers for tests, and a client that shows replies as text.
 
 use std::{
+    io,
     net::SocketAddr,
+    path::Path,
     process::{Child, Command, Stdio},
     sync::Arc,
     time::Duration,
@@ -13,7 +15,7 @@ use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
-    net::{TcpListener, TcpStream, UnixStream},
+    net::{TcpListener, TcpStream},
     time::{sleep, timeout},
 };
 
@@ -136,7 +138,7 @@ impl RedisServer {
         let socket = self.directory.path().join("socket");
         let connected = async {
             loop {
-                match UnixStream::connect(&socket).await {
+                match connect_unix(&socket).await {
                     Ok(stream) => break stream,
                     Err(_) => sleep(Duration::from_millis(2)).await,
                 }
@@ -144,6 +146,17 @@ impl RedisServer {
         };
         Client::new(timeout(DEADLINE, connected).await.expect("the Redis server does not listen"))
     }
+}
+
+#[cfg(unix)]
+async fn connect_unix(socket: &Path) -> io::Result<tokio::net::UnixStream> {
+    tokio::net::UnixStream::connect(socket).await
+}
+
+/// Fails on Windows, where tests skip earlier because Redis does not run there.
+#[cfg(not(unix))]
+async fn connect_unix(_: &Path) -> io::Result<TcpStream> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 impl Drop for RedisServer {

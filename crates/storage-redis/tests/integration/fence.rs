@@ -133,9 +133,9 @@ fn lost_connections_do_not_shorten_takeover() {
     write(&second, 2);
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn namespace_is_free_as_soon_as_its_holder_on_this_machine_has_ended() {
+    require!(coracle_test_scope::is_linux("open stores are marked with abstract sockets"));
     require!(has_redis());
     let server = Server::start();
     let (store, proxy) = open_through_proxy(&server, "p", Duration::from_secs(1_000));

@@ -101,9 +101,7 @@ mod tests {
 
     #[test]
     fn tmpfs_survives_only_process_crash() {
-        if cfg!(not(target_os = "linux")) {
-            return coracle_test_scope::skip("linux", "the test uses /dev/shm");
-        }
+        coracle_test_scope::require!(coracle_test_scope::is_linux("the test uses /dev/shm"));
         assert_eq!(durability(Path::new("/dev/shm")).unwrap(), Durability::ProcessCrash);
     }
 

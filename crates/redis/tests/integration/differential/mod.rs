@@ -2,6 +2,7 @@
 //!
 //! Each round has a seed of its own, and starts with empty databases. `CORACLE_TEST_FACTOR` multiplies the number of
 //! rounds, and `CORACLE_SEED` sets the first seed.
+#![cfg(unix)]
 
 mod value;
 
