@@ -9,6 +9,7 @@ mod cluster;
 mod compat;
 mod debian;
 mod dist;
+mod emulate;
 mod examples;
 mod fuzz;
 mod lint;
@@ -78,6 +79,8 @@ enum Task {
     /// Uses your rustup targets, and zig or a GCC cross compiler for C code. micromamba installs whatever is missing
     /// from conda-forge into ~/.cache/coracle/toolchains, or into the folder in CORACLE_TOOLCHAINS.
     CheckPlatforms(platforms::Options),
+    /// Run library tests for Windows under Wine, or for Arm under QEMU, and open their data directories on Linux
+    Emulate(emulate::Options),
     /// Print the path of a Redis server for tests, downloading one if necessary
     Redis,
     /// Print the path of a released binary for tests, building it in target/released if necessary
@@ -154,6 +157,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Dist(options) => dist::run(&options)?,
         Task::CheckAlone(options) => alone::run(&options)?,
         Task::CheckPlatforms(options) => platforms::run(&options)?,
+        Task::Emulate(options) => println!("== {}", emulate::run(&options)?),
         Task::Redis => redis::run()?,
         Task::Released { version } => println!("{}", version.binary()?.display()),
         Task::Semver(options) => semver::run(&options)?,

@@ -16,7 +16,9 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::{
-    alone, examples,
+    alone,
+    emulate::{self, System},
+    examples,
     platforms::Platform,
     process::{build_binary, builder, cargo, root, shown, stdout_of, step},
     redis,
@@ -68,6 +70,10 @@ enum Stage {
     LinuxArm,
     /// The workspace, built with the oldest supported Rust version (not timed)
     MinimumRust,
+    /// Library tests for Windows, under Wine (not timed)
+    Wine,
+    /// Library tests for Linux on Arm, under QEMU (not timed)
+    Qemu,
     /// The API documentation (not timed)
     Docs,
     /// The public API against every release (not timed)
@@ -244,6 +250,8 @@ impl Soak {
             Stage::Windows => Platform::Windows.check().map(passed),
             Stage::LinuxArm => Platform::LinuxArm.check().map(passed),
             Stage::MinimumRust => Platform::MinimumRust.check().map(passed),
+            Stage::Wine => emulate::run(&emulate::Options::new(System::Windows, &self.binary)),
+            Stage::Qemu => emulate::run(&emulate::Options::new(System::Arm, &self.binary)),
             Stage::Docs => {
                 let arguments = ["doc", "--locked", "--quiet", "--workspace", "--no-deps"];
                 step("documentation", cargo().args(arguments).env("RUSTDOCFLAGS", "-D warnings")).map(passed)
