@@ -22,7 +22,7 @@ fn value(key: usize) -> String {
 }
 
 async fn start(engine: &str, path: &Path) -> Node {
-    Node::builder().address("/memory/7191").storage(format!("{engine}:{}", path.display())).build().await.unwrap()
+    Node::builder().address("/memory/7387").storage(format!("{engine}:{}", path.display())).build().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -283,7 +283,7 @@ fn failed_sync_of_a_segment_stops_the_engine_before_it_commits() {
     disk.lock().failing_segments = true;
     kv.write(vec![put(key(0), vec![2; VALUE_BYTES])], Index(2)).unwrap();
     let error = kv.flush().unwrap_err().to_string();
-    assert!(error.contains("sync /simulated/state.redb.values/00000001.segment"), "{error}");
+    assert!(error.replace('\\', "/").contains("sync /simulated/state.redb.values/00000001.segment"), "{error}");
     disk.lock().failing_segments = false;
     assert!(kv.flush().is_err());
     drop((engine, kv));

@@ -1,6 +1,6 @@
 //! Runs the conformance suite of all stores on the sled store.
 
-use std::{fs, sync::Arc};
+use std::sync::Arc;
 
 use coracle_storage::{
     Result, Store,
@@ -35,7 +35,7 @@ impl Subject for Sled {
         // If the lock file named this process, opening would wait until the process has closed the store.
         // Windows does not allow this write, so the test waits there.
         #[cfg(unix)]
-        fs::write(self.dir.path().join("lock"), "1 1 other").expect("name another process");
+        std::fs::write(self.dir.path().join("lock"), "1 1 other").expect("name another process");
         let again = SledStore::open(self.dir.path(), SledOptions::default());
         Some(again.map(|store| Arc::new(store) as Arc<dyn Store>))
     }
