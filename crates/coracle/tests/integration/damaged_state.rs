@@ -35,6 +35,8 @@ async fn damaged_data_is_set_aside_and_recovered_from_a_snapshot() {
         db.put(format!("key-{number}"), format!("{number}")).await.unwrap();
     }
     third.shutdown().await;
+    // This waits until the node has closed its files.
+    drop(coracle::storage::files::lock(&path.join("2")).unwrap());
     let data = path.join("2/state.redb");
     let mut bytes = fs::read(&data).unwrap();
     bytes.iter_mut().take(8192).for_each(|byte| *byte = !*byte);

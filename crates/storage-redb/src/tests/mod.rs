@@ -162,6 +162,9 @@ fn background_flush_covers_earlier_batches_and_does_not_block_later_ones() {
 
 #[test]
 fn damaged_row_is_reported_and_the_database_is_only_opened_again_once_it_is_replaced() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "Windows does not let the test damage a locked file");
+    }
     let (_directory, path, engine) = new_engine();
     let kv = engine.kv(GROUP).unwrap();
     let value = b"a value that is easy to find in the file";

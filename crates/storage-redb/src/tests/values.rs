@@ -338,6 +338,9 @@ fn key_scan_reads_no_values() {
 
 #[test]
 fn start_of_a_large_value_is_verified_once_and_then_remembered() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "Windows does not let the test damage a locked file");
+    }
     let (_directory, path, engine) = filled_engine();
     let values = |keys: [&'static str; 2]| keys.into_iter().map(|key| put(key, key.repeat(300_000)));
     write(&*engine.kv(GROUP).unwrap(), values(["r", "u"]));

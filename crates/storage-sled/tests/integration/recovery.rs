@@ -47,6 +47,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 
 #[test]
 fn acknowledged_writes_survive_a_process_crash() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "on Windows, sled's lock prevents copying an open database");
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let live = dir.path().join("live");
     let store = open(&live).expect("open");
@@ -82,6 +85,9 @@ fn check_crashed(path: &Path, last: u64, flushed: Index) {
 
 #[test]
 fn c18_database_older_than_its_marks_is_damaged() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "on Windows, sled's lock prevents copying an open database");
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let (live, older) = (dir.path().join("live"), dir.path().join("older"));
     let store = open(&live).expect("open");
