@@ -15,7 +15,7 @@ use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use parking_lot::Mutex;
 
 use self::clusters::Appender;
-use super as files;
+use crate::files;
 
 mod clusters;
 #[cfg(feature = "fuzzing")]
