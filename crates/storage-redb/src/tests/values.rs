@@ -283,7 +283,7 @@ fn failed_sync_of_a_segment_stops_the_engine_before_it_commits() {
     disk.lock().failing_segments = true;
     kv.write(vec![put(key(0), vec![2; VALUE_BYTES])], Index(2)).unwrap();
     let error = kv.flush().unwrap_err().to_string();
-    assert!(error.contains("sync /simulated/state.redb.values/00000001.segment"), "{error}");
+    assert!(error.replace('\\', "/").contains("sync /simulated/state.redb.values/00000001.segment"), "{error}");
     disk.lock().failing_segments = false;
     assert!(kv.flush().is_err());
     drop((engine, kv));
@@ -338,6 +338,9 @@ fn key_scan_reads_no_values() {
 
 #[test]
 fn start_of_a_large_value_is_verified_once_and_then_remembered() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "Windows does not let the test damage a locked file");
+    }
     let (_directory, path, engine) = filled_engine();
     let values = |keys: [&'static str; 2]| keys.into_iter().map(|key| put(key, key.repeat(300_000)));
     write(&*engine.kv(GROUP).unwrap(), values(["r", "u"]));
@@ -436,12 +439,15 @@ fn crash_between_the_renames_deletes_no_values() {
 }
 
 #[test]
-#[cfg(unix)]
 fn linked_database_finds_its_values_next_to_the_link_or_the_file() {
+    if cfg!(not(unix)) {
+        return coracle_test_scope::skip("unix", "symbolic links require a privilege on Windows");
+    }
     let (_directory, path, engine) = filled_engine();
     drop(engine);
     let target = path.with_extension("moved");
     fs::rename(&path, &target).unwrap();
+    #[cfg(unix)]
     std::os::unix::fs::symlink(&target, &path).unwrap();
     assert_eq!(read(&path), [1; 5]);
     fs::rename(value_log::directory(&path), value_log::directory(&target)).unwrap();

@@ -1,6 +1,6 @@
 //! Runs the conformance suite of all stores on the sled store.
 
-use std::{fs, sync::Arc};
+use std::sync::Arc;
 
 use coracle_storage::{
     Result, Store,
@@ -33,7 +33,9 @@ impl Subject for Sled {
 
     fn open_again(&self) -> Option<Result<Arc<dyn Store>>> {
         // If the lock file named this process, opening would wait until the process has closed the store.
-        fs::write(self.dir.path().join("lock"), "1 1 other").expect("name another process");
+        // Windows does not allow this write, so the test waits there.
+        #[cfg(unix)]
+        std::fs::write(self.dir.path().join("lock"), "1 1 other").expect("name another process");
         let again = SledStore::open(self.dir.path(), SledOptions::default());
         Some(again.map(|store| Arc::new(store) as Arc<dyn Store>))
     }
