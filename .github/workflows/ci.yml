@@ -101,7 +101,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install stable --profile minimal && rustup default stable
-      - run: cargo test --locked --package coracle-sim --features bugs --test bugs --test schedules
+      - run: CORACLE_TEST_FULL=1 cargo test --locked --profile dev --package coracle-sim --features bugs --test bugs --test schedules
       - run: cargo xtask sim --server --bugs
 
   upgrade:
@@ -120,7 +120,7 @@ jobs:
           CORACLE_BIN_0_1_2=$(cargo xtask released 0.1.2 | tail -n 1)
           CORACLE_BIN_0_1_3=$(cargo xtask released 0.1.3 | tail -n 1)
           export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1 CORACLE_BIN_0_1_2 CORACLE_BIN_0_1_3
-          cargo test --locked --package coracle-tests --test integration -- _0_1_
+          CORACLE_TEST_FULL=1 cargo test --locked --package coracle-tests --test integration -- _0_1_
 
   compatibility:
     name: API and examples of released versions

@@ -23,6 +23,14 @@ pub fn quick_or_full<T>(quick: T, full: T) -> T {
     if is_full() { full } else { quick }
 }
 
+/// Returns whether this is a full run, and reports a skip if not.
+pub fn runs_long_tests() -> bool {
+    if !is_full() {
+        skip("--full", "long tests run with `cargo xtask test --full`, or with CORACLE_TEST_FULL=1");
+    }
+    is_full()
+}
+
 /// Reports that the current test, or a part of it, is skipped because `requirement` is missing.
 ///
 /// `cargo xtask test` counts these lines, and `--allow-skips` selects them by the requirement, which is one word.

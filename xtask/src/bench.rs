@@ -103,14 +103,19 @@ fn peers(args: &[OsString]) -> Vec<&str> {
 
 /// Returns the path of the installed etcd if it is recent enough, and downloads one otherwise.
 pub(crate) fn etcd() -> Result<PathBuf> {
-    let (minimum @ (major, minor), release) = ETCD_MIN;
-    let version = |path: &PathBuf| etcd_version(&stdout_of(Command::new(path).arg("--version")).ok()?);
-    if let Some(installed) = debian::installed("etcd").filter(|path| version(path) >= Some(minimum)) {
+    let ((major, minor), release) = ETCD_MIN;
+    if let Some(installed) = installed_etcd() {
         return Ok(installed);
     }
     let folder = debian::fetch_from(release, "etcd-server")
         .with_context(|| format!("could not download etcd; put etcd {major}.{minor} or later on the PATH"))?;
     Ok(debian::unpacked(&folder, "etcd")?.get_program().into())
+}
+
+/// Returns the installed etcd, if it is recent enough.
+pub(crate) fn installed_etcd() -> Option<PathBuf> {
+    let version = |path: &PathBuf| etcd_version(&stdout_of(Command::new(path).arg("--version")).ok()?);
+    debian::installed("etcd").filter(|path| version(path) >= Some(ETCD_MIN.0))
 }
 
 /// Parses the major and minor version from the output of `etcd --version`.

@@ -101,6 +101,7 @@ fn build_command(source: &Path) -> Result<Command> {
     build.current_dir(source).args(["build", "--locked", "--workspace", "--bin", "coracle", "--example", "empty"]);
     // Only intermediate files are shared, so `target/debug/coracle` remains the current version.
     build.env("CARGO_BUILD_BUILD_DIR", root().join("target")).arg("--target-dir").arg(source.join("target"));
+    build.args(["--config=profile.dev.debug=false", "--config=profile.dev.incremental=false"]);
     // `.ci/run` compiles with clippy. Neither lints nor the simulator's optimizations are worth their time here.
     build.env_remove("RUSTC_WRAPPER");
     for package in ["core", "replica"] {

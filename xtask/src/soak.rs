@@ -14,6 +14,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
+use coracle_test_scope::FULL_VARIABLE;
 
 use crate::{
     alone,
@@ -180,7 +181,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         println!("== {error:#}");
     }
     println!("== building all programs");
-    let built = test::build()?;
+    let built = test::build(test::FULL_PROFILE)?;
     let programs = built.binary.parent().context("the binary has no parent directory")?.to_owned();
     let mut soak = Soak {
         start: Instant::now(),
@@ -238,7 +239,7 @@ impl Soak {
             Stage::Sim => self.simulate(),
             Stage::CoreBugs => {
                 // A separate build: all other tests run without the `bugs` feature, as the product does.
-                let packages = ["test", "--package", "coracle-sim", "--package", alone::SHARED];
+                let packages = ["test", test::FULL_PROFILE, "--package", "coracle-sim", "--package", alone::SHARED];
                 let tests = ["--no-default-features", "--features", "bugs", "--test", "bugs", "--test", "schedules"];
                 step("deliberate bugs in the core", cargo().args(packages).args(tests)).map(passed)
             }
@@ -356,7 +357,7 @@ impl Soak {
         let suite = self.suites.iter().find(|suite| suite.name == name);
         let mut command = suite.with_context(|| format!("test binary {name} was not built"))?.process(&[]);
         command.arg(filter).args(arguments).env("CORACLE_BIN", &self.binary);
-        command.env(coracle_test_scope::FULL_VARIABLE, "1");
+        command.env(FULL_VARIABLE, "1");
         command.envs(self.released.iter().cloned());
         command.envs(numbers.iter().map(|(name, number)| (name, number.to_string())));
         let result = command.stdin(Stdio::null()).output().with_context(|| format!("could not run {name}"))?;
@@ -369,7 +370,9 @@ impl Soak {
                 |(name, value): (&OsStr, Option<&OsStr>)| Some(format!("{}={} ", name.display(), value?.display()));
             let variables: String =
                 command.get_envs().filter_map(assign).filter(|it| it.starts_with("CORACLE_")).collect();
-            bail!("a test failed; to reproduce: {variables}cargo test --package {package} -- {selection}");
+            bail!(
+                "a test failed; to reproduce: {FULL_VARIABLE}=1 {variables}cargo test --package {package} -- {selection}"
+            );
         }
         let Counts { passed, .. } = Counts::read(&output);
         if passed == 0 {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use coracle_test_scope::skip;
+use coracle_test_scope::{runs_long_tests, skip};
 
 /// Returns the output of a run that must succeed.
 fn simulate(args: &[&str]) -> String {
@@ -15,9 +15,13 @@ fn simulate(args: &[&str]) -> String {
 }
 
 #[test]
-fn seed_has_the_same_trace_in_every_process() {
+fn seed_passes_and_has_the_same_trace_in_every_process() {
     if !cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")) {
         return skip("linux", "the simulator replaces functions in 64-bit glibc");
+    }
+    if !runs_long_tests() {
+        assert!(simulate(&["--seed", "33"]).lines().count() > 500);
+        return;
     }
     // Both are quick, and together use every API and embedded groups.
     let traces = ["33", "80"].map(|seed| [(); 2].map(|()| simulate(&["--seed", seed])));

@@ -6,6 +6,7 @@
 use std::{fs, path::PathBuf};
 
 use coracle_sim::{Bug, Plan};
+use coracle_test_scope::{require, runs_long_tests};
 
 /// Number of seeds with which a schedule may show its bug. A change to the product changes the delays and other random
 /// details.
@@ -35,6 +36,7 @@ fn value<'a>(text: &'a str, name: &str) -> &'a str {
 
 #[test]
 fn recorded_schedules_fail_with_their_bug_and_pass_without_it() {
+    require!(runs_long_tests());
     let recorded = recorded();
     assert!(recorded.len() >= 10, "{} schedules", recorded.len());
     for (name, text) in recorded {

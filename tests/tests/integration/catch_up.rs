@@ -15,6 +15,7 @@ use coracle_tests::{
     cluster::Cluster,
     node::Node,
     proxy::Proxy,
+    scope::{require, runs_long_tests},
     wait::{eventually, eventually_correct},
 };
 
@@ -50,6 +51,7 @@ async fn write(level: Level, writer: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_under_load_despite_ten_cut_connections() {
+    require!(runs_long_tests());
     let proxy = Proxy::start();
     let arguments = ["--log-entries-max", "1000000", "--log-entries-kept", "10"];
     let mut cluster = Cluster::configured(3, &arguments, |nodes| {

@@ -20,6 +20,7 @@ use coracle_tests::{
     ledger::{self, Acknowledged, Ledger},
     node::NotReady,
     rng::SeededRng,
+    scope::{require, runs_long_tests},
     state,
     wait::TIMEOUT,
 };
@@ -232,6 +233,7 @@ async fn p07_flipped_bit_in_any_file_is_repaired_or_reported() {
 /// The node rebuilds its state from a snapshot and the log. If the snapshot is damaged, it gets the leader's (C7).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p07_flipped_bit_in_any_file_with_the_state_in_memory_is_repaired_or_reported() {
+    require!(runs_long_tests());
     flips("?state=memory").await;
 }
 

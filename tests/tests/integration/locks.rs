@@ -15,6 +15,7 @@ use coracle::{
 };
 use coracle_tests::{
     cluster::Cluster,
+    scope::{require, runs_long_tests},
     wait::{TIMEOUT, eventually, wait_until},
 };
 use tokio::time::timeout;
@@ -56,6 +57,7 @@ async fn contend(db: Level, client: usize, resource: Arc<Resource>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_clients_take_turns_while_leaders_are_killed() {
+    require!(runs_long_tests());
     let _crowd = crate::presence::CROWD.lock().await;
     let mut cluster = Cluster::start(&[]);
     let resource = Arc::new(Resource {

@@ -7,7 +7,9 @@
 
 mod clusters;
 
-use coracle_tests::{load::Load, state::State};
+use std::ops::Range;
+
+use coracle_tests::{load::Load, scope::quick_or_full, state::State};
 
 use clusters::{STORAGES, TestCluster, Transport, in_process::InProcess, processes::Processes};
 
@@ -16,15 +18,18 @@ const KEYS: usize = 5;
 
 fn run(transport: Transport) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    // In a quick run, the transports share the storages among them.
+    let share = transport as usize % STORAGES.len();
+    let victims = quick_or_full(share..share + 1, 0..STORAGES.len());
     match transport {
-        Transport::Memory => runtime.block_on(async { crash_and_partition(InProcess::start().await).await }),
-        _ => runtime.block_on(async { crash_and_partition(Processes::start(transport)).await }),
+        Transport::Memory => runtime.block_on(async { crash_and_partition(InProcess::start().await, victims).await }),
+        _ => runtime.block_on(async { crash_and_partition(Processes::start(transport), victims).await }),
     }
 }
 
-async fn crash_and_partition(mut cluster: impl TestCluster) {
+async fn crash_and_partition(mut cluster: impl TestCluster, victims: Range<usize>) {
     let mut expected = State::new();
-    for node in 0..STORAGES.len() {
+    for node in victims.clone() {
         let load = lead(&cluster, node, "crashed").await;
         cluster.crash(node).await;
         load.wait_for_progress();
@@ -33,7 +38,7 @@ async fn crash_and_partition(mut cluster: impl TestCluster) {
         stop(load, &mut expected).await;
     }
     cluster.wait_for_voters();
-    for node in 0..STORAGES.len() {
+    for node in victims {
         let load = lead(&cluster, node, "isolated").await;
         cluster.isolate(node);
         load.wait_for_progress();

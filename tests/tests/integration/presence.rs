@@ -13,7 +13,7 @@ use coracle_tests::{
     cli::coracle,
     cluster::Cluster,
     redis::Redis,
-    scope::{has_redis, require},
+    scope::{has_redis, require, runs_long_tests},
     wait::TIMEOUT,
 };
 use coracle_wait::until;
@@ -230,6 +230,7 @@ fn observer_on_redis_keeps_the_timeout_of_the_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_of_50_killed_processes_is_reported_once_on_a_cluster() {
+    require!(runs_long_tests());
     let mut cluster = Cluster::start(&[]);
     let arguments = ["--endpoints".to_owned(), cluster.endpoints()];
     let store = Store::level(&Level::new(Arc::new(cluster.client(TIMEOUT))));

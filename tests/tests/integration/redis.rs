@@ -4,7 +4,7 @@ use coracle_tests::{
     cluster::Cluster,
     demo::WordCount,
     redis::Redis,
-    scope::{has_redis, require},
+    scope::{has_redis, require, runs_long_tests},
 };
 
 const WORDS: u64 = 1500;
@@ -48,6 +48,7 @@ fn word_count_is_exact_after_restarts_of_redis_servers() {
 
 #[test]
 fn node_whose_redis_server_lost_writes_stops_and_the_word_count_is_exact() {
+    require!(runs_long_tests());
     require!(has_redis());
     for is_leader in [false, true] {
         let (mut cluster, mut servers) = start(3);
@@ -71,6 +72,7 @@ fn node_whose_redis_server_lost_writes_stops_and_the_word_count_is_exact() {
 
 #[test]
 fn word_count_is_exact_after_restarts_of_a_shared_redis_server() {
+    require!(runs_long_tests());
     require!(has_redis());
     let (cluster, mut servers) = start(1);
     let words = WordCount::start(&cluster.endpoints(), WORDS);

@@ -15,7 +15,7 @@ use std::{
 use coracle_tests::{
     cluster::Cluster,
     inject,
-    scope::require,
+    scope::{quick_or_full, require, runs_long_tests},
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value, from_redis_value};
@@ -235,12 +235,13 @@ fn exercise(cluster: &mut Cluster, ports: &[(usize, String)], plan: &Plan) {
 #[test]
 fn c33_collections_are_exact_through_transfers_and_restarts() {
     let (mut cluster, addresses) = start(|_| {});
-    let plan = Plan { transfers: 40, restarts: 10, leaders: &[0, 1, 2] };
+    let plan = Plan { transfers: quick_or_full(8, 40), restarts: quick_or_full(2, 10), leaders: &[0, 1, 2] };
     exercise(&mut cluster, &Vec::from_iter(addresses.into_iter().enumerate()), &plan);
 }
 
 #[test]
 fn c33_collections_are_exact_if_the_leader_has_no_redis_port() {
+    require!(runs_long_tests());
     let (mut cluster, addresses) = start(|nodes| nodes[..2].iter_mut().for_each(|node| node.extra.clear()));
     let plan = Plan { transfers: 20, restarts: 5, leaders: &[0, 1] };
     exercise(&mut cluster, &vec![(2, addresses[2].clone()); 3], &plan);
@@ -248,6 +249,7 @@ fn c33_collections_are_exact_if_the_leader_has_no_redis_port() {
 
 #[test]
 fn c33_collections_are_exact_if_a_follower_applies_slowly() {
+    require!(runs_long_tests());
     require!(inject::can_attach());
     let (mut cluster, addresses) = start(|_| {});
     // A replica applies only the entries that it has synced.

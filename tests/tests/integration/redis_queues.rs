@@ -17,7 +17,7 @@ use std::{
 use coracle_tests::{
     cluster::Cluster,
     network::{Direction, Network},
-    scope::require,
+    scope::{quick_or_full, require},
     wait::{TIMEOUT, wait_until},
 };
 use redis::{Commands, Connection};
@@ -100,7 +100,7 @@ async fn workers_receive_each_job_once_while_leaders_fail() {
     require!(Network::can_isolate());
     let network = Network::default();
     let (mut cluster, addresses) = start_behind(&network);
-    let jobs = 2000 * factor();
+    let jobs = quick_or_full(400, 2000) * factor();
     let partition = |round: usize| round % 5 < 2;
     let faults = |round| [Fault::Kill, Fault::Restart].into_iter().chain(partition(round).then_some(Fault::Partition));
     let faults: Vec<Fault> = (0..factor()).flat_map(faults).collect();

@@ -17,6 +17,7 @@ use coracle_tests::{
     cluster::Cluster,
     ports,
     release::{V0_1_2, V0_1_3},
+    scope::is_full,
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value};
@@ -130,10 +131,15 @@ fn compare(mode: Mode, cases: &[Case]) -> Vec<String> {
 }
 
 fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
-    let modes = [(true, true), (false, false), (true, false), (false, true)];
-    let mut failures =
-        modes.map(|(has_history, is_full)| compare(Mode { has_history, is_full, is_held: false })).concat();
-    failures.extend(compare(Mode { has_history: true, is_full: false, is_held: true }));
+    let modes = [
+        Mode { has_history: true, is_full: true, is_held: false },
+        Mode { has_history: false, is_full: false, is_held: false },
+        Mode { has_history: true, is_full: false, is_held: false },
+        Mode { has_history: false, is_full: true, is_held: false },
+        Mode { has_history: true, is_full: false, is_held: true },
+    ];
+    let count = if is_long() || is_full() { modes.len() } else { 1 };
+    let failures: Vec<String> = modes.into_iter().take(count).flat_map(compare).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }
 

@@ -11,7 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_tests::{cluster::Cluster, load::Load, recorder::Recorder, rng::SeededRng, state};
+use coracle_tests::{
+    cluster::Cluster,
+    load::Load,
+    recorder::Recorder,
+    rng::SeededRng,
+    scope::{require, runs_long_tests},
+    state,
+};
 
 /// Duration in seconds, unless `CORACLE_RESILIENCE_SECONDS` sets another one. The four clusters together get a minute
 /// of kills.
@@ -161,6 +168,7 @@ async fn three_nodes_on_disk_survive_random_kills() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_nodes_on_disk_survive_random_kills() {
+    require!(runs_long_tests());
     survives_kills(5, false).await;
 }
 
@@ -171,5 +179,6 @@ async fn three_nodes_in_memory_survive_random_kills() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_nodes_in_memory_survive_random_kills() {
+    require!(runs_long_tests());
     survives_kills(5, true).await;
 }

@@ -2,6 +2,8 @@
 
 mod deadline;
 mod output;
+mod programs;
+mod progress;
 mod runner;
 mod skips;
 mod suite;
@@ -10,20 +12,21 @@ use std::{ffi::OsString, num::NonZero};
 
 use anyhow::{Context, Result};
 use clap::Args;
+use coracle_test_scope::FULL_VARIABLE;
 
 pub(crate) use self::{
     output::{Counts, failed},
     skips::skips,
-    suite::{Suite, build},
+    suite::{FULL_PROFILE, Suite, build},
 };
-use crate::{
-    process::{cargo, step},
-    redis, tools,
-};
+use crate::process::{cargo, step};
 
 /// Selects the tests.
 #[derive(Args)]
 pub(crate) struct Options {
+    /// Also run the long repetitions, and download the programs that tests compare with
+    #[arg(long)]
+    full: bool,
     /// Build the tests without running them
     #[arg(long)]
     no_run: bool,
@@ -39,28 +42,25 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    if cfg!(target_os = "linux")
-        && let Err(error) = tools::run()
-    {
-        // The tests that need these programs fail with the same reason.
-        println!("== {error:#}");
-    }
     println!("== building all tests");
-    let built = build()?;
+    let profile = if options.full { FULL_PROFILE } else { suite::QUICK_PROFILE };
+    let built = build(profile)?;
     if options.no_run {
         return Ok(());
     }
-    let server = redis::server()?;
-    println!("== CORACLE_BIN={}\n== {}={}", built.binary.display(), redis::SERVER_VARIABLE, server.display());
-    let etcd = crate::bench::etcd().inspect_err(|error| println!("== {error:#}"));
-    let mut variables = vec![("CORACLE_BIN", built.binary), (redis::SERVER_VARIABLE, server)];
-    variables.extend(etcd.map(|etcd| ("CORACLE_TEST_ETCD", etcd)));
+    let programs = if options.full { programs::download() } else { programs::installed() };
+    let mut variables = vec![("CORACLE_BIN", built.binary.into_os_string())];
+    variables.extend(programs.into_iter().map(|(name, path)| (name, path.into())));
+    variables.extend(options.full.then(|| (FULL_VARIABLE, "1".into())));
+    for (name, value) in &variables {
+        println!("== {name}={}", value.display());
+    }
     if !options.args.is_empty() {
         let mut command = cargo();
-        command.args(["test", "--workspace", "--no-fail-fast"]).args(&options.args).envs(variables);
+        command.args(["test", profile, "--workspace", "--no-fail-fast"]).args(&options.args).envs(variables);
         return step("selected tests", &mut command);
     }
     let mut suites = built.suites;
-    suites.push(Suite::command("doctests", &["test", "--workspace", "--doc"]));
+    suites.push(Suite::command("doctests", &["test", profile, "--workspace", "--doc"]));
     runner::run_all(suites, &variables, options.jobs.get(), options.allow_skips.as_deref()).context("tests failed")
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    path::PathBuf,
+    ffi::OsString,
     process::Stdio,
     thread,
     time::{Duration, Instant},
@@ -14,11 +14,12 @@ use parking_lot::Mutex;
 use super::{
     deadline::late_tests,
     output::{Counts, failed, panics},
-    skips::{Skip, skips},
+    progress::Progress,
+    skips::{Skip, by_requirement, skips},
     suite::Suite,
 };
 
-type Variables = [(&'static str, PathBuf)];
+type Variables = [(&'static str, OsString)];
 
 /// Result of one suite.
 struct Outcome {
@@ -40,7 +41,8 @@ pub(crate) fn run_all(
     jobs: usize,
     allowed: Option<&[String]>,
 ) -> Result<()> {
-    run_with(suites, jobs, allowed, |suite, only| run(suite, only, variables))
+    let progress = Progress::default();
+    progress.report_during(|| run_with(suites, jobs, allowed, |suite, only| run(suite, only, variables, &progress)))
 }
 
 fn run_with(
@@ -95,8 +97,10 @@ fn run_with(
         println!("UNSTABLE  {name}: missed a deadline under load, passed alone");
     }
     let skipped = skipped.into_inner();
+    for line in by_requirement(skipped.iter().map(|(_, skip)| skip)) {
+        println!("SKIPPED  {line}");
+    }
     for (suite, skip) in &skipped {
-        println!("SKIPPED  {suite}: {skip}");
         if allowed.is_some_and(|allowed| !allowed.contains(&skip.requirement)) {
             broken.push(format!("{suite}: skip not allowed: {skip}"));
         }
@@ -119,10 +123,10 @@ fn next(waiting: &Mutex<VecDeque<Suite>>) -> Option<Suite> {
     waiting.lock().pop_front()
 }
 
-fn run(suite: &Suite, only: &[String], variables: &Variables) -> Outcome {
+fn run(suite: &Suite, only: &[String], variables: &Variables, progress: &Progress) -> Outcome {
     let start = Instant::now();
     let mut command = suite.process(only);
-    let output = command.envs(variables.iter().cloned()).stdin(Stdio::null()).output();
+    let output = progress.output_of(&suite.name, command.envs(variables.iter().cloned()).stdin(Stdio::null()));
     let duration = start.elapsed();
     match output {
         Ok(output) => {

@@ -1,6 +1,9 @@
 //! Finds the tests that did not run, although the test harness reports success.
 
-use std::{collections::BTreeSet, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 /// A test that was skipped, entirely or in part.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +29,19 @@ pub(crate) fn skips(output: &str) -> BTreeSet<Skip> {
     output.lines().filter_map(parse).collect()
 }
 
+/// Returns one line for each requirement and reason.
+pub(super) fn by_requirement<'a>(skips: impl Iterator<Item = &'a Skip>) -> Vec<String> {
+    let mut groups = BTreeMap::<_, Vec<&Skip>>::new();
+    for skip in skips {
+        groups.entry((&skip.requirement, &skip.reason)).or_default().push(skip);
+    }
+    let lines = groups.into_iter().map(|((requirement, reason), skips)| match skips[..] {
+        [skip] => skip.to_string(),
+        _ => format!("{} tests need {requirement}: {reason}", skips.len()),
+    });
+    lines.collect()
+}
+
 fn reported(line: &str) -> Option<(&str, &str, &str)> {
     let text = line.strip_prefix("skipped: ")?;
     let parts = text.split_once(" needs ").and_then(|(test, rest)| Some((test, rest.split_once(": ")?)));
@@ -42,6 +58,13 @@ fn ignored(line: &str) -> Option<(&str, &str, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn skips_with_the_same_reason_share_a_line() {
+        let found =
+            skips("skipped: a needs go: missing\nskipped: b needs mounts: denied\nskipped: c needs go: missing");
+        assert_eq!(by_requirement(found.iter()), ["2 tests need go: missing", "b needs mounts: denied"]);
+    }
 
     #[test]
     fn reported_malformed_and_ignored_skips_are_found_once() {

@@ -36,10 +36,15 @@ pub(crate) struct Built {
     pub(crate) binary: PathBuf,
 }
 
+/// Cargo's option for the quick tests, which leaves the simulators unoptimized.
+pub(super) const QUICK_PROFILE: &str = "--profile=test";
+/// Cargo's option for the long tests.
+pub(crate) const FULL_PROFILE: &str = "--profile=dev";
+
 /// Builds all tests of the workspace, and those of the benchmarks, which are not members.
-pub(crate) fn build() -> Result<Built> {
-    let mut messages = messages_of(cargo().args(["test", "--workspace", "--no-run"]))?;
-    messages.extend(messages_of(cargo().args(["test", "--package", "coracle-bench", "--no-run"]))?);
+pub(crate) fn build(profile: &str) -> Result<Built> {
+    let mut messages = messages_of(cargo().args(["test", profile, "--workspace", "--no-run"]))?;
+    messages.extend(messages_of(cargo().args(["test", profile, "--package", "coracle-bench", "--no-run"]))?);
     let binary = messages.iter().find_map(|message| executable(message, "coracle", "bin", false));
     let binary = binary.context("cargo built no binary `coracle`")?;
     let mut suites: Vec<Suite> = messages.iter().filter_map(suite).collect();

@@ -15,6 +15,7 @@ use coracle_etcd::{
     Client,
     pb::{self, compare::TargetUnion, request_op::Request, response_op::Response},
 };
+use coracle_test_scope::quick_or_full;
 use fastrand::Rng;
 use tempfile::TempDir;
 use tokio::time::{interval, timeout};
@@ -275,7 +276,9 @@ async fn random_requests_behave_as_on_etcd() {
         side.revisions.push(put(&side.client, "first", "").await.unwrap());
         compact(&side.client, side.revisions[0]).await.unwrap();
     }
-    for seed in (variable("CORACLE_TEST_SEED", 0)..).take(2000 * variable("CORACLE_TEST_FACTOR", 1) as usize) {
+    for seed in (variable("CORACLE_TEST_SEED", 0)..)
+        .take(quick_or_full(200, 2000) * variable("CORACLE_TEST_FACTOR", 1) as usize)
+    {
         let describe = |status: Status| (status.code(), status.message().to_owned());
         let ours = sides[0].step(seed).await.map_err(describe);
         assert_eq!(ours, sides[1].step(seed).await.map_err(describe), "seed {seed}");

@@ -11,6 +11,7 @@ use coracle_kv::{
     store::{WriteRequest, WriteResponse},
 };
 use coracle_level::MemoryKv;
+use coracle_test_scope::quick_or_full;
 use fastrand::Rng;
 
 use super::{Invocation, Outcome};
@@ -219,7 +220,7 @@ async fn c34_forged_rank_index_fails_quickly() {
 
 #[tokio::test(start_paused = true)]
 async fn c33_unsettled_and_packed_collections_give_the_same_replies_and_leave_no_rows() {
-    let seeds = std::env::var("PROPTEST_CASES").map_or(3, |cases| cases.parse().unwrap());
+    let seeds = std::env::var("PROPTEST_CASES").map_or(quick_or_full(1, 3), |cases| cases.parse().unwrap());
     for seed in 0..seeds {
         for family in [LISTS, SORTED_SETS, NAMES, HASHES, SETS, STREAMS] {
             compare(family, seed).await;

@@ -192,6 +192,7 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     use coracle_core::Rng;
+    use coracle_test_scope::{require, runs_long_tests};
 
     use super::*;
     use crate::{Bug, FaultMix, Invariant, Nodes, Options};
@@ -218,6 +219,7 @@ mod tests {
 
     #[test]
     fn unnecessary_faults_and_nodes_are_removed() {
+        require!(runs_long_tests());
         // Some runs need all of their nodes, because removing one changes what the others draw.
         let smaller = |plan: Plan| plan.minimise(&mut |_| true).map(|smaller| (plan, smaller));
         let mut all = failing().take(8).filter_map(smaller);

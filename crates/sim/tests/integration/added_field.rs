@@ -10,6 +10,7 @@ use coracle_sim::{
     Failure, FaultMix, Invariant, Nodes, Options, Plan, run_with,
     typed::{Completed, TypedWorkload},
 };
+use coracle_test_scope::{require, runs_long_tests};
 use coracle_typed::{
     ApplyContext, Typed, TypedMachine,
     internal::{Encoding, Link},
@@ -137,6 +138,7 @@ fn upgrade(accepted: Index) -> Result<usize, Box<Failure>> {
 
 #[test]
 fn c20_replica_that_ignores_an_added_field_recovers_it_after_its_upgrade() {
+    require!(runs_long_tests());
     let held = upgrade(Index::ZERO).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(held >= 5, "only {held} replicas have held their log");
 }

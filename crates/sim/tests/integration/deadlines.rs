@@ -9,6 +9,7 @@ use coracle_level::{
     wire::encode_update,
 };
 use coracle_sim::{Bug, Failure, Invariant, Options, Report, SimpleWorkload, run_with};
+use coracle_test_scope::{require, runs_long_tests};
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<Report, Box<Failure>> {
     let grant = |rng: &mut Rng| {
@@ -22,6 +23,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Report, Box<Failure>> {
 
 #[test]
 fn c27_deadlines_of_an_idle_group_are_neither_early_nor_late() {
+    require!(runs_long_tests());
     let reports = (0..60).map(|seed| run(seed, None).unwrap_or_else(|failure| panic!("{failure}")));
     let inherited = |report: Report| report.milestones.of("a new leader inherited time that was not in the log");
     assert!(reports.map(inherited).sum::<u64>() > 10);

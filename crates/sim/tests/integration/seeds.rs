@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use coracle_sim::{Bug, FaultMix, Invariant, Nodes, Options, Plan, Report, run_seed};
+use coracle_test_scope::{is_full, quick_or_full, require, runs_long_tests};
+
+/// Seeds for each setting in a quick run. They check the invariants, but are too few to reach every milestone.
+const QUICK_SEEDS: u64 = 2;
 
 fn options(nodes: Nodes) -> Options {
     Options { nodes, faults: FaultMix::Swarm, duration: Duration::from_secs(20), ..Options::default() }
@@ -10,6 +14,7 @@ fn options(nodes: Nodes) -> Options {
 
 #[test]
 fn forty_seeds_hold_every_invariant() {
+    require!(runs_long_tests());
     let mut sum = Report::default();
     for seed in 0..40 {
         match run_seed(seed, &options(Nodes::Mixed)) {
@@ -31,7 +36,7 @@ fn forty_seeds_hold_every_invariant() {
 fn check_setting(setting: &str, milestone: &str) {
     let mut sum = Report::default();
     let factor = std::env::var("CORACLE_TEST_FACTOR").map_or(1, |factor| factor.parse().unwrap());
-    for seed in 0..200 * factor {
+    for seed in 0..quick_or_full(QUICK_SEEDS, 200) * factor {
         // A rare milestone may need more seeds.
         if seed >= 20 * factor && sum.milestones.of(milestone) > 0 {
             break;
@@ -45,7 +50,7 @@ fn check_setting(setting: &str, milestone: &str) {
             Err(failure) => panic!("{failure}"),
         }
     }
-    assert!(sum.milestones.of(milestone) > 0, "{sum}");
+    assert!(!is_full() || sum.milestones.of(milestone) > 0, "{sum}");
 }
 
 #[test]
@@ -72,6 +77,7 @@ fn c31_states_that_are_damaged_at_run_time_hold_every_invariant() {
 /// operator.
 #[test]
 fn c29_periodic_comparison_finds_and_repairs_a_diverged_replica() {
+    require!(runs_long_tests());
     let mut sum = Report::default();
     let factor = std::env::var("CORACLE_TEST_FACTOR").map_or(1, |factor| factor.parse().unwrap());
     for seed in 0..20 * factor {
@@ -87,12 +93,12 @@ fn c29_periodic_comparison_finds_and_repairs_a_diverged_replica() {
 /// Runs seeds with a setting that not every seed draws. All must pass, and together they must reach the milestones.
 fn check_feature(setting: &str, seeds: u64, milestones: &[&str]) {
     let mut sum = Report::default();
-    for seed in 0..seeds {
+    for seed in 0..quick_or_full(QUICK_SEEDS, seeds) {
         let plan = format!("{}{setting} = true\n", Plan::draw(seed, &options(Nodes::Mixed)));
         sum.add(&plan.parse::<Plan>().unwrap().run().unwrap_or_else(|failure| panic!("{failure}")));
     }
     for milestone in milestones {
-        assert!(sum.milestones.of(milestone) > 0, "{milestone}: {sum}");
+        assert!(!is_full() || sum.milestones.of(milestone) > 0, "{milestone}: {sum}");
     }
 }
 
@@ -128,6 +134,7 @@ fn c32_delayed_messages_of_deleted_replicas_hold_every_invariant() {
 /// Seeds that have found a bug. They stop reproducing it when a random number is drawn differently.
 #[test]
 fn seeds_that_have_failed_before_hold_every_invariant() {
+    require!(runs_long_tests());
     for seed in [36, 5004, 5046, 5255, 5550, 6249, 201_885] {
         let later =
             ["comparisons", "hibernation", "priorities", "rejoins"].map(|it| format!("shape.has_{it} = false\n"));
@@ -177,16 +184,19 @@ fn acknowledgement_before_the_write_is_durable_is_found() {
 
 #[test]
 fn c26_log_with_a_later_format_than_its_disk_is_found() {
+    require!(runs_long_tests());
     assert_eq!(caught(Bug::FormatNotRaised, 30), Invariant::StateMachineSafety);
 }
 
 #[test]
 fn c26_snapshot_with_a_later_format_than_its_disk_is_found() {
+    require!(runs_long_tests());
     assert_eq!(caught(Bug::SnapshotFormatNotRaised, 300), Invariant::StateMachineSafety);
 }
 
 #[test]
 fn c26_groups_upgrade_their_format_while_faults_happen() {
+    require!(runs_long_tests());
     let reports =
         (0..20).map(|seed| run_seed(seed, &options(Nodes::Mixed)).unwrap_or_else(|failure| panic!("{failure}")));
     let switched = reports.map(|report| report.milestones.of("the group switched its cluster format")).sum::<u64>();
@@ -195,6 +205,7 @@ fn c26_groups_upgrade_their_format_while_faults_happen() {
 
 #[test]
 fn commands_applied_twice_are_found() {
+    require!(runs_long_tests());
     assert_eq!(caught(Bug::SkipSessionCheck, 30), Invariant::ExactlyOnce);
 }
 
@@ -205,6 +216,7 @@ fn forgotten_vote_is_found() {
 
 #[test]
 fn lost_log_entries_are_found() {
+    require!(runs_long_tests());
     caught(Bug::TruncateLog, 30);
 }
 
@@ -215,23 +227,27 @@ fn stale_reads_are_found() {
 
 #[test]
 fn stale_reads_are_found_by_the_history_alone() {
+    require!(runs_long_tests());
     let options = Options { history_only: true, ..options(Nodes::Mixed) };
     assert_eq!(caught_with(Bug::StaleRead, 30, &options), Invariant::Linearizability);
 }
 
 #[test]
 fn commands_applied_twice_are_found_by_the_history_alone() {
+    require!(runs_long_tests());
     let options = Options { history_only: true, ..options(Nodes::Mixed) };
     assert_eq!(caught_with(Bug::SkipSessionCheck, 60, &options), Invariant::Linearizability);
 }
 
 #[test]
 fn state_that_differs_from_the_others_is_found() {
+    require!(runs_long_tests());
     caught(Bug::SkipEntry, 30);
 }
 
 #[test]
 fn bugs_of_conditions_expiry_pins_and_watches_are_found() {
+    require!(runs_long_tests());
     for bug in [Bug::ConditionCheckedEarly, Bug::WatchLosesChanges] {
         assert_eq!(caught(bug, 100), Invariant::Model, "{bug}");
     }
@@ -244,6 +260,7 @@ fn bugs_of_conditions_expiry_pins_and_watches_are_found() {
 
 #[test]
 fn bugs_of_compaction_counts_and_progress_are_found() {
+    require!(runs_long_tests());
     for bug in [Bug::CountIgnoresRevision, Bug::ProgressOvertakesChanges] {
         assert_eq!(caught(bug, 30), Invariant::Model, "{bug}");
     }

@@ -17,6 +17,7 @@ use coracle_sim::{
     typed::{Completed, TypedWorkload},
 };
 use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
+use coracle_test_scope::{require, runs_long_tests};
 use coracle_typed::{ApplyContext, Typed, TypedMachine, wire::Command};
 use serde::{Deserialize, Serialize};
 
@@ -176,6 +177,7 @@ fn upgrade<S: StateMachine + 'static>(tamper: fn(Box<dyn StateMachine>) -> S) ->
 
 #[test]
 fn c20_rolling_upgrade_stops_no_node() {
+    require!(runs_long_tests());
     let untouched =
         |machine| Tampered { machine, rewrite: |command| command.encode(), loses_replies: false, hides_hash: false };
     let report = run(20, || upgrade(untouched)).unwrap_or_else(|failure| panic!("{failure}"));
@@ -204,6 +206,7 @@ fn c20_simulator_finds_a_new_command_that_claims_the_old_version() {
 
 #[test]
 fn c20_early_migration_happens_once_and_stops_no_node() {
+    require!(runs_long_tests());
     let early = || {
         TypedWorkload::<New>::new(|| Typed::new(New::default()).migrate_early(), |rng| NewCommand::Add(rng.below(100)))
             .upgrading_from(|| Typed::new(Old::default()))
@@ -215,6 +218,7 @@ fn c20_early_migration_happens_once_and_stops_no_node() {
 /// The entries that store the initial state race with commands, snapshots and each other.
 #[test]
 fn c20_storing_the_initial_state_never_undoes_a_command() {
+    require!(runs_long_tests());
     let durable = || counting(|| Typed::new(Counter::default()).durable_initial_state());
     run(20, durable).unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -222,6 +226,7 @@ fn c20_storing_the_initial_state_never_undoes_a_command() {
 /// Only some processes have the option. The simulator compares the states whenever a replica serves them.
 #[test]
 fn c20_replicas_converge_after_some_of_them_skip_an_entry() {
+    require!(runs_long_tests());
     let skipping = || {
         let opened = Cell::new(0);
         let open = move || match opened.replace(opened.get() + 1) % 3 {

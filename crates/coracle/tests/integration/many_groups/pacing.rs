@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use coracle_test_scope::{require, runs_long_tests};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
@@ -39,6 +40,7 @@ async fn groups_without_a_quorum_take_turns_until_it_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn a_group_whose_peer_returns_with_an_older_log_skips_the_queue() {
+    require!(runs_long_tests());
     let mut processes = Processes::open(3).await;
     processes.create(MANY).await;
     // Only the first process has the whole log of these groups, so the second cannot lead them.
@@ -59,6 +61,7 @@ async fn a_group_whose_peer_returns_with_an_older_log_skips_the_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn groups_that_lose_their_quorum_do_not_delay_a_failover() {
+    require!(runs_long_tests());
     let processes = Processes::open(4).await;
     let create = async |numbers: RangeInclusive<u64>, members: [usize; 3]| {
         let peers = members.map(|at| format!("/memory/{}", at + 1));

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use coracle_test_scope::quick_or_full;
 use proptest::{collection::vec, prelude::*};
 
 use super::{limits::membership, *};
@@ -199,6 +200,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(quick_or_full(32, 256)))]
+
     #[test]
     fn history_matches_the_model_across_compactions_restarts_and_snapshots(
         actions in vec((action(), range_query()), 1..25),

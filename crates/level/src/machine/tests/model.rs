@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_storage::SnapshotSource;
+use coracle_test_scope::quick_or_full;
 use proptest::{prelude::*, sample::Index as Pick};
 
 use super::{support::Recording, *};
@@ -439,7 +440,11 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: quick_or_full(32, 256),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn c22_state_machine_agrees_with_the_model(

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use coracle_storage::SnapshotSource;
+use coracle_test_scope::quick_or_full;
 use futures_util::{FutureExt, StreamExt};
 use proptest::{prelude::*, sample::Index as Pick};
 
@@ -376,7 +377,11 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: quick_or_full(32, 256),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn updates_expiry_pins_and_watches_agree_with_the_model(

@@ -1,6 +1,7 @@
 use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
 
 use coracle_level::procedure::ELEMENTS;
+use coracle_test_scope::{require, runs_long_tests};
 
 use super::*;
 use crate::{FaultMix, LevelWorkload, Options, run_with};
@@ -12,6 +13,7 @@ fn variant(value: &dyn fmt::Debug) -> String {
 
 #[test]
 fn clients_cause_every_kind_of_result_and_change() {
+    require!(runs_long_tests());
     let options = Options { faults: FaultMix::Swarm, duration: Duration::from_secs(20), ..Options::default() };
     let mut found = BTreeSet::new();
     for seed in 0..30 {

@@ -1,5 +1,6 @@
 //! Compares a machine that hides nearly every cleared range with one that deletes each range at once.
 
+use coracle_test_scope::quick_or_full;
 use futures_util::{FutureExt, StreamExt};
 use proptest::{collection::vec, prelude::*, sample::Index as Pick, test_runner::RngSeed};
 
@@ -347,7 +348,12 @@ fn actions() -> impl Strategy<Value = Action> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: quick_or_full(32, 256),
+        failure_persistence: None,
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn hiding_a_range_looks_like_deleting_it(

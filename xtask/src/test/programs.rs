@@ -1,0 +1,27 @@
+//! Provides the programs of other projects that tests run.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+
+use crate::{bench, redis, tools};
+
+const ETCD_VARIABLE: &str = "CORACLE_TEST_ETCD";
+
+/// Returns the variables for installed programs that tests cannot find by themselves.
+pub(super) fn installed() -> Vec<(&'static str, PathBuf)> {
+    bench::installed_etcd().map(|etcd| (ETCD_VARIABLE, etcd)).into_iter().collect()
+}
+
+/// Downloads the missing programs, and returns their variables. Tests skip if a download fails.
+pub(super) fn download() -> Vec<(&'static str, PathBuf)> {
+    if cfg!(target_os = "linux") {
+        reported(tools::run());
+    }
+    let programs = [(redis::SERVER_VARIABLE, redis::server()), (ETCD_VARIABLE, bench::etcd())];
+    programs.into_iter().filter_map(|(variable, program)| Some((variable, reported(program)?))).collect()
+}
+
+fn reported<T>(result: Result<T>) -> Option<T> {
+    result.inspect_err(|error| println!("== {error:#}")).ok()
+}
