@@ -241,7 +241,8 @@ impl Soak {
                 // A separate build: all other tests run without the `bugs` feature, as the product does.
                 let packages = ["test", test::FULL_PROFILE, "--package", "coracle-sim", "--package", alone::SHARED];
                 let tests = ["--no-default-features", "--features", "bugs", "--test", "bugs", "--test", "schedules"];
-                step("deliberate bugs in the core", cargo().args(packages).args(tests)).map(passed)
+                step("deliberate bugs in the core", cargo().args(packages).args(tests).env(FULL_VARIABLE, "1"))
+                    .map(passed)
             }
             Stage::ServerBugs => {
                 step("deliberate bugs in the server", cargo().args(sim::RUN_SERVER_SIMULATOR).arg("--bugs")).map(passed)
