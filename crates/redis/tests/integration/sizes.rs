@@ -10,7 +10,6 @@ use coracle_level::{
     store::{Kv, WriteRequest},
 };
 use coracle_redis::check::check;
-use futures_util::StreamExt;
 use tokio::time::timeout;
 
 use crate::{
