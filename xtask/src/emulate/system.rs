@@ -32,6 +32,10 @@ impl System {
         }
     }
 
+    fn gcc(self) -> Result<&'static str> {
+        self.target().gcc.context("the target has no linker")
+    }
+
     fn emulator(self) -> &'static str {
         match self {
             Self::Windows => "wine",
@@ -51,7 +55,7 @@ impl System {
             Self::Windows => "wine wine64 gcc-mingw-w64-x86-64-win32",
             Self::Arm => "qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross",
         };
-        let gcc = self.target().gcc.context("the target has no linker")?;
+        let gcc = self.gcc()?;
         for program in [self.emulator(), gcc] {
             ensure!(installed(program).is_some(), "{program} is not installed (as root: apt-get install {packages})");
         }
@@ -76,7 +80,22 @@ impl System {
             flags.push("-Clink-arg=-Wl,--stack,1048576");
         }
         command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).args(["--tests", "--keep-going"]);
+        if command.get_args().any(|argument| argument == "-Zbuild-std") {
+            self.add_startup_objects(&mut command)?;
+        }
         Ok(command)
+    }
+
+    /// Provides two objects that rustc links into MinGW programs, but `-Zbuild-std` omits. They are empty on x86-64.
+    fn add_startup_objects(self, cargo: &mut Command) -> Result<()> {
+        for name in ["rsbegin.o", "rsend.o"] {
+            stdout_of(builder(self.gcc()?).args(["-c", "-xc", "/dev/null", "-o"]).arg(self.folder().join(name)))?;
+        }
+        // Only workspace members link programs.
+        let search = serde_json::json!(["-L", self.folder()]);
+        cargo.args(["-Zprofile-rustflags", "--config", &format!("profile.dev.rustflags={search}")]);
+        cargo.args(["--config", "profile.dev.package.'*'.rustflags=[]"]);
+        Ok(())
     }
 
     /// Returns a command that runs `program` under the emulator.
