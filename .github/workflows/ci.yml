@@ -23,6 +23,8 @@ jobs:
           fetch-depth: 0
       - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy && rustup default stable
       - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
+      # The tests with failing syncs attach strace to a running node.
+      - run: sudo sysctl kernel.yama.ptrace_scope=0
       - run: .ci/run
 
   macos:
@@ -47,8 +49,6 @@ jobs:
       run:
         shell: bash
     steps:
-      # Tests compare files byte for byte.
-      - run: git config --global core.autocrlf false
       - uses: actions/checkout@v6
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - name: Test the library and the tutorial
@@ -120,6 +120,7 @@ jobs:
           CORACLE_BIN_0_1_2=$(cargo xtask released 0.1.2 | tail -n 1)
           CORACLE_BIN_0_1_3=$(cargo xtask released 0.1.3 | tail -n 1)
           export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1 CORACLE_BIN_0_1_2 CORACLE_BIN_0_1_3
+          cargo xtask redis
           CORACLE_TEST_FULL=1 cargo test --locked --package coracle-tests --test integration -- _0_1_
 
   compatibility:

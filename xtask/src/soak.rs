@@ -176,7 +176,7 @@ struct Soak {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    // The tests that need these programs fail with the same reason.
+    // The stages that need these programs fail later.
     for error in [tools::run(), redis::server().map(drop)].into_iter().filter_map(Result::err) {
         println!("== {error:#}");
     }
@@ -372,7 +372,7 @@ impl Soak {
             let variables: String =
                 command.get_envs().filter_map(assign).filter(|it| it.starts_with("CORACLE_")).collect();
             bail!(
-                "a test failed; to reproduce: {FULL_VARIABLE}=1 {variables}cargo test --package {package} -- {selection}"
+                "a test failed; to reproduce: {variables}cargo test --profile dev --package {package} -- {selection}"
             );
         }
         let Counts { passed, .. } = Counts::read(&output);
@@ -380,6 +380,9 @@ impl Soak {
             bail!("no tests in {name} match {filter}");
         }
         let skipped = skips(&output);
+        if let Some(skip) = skipped.iter().find(|skip| ["redis", "strace"].contains(&skip.requirement.as_str())) {
+            bail!("{skip}");
+        }
         self.skipped.extend(skipped.iter().map(|skip| format!("{name}: {skip}")));
         Ok(passed.saturating_sub(skipped.len() as u64))
     }

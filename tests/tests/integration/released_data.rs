@@ -50,7 +50,7 @@ use coracle_tests::{
     ports,
     redis::Redis,
     release::{Release, V0_1_1, V0_1_2, V0_1_3},
-    scope::{has_redis, is_full},
+    scope::{has_redis, runs_long_tests},
     wait::TIMEOUT,
 };
 use tempfile::TempDir;
@@ -378,7 +378,7 @@ async fn check_fixture(release: Release, name: &str, folder: &Path) -> bool {
 }
 
 async fn check_archives(release: Release, names: &[&str]) {
-    let wanted = names.iter().filter(|name| is_full() || ["file-killed", "sled-killed"].contains(name));
+    let wanted = names.iter().filter(|name| ["file-killed", "sled-killed"].contains(name) || runs_long_tests());
     for name in wanted.filter(|name| **name != "redis" || has_redis()) {
         let has_tail = check_fixture(release, name, unpack(release, name).path()).await;
         let needs_tail = ["file-killed", "file-memory-killed"].contains(name);
@@ -411,7 +411,7 @@ async fn check_dumps(release: Release) {
 
 async fn check_fresh_data(release: Release, names: &[&str]) {
     let Some(binary) = release.binary() else { return };
-    for name in names {
+    for name in names.iter().filter(|name| **name != "redis" || has_redis()) {
         let folder = write_fixture(release, name, &binary).await;
         pack_on_request(release, name, folder.path());
         // On a busy machine, the release may have flushed its last writes before it was killed.

@@ -10,6 +10,7 @@ use coracle_level::{
     store::{Kv, WriteRequest},
 };
 use coracle_redis::check::check;
+use coracle_test_scope::{require, runs_long_tests};
 use tokio::time::timeout;
 
 use crate::{
@@ -83,6 +84,26 @@ async fn c33_trim_of_a_few_large_elements_leaves_their_rows_to_the_sweeper() {
     assert_eq!(client.ask("LLEN k").await, ":2");
     assert_eq!(db.prefix(CLAIMS).keys().collect_all().await.unwrap().len(), 1);
     assert_eq!(check(&db).await.unwrap().damaged, []);
+}
+
+#[tokio::test]
+async fn expired_fields_beyond_the_read_limit_are_purged() {
+    require!(runs_long_tests());
+    let (kv, mut client) = with_large_elements("HSET k #", 92).await;
+    client.ask(&format!("HPEXPIRE k 1 FIELDS 92 {}", numbers(92))).await;
+    start(kv).await;
+    client.ask_until("EXISTS k", ":0").await;
+}
+
+#[tokio::test]
+async fn c33_trim_beyond_the_read_limit_keeps_the_ttl() {
+    require!(runs_long_tests());
+    let (kv, mut client) = with_large_elements("RPUSH k", 92).await;
+    client.ask("EXPIRE k 9999").await;
+    assert_eq!(client.ask("LTRIM k 90 -1").await, "+OK");
+    assert_eq!(client.ask("LLEN k").await, ":2");
+    assert_eq!(client.ask("PERSIST k").await, ":1");
+    assert_eq!(check(&Level::new(kv)).await.unwrap().damaged, []);
 }
 
 #[tokio::test]
