@@ -5,22 +5,23 @@ use super::System;
 /// A package, and filters for its test names. Without filters, all its tests run.
 pub(super) type Selection = (&'static str, &'static [&'static str]);
 
+/// The conformance suites and the tests on real files. Random damage and simulated disks are too slow to emulate.
 const STORES: &[Selection] = &[
-    ("coracle-storage", &[]),
-    ("coracle-storage-file", &[]),
-    ("coracle-storage-memory", &[]),
-    ("coracle-storage-redb", &[]),
-    ("coracle-storage-sled", &[]),
+    ("coracle-storage", &["codec::", "files::"]),
+    ("coracle-storage-file", &["conformance::", "disk::", "golden::", "layout::", "segments::"]),
+    ("coracle-storage-memory", &["conformance::"]),
+    ("coracle-storage-redb", &["aside::", "conforms", "database_", "rename"]),
+    ("coracle-storage-sled", &["conformance::", "engine::", "recovery::"]),
 ];
 const WINDOWS: &[Selection] = &[
-    ("coracle", &[]),
-    ("coracle-listener", &[]),
-    ("coracle-transport", &[]),
-    ("coracle-transport-grpc", &[]),
-    ("coracle-transport-tcp", &[]),
+    ("coracle", &["damaged_state::", "portable::", "recovery::", "storage_url::", "tcp::"]),
+    ("coracle-listener", &["port_"]),
+    ("coracle-transport", &["resets_"]),
+    ("coracle-transport-grpc", &["conformance::"]),
+    ("coracle-transport-tcp", &["conformance::", "names::"]),
     ("coracle-tutorial", &[]),
 ];
-const ARM: &[Selection] = &[("coracle", &["conformance::", "portable::", "typed::"]), ("coracle-typed", &[])];
+const ARM: &[Selection] = &[("coracle", &["portable::", "typed::"]), ("coracle-typed", &[])];
 
 /// Returns the tests that run without `--all`.
 pub(super) fn default(system: System) -> Vec<Selection> {

@@ -186,6 +186,7 @@ fn open_deletes_unfinished_files() {
     fs::write(dir.path().join("0000000000000004.part"), b"kept").unwrap();
     let old = File::create(dir.path().join("0000000000000005.part")).unwrap();
     old.set_modified(SystemTime::now() - PART_AGE_MAX * 2).unwrap();
+    drop(old);
     let store = FileSnapshots::open(dir.path().to_owned()).unwrap();
     let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
     assert_eq!(left, ["0000000000000004.part"]);
