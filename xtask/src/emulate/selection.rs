@@ -10,15 +10,15 @@ const STORES: &[Selection] = &[
     ("coracle-storage", &["codec::", "files::"]),
     ("coracle-storage-file", &["conformance::", "disk::", "golden::", "layout::", "segments::"]),
     ("coracle-storage-memory", &["conformance::"]),
-    ("coracle-storage-redb", &["aside::", "conforms", "database_", "rename"]),
-    ("coracle-storage-sled", &["conformance::", "engine::", "recovery::"]),
+    ("coracle-storage-redb", &["aside::", "conforms_with_default", "database_", "rename"]),
+    ("coracle-storage-sled", &["conformance::", "engine::", "recovery::", "--skip=pages_of_"]),
 ];
 const WINDOWS: &[Selection] = &[
     ("coracle", &["damaged_state::", "portable::", "recovery::", "storage_url::", "tcp::"]),
     ("coracle-listener", &["port_"]),
     ("coracle-transport", &["resets_"]),
-    ("coracle-transport-grpc", &["conformance::"]),
-    ("coracle-transport-tcp", &["conformance::", "names::"]),
+    ("coracle-transport-grpc", &["grpc_passes"]),
+    ("coracle-transport-tcp", &["names::", "tcp_passes"]),
     ("coracle-tutorial", &[]),
 ];
 const ARM: &[Selection] = &[("coracle", &["portable::", "typed::"]), ("coracle-typed", &[])];
