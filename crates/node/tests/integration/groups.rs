@@ -325,12 +325,11 @@ async fn a_group_with_unfinished_writes_cannot_restart_in_the_same_process() {
     let node = start(&process, options(1, 1)).await.unwrap();
     propose(&node).await;
     stores[0].disk.set(Mode::Hangs);
-    let last = node.status().last_index;
     let proposal = tokio::spawn({
         let node = node.clone();
         async move { node.propose("x").await }
     });
-    until("the command is appended", || node.status().last_index > last).await;
+    until("the write hangs", || stores[0].disk.hanging.load(Ordering::SeqCst) > 0).await;
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
     proposal.await.unwrap().unwrap_err();
     let again = start(&process, options(1, 1)).await.unwrap_err();
