@@ -156,17 +156,17 @@ impl Kind {
         }
     }
 
-    fn count(self, threads: Threads, clients: usize, operations: usize) -> Result<Counted, Failure> {
+    fn count(self, runtime: &Runtime, clients: usize, operations: usize) -> Result<Counted, Failure> {
         match self {
-            Kind::Ours => count::<Ours>(threads, clients, operations),
+            Kind::Ours => count::<Ours>(runtime, clients, operations),
             #[cfg(feature = "typed")]
-            Kind::TypedInline => count::<TypedNodes<true, false>>(threads, clients, operations),
+            Kind::TypedInline => count::<TypedNodes<true, false>>(runtime, clients, operations),
             #[cfg(feature = "typed")]
-            Kind::TypedSessions => count::<TypedNodes<true, true>>(threads, clients, operations),
+            Kind::TypedSessions => count::<TypedNodes<true, true>>(runtime, clients, operations),
             #[cfg(feature = "typed")]
-            Kind::Typed => count::<TypedNodes<false, true>>(threads, clients, operations),
+            Kind::Typed => count::<TypedNodes<false, true>>(runtime, clients, operations),
             #[cfg(feature = "peers")]
-            Kind::OpenRaft => count::<OpenRaft>(threads, clients, operations),
+            Kind::OpenRaft => count::<OpenRaft>(runtime, clients, operations),
         }
     }
 }
@@ -280,7 +280,7 @@ fn load_rows(plan: &Plan, threads: Threads, clients: usize, progress: &mut Progr
     let mut counted = Vec::new();
     for kind in &plan.kinds {
         progress.step(kind.name(), clients)?;
-        counted.push(kind.count(threads, clients, plan.counted_operations)?);
+        counted.push(kind.count(&threads.runtime()?, clients, plan.counted_operations)?);
     }
     let mut timed = vec![Vec::new(); plan.kinds.len()];
     for _ in 0..plan.runs {
@@ -389,8 +389,7 @@ async fn run_client<S: Subject>(client: &S::Client, phase: &AtomicU8) -> Result<
 }
 
 /// Counts the allocations of all nodes and clients for each operation.
-fn count<S: Subject>(threads: Threads, clients: usize, operations: usize) -> Result<Counted, Failure> {
-    let runtime = threads.runtime()?;
+fn count<S: Subject>(runtime: &Runtime, clients: usize, operations: usize) -> Result<Counted, Failure> {
     let each = operations.div_ceil(clients);
     let subject = runtime.block_on(S::start(&SETTINGS))?;
     // Run once without counting, so that all buffers have reached their size.
@@ -417,13 +416,13 @@ async fn write_each<S: Subject>(subject: &S, clients: usize, each: usize) -> Res
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Counts the allocations of Coracle's nodes for each operation on one thread, for tests. All counts are zero unless
+/// Counts the allocations of Coracle's nodes for each operation on `runtime`, for tests. All counts are zero unless
 /// [`counting::Counting`] is the global allocator.
 ///
 /// # Errors
 /// If the nodes cannot be started.
-pub fn counted(clients: usize, operations: usize) -> Result<Counted, Failure> {
-    count::<Ours>(Threads::One, clients, operations)
+pub fn counted(runtime: &Runtime, clients: usize, operations: usize) -> Result<Counted, Failure> {
+    count::<Ours>(runtime, clients, operations)
 }
 
 /// A status line on the terminal.

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use coracle_bench::{counting::Counting, process};
+use tokio::runtime::Builder;
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
@@ -14,7 +15,9 @@ static ALLOCATOR: Counting = Counting;
 #[test]
 fn operations_need_few_allocations_in_three_nodes() {
     for (clients, allocations_max, bytes_max) in [(1, 7.0, 1200.0), (64, 1.6, 600.0)] {
-        let counted = process::counted(clients, 5_000).unwrap();
+        // Heartbeats allocate too, and a slow machine would send more of them per operation.
+        let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+        let counted = process::counted(&runtime, clients, 5_000).unwrap();
         assert!(counted.allocations > 0.0, "nothing was counted");
         let is_within = counted.allocations <= allocations_max && counted.bytes <= bytes_max;
         assert!(
