@@ -95,7 +95,8 @@ async fn c22_concurrent_increments_count_exactly_despite_lost_messages() {
     }
     sums.sort_unstable();
     assert_eq!(sums, (1..=1000).collect::<Vec<i64>>());
-    assert_eq!(Faulty::count(&kv.sessions), 1);
+    // A second session opens if 512 writes overtake a delayed one. A third would need over 1,024 writes.
+    assert!(Faulty::count(&kv.sessions) <= 2);
 }
 
 #[tokio::test]
