@@ -387,8 +387,11 @@ async fn thousands_of_unread_small_messages_keep_the_connection_open() {
         // The client then sends each message in its own frame.
         tokio::task::yield_now().await;
     }
-    gated.allow(CALLS as usize);
-    stream.answers(CALLS as usize).await;
+    // The client shares the server's thread, and would not see an answer until thousands of calls had run.
+    for _ in 0..CALLS / 500 {
+        gated.allow(500);
+        stream.answers(500).await;
+    }
 }
 
 #[tokio::test]
