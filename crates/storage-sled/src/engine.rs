@@ -58,11 +58,9 @@ impl Engine {
         let place = path.display().to_string();
         let db = open_database(path, options)?;
         make_sled_files_private(path);
-        if cfg!(not(target_os = "linux")) {
-            // sled never syncs this file. It accepts an empty one, but not the zeros that a power loss can leave.
-            let conf = path.join("conf");
-            files::open_for_sync(&conf).and_then(|file| file.sync_all()).map_err(files::io("sync", &conf))?;
-        }
+        // sled never syncs this file. It accepts an empty one, but not the zeros that a power loss can leave.
+        let conf = path.join("conf");
+        files::open_for_sync(&conf).and_then(|file| file.sync_all()).map_err(files::io("sync", &conf))?;
         let (syncing, stopped) = (Mutex::new(()), OnceLock::new());
         let engine = Engine { place, db, sync_file, syncing, stopped, lock: Arc::new(lock) };
         engine.sync()?;
