@@ -24,6 +24,8 @@ const OLD: &str = "state";
 pub(crate) const SLED_DATA: &str = "db";
 /// The data file in directory version 2.
 const NEW: &str = "state.redb";
+/// The data file's name after a crash in the middle of a defragmentation on Windows.
+const NEXT: &str = "state.redb.next";
 /// Marker file in the version 1 folder, written once its data has been copied.
 pub(crate) const MIGRATED: &str = "migrated";
 /// Name that the migrated folder is renamed to before it is deleted.
@@ -73,7 +75,12 @@ impl DirectoryState {
     /// Returns whether a directory has key-value data. A node whose state is in memory has none.
     pub(crate) fn exists(path: &Path) -> Result<bool> {
         let new = path.join(NEW);
-        Ok(files::exists(&new)? || files::exists(&RedbEngine::damaged_path(&new))? || is_sled(&path.join(OLD))?)
+        for file in [&new, &path.join(NEXT), &RedbEngine::damaged_path(&new)] {
+            if files::exists(file)? {
+                return Ok(true);
+            }
+        }
+        is_sled(&path.join(OLD))
     }
 
     fn open(&self) -> Result<Arc<dyn KvEngine>> {

@@ -3,13 +3,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
 use coracle::{
-    RecoveryError, StorageUrl,
+    RecoveryError, StoppedNode, StorageUrl, StoreOptions,
     internal::{Salvage, damaged_files},
     level::{
         KeyRange,
@@ -174,6 +174,22 @@ fn damaged_value_is_listed_unless_a_later_entry_or_a_matching_copy_has_it() {
     let later = [directory(folder.path().join("later"), &entries, 4, 4)];
     damage(&values(&later[0]), "marker-a");
     assert_eq!(salvage(&later, &keys(&snapshot(&entries)).0), Losses::default());
+}
+
+#[test]
+fn database_is_found_after_an_interrupted_replacement() {
+    let folder = tempfile::tempdir().unwrap();
+    let entries = first_entries();
+    let own = [directory(folder.path().join("own"), &entries, 4, 4)];
+    fs::rename(own[0].join("state.redb"), own[0].join("state.redb.next")).unwrap();
+    let expected = keys(&snapshot(&entries)).0;
+    assert_eq!(salvage(&own, &expected), Losses::default());
+
+    let url = StorageUrl::of_directory(&own[0]).unwrap();
+    let mut stopped = StoppedNode::open(&url, &StoreOptions::default()).unwrap();
+    let mut backup = Vec::new();
+    io::copy(&mut stopped.backup().unwrap(), &mut backup).unwrap();
+    assert_eq!(keys(&backup).0, expected);
 }
 
 #[test]

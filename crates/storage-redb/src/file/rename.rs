@@ -31,8 +31,15 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Cleans up after a crash that interrupted the replacement of the database at `path`.
+///
+/// This runs on every system, because the directory may have been copied from Windows.
 pub(crate) fn recover(path: &Path) -> Result<()> {
-    if cfg!(windows) && with_suffix(path, NEXT).exists() { finish_replacement(path) } else { Ok(()) }
+    if with_suffix(path, NEXT).exists() { finish_replacement(path) } else { Ok(()) }
+}
+
+/// Returns the database that `path` was about to replace, if any. The two share a value log.
+pub(crate) fn replacement_target(path: &Path) -> Option<PathBuf> {
+    path.as_os_str().as_encoded_bytes().ends_with(NEXT.as_bytes()).then(|| path.with_extension(""))
 }
 
 /// Moves a directory file by file. After a crash, each file is in one of the two directories.
@@ -121,7 +128,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             names.iter().for_each(|name| fs::write(dir.path().join(name), name).unwrap());
             let path = dir.path().join("db");
-            if cfg!(windows) { recover(&path) } else { finish_replacement(&path) }.unwrap();
+            recover(&path).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), names[0]);
             assert_eq!(FileSystem.list(dir.path()).unwrap(), [path]);
         }

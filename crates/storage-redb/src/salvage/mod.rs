@@ -92,7 +92,12 @@ impl StoredCommit {
     pub fn list(path: &Path, group: GroupId) -> Result<Vec<StoredCommit>> {
         let (pages, commits) = Pages::open(path)?;
         // A crash can leave the value log renamed without its database, and a link's value log is next to its target.
-        let names = [Some(path.to_owned()), Some(crate::engine::damaged_path(path)), fs::canonicalize(path).ok()];
+        let names = [
+            Some(path.to_owned()),
+            Some(crate::engine::damaged_path(path)),
+            fs::canonicalize(path).ok(),
+            crate::file::rename::replacement_target(path),
+        ];
         let values = names.iter().flatten().map(|name| value_log::directory(name)).collect();
         let files = Arc::new(Files { pages, place: path.display().to_string(), values });
         let commits =

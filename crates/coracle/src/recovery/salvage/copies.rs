@@ -70,13 +70,15 @@ pub(super) fn find(
     skipped: &mut Vec<String>,
 ) -> Result<Vec<StateCopy>, StorageError> {
     let mut copies = Vec::new();
-    let is_database =
-        |name: &str| matches!(name, "state.redb" | "state.redb.damaged") || name.starts_with("state.aside");
+    let is_database = |name: &str| {
+        matches!(name, "state.redb" | "state.redb.next" | "state.redb.damaged") || name.starts_with("state.aside")
+    };
     for path in list(directory, is_database)?.into_iter().rev() {
         match StoredCommit::list(&path, GROUP) {
             Ok(commits) => {
-                // Such a file is ahead of its log only if an earlier node left it in the directory.
-                let is_foreign = |applied| !path.ends_with("state.redb") && log_end.is_some_and(|end| applied > end);
+                let is_current = path.ends_with("state.redb") || path.ends_with("state.redb.next");
+                // Any other file is ahead of its log only if an earlier node left it in the directory.
+                let is_foreign = |applied| !is_current && log_end.is_some_and(|end| applied > end);
                 if commits.iter().any(|commit| is_foreign(commit.applied())) {
                     skipped.push(format!("{} is ahead of the log, and may belong to another cluster", path.display()));
                     continue;
