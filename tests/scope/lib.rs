@@ -14,21 +14,21 @@ pub use self::redis::{has_redis, has_redis_7_0, redis_server};
 pub const FULL_VARIABLE: &str = "CORACLE_TEST_FULL";
 
 /// Returns whether tests run their long repetitions, and may download other programs.
-pub fn is_full() -> bool {
+pub fn is_full_run() -> bool {
     env::var_os(FULL_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0")
 }
 
 /// Returns `full` in a full run, and `quick` otherwise.
 pub fn quick_or_full<T>(quick: T, full: T) -> T {
-    if is_full() { full } else { quick }
+    if is_full_run() { full } else { quick }
 }
 
 /// Returns whether this is a full run, and reports a skip if not.
 pub fn runs_long_tests() -> bool {
-    if !is_full() {
+    if !is_full_run() {
         skip("--full", "long tests run with `cargo xtask test --full`, or with CORACLE_TEST_FULL=1");
     }
-    is_full()
+    is_full_run()
 }
 
 /// Reports that the current test, or a part of it, is skipped because `requirement` is missing.

@@ -7,7 +7,7 @@ use std::{
     sync::OnceLock,
 };
 
-use crate::scope::{is_full, is_linux, skip};
+use crate::scope::{is_full_run, is_linux, skip};
 
 const FOLDERS: [&str; 4] = ["usr/bin", "usr/sbin", "bin", "sbin"];
 
@@ -20,7 +20,7 @@ pub fn command(name: &str) -> Result<Command, String> {
     if let Some(found) = installed(name).or_else(|| unpacked(name)) {
         return Ok(found);
     }
-    if !is_full() {
+    if !is_full_run() {
         return Err(format!("{name} is not installed; on Debian, `cargo xtask tools` downloads it"));
     }
     FETCHED.get_or_init(fetch).clone()?;

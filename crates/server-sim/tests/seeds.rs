@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use coracle_test_scope::{runs_long_tests, skip};
+use coracle_test_scope::{is_full_run, skip};
 
 /// Returns the output of a run that must succeed.
 fn simulate(args: &[&str]) -> String {
@@ -19,7 +19,7 @@ fn seed_passes_and_has_the_same_trace_in_every_process() {
     if !cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")) {
         return skip("linux", "the simulator replaces functions in 64-bit glibc");
     }
-    if !runs_long_tests() {
+    if !is_full_run() {
         assert!(simulate(&["--seed", "33"]).lines().count() > 500);
         return;
     }

@@ -13,7 +13,7 @@ use coracle_tests::{
     browser::Browser,
     cluster::Cluster,
     http,
-    scope::{is_full, is_linux, require, skip},
+    scope::{is_full_run, is_linux, require, skip},
     wait::wait_until,
 };
 use serde_json::json;
@@ -81,7 +81,7 @@ impl Drop for XtaskCluster {
 #[test]
 fn tour_and_all_buttons_of_the_dashboard_work() {
     require!(is_linux("the disk faults replace functions in glibc"));
-    if !is_full() {
+    if !is_full_run() {
         return skip("--full", "the test runs `cargo xtask cluster`, which may build and replaces target/cluster");
     }
     let browser = match Browser::start() {

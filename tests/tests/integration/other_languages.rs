@@ -9,7 +9,7 @@ use std::{
 
 use coracle_tests::{
     cluster::Cluster,
-    scope::{is_full, skip},
+    scope::{is_full_run, skip},
 };
 
 /// Language of the programs in a folder of `tests/clients`.
@@ -105,7 +105,7 @@ impl Language {
             if self.is_optional {
                 return Err(format!("{missing}; `cargo xtask clients --all` installs it"));
             }
-            if !is_full() {
+            if !is_full_run() {
                 return Err(format!("{missing}; `cargo xtask clients` installs the libraries"));
             }
             install();

@@ -17,7 +17,7 @@ use coracle_tests::{
     cluster::Cluster,
     ports,
     release::{V0_1_2, V0_1_3},
-    scope::is_full,
+    scope::is_full_run,
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value};
@@ -29,7 +29,7 @@ use super::redis_clients::connect_with_timeout;
 struct Mode {
     has_history: bool,
     /// Whether the data exceeds the quota and its margin.
-    is_full: bool,
+    is_full_run: bool,
     /// Whether the current version keeps the cluster format of 0.1.3.
     is_held: bool,
 }
@@ -132,13 +132,13 @@ fn compare(mode: Mode, cases: &[Case]) -> Vec<String> {
 
 fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
     let modes = [
-        Mode { has_history: true, is_full: true, is_held: false },
-        Mode { has_history: false, is_full: false, is_held: false },
-        Mode { has_history: true, is_full: false, is_held: false },
-        Mode { has_history: false, is_full: true, is_held: false },
-        Mode { has_history: true, is_full: false, is_held: true },
+        Mode { has_history: true, is_full_run: true, is_held: false },
+        Mode { has_history: false, is_full_run: false, is_held: false },
+        Mode { has_history: true, is_full_run: false, is_held: false },
+        Mode { has_history: false, is_full_run: true, is_held: false },
+        Mode { has_history: true, is_full_run: false, is_held: true },
     ];
-    let count = if is_long() || is_full() { modes.len() } else { 1 };
+    let count = if is_long() || is_full_run() { modes.len() } else { 1 };
     let failures: Vec<String> = modes.into_iter().take(count).flat_map(compare).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }

@@ -113,8 +113,7 @@ impl Suite {
         let output = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
         let has_passed = status.success() && output.contains("test result: ok");
         ensure!(has_passed, "{} failed with {status}:\n{}", self.name, tail(&path, 60));
-        // A skip may interrupt another test's result line.
-        let skipped = skips(&output.replace("skipped: ", "\nskipped: "));
+        let skipped = skips(&output);
         let passed = Counts::read(&output).passed.saturating_sub(skipped.len() as u64);
         println!("{:5} s  {}: {passed} passed", start.elapsed().as_secs(), self.name);
         skipped.iter().for_each(|skip| println!("SKIPPED  {skip}"));

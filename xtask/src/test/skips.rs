@@ -43,7 +43,8 @@ pub(super) fn by_requirement<'a>(skips: impl Iterator<Item = &'a Skip>) -> Vec<S
 }
 
 fn reported(line: &str) -> Option<(&str, &str, &str)> {
-    let text = line.strip_prefix("skipped: ")?;
+    // With one output file, a report may follow the start of a test's result line.
+    let (_, text) = line.split_once("skipped: ")?;
     let parts = text.split_once(" needs ").and_then(|(test, rest)| Some((test, rest.split_once(": ")?)));
     // A malformed line must not turn a skip into a pass.
     let (test, (requirement, reason)) = parts.unwrap_or(("a test", ("something", text)));
@@ -64,6 +65,12 @@ mod tests {
         let found =
             skips("skipped: a needs go: missing\nskipped: b needs mounts: denied\nskipped: c needs go: missing");
         assert_eq!(by_requirement(found.iter()), ["2 tests need go: missing", "b needs mounts: denied"]);
+    }
+
+    #[test]
+    fn skip_inside_a_result_line_is_found() {
+        let found = skips("test a ... skipped: a needs go: missing\nok\n");
+        assert_eq!(by_requirement(found.iter()), ["a needs go: missing"]);
     }
 
     #[test]
