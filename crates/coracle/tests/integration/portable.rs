@@ -57,3 +57,21 @@ async fn moved_directory_keeps_its_snapshot_log_and_values() {
         io::copy(&mut stopped.backup().unwrap(), &mut backup).unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offline_commands_finish_a_replacement_that_windows_left() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = start("file", folder.path()).await;
+    node.db().put("boat", value(KEYS)).await.unwrap();
+    node.shutdown().await;
+    drop(node);
+    let database = folder.path().join("state.redb");
+    files::rename(&database, &folder.path().join("state.redb.next")).unwrap();
+
+    let url = StorageUrl::of_directory(folder.path()).unwrap();
+    drop(StoppedNode::open(&url, &StoreOptions::default()).unwrap());
+    assert!(database.exists() && !folder.path().join("state.redb.next").exists());
+    let node = start("file", folder.path()).await;
+    assert_eq!(get(&node.db(), "boat").await, Some(value(KEYS)));
+    node.shutdown().await;
+}

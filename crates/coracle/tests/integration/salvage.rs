@@ -3,13 +3,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
 use coracle::{
-    RecoveryError, StoppedNode, StorageUrl, StoreOptions,
+    RecoveryError, StorageUrl,
     internal::{Salvage, damaged_files},
     level::{
         KeyRange,
@@ -184,12 +184,6 @@ fn database_is_found_after_an_interrupted_replacement() {
     fs::rename(own[0].join("state.redb"), own[0].join("state.redb.next")).unwrap();
     let expected = keys(&snapshot(&entries)).0;
     assert_eq!(salvage(&own, &expected), Losses::default());
-
-    let url = StorageUrl::of_directory(&own[0]).unwrap();
-    let mut stopped = StoppedNode::open(&url, &StoreOptions::default()).unwrap();
-    let mut backup = Vec::new();
-    io::copy(&mut stopped.backup().unwrap(), &mut backup).unwrap();
-    assert_eq!(keys(&backup).0, expected);
 }
 
 #[test]
