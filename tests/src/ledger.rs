@@ -18,6 +18,7 @@ use tokio::{task::JoinHandle, time::Instant};
 
 use crate::{
     cluster::Cluster,
+    scope::quick_or_full,
     state::{self, State},
     wait::{TIMEOUT, eventually},
 };
@@ -27,6 +28,7 @@ const WRITERS: usize = 2;
 const PROGRESS: usize = 10;
 /// Pause of a writer after each write. Without it, the state grows so fast that reading it takes most of a test's time.
 const PAUSE: Duration = Duration::from_millis(5);
+const QUICK_PAUSE: Duration = Duration::from_millis(50);
 
 /// Number of acknowledged transactions of each writer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +69,7 @@ async fn write(level: Level, writer: usize, acknowledged: Arc<AtomicUsize>, is_o
         let expected = i64::try_from(number + 1).unwrap();
         assert_eq!(committed.integers, [expected], "a write of writer {writer} was lost or took effect twice");
         acknowledged.store(number + 1, Ordering::SeqCst);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(quick_or_full(QUICK_PAUSE, PAUSE)).await;
     }
 }
 

@@ -12,10 +12,12 @@ use coracle::level::Level;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
-use crate::wait::eventually;
+use crate::{scope::is_full_run, wait::eventually};
 
 /// Number of further acknowledged writes that count as progress.
 const PROGRESS: usize = 20;
+/// Pause before each write in a quick run, so that a test that waits for a timeout does not keep a core busy.
+const QUICK_PAUSE: Duration = Duration::from_millis(25);
 
 /// Increments a counter in a session until it is stopped. Each reply has to be one more than the last, so that each
 /// increment takes effect exactly once.
@@ -39,6 +41,9 @@ impl Load {
         let task = tokio::spawn(async move {
             let (acknowledged, is_over, key) = load;
             while !is_over.load(Ordering::SeqCst) {
+                if !is_full_run() {
+                    tokio::time::sleep(QUICK_PAUSE).await;
+                }
                 let sum = level.increment(&key, 1).await.unwrap();
                 let mut times = lock(&acknowledged);
                 times.push(Instant::now());

@@ -8,6 +8,7 @@ use std::{
 
 use coracle_core::Rng;
 use coracle_fuzz::{TARGETS, Target, find};
+use coracle_test_scope::quick_or_full;
 
 /// Number of mutations for each target, unless `CORACLE_TEST_FACTOR` multiplies it.
 const MUTATIONS: u64 = 500;
@@ -51,7 +52,7 @@ fn every_target_passes_mutations_of_its_corpus() {
         let corpus = corpus(target);
         let mut rng = Rng::new(7);
         let mutations = if SLOW.contains(&target.name) { SLOW_MUTATIONS } else { MUTATIONS };
-        for round in 0..mutations * factor {
+        for round in 0..mutations * factor / quick_or_full(5, 1) {
             let (path, data) = &corpus[rng.below(corpus.len() as u64) as usize];
             let mutated = mutate(data, &mut rng);
             assert_passes(target, &format!("mutation {round} of {}", path.display()), &mutated);

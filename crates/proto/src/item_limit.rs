@@ -122,6 +122,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use bytes::Bytes;
+    use coracle_test_scope::quick_or_full;
     use tonic::Code;
 
     use super::*;
@@ -176,7 +177,7 @@ mod tests {
     fn malformed_requests_are_refused_before_their_items_are_decoded() {
         // A group, a length beyond the end, an endless key, a truncated number.
         for end in [&[0x0b][..], &[0x0a, 5, 0], &[0xff; 11], &[0x0d, 0, 0]] {
-            let bytes = [&items(1, 4 << 20)[..], end].concat();
+            let bytes = [&items(1, quick_or_full(2 * ITEMS_MAX, 4 << 20))[..], end].concat();
             assert_eq!(decode::<client::CommitRequest>(bytes.into()).unwrap_err().code(), Code::Internal, "{end:?}");
         }
     }

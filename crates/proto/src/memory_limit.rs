@@ -78,6 +78,7 @@ fn subtract(mut left: usize, bytes: &[u8], fields: &[Field]) -> Result<Option<us
 
 #[cfg(test)]
 mod tests {
+    use coracle_test_scope::quick_or_full;
     use prost::Message;
     use tonic::Code;
 
@@ -120,7 +121,7 @@ mod tests {
 
     #[test]
     fn millions_of_empty_items_are_not_decoded() {
-        for path in REPEATED {
+        for path in REPEATED.iter().step_by(quick_or_full(4, 1)) {
             let (last, outer) = path.split_last().unwrap();
             let items = |count: usize| nested(outer, field(*last, &[]).repeat(count));
             assert!(decoded(items(10)).is_ok(), "{path:?}");

@@ -123,6 +123,7 @@ fn escape(text: &[u8]) -> Option<u8> {
 
 #[cfg(test)]
 mod tests {
+    use coracle_test_scope::quick_or_full;
     use proptest::{
         collection::vec,
         prelude::*,
@@ -169,8 +170,10 @@ mod tests {
             "\\\\|x|\\\\x|5c|f|ff|\\\\xff|ä|\t|\n".prop_map(String::into_bytes)
         ];
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[7; 32]);
-        let mut runner =
-            TestRunner::new_with_rng(Config { cases: 5_000, failure_persistence: None, ..Config::default() }, rng);
+        let mut runner = TestRunner::new_with_rng(
+            Config { cases: quick_or_full(500, 5_000), failure_persistence: None, ..Config::default() },
+            rng,
+        );
         let pieces = vec(piece, 0..12).prop_map(|pieces| pieces.concat());
         let check = |original: Vec<u8>| {
             let line = line(&original);

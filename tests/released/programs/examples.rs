@@ -9,6 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coracle_test_scope::{require, runs_long_tests};
+
 #[path = "../examples/own_state_machine.rs"]
 mod own_state_machine;
 /// Runs by itself, since its `main` is a test here.
@@ -55,6 +57,7 @@ fn own_state_machine_is_replicated() {
 
 #[test]
 fn own_state_machine_passes_the_simulator() {
+    require!(runs_long_tests());
     own_state_machine::main();
 }
 

@@ -26,7 +26,7 @@ use coracle_tests::{
     cluster::Cluster,
     http,
     redis::Redis,
-    scope::{has_redis, require, runs_long_tests, skip},
+    scope::{has_redis, quick_or_full, require, runs_long_tests, skip},
     wait::eventually_correct,
 };
 use tokio::{
@@ -167,7 +167,7 @@ async fn c34_every_entry_runs_on_sled_redis_and_memory() {
         nodes[2].storage = Some("memory:".to_owned());
     });
     let site = Site::prepare(&cluster, scale).await;
-    for entry in entries(scale) {
+    for entry in entries(scale).into_iter().step_by(quick_or_full(10, 1)) {
         assert_eq!(probe(&site, &entry).await, Ok(()), "{entry}");
     }
     site.verify(&cluster);

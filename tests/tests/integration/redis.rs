@@ -31,6 +31,7 @@ fn restart(server: &mut Redis) {
 
 #[test]
 fn word_count_is_exact_after_restarts_of_redis_servers() {
+    require!(runs_long_tests());
     require!(has_redis());
     let (cluster, mut servers) = start(3);
     let words = WordCount::start(&cluster.endpoints(), WORDS);

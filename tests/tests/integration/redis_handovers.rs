@@ -235,7 +235,7 @@ fn exercise(cluster: &mut Cluster, ports: &[(usize, String)], plan: &Plan) {
 #[test]
 fn c33_collections_are_exact_through_transfers_and_restarts() {
     let (mut cluster, addresses) = start(|_| {});
-    let plan = Plan { transfers: quick_or_full(8, 40), restarts: quick_or_full(2, 10), leaders: &[0, 1, 2] };
+    let plan = Plan { transfers: quick_or_full(4, 40), restarts: quick_or_full(1, 10), leaders: &[0, 1, 2] };
     exercise(&mut cluster, &Vec::from_iter(addresses.into_iter().enumerate()), &plan);
 }
 

@@ -18,7 +18,7 @@ use coracle_tests::{
     cluster::Cluster,
     network::{Direction, Network},
     rng::SeededRng,
-    scope::require,
+    scope::{quick_or_full, require},
     wait::{eventually, wait_until},
 };
 use redis::{Connection, RedisResult, Value};
@@ -251,7 +251,7 @@ fn run_client(addresses: &[String], record: &Mutex<Record>, is_over: &AtomicBool
     let (mut addresses, mut connection) = (addresses.iter().cycle(), None);
     while !is_over.load(Ordering::Relaxed) {
         // Without pauses, the clients would take the processors from the nodes.
-        thread::sleep(Duration::from_millis(rng.below(8) as u64));
+        thread::sleep(Duration::from_millis(rng.below(quick_or_full(100, 8)) as u64));
         // A stopped node accepts connections but never answers the handshake, and all clients soon move there.
         let reconnect = || connect_with_timeout(addresses.next().unwrap(), DEADLINE);
         let Ok(mut connected) = connection.take().map_or_else(reconnect, Ok) else { continue };
@@ -311,7 +311,7 @@ async fn c23_procedures_are_strictly_serializable_under_kills_and_partitions() {
     };
     let clients: Vec<JoinHandle<()>> = (0..CLIENTS).map(&mut start).collect();
     let wait_for_progress = || {
-        let goal = record.lock().unwrap().answered + 100;
+        let goal = record.lock().unwrap().answered + quick_or_full(20, 100);
         let has_failed = || clients.iter().any(JoinHandle::is_finished);
         wait_until("the clients make progress", || record.lock().unwrap().answered >= goal || has_failed());
     };

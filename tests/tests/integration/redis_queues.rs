@@ -192,7 +192,7 @@ async fn pipelines_keep_their_order_while_links_stall() {
         wait_until("the pipeline continues", || pushed.load(Ordering::Relaxed) > before || producer.is_finished());
     };
     let directions = [Direction::Outgoing, Direction::Incoming, Direction::Both];
-    for direction in directions.into_iter().cycle().take(2 + factor() / 5) {
+    for direction in directions.into_iter().cycle().take(quick_or_full(1, 2) + factor() / 5) {
         make_victim_leader(&cluster);
         wait_for_progress();
         network.hold(cluster.nodes[1].peer_port, cluster.nodes[1].pid(), direction);

@@ -5,6 +5,7 @@ use std::{
     thread,
 };
 
+use coracle_tests::scope::quick_or_full;
 use coracle_tests::wait::wait_until;
 use redis::Commands;
 
@@ -63,7 +64,7 @@ fn master_that_stops_answers_every_pipeline_that_it_has_begun() {
     let (mut cluster, addresses) = start(|_| {});
     let (acknowledged, mut pipeline) = (AtomicU64::new(0), redis::pipe());
     (0..PIPELINE).for_each(|_| _ = pipeline.incr("counter", 1));
-    for _ in 0..4 {
+    for _ in 0..quick_or_full(1, 4) {
         let master = agreed_master(&addresses, &[0, 1, 2]);
         thread::scope(|scope| {
             for _ in 0..3 {

@@ -16,13 +16,14 @@ use coracle_tests::{
     load::Load,
     recorder::Recorder,
     rng::SeededRng,
-    scope::{require, runs_long_tests},
+    scope::{quick_or_full, require, runs_long_tests},
     state,
 };
 
 /// Duration in seconds, unless `CORACLE_RESILIENCE_SECONDS` sets another one. The four clusters together get a minute
 /// of kills.
 const SECONDS: u64 = 15;
+const QUICK_SECONDS: u64 = 3;
 /// Maximum time without an acknowledged write while a majority runs.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Maximum time beside other tests. They can keep the processors from the nodes and the client for seconds, so only a
@@ -119,7 +120,7 @@ impl Killer {
 async fn survives_kills(size: usize, is_in_memory: bool) {
     let (seconds, pause_max) = match env::var("CORACLE_RESILIENCE_SECONDS") {
         Ok(text) => (text.parse().expect("CORACLE_RESILIENCE_SECONDS is a number"), PAUSE_MAX),
-        Err(_) => (SECONDS, PAUSE_MAX_BESIDE_OTHERS),
+        Err(_) => (quick_or_full(QUICK_SECONDS, SECONDS), PAUSE_MAX_BESIDE_OTHERS),
     };
     let mut rng = SeededRng::from_env();
     let cluster = Cluster::configured(size, &LOG_LIMITS, |nodes| {

@@ -44,7 +44,7 @@ pub(super) fn by_requirement<'a>(skips: impl Iterator<Item = &'a Skip>) -> Vec<S
 
 fn reported(line: &str) -> Option<(&str, &str, &str)> {
     // With one output file, a report may follow the start of a test's result line.
-    let (_, text) = line.split_once("skipped: ")?;
+    let (_, text) = line.split_once("skipped: ").filter(|(start, _)| start.is_empty() || start.starts_with("test "))?;
     let parts = text.split_once(" needs ").and_then(|(test, rest)| Some((test, rest.split_once(": ")?)));
     // A malformed line must not turn a skip into a pass.
     let (test, (requirement, reason)) = parts.unwrap_or(("a test", ("something", text)));

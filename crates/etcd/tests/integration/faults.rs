@@ -10,6 +10,7 @@ use coracle_etcd::{
     Client,
     pb::{self, compare::TargetUnion, request_op::Request},
 };
+use coracle_test_scope::quick_or_full;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::task::yield_now;
@@ -104,7 +105,7 @@ async fn c22_increments_and_their_events_happen_once_and_in_order_under_faults()
         cluster.wait_until("the counter advances", async || shared.highest() >= goal).await;
     };
     let disturb = async {
-        for round in 0..6 {
+        for round in 0..quick_or_full(2, 6) {
             advance().await;
             let victim = cluster.leader().await;
             if round % 2 == 0 {

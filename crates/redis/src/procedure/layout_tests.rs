@@ -169,7 +169,7 @@ fn command(rng: &mut Rng, family: &str, id: &mut u32) -> String {
 async fn compare(family: &str, seed: u64) {
     let (old, new, mut rng, mut id) = (Store::new(false), Store::new(true), Rng::with_seed(seed), 0);
     let settled_percent = [0, 20, 70][seed as usize % 3];
-    for _ in 0..150 {
+    for _ in 0..quick_or_full(50, 150) {
         let len = if family == STREAMS { 8 } else { [1, 1, 4][rng.usize(..3)] };
         let commands: Vec<String> = (0..len).map(|_| command(&mut rng, family, &mut id)).collect();
         let (found, expected) = (new.run(&commands).await, old.run(&commands).await);

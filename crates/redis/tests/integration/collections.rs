@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use coracle_test_scope::quick_or_full;
 use proptest::prelude::*;
 use tokio::runtime::Builder;
 
@@ -216,7 +217,7 @@ impl SetCommand {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: quick_or_full(16, 64), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn lists_have_the_elements_of_a_deque(commands in prop::collection::vec((list_command(), any::<bool>()), 1..30)) {

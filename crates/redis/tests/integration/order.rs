@@ -4,6 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use coracle_level::{MemoryKv, ReadAt, Revision, store::Kv};
+use coracle_test_scope::quick_or_full;
 
 use crate::{
     common::{Client, start},
@@ -15,9 +16,10 @@ async fn pipelined_commands_take_effect_in_their_order() {
     let mut client = Client::connect(start(Arc::new(SlowStore::new(10_000))).await).await;
     let (mut requests, mut expected) = (String::new(), Vec::new());
     let (mut number, mut log) = (0, 0);
-    // All sequences of five commands, one after the other.
-    for sequence in 0..4_u32.pow(5) {
-        for place in 0..5 {
+    // All sequences of this length, one after the other.
+    let length = quick_or_full(3, 5);
+    for sequence in 0..4_u32.pow(length) {
+        for place in 0..length {
             let (request, reply) = match sequence / 4_u32.pow(place) % 4 {
                 0 => {
                     number += 1;

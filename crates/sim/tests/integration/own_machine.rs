@@ -9,6 +9,7 @@ use coracle_sim::{
     FaultMix, Invariant, Nodes, Operation, Options, Phase, Progress, Report, Request, Violation, Workload, run_with,
 };
 use coracle_storage::{InMemory, KvStore, Machine, StateMachine};
+use coracle_test_scope::quick_or_full;
 
 /// Set of numbers. A command adds a number, and the reply is the size of the set.
 #[derive(Default)]
@@ -108,11 +109,14 @@ fn machine_in_memory_keeps_its_acknowledged_commands() {
         ..Options::default()
     };
     let mut sum = Report::default();
-    for seed in 0..30 {
+    for seed in 0..quick_or_full(8, 30) {
         match run_with(seed, &options, &|_| Box::new(Adding::default())) {
             Ok(report) => sum.add(&report),
             Err(failure) => panic!("{failure}"),
         }
     }
-    assert!(sum.snapshots_taken > 0 && sum.snapshots_installed > 0 && sum.acknowledged > 500, "{sum}");
+    assert!(
+        sum.snapshots_taken > 0 && sum.snapshots_installed > 0 && sum.acknowledged > quick_or_full(100, 500),
+        "{sum}"
+    );
 }

@@ -147,7 +147,7 @@ fn seeds_that_have_failed_before_hold_every_invariant() {
 
 #[test]
 fn same_seed_gives_the_same_run() {
-    for seed in [1, 2, 3] {
+    for seed in 1..=quick_or_full(1, 3) {
         let options = options(Nodes::Exactly(3));
         let (first, second) = (run_seed(seed, &options).unwrap(), run_seed(seed, &options).unwrap());
         assert_eq!(first, second);

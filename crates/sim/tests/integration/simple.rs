@@ -8,12 +8,14 @@ use std::sync::{
 use bytes::Bytes;
 use coracle_sim::{FaultMix, Invariant, Options, SimpleWorkload, run_with};
 use coracle_storage::{InMemory, Machine};
+use coracle_test_scope::{require, runs_long_tests};
 
 #[path = "../../examples/own_state_machine.rs"]
 mod own_state_machine;
 
 #[test]
 fn example_runs_without_a_failure() {
+    require!(runs_long_tests());
     own_state_machine::main();
 }
 

@@ -17,7 +17,7 @@ use coracle_sim::{
     typed::{Completed, TypedWorkload},
 };
 use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
-use coracle_test_scope::{require, runs_long_tests};
+use coracle_test_scope::{quick_or_full, require, runs_long_tests};
 use coracle_typed::{ApplyContext, Typed, TypedMachine, wire::Command};
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,8 @@ fn counting<S: StateMachine + 'static>(open: impl Fn() -> S + 'static) -> TypedW
 
 #[test]
 fn c22_typed_commands_take_effect_once() {
-    let report = run(20, || counting(|| Typed::new(Counter::default()))).unwrap_or_else(|failure| panic!("{failure}"));
+    let report = run(quick_or_full(4, 20), || counting(|| Typed::new(Counter::default())))
+        .unwrap_or_else(|failure| panic!("{failure}"));
     assert!(report.answered_from_session > 0 && report.snapshots_installed > 0, "{report:?}");
 }
 
@@ -281,6 +282,7 @@ fn compared<const ONLY_REORDERS: bool>(is_exact: bool) -> std::result::Result<Re
 
 #[test]
 fn c29_comparison_alone_finds_a_nondeterministic_machine() {
+    require!(runs_long_tests());
     for failure in [compared::<false>(false).unwrap_err(), compared::<true>(true).unwrap_err()] {
         assert!(failure.violation.what.contains("verdict: Diverged"), "{failure}");
     }

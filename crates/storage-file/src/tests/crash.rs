@@ -2,6 +2,7 @@
 
 use coracle_core::EntryBatch;
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError, Store};
+use coracle_test_scope::quick_or_full;
 
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open, singles, sparse, states};
 use crate::{log::FileLog, sim_disk::DiskState};
@@ -142,7 +143,7 @@ fn every_acknowledged_write_survives_every_crash() {
 #[test]
 fn deletion_is_atomic_and_survives_every_crash() {
     let mut most_removed = 0;
-    for appends in 0..9 {
+    for appends in (0..9).step_by(quick_or_full(4, 1)) {
         let (disk, oracle) = (SimDisk::default(), Oracle::new());
         let log = open(&disk).unwrap();
         let filling = std::iter::repeat_n(&[(1, Act::Append(2, 1000))][..], appends);

@@ -16,6 +16,7 @@ use coracle_storage::{
     Identity, KvOp, LogBatch, Page, RecoveredLog, Result, ScanRange, SnapshotStore, Store, conformance,
 };
 use coracle_storage_sled::{SledOptions, SledStore};
+use coracle_test_scope::{require, runs_long_tests};
 
 const GROUP: GroupId = GroupId(1);
 const LAST: u64 = 40;
@@ -295,6 +296,7 @@ fn c18_flipped_bits_in_the_database_never_return_wrong_data() {
 
 #[test]
 fn c18_flipped_bits_in_a_database_of_several_segments_never_return_wrong_data() {
+    require!(runs_long_tests());
     let mut test = FlipTest::new(LARGE);
     assert!(used_bytes(&test.live().join("db")) > SEGMENT_BYTES, "the database has only one segment");
     // About two in five bits are in unused space, but with this seed not all eight flips are.

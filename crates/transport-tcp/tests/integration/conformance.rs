@@ -9,6 +9,7 @@ use std::{
 };
 
 use crate::common::options;
+use coracle_test_scope::{require, runs_long_tests};
 use coracle_transport::{
     Address, Transport,
     conformance::{self, Factory},
@@ -72,6 +73,7 @@ async fn tcp_carries_many_groups() {
 /// Run with `--nocapture` for the figures.
 #[tokio::test]
 async fn ten_thousand_groups_take_a_few_hundred_bytes_each() {
+    require!(runs_long_tests());
     const GROUPS: usize = 10_000;
     for cost in conformance::group_costs(Tcp("/ip4/127.0.0.1/tcp/0"), GROUPS as u64).await {
         let bytes = cost.bytes.unwrap();

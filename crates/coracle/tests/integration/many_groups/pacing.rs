@@ -21,6 +21,7 @@ async fn lose_quorums(processes: &Processes) {
 
 #[tokio::test(start_paused = true)]
 async fn groups_without_a_quorum_take_turns_until_it_returns() {
+    require!(runs_long_tests());
     let mut processes = Processes::open(3).await;
     processes.create(MANY).await;
     lose_quorums(&processes).await;

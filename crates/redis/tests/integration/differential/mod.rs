@@ -197,7 +197,7 @@ async fn random_commands_behave_as_on_redis() {
     let without_sweeper = start_follower(Arc::new(MemoryKv::new())).await;
 
     let (families, first) = (families(REDIS_7_0), variable("CORACLE_SEED", 0));
-    let rounds = quick_or_full(4, 2 * families.len() as u64) * variable("CORACLE_TEST_FACTOR", 1);
+    let rounds = quick_or_full(2, 2 * families.len() as u64) * variable("CORACLE_TEST_FACTOR", 1);
     // The shortest failed round for each command.
     let mut failures = BTreeMap::<String, (usize, String)>::new();
     for seed in (0..rounds).map(|round| first.wrapping_add(round)) {

@@ -8,6 +8,7 @@ mod programs;
 
 use std::{env, ops::Range};
 
+use coracle_test_scope::quick_or_full;
 use fastrand::Rng;
 
 use crate::{
@@ -75,7 +76,7 @@ fn pick(rng: &mut Rng, choices: &'static str) -> &'static str {
 #[tokio::test]
 async fn programs_behave_as_on_redis() {
     let Some(mut pair) = Pair::start().await else { return };
-    for seed in seeds(200) {
+    for seed in seeds(quick_or_full(40, 200)) {
         let code = programs::tokens(&mut Rng::with_seed(seed)).concat();
         let replies = pair.run(std::slice::from_ref(&code)).await;
         assert!(replies[1].starts_with('"'), "CORACLE_SEED={seed} is not valid Lua: {}\n{code}", replies[1]);
@@ -89,7 +90,7 @@ async fn damaged_programs_have_the_syntax_errors_of_redis() {
     const STRAYS: &str =
         r#"end  ...  ::  +=  //  !=  `a`  0b1  1_0  1..2  0x  continue  goto a  break  "\256"  '  [=[  --[[  @"#;
     let Some(mut pair) = Pair::start().await else { return };
-    for seed in seeds(200) {
+    for seed in seeds(quick_or_full(40, 200)) {
         let rng = &mut Rng::with_seed(seed);
         let mut tokens = programs::tokens(rng);
         let (at, other) = (rng.usize(..tokens.len()), rng.usize(..tokens.len()));
@@ -111,7 +112,7 @@ async fn damaged_programs_have_the_syntax_errors_of_redis() {
 #[tokio::test]
 async fn library_functions_behave_as_on_redis() {
     let Some(mut pair) = Pair::start().await else { return };
-    for seed in seeds(200) {
+    for seed in seeds(quick_or_full(40, 200)) {
         let rng = &mut Rng::with_seed(seed);
         let chunks: Vec<String> = (0..25).map(|_| calls::chunk(rng)).collect();
         let [ours, theirs] = pair.run(&chunks).await;

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{EntryBatch, EntryKind, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time};
 use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
+use coracle_test_scope::quick_or_full;
 
 use super::{SECOND, small_log};
 use crate::{
@@ -187,7 +188,7 @@ fn random_run(seed: u64) {
 
 #[test]
 fn c27_deadline_is_never_early() {
-    for seed in 1..=20 {
+    for seed in 1..=quick_or_full(3, 20) {
         println!("seed {seed}");
         random_run(seed);
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_test_scope::quick_or_full;
 use proptest::prelude::*;
 
 use super::*;
@@ -296,7 +297,11 @@ fn apply_with_restarts(log: &[Entry], len: usize, replies: &mut Vec<Bytes>) -> L
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: quick_or_full(32, 256),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn owners_agree_with_the_model_across_the_switch(
