@@ -158,6 +158,7 @@ jobs:
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: cargo xtask clients --all
       - run: |
+          export CORACLE_TEST_FULL=1
           cargo test --locked --package coracle-tests --test integration -- other_languages:: redis_clients::
 
   packaging:

@@ -5,6 +5,7 @@ mod redis;
 use std::{
     env,
     io::{self, Write},
+    net::TcpListener,
     thread,
 };
 
@@ -49,6 +50,11 @@ pub fn is_linux(reason: &str) -> bool {
         skip("linux", reason);
     }
     is_linux
+}
+
+/// Returns whether the IPv6 loopback address exists, and reports a skip if not.
+pub fn has_ipv6() -> bool {
+    TcpListener::bind("[::1]:0").inspect_err(|error| skip("ipv6", &format!("cannot listen on ::1: {error}"))).is_ok()
 }
 
 /// Returns from a test unless a check such as [`has_redis`] passes. The check reports the skip.

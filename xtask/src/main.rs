@@ -142,7 +142,7 @@ fn main() -> ExitCode {
         eprintln!("The library works without WSL: cargo test --package coracle");
         return ExitCode::FAILURE;
     }
-    #[cfg(target_os = "macos")]
+    #[cfg(unix)]
     process::raise_open_file_limit();
     match run(Cli::parse().task) {
         Ok(code) => code,

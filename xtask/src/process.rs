@@ -45,8 +45,8 @@ fn remove_package_variables(command: &mut Command, names: impl Iterator<Item = O
     }
 }
 
-/// Raises the open file limit, which child processes inherit. The default of 256 is too low for parallel tests.
-#[cfg(target_os = "macos")]
+/// Raises the open file limit, which child processes inherit. The defaults are too low for parallel tests.
+#[cfg(unix)]
 pub(crate) fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     /// Highest soft limit that every macOS version accepts.

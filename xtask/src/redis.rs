@@ -114,9 +114,9 @@ mod tests {
     fn wrapper_passes_arguments_and_sets_the_environment() {
         let path = env::temp_dir().join(format!("coracle wrapper's {}", std::process::id())).join(PROGRAM);
         let mut server = Command::new("/bin/sh");
-        server.env("LD_LIBRARY_PATH", "/a b/it's");
+        server.env("LIBRARIES", "/a b/it's");
         write_wrapper(&path, &server).unwrap();
-        let output = Command::new(&path).args(["-c", "echo \"$LD_LIBRARY_PATH $1\"", "x", "y  z"]).output().unwrap();
+        let output = Command::new(&path).args(["-c", "echo \"$LIBRARIES $1\"", "x", "y  z"]).output().unwrap();
         fs::remove_dir_all(path.parent().unwrap()).unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), "/a b/it's y  z\n");
     }

@@ -380,7 +380,9 @@ impl Soak {
             bail!("no tests in {name} match {filter}");
         }
         let skipped = skips(&output);
-        if let Some(skip) = skipped.iter().find(|skip| ["redis", "strace"].contains(&skip.requirement.as_str())) {
+        if let Some(skip) =
+            skipped.iter().find(|skip| ["ptrace", "redis", "strace"].contains(&skip.requirement.as_str()))
+        {
             bail!("{skip}");
         }
         self.skipped.extend(skipped.iter().map(|skip| format!("{name}: {skip}")));

@@ -473,7 +473,7 @@ fn status() {
         lost_entry: any::<Option<Index>>(),
         is_state_behind: any::<bool>(),
         is_disk_slow: any::<bool>(),
-        is_full_run: any::<bool>(),
+        is_full: any::<bool>(),
         commit_index: any::<Index>(),
         applied_index: any::<Index>(),
         membership_index: any::<Index>(),
@@ -489,7 +489,7 @@ fn raft() {
     }
     let _: fn(&Raft, Term, u64) -> bool = Raft::is_round_awaited;
     let _: fn(&Raft, Time) -> bool = Raft::has_lease_at;
-    let _: fn(&Raft) -> bool = Raft::is_full_run;
+    let _: fn(&Raft) -> bool = Raft::is_full;
     let _: fn(&Raft) -> bool = Raft::is_disk_slow;
     let _: fn(&Raft) -> bool = Raft::is_repairing;
     let _: fn(&mut Raft) -> Output = Raft::poll;

@@ -82,7 +82,10 @@ impl Drop for XtaskCluster {
 fn tour_and_all_buttons_of_the_dashboard_work() {
     require!(is_linux("the disk faults replace functions in glibc"));
     if !is_full_run() {
-        return skip("--full", "the test runs `cargo xtask cluster`, which may build and replaces target/cluster");
+        return skip(
+            "--full",
+            "the test runs `cargo xtask cluster`, which may trigger a build and overwrites target/cluster",
+        );
     }
     let browser = match Browser::start() {
         Ok(browser) => browser,

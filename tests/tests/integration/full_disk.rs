@@ -133,9 +133,9 @@ fn command_reports_that_all_disks_are_full(query: &str) {
     write_until_full(&cluster, leader);
     let message = eventually("all disks are full, and the command reports it", || {
         let output = put_large(&cluster);
-        let is_full_run = |node: usize| cluster.status(node)["no_space"].as_str().is_some();
+        let is_full = |node: usize| cluster.status(node)["no_space"].as_str().is_some();
         let is_reported = output.code == Some(69) && output.stderr.contains("no space left in");
-        if is_reported && (0..3).all(is_full_run) { Ok(output.stderr) } else { Err(format!("{output:?}")) }
+        if is_reported && (0..3).all(is_full) { Ok(output.stderr) } else { Err(format!("{output:?}")) }
     });
     assert!(message.contains("bytes needed"), "{message}");
     let status = cluster.cli(&["status"]).expect(0).stdout;

@@ -128,7 +128,7 @@ fn listeners(node: &Node) -> usize {
 
 #[test]
 fn http_port_needs_its_option_and_changes_nothing() {
-    require!(is_linux("process statistics come from /proc"));
+    require!(is_linux("the test lists sockets in /proc"));
     let (without, with) = (Cluster::with_nodes(1, &[]), Cluster::with_nodes(1, &HTTP));
     assert_eq!((listeners(&without.nodes[0]), listeners(&with.nodes[0])), (2, 3));
     // `cargo xtask cluster` serves the controls, and nodes never do.

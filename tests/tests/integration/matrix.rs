@@ -18,7 +18,7 @@ const KEYS: usize = 5;
 
 fn run(transport: Transport) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    // In a quick run, the transports share the storages among them.
+    // In a quick run, each transport tests the failure of only one storage adapter.
     let share = transport as usize % STORAGES.len();
     let victims = quick_or_full(share..share + 1, 0..STORAGES.len());
     match transport {

@@ -29,7 +29,7 @@ use super::redis_clients::connect_with_timeout;
 struct Mode {
     has_history: bool,
     /// Whether the data exceeds the quota and its margin.
-    is_full_run: bool,
+    is_full: bool,
     /// Whether the current version keeps the cluster format of 0.1.3.
     is_held: bool,
 }
@@ -132,11 +132,11 @@ fn compare(mode: Mode, cases: &[Case]) -> Vec<String> {
 
 fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
     let modes = [
-        Mode { has_history: true, is_full_run: true, is_held: false },
-        Mode { has_history: false, is_full_run: false, is_held: false },
-        Mode { has_history: true, is_full_run: false, is_held: false },
-        Mode { has_history: false, is_full_run: true, is_held: false },
-        Mode { has_history: true, is_full_run: false, is_held: true },
+        Mode { has_history: true, is_full: true, is_held: false },
+        Mode { has_history: false, is_full: false, is_held: false },
+        Mode { has_history: true, is_full: false, is_held: false },
+        Mode { has_history: false, is_full: true, is_held: false },
+        Mode { has_history: true, is_full: false, is_held: true },
     ];
     let count = if is_long() || is_full_run() { modes.len() } else { 1 };
     let failures: Vec<String> = modes.into_iter().take(count).flat_map(compare).collect();

@@ -50,7 +50,7 @@ use coracle_tests::{
     ports,
     redis::Redis,
     release::{Release, V0_1_1, V0_1_2, V0_1_3},
-    scope::{has_redis, runs_long_tests},
+    scope::{has_redis, is_full_run},
     wait::TIMEOUT,
 };
 use tempfile::TempDir;
@@ -378,7 +378,7 @@ async fn check_fixture(release: Release, name: &str, folder: &Path) -> bool {
 }
 
 async fn check_archives(release: Release, names: &[&str]) {
-    let wanted = names.iter().filter(|name| ["file-killed", "sled-killed"].contains(name) || runs_long_tests());
+    let wanted = names.iter().filter(|name| ["file-killed", "sled-killed"].contains(name) || is_full_run());
     for name in wanted.filter(|name| **name != "redis" || has_redis()) {
         let has_tail = check_fixture(release, name, unpack(release, name).path()).await;
         let needs_tail = ["file-killed", "file-memory-killed"].contains(name);

@@ -1,4 +1,4 @@
-//! Provides the programs of other projects that tests run.
+//! Provides third-party programs for tests.
 
 use std::path::PathBuf;
 

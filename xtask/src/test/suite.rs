@@ -96,7 +96,10 @@ impl Suite {
                     command.arg("--exact").args(only);
                 } else if self.name == PROCESSES && env::var_os(THREADS_VARIABLE).is_none() {
                     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-                    command.env(THREADS_VARIABLE, cores.max(PROCESSES_THREADS).to_string());
+                    // On macOS, every sync flushes the whole drive's cache, so more clusters would miss their timeouts.
+                    let threads =
+                        if cfg!(target_os = "macos") { PROCESSES_THREADS } else { cores.max(PROCESSES_THREADS) };
+                    command.env(THREADS_VARIABLE, threads.to_string());
                 }
                 command
             }

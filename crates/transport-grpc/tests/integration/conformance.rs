@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::common::options;
+use coracle_test_scope::{has_ipv6, require};
 use coracle_transport::{
     Address, Transport,
     conformance::{self, Factory},
@@ -43,6 +44,7 @@ async fn grpc_passes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_over_ipv6_passes_on_several_threads() {
+    require!(has_ipv6());
     let report = conformance::transport(Grpc("/ip6/::1/tcp/0/http")).await;
     assert_eq!(report.skipped, [""; 0]);
 }

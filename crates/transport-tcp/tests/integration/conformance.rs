@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::common::options;
-use coracle_test_scope::{require, runs_long_tests};
+use coracle_test_scope::{has_ipv6, require, runs_long_tests};
 use coracle_transport::{
     Address, Transport,
     conformance::{self, Factory},
@@ -55,6 +55,7 @@ async fn tcp_passes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tcp_over_ipv6_passes_on_several_threads() {
+    require!(has_ipv6());
     let report = conformance::transport(Tcp("/ip6/::1/tcp/0")).await;
     assert_eq!(report.skipped, [""; 0]);
 }

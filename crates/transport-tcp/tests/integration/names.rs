@@ -10,6 +10,7 @@ use crate::common::{GROUP, Process, options};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::NodeId;
+use coracle_test_scope::{has_ipv6, require};
 use coracle_transport::{Address, Route, Transport};
 use coracle_transport_tcp::{Resolve, TcpTransport};
 use coracle_wait::until;
@@ -87,6 +88,7 @@ fn port_of(address: &Address) -> u16 {
 
 #[tokio::test]
 async fn all_addresses_of_the_requested_family_are_tried() {
+    require!(has_ipv6());
     let resolver = Arc::new(TestResolver::default());
     let (a, b) = (start(&resolver).await, Process::start(2).await);
     let six = Process::start_at(2, 2, "/ip6/::1/tcp/0", options()).await;
@@ -131,6 +133,7 @@ async fn a_process_waits_until_its_own_name_resolves() {
 
 #[tokio::test]
 async fn a_process_listens_at_all_addresses_of_its_name() {
+    require!(has_ipv6());
     let resolver = Arc::new(TestResolver::default());
     // This machine does not have the first one, which is reserved for documentation.
     let hosts = ["192.0.2.1", "127.0.0.1", "::1"];
@@ -147,6 +150,7 @@ async fn a_process_listens_at_all_addresses_of_its_name() {
 
 #[tokio::test]
 async fn a_process_listens_where_no_other_one_has_its_port() {
+    require!(has_ipv6());
     let resolver = Arc::new(TestResolver::default());
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = other.local_addr().unwrap().port();
