@@ -85,7 +85,7 @@ async fn c34_subscriber_and_blocked_reader_outlast_a_flush_that_hides_its_keys()
 
 #[tokio::test]
 async fn c34_reset_ends_a_connection_that_has_stopped_reading() {
-    require!(is_linux("the server relies on epoll to report a reset"));
+    require!(is_linux("an empty write is only known to report a reset on Linux"));
     let address = serve(&Budget::default()).await;
     let stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.set_zero_linger().unwrap();
