@@ -3,6 +3,10 @@
 /// Highest cluster format that this build supports.
 pub const FORMAT_MAX: u32 = ClusterFormat::V0_1_4.number();
 
+/// First cluster format with hibernation and leader priorities, for drivers of the core. Coracle's own nodes reach it
+/// with [`ClusterFormat::V0_1_2`].
+pub const HIBERNATION_FORMAT: u32 = 6;
+
 /// A cluster format, named after the release that introduced it.
 ///
 /// The format versions the contents of the log, snapshots and state. A release that writes anything new adds a format,

@@ -52,7 +52,7 @@ mod quorum;
 mod raft;
 mod rng;
 mod runs;
-mod signal;
+mod side_message;
 mod types;
 
 #[doc(hidden)]
@@ -60,7 +60,7 @@ pub use bugs::Bug;
 pub use compat::*;
 pub use config::{Config, ConfigError};
 pub use entry::{DecodeError, Entry, EntryBatch, EntryKind, decode_runs, encode_runs, encoded_len, salvage_run};
-pub use format::{ClusterFormat, FORMAT_MAX};
+pub use format::{ClusterFormat, FORMAT_MAX, HIBERNATION_FORMAT};
 pub use input::{Input, LogRead, Recovered};
 pub use log_time::{LogTime, TIME_RESOLUTION};
 pub use membership::{Membership, MembershipChange, NodeRecord, Role as MemberRole};
@@ -69,5 +69,9 @@ pub use output::{Base, CallOff, CalledOff, Event, Fatal, HardState, Outcome, Out
 pub use raft::{Progress, Raft, Role, Status, Usage};
 pub use rng::Rng;
 pub use runs::{EntryBatches, IntoRuns};
-pub use signal::HIBERNATION_FORMAT;
 pub use types::{ClusterId, GroupId, Incarnation, Index, NodeId, ProposalId, ReadId, Term, Time, WriteSeq};
+
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+pub mod internal {
+    pub use crate::side_message::{ClockReading, FreeSpace, ProcessMessage, SideMessage, Signal, Standing};
+}

@@ -4,7 +4,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use bytes::Bytes;
 
-use crate::{Base, EntryBatch, EntryBatches, Index, Membership, NodeId, Term};
+use crate::{Base, EntryBatch, EntryBatches, Index, Membership, NodeId, Term, side_message::SideMessage};
 
 /// A message between two replicas in a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -171,8 +171,8 @@ impl Body {
             | Body::HeartbeatResponse { .. }
             | Body::ReadIndex { .. }
             | Body::ReadIndexResponse { .. } => true,
-            // A driver's own report, which may have to precede a vote.
-            Body::ProposeResponse { outcomes, .. } => outcomes.is_empty(),
+            // A clock reading or a disk report, which may have to precede a vote.
+            Body::ProposeResponse { .. } => SideMessage::from_body(self).is_some(),
             // `TimeoutNow` has to follow the outcomes of forwarded commands, which its receiver would give up on.
             _ => false,
         }

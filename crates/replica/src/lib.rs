@@ -49,7 +49,6 @@
 
 mod balancer;
 mod bootstrap;
-mod clock_reading;
 mod compaction_policy;
 mod compat;
 mod effects;

@@ -13,10 +13,7 @@ use super::{
     outputs::Dirty,
     replication::{MemberStatus, Peer, PeerState},
 };
-use crate::{
-    Body, Bug, Index, Message, NodeId, Term, Time,
-    signal::{HIBERNATION_FORMAT, Signal},
-};
+use crate::{Body, Bug, HIBERNATION_FORMAT, Index, Message, NodeId, Term, Time, side_message::Signal};
 
 /// Number of maximum election timeouts between the heartbeats to a silent peer whose process is up. A new member cannot
 /// ask for one, because its empty log names no leader.

@@ -82,7 +82,7 @@ use self::{
 };
 use crate::{
     Body, Bug, Config, ConfigError, Event, Fatal, Index, Input, Membership, Message, NodeId, Outcome, Output,
-    Recovered, RejectReason, Rng, Term, Time, log::Log, quorum::Quorum, signal::Signal,
+    Recovered, RejectReason, Rng, Term, Time, log::Log, quorum::Quorum, side_message::SideMessage,
 };
 
 /// Maximum distance between a message's term and the receiver's (C20). At a thousand elections a second, this many
@@ -331,7 +331,7 @@ impl Raft {
     #[inline(never)]
     fn handle_other_message(&mut self, mut message: Message) {
         self.outputs.dirty = Dirty::Everything;
-        if let Some(signal) = Signal::from_body(&message.body) {
+        if let Some(SideMessage::Signal(signal)) = SideMessage::from_body(&message.body) {
             return self.on_signal(message.from, message.term, signal);
         }
         self.note_campaign(&message);

@@ -9,7 +9,7 @@ use core::time::Duration;
 use super::{Raft, RoleState, leader::Leader, outputs::Dirty, replication::Peer};
 use crate::{
     Bug, MemberRole, NodeId, Time,
-    signal::{Signal, Standing},
+    side_message::{Signal, Standing},
 };
 
 /// Number of maximum election timeouts for which a preferred leader must have been responsive. It is also the first

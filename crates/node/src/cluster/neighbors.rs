@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{Body, Config, GroupId, Incarnation, Index, Message, NodeId, Term};
+use coracle_core::{Config, GroupId, Incarnation, Message, NodeId, Term, internal::ProcessMessage};
 use coracle_transport::{Address, Frame, GroupHello, Peer, Refusal, Transport};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::sleep};
@@ -174,14 +174,15 @@ impl Neighbors {
 
     /// Tells a peer that a group has stopped in this process. Its heartbeats no longer stand in for that replica.
     pub(crate) fn announce_stop(&self, transport: &dyn Transport, group: GroupId, to: NodeId) {
-        transport.send_urgent(self.frame(to, Body::ReadIndex { nonce: group.0, sequence: 0 }));
+        transport.send_urgent(self.frame(to, ProcessMessage::GroupStopped(group)));
         // Count after sending, so that no heartbeat with the new count overtakes the notice.
         if let Some(neighbor) = self.processes.lock().get_mut(&to) {
             neighbor.notices_sent += 1;
         }
     }
 
-    fn frame(&self, to: NodeId, body: Body) -> Frame {
+    fn frame(&self, to: NodeId, message: ProcessMessage) -> Frame {
+        let body = message.to_body();
         Frame { group: PROCESS_GROUP, message: Message { from: self.own.node, to, term: Term(1), body } }
     }
 
@@ -197,16 +198,16 @@ impl Neighbors {
     pub(crate) fn receive(&self, message: &Message) {
         let mut processes = self.processes.lock();
         let Some(neighbor) = processes.get_mut(&message.from) else { return };
-        match message.body {
-            Body::Heartbeat { round, leader_commit: Index(notices) } => {
+        match ProcessMessage::from_body(&message.body) {
+            Some(ProcessMessage::Heartbeat { leaderships, notices }) => {
                 neighbor.check_notices(notices);
-                neighbor.leaderships = u32::try_from(round).ok().map(|led| led as usize);
+                neighbor.leaderships = u32::try_from(leaderships).ok().map(|led| led as usize);
             }
-            Body::ReadIndex { nonce, .. } => {
+            Some(ProcessMessage::GroupStopped(group)) => {
                 neighbor.notices_received.iter_mut().for_each(|(_, received)| *received = received.saturating_add(1));
-                neighbor.tell(GroupId(nonce), true);
+                neighbor.tell(group, true);
             }
-            _ => {}
+            None => {}
         }
     }
 
@@ -257,7 +258,7 @@ impl Neighbors {
                 let interval = neighbor.tick(elapsed);
                 next = next.into_iter().chain(interval).min();
                 match interval {
-                    Some(_) => watched.push((*id, Index(neighbor.notices_sent))),
+                    Some(_) => watched.push((*id, neighbor.notices_sent)),
                     None => unused.push(*id),
                 }
                 interval.is_some()
@@ -268,9 +269,9 @@ impl Neighbors {
                 let again = self.processes.lock().get(&id).map(|neighbor| neighbor.peer.clone());
                 again.into_iter().for_each(|peer| transport.set_peer(peer));
             }
-            let round = self.leaderships.load(Ordering::Relaxed) as u64;
-            for (id, leader_commit) in watched.into_iter().filter(|_| may_send()) {
-                transport.send_urgent(self.frame(id, Body::Heartbeat { round, leader_commit }));
+            let leaderships = self.leaderships.load(Ordering::Relaxed) as u64;
+            for (id, notices) in watched.into_iter().filter(|_| may_send()) {
+                transport.send_urgent(self.frame(id, ProcessMessage::Heartbeat { leaderships, notices }));
             }
             elapsed = next.unwrap_or_default();
             match next {
@@ -334,9 +335,9 @@ mod tests {
     async fn c17_a_lost_notice_of_a_stopped_group_wakes_all_groups() {
         let (neighbors, inbox) = sharing(3);
         let receive = |body| neighbors.receive(&Message { from: PEER, to: NodeId(1), term: Term(1), body });
-        let heartbeat = |notices| receive(Body::Heartbeat { round: 0, leader_commit: Index(notices) });
+        let heartbeat = |notices| receive(ProcessMessage::Heartbeat { leaderships: 0, notices }.to_body());
         heartbeat(4);
-        receive(Body::ReadIndex { nonce: 1, sequence: 0 });
+        receive(ProcessMessage::GroupStopped(GroupId(1)).to_body());
         [4, 5, 0].into_iter().for_each(heartbeat);
         assert_eq!(told(&inbox), (1, 0), "neither a late count nor a restart is a loss");
         [1, 1].into_iter().for_each(heartbeat);

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use coracle_core::{Body, Bug, EntryBatch, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time};
+use coracle_core::{
+    Body, Bug, EntryBatch, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time,
+    internal::{ClockReading, SideMessage},
+};
 
 use super::Replica;
-use crate::{
-    Effect, StateTime,
-    clock_reading::{ClockReading, is_time_request, time_request},
-    log_clock::LogClock,
-};
+use crate::{Effect, StateTime, log_clock::LogClock};
 
 /// Time between two readings while no deadline is pending. A leader's crash loses the time since its last one.
 const IDLE_READING_INTERVAL: Duration = Duration::from_millis(500);
@@ -126,7 +125,7 @@ impl Replica {
             && self.durable_term.term == self.raft.term()
         {
             self.times.saving = Some(Saving { time, give_up_at });
-            self.effects.send_early(leader, self.raft.term(), time_request());
+            self.effects.send_early(leader, self.raft.term(), SideMessage::TimeRequest.to_body());
         }
     }
 
@@ -180,14 +179,10 @@ impl Replica {
         }
     }
 
-    /// Handles a clock reading or a request for a time entry.
-    pub(super) fn on_time_message(&mut self, term: Term, body: &Body) {
-        if let Some(reading) = ClockReading::from_body(body) {
-            if reading.term <= term && self.times.reading.is_none_or(|(known, _)| known < reading) {
-                self.times.reading = Some((reading, self.now));
-            }
-        } else if is_time_request(body) {
-            self.refresh_time();
+    /// Records a clock reading that was sent in `term`.
+    pub(super) fn on_clock_reading(&mut self, term: Term, reading: ClockReading) {
+        if reading.term <= term && self.times.reading.is_none_or(|(known, _)| known < reading) {
+            self.times.reading = Some((reading, self.now));
         }
     }
 
@@ -200,7 +195,7 @@ impl Replica {
         };
         let Message { from, to, term, .. } = message;
         self.effects.early.push_front(Effect::Send(message));
-        Effect::Send(Message { from, to, term, body: reading.to_body() })
+        Effect::Send(Message { from, to, term, body: SideMessage::ClockReading(reading).to_body() })
     }
 
     /// Writes a time entry and sends a reading if they are due, and updates the time that queries see.
@@ -251,7 +246,7 @@ impl Replica {
         self.times.leading.share_at = self.now.next_multiple_of(interval);
         self.times.leading.has_shared_deadline = self.has_deadline();
         for node in self.raft.membership_at(Index::MAX).1.nodes.iter().filter(|node| node.id != self.options.raft.id) {
-            self.effects.send_early(node.id, reading.term, reading.to_body());
+            self.effects.send_early(node.id, reading.term, SideMessage::ClockReading(reading).to_body());
         }
     }
 
@@ -275,7 +270,7 @@ impl Replica {
     }
 
     /// Writes the time unless the last one in the log is recent.
-    fn refresh_time(&mut self) {
+    pub(super) fn refresh_time(&mut self) {
         if self.times.leading.clock.is_some_and(|clock| clock.is_outdated(self.now)) {
             self.write_time();
         }

@@ -51,7 +51,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use coracle_core::{
     Body, Bug, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, Status,
-    Term, Time, WriteSeq,
+    Term, Time, WriteSeq, internal::SideMessage,
 };
 use coracle_storage::simulation;
 
@@ -298,8 +298,16 @@ impl Replica {
             return self.step_core(RaftInput::Message(message));
         }
         self.forwarding.on_message_from(from, term);
-        self.on_time_message(term, &message.body);
-        self.on_room_message(from, term, &message.body);
+        if let Some(side) = SideMessage::from_body(&message.body) {
+            match side {
+                SideMessage::ClockReading(reading) => self.on_clock_reading(term, reading),
+                SideMessage::TimeRequest => self.refresh_time(),
+                SideMessage::DiskReport { free, applied } => self.on_disk_report(from, term, free, applied),
+                SideMessage::Signal(_) => {}
+            }
+            // The core handles signals, and learns the term from the others.
+            return self.step_core(RaftInput::Message(message));
+        }
         // The core gets these messages without their payload, since it has to learn their terms.
         let with_body = |body| RaftInput::Message(Message { from, to, term, body });
         match message.body {

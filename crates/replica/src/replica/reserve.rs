@@ -4,13 +4,13 @@
 //! The leader charges all later entries against that room, so a burst of writes cannot outrun the reports.
 //!
 //! Commands that may add only a little are admitted at the reserve, until they have used up its first half, the margin.
-//!
-//! `Body` cannot gain a variant, so a report travels as a `ProposeResponse` without outcomes. Its nonce exceeds every
-//! term, which makes older versions ignore it as an invalid [clock reading](crate::clock_reading).
 
 use std::{collections::BTreeMap, time::Duration};
 
-use coracle_core::{Body, ClusterFormat, EntryBatch, EntryKind, Index, NodeId, Persist, RejectReason, Term, Time};
+use coracle_core::{
+    ClusterFormat, EntryBatch, EntryKind, Index, NodeId, Persist, RejectReason, Term, Time,
+    internal::{FreeSpace, SideMessage},
+};
 
 use super::Replica;
 use crate::RequestError;
@@ -19,10 +19,6 @@ use crate::RequestError;
 const COST: u64 = 3;
 /// Part of the reserve that the last admitted command may use.
 const OVERDRAFT_BYTES: u64 = 4 << 20;
-/// Marks the nonce of a report. The other bits hold the applied index.
-const REPORT: u64 = 1 << 63;
-/// Marks a report of the margin, from a node that has no room. Only sent from cluster format 15 on.
-const MARGIN: u64 = 1 << 62;
 /// Minimum time between two reports of a room that has barely changed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a report is forgotten, for example because its node was restarted without a reserve.
@@ -224,22 +220,21 @@ impl Replica {
         };
         if !self.is_stopped && !self.reserve.reported.is_some_and(is_current) {
             self.reserve.reported = Some((room, self.now));
-            let (nonce, sequence) = (REPORT | if has_margin { MARGIN } else { 0 } | applied.0, numbers(room).0);
-            self.effects.send_early(leader, term, Body::ProposeResponse { nonce, sequence, outcomes: Vec::new() });
+            let free = if has_margin { FreeSpace::Margin(room.margin.0) } else { FreeSpace::Room(room.bytes) };
+            self.effects.send_early(leader, term, SideMessage::DiskReport { free, applied }.to_body());
         }
     }
 
-    /// Records a follower's room if the message is a report.
-    pub(super) fn on_room_message(&mut self, from: NodeId, term: Term, body: &Body) {
-        if let Body::ProposeResponse { nonce, sequence, outcomes } = body
-            && outcomes.is_empty()
-            && nonce & REPORT != 0
-            && term == self.raft.term()
+    /// Records a follower's room.
+    pub(super) fn on_disk_report(&mut self, from: NodeId, term: Term, free: FreeSpace, applied: Index) {
+        if term == self.raft.term()
             && self.raft.is_leader()
             && self.raft.membership_at(Index::MAX).1.node(from).is_some()
         {
-            let (bytes, margin) = if nonce & MARGIN == 0 { (*sequence, None) } else { (0, Some(*sequence)) };
-            self.note_room(from, bytes, margin, Index(nonce & !(REPORT | MARGIN)));
+            match free {
+                FreeSpace::Room(bytes) => self.note_room(from, bytes, None, applied),
+                FreeSpace::Margin(bytes) => self.note_room(from, 0, Some(bytes), applied),
+            }
         }
     }
 

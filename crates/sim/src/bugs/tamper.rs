@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, Message};
+use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, Message, internal::SideMessage};
 use coracle_level::{
     Changes, Condition, Expiry, Step, Value,
     store::{ChangeStream, WriteRequest},
@@ -257,12 +257,13 @@ impl KvStore for Faulty {
 
 /// Changes or drops a message, if the bug affects it.
 pub(crate) fn wrap_message(mut message: Message, bug: Option<Bug>) -> Option<Message> {
-    if let Body::ProposeResponse { sequence: millis, outcomes, .. } = &mut message.body
-        && outcomes.is_empty()
-    {
+    if let Some(SideMessage::ClockReading(mut reading)) = SideMessage::from_body(&message.body) {
         match bug {
             Some(Bug::ClockReadingsLost) => return None,
-            Some(Bug::ClockReadingsAhead) => *millis += 1000,
+            Some(Bug::ClockReadingsAhead) => {
+                reading.time = LogTime::from_millis(reading.time.as_millis() + 1000);
+                message.body = SideMessage::ClockReading(reading).to_body();
+            }
             _ => {}
         }
     }

@@ -1,7 +1,7 @@
 //! The disk reserve. Commands longer than 8 bytes count as growing.
 
 use super::*;
-use crate::{Reply, clock_reading::ClockReading};
+use crate::Reply;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const AMPLE: u64 = 1 << 40;
@@ -109,8 +109,11 @@ fn c26_reserve_sends_nothing_that_an_older_version_would_misread() {
     cluster.delivered.clear();
     cluster.set_rooms(&nodes.map(|id| (id, 0)));
     // Older versions ignore a reading from a term that has not begun.
-    let readings = cluster.delivered.iter().filter_map(|message| ClockReading::from_body(&message.body));
-    assert_eq!(readings.map(|reading| reading.term > Term::MAX).collect::<Vec<_>>(), [true; 2]);
+    let terms = cluster.delivered.iter().filter_map(|message| match &message.body {
+        Body::ProposeResponse { nonce, outcomes, .. } if outcomes.is_empty() => Some(Term(*nonce)),
+        _ => None,
+    });
+    assert_eq!(terms.map(|term| term > Term::MAX).collect::<Vec<_>>(), [true; 2]);
     assert_eq!(cluster.write(leader, 100), Err(RequestError::LowSpace));
     assert_eq!(cluster.write(a, 100), Err(RequestError::Rejected(RejectReason::Busy)));
 }

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use coracle_core::{Body, FORMAT_MAX, Message, NodeId, Time};
+use coracle_core::{Body, FORMAT_MAX, Message, NodeId, Time, internal::SideMessage};
 
 use super::{SECOND, timers_on};
 use crate::{
     Consistency, Input, ReplicaOptions, RequestId,
-    clock_reading::ClockReading,
     log_clock::CHECKPOINT_INTERVAL,
     replica::tests::{defaults, small_log},
     testing::Cluster,
@@ -117,7 +116,7 @@ impl Idle {
 }
 
 fn is_reading(message: &Message) -> bool {
-    ClockReading::from_body(&message.body).is_some()
+    matches!(SideMessage::from_body(&message.body), Some(SideMessage::ClockReading(_)))
 }
 
 #[test]
