@@ -2,11 +2,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Index, NodeId};
 
-/// Requests a member's applied index. The first byte distinguishes it from bootstrap questions, which begin with their
-/// version. Older versions send an empty answer.
+use super::request_header::Tag;
+
+/// Requests a member's applied index. Older versions send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppliedQuestion {
     pub(crate) group: GroupId,
@@ -15,27 +16,18 @@ pub(crate) struct AppliedQuestion {
 }
 
 impl AppliedQuestion {
-    const MARK: u8 = 0xa1;
-    const LEN: usize = 25;
-
     pub(crate) fn encode(self) -> Bytes {
-        let mut out = BytesMut::with_capacity(Self::LEN);
-        out.put_u8(Self::MARK);
-        [self.group.0, self.cluster.0, self.member.0].into_iter().for_each(|number| out.put_u64_le(number));
-        out.freeze()
+        Tag::Applied.encode(&[self.group.0, self.cluster.0, self.member.0], &[])
     }
 
-    pub(crate) fn decode(mut bytes: &[u8]) -> Option<AppliedQuestion> {
-        if bytes.len() != Self::LEN || bytes.get_u8() != Self::MARK {
-            return None;
-        }
-        let (group, cluster, member) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u64_le());
+    pub(crate) fn decode(bytes: &[u8]) -> Option<AppliedQuestion> {
+        let ([group, cluster, member], []) = Tag::Applied.decode::<3>(bytes)? else { return None };
         Some(AppliedQuestion { group: GroupId(group), cluster: ClusterId(cluster), member: NodeId(member) })
     }
 }
 
 /// Requests a process's wall clock time. Older versions send an empty answer.
-pub(crate) const CLOCK_QUESTION: &[u8] = &[AppliedQuestion::MARK];
+pub(crate) const CLOCK_QUESTION: &[u8] = &[Tag::Applied as u8];
 
 pub(crate) fn encode_clock(now: SystemTime) -> Bytes {
     let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();

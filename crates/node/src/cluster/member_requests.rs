@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::Instant};
 
-use crate::cluster::shared_state::SharedNodeState;
+use crate::cluster::{request_header::Tag, shared_state::SharedNodeState};
 
 /// Timeout for answering a request.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,13 +28,21 @@ pub(crate) type Handler = Arc<dyn Fn(Bytes) -> Answering + Send + Sync>;
 /// A request's sender, the sender's boot nonce, and the request number.
 type RequestKey = (NodeId, u64, u64);
 
-/// The component that answers a request. The discriminant is the request's first byte, which distinguishes it from
-/// other questions.
+/// The component that answers a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
-    Application = 0xa4,
+    Application,
     /// Versions up to 0.1.1 do not know this recipient.
-    Node = 0xa6,
+    Node,
+}
+
+impl Recipient {
+    fn tag(self) -> Tag {
+        match self {
+            Recipient::Application => Tag::Application,
+            Recipient::Node => Tag::Admin,
+        }
+    }
 }
 
 /// Incoming requests and their handlers.
@@ -134,34 +142,27 @@ pub(crate) struct MemberRequest {
 }
 
 impl MemberRequest {
-    const HEAD_LEN: usize = 57;
-
     pub(crate) fn encode(self) -> Bytes {
         let MemberRequest { recipient, group, cluster, member, sender, incarnation, boot_nonce, number, request } =
             self;
-        let mut out = BytesMut::with_capacity(Self::HEAD_LEN + request.len());
-        out.put_u8(recipient as u8);
-        let numbers = [group.0, cluster.0, member.0, sender.0, incarnation.0, boot_nonce, number];
-        numbers.into_iter().for_each(|number| out.put_u64_le(number));
-        out.put_slice(&request);
-        out.freeze()
+        recipient.tag().encode(&[group.0, cluster.0, member.0, sender.0, incarnation.0, boot_nonce, number], &request)
     }
 
-    pub(crate) fn decode(mut bytes: Bytes) -> Option<MemberRequest> {
-        if bytes.len() < Self::HEAD_LEN {
-            return None;
-        }
-        let mark = bytes.get_u8();
-        Some(MemberRequest {
-            recipient: [Recipient::Application, Recipient::Node].into_iter().find(|it| *it as u8 == mark)?,
-            group: GroupId(bytes.get_u64_le()),
-            cluster: ClusterId(bytes.get_u64_le()),
-            member: NodeId(bytes.get_u64_le()),
-            sender: NodeId(bytes.get_u64_le()),
-            incarnation: Incarnation(bytes.get_u64_le()),
-            boot_nonce: bytes.get_u64_le(),
-            number: bytes.get_u64_le(),
-            request: bytes,
+    pub(crate) fn decode(bytes: Bytes) -> Option<MemberRequest> {
+        [Recipient::Application, Recipient::Node].into_iter().find_map(|recipient| {
+            let ([group, cluster, member, sender, incarnation, boot_nonce, number], request) =
+                recipient.tag().decode(&bytes)?;
+            Some(MemberRequest {
+                recipient,
+                group: GroupId(group),
+                cluster: ClusterId(cluster),
+                member: NodeId(member),
+                sender: NodeId(sender),
+                incarnation: Incarnation(incarnation),
+                boot_nonce,
+                number,
+                request: bytes.slice_ref(request),
+            })
         })
     }
 }
@@ -260,7 +261,7 @@ mod tests {
         let bytes = request(7).encode();
         assert_eq!(MemberRequest::decode(bytes.clone()), Some(request(7)));
         assert!(Inquiry::decode(&bytes).is_err() && Announcement::decode(bytes.clone()).is_none());
-        assert!((0..MemberRequest::HEAD_LEN).all(|len| MemberRequest::decode(bytes.slice(..len)).is_none()));
+        assert!((0..57).all(|len| MemberRequest::decode(bytes.slice(..len)).is_none()));
         for progress in [Progress::Unsupported, Progress::Working, Progress::Answered(Bytes::from_static(b"x"))] {
             assert_eq!(Progress::decode(progress.clone().encode()), progress);
         }

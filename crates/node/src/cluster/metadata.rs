@@ -5,11 +5,12 @@
 
 use std::{collections::BTreeMap, mem};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Incarnation, Membership, NodeId, NodeRecord};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::request_header::Tag;
 use crate::{
     cluster::{background::Background, moves::same_role, shared_state::SharedNodeState},
     error::Configuration,
@@ -162,7 +163,7 @@ impl Background {
 /// The leader's acknowledgement for an announcement. Non-leaders and older versions send an empty answer.
 pub(crate) const ACCEPTED: &[u8] = &[1];
 
-/// A member's metadata, sent to the leader. The first byte distinguishes it from other questions.
+/// A member's metadata, sent to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Announcement {
     pub(crate) group: GroupId,
@@ -173,25 +174,19 @@ pub(crate) struct Announcement {
 }
 
 impl Announcement {
-    const MARK: u8 = 0xa2;
-    const HEAD_LEN: usize = 33;
-
     fn encode(self) -> Bytes {
-        let mut out = BytesMut::with_capacity(Self::HEAD_LEN + self.metadata.len());
-        out.put_u8(Self::MARK);
-        let numbers = [self.group.0, self.cluster.0, self.member.0, self.incarnation.0];
-        numbers.into_iter().for_each(|number| out.put_u64_le(number));
-        out.put_slice(&self.metadata);
-        out.freeze()
+        Tag::Metadata.encode(&[self.group.0, self.cluster.0, self.member.0, self.incarnation.0], &self.metadata)
     }
 
-    pub(crate) fn decode(mut bytes: Bytes) -> Option<Announcement> {
-        if bytes.len() < Self::HEAD_LEN || bytes.get_u8() != Self::MARK {
-            return None;
-        }
-        let (group, cluster) = (GroupId(bytes.get_u64_le()), ClusterId(bytes.get_u64_le()));
-        let (member, incarnation) = (NodeId(bytes.get_u64_le()), Incarnation(bytes.get_u64_le()));
-        Some(Announcement { group, cluster, member, incarnation, metadata: bytes })
+    pub(crate) fn decode(bytes: Bytes) -> Option<Announcement> {
+        let ([group, cluster, member, incarnation], metadata) = Tag::Metadata.decode(&bytes)?;
+        Some(Announcement {
+            group: GroupId(group),
+            cluster: ClusterId(cluster),
+            member: NodeId(member),
+            incarnation: Incarnation(incarnation),
+            metadata: bytes.slice_ref(metadata),
+        })
     }
 }
 

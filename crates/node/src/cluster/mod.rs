@@ -12,5 +12,6 @@ pub(crate) mod metadata;
 pub(crate) mod moves;
 pub(crate) mod neighbors;
 pub(crate) mod removal;
+mod request_header;
 pub(crate) mod shared_state;
 pub(crate) mod state_questions;

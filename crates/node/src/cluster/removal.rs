@@ -14,6 +14,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+use super::request_header::Tag;
+
 /// Timeout for unresponsive members.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -29,15 +31,13 @@ pub(crate) enum RemovalMessage {
 impl Wire for RemovalMessage {}
 
 impl RemovalMessage {
-    /// First byte, which distinguishes the message from other questions.
-    const MARK: u8 = 0xa7;
-
     pub(crate) fn to_question(self) -> Bytes {
-        [&[Self::MARK][..], &self.encode()].concat().into()
+        Tag::Removal.encode(&[], &self.encode())
     }
 
     pub(crate) fn from_question(question: &[u8]) -> Option<RemovalMessage> {
-        RemovalMessage::decode(question.strip_prefix(&[Self::MARK])?).ok()
+        let ([], payload) = Tag::Removal.decode(question)?;
+        RemovalMessage::decode(payload).ok()
     }
 }
 

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Index, NodeId, Term};
 use coracle_replica::{StateAnswer, Wire};
 use coracle_storage::StatePosition;
 use parking_lot::Mutex;
 
+use super::request_header::Tag;
 use crate::inbox::{Control, Inbox};
 
 /// Maximum number of positions queued for the leader's event loop.
 const QUESTIONS_MAX: usize = 16;
 
-/// Asks the leader whether a loaded state belongs to its cluster. The first byte distinguishes it from other questions.
-/// Older versions send an empty answer.
+/// Asks the leader whether a loaded state belongs to its cluster. Older versions send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StateQuestion {
     pub(crate) group: GroupId,
@@ -23,26 +23,15 @@ pub(crate) struct StateQuestion {
 }
 
 impl StateQuestion {
-    const MARK: u8 = 0xa3;
-    const LEN: usize = 41;
-
     pub(crate) fn encode(self) -> Bytes {
         let StateQuestion { group, leader, position } = self;
-        let mut out = BytesMut::with_capacity(Self::LEN);
-        out.put_u8(Self::MARK);
-        let numbers = [group.0, leader.0, position.cluster.0, position.term.0, position.index.0];
-        numbers.into_iter().for_each(|number| out.put_u64_le(number));
-        out.freeze()
+        Tag::LoadedState.encode(&[group.0, leader.0, position.cluster.0, position.term.0, position.index.0], &[])
     }
 
-    pub(crate) fn decode(mut bytes: &[u8]) -> Option<StateQuestion> {
-        if bytes.len() != Self::LEN || bytes.get_u8() != Self::MARK {
-            return None;
-        }
-        let (group, leader) = (GroupId(bytes.get_u64_le()), NodeId(bytes.get_u64_le()));
-        let (cluster, term) = (ClusterId(bytes.get_u64_le()), Term(bytes.get_u64_le()));
-        let position = StatePosition { cluster, term, index: Index(bytes.get_u64_le()) };
-        Some(StateQuestion { group, leader, position })
+    pub(crate) fn decode(bytes: &[u8]) -> Option<StateQuestion> {
+        let ([group, leader, cluster, term, index], []) = Tag::LoadedState.decode::<5>(bytes)? else { return None };
+        let position = StatePosition { cluster: ClusterId(cluster), term: Term(term), index: Index(index) };
+        Some(StateQuestion { group: GroupId(group), leader: NodeId(leader), position })
     }
 }
 
