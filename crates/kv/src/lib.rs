@@ -85,4 +85,5 @@ pub mod internal {
         limits::within,
         resume::{PageMemory, read_revisions, resuming_watch, resuming_watch_with},
     };
+    pub use crate::db::{AttemptError, Failure, SessionHost, SessionPool, retry};
 }

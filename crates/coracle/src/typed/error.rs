@@ -1,7 +1,6 @@
 //! Errors from typed commands and queries.
 
 use coracle_core::{Index, NodeId};
-use coracle_level::Error;
 use coracle_node::ExternalError;
 
 /// An error from a [`TypedHandle`](super::TypedHandle). The handle retries temporary failures, so it returns an error
@@ -84,19 +83,6 @@ impl TypedError {
     /// Returns `true` if the command may or may not take effect.
     pub fn has_unknown_outcome(&self) -> bool {
         matches!(self, TypedError::Unknown(_))
-    }
-
-    /// Converts the shared retry loop's last error.
-    pub(super) fn from_attempt(error: Error) -> TypedError {
-        match error {
-            Error::Unknown(why) => TypedError::Unknown(why),
-            Error::SessionExpired(id) => TypedError::Unknown(format!("session {id} has expired")),
-            Error::LimitExceeded { max, got, .. } => TypedError::TooLarge { max, got },
-            Error::Closed => TypedError::Stopped,
-            Error::Rejected(why) => TypedError::Query(why),
-            Error::Unavailable(why) => TypedError::Unavailable(why),
-            error => TypedError::Unavailable(error.to_string()),
-        }
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     TypedClient, TypedError,
-    client::{UNCONFIRMED, failed},
+    attempt::{FailedAttempt, UNCONFIRMED},
 };
 
 /// Time that a rejected command waits for the members' versions to reach the log. A node announces its version only
@@ -90,7 +90,7 @@ impl<M: Protocol> TypedHandle<M> {
         &self,
         version: u32,
         payloads: Payloads,
-    ) -> Result<(Encoding, coracle_level::Result<Bytes>), TypedError> {
+    ) -> Result<(Encoding, Result<Bytes, FailedAttempt>), TypedError> {
         let start = Instant::now();
         let (encoding, payload) = self.choose(payloads).await?;
         self.client.prepare(&self.options_since(start)).await?;
@@ -127,7 +127,7 @@ impl<M: Protocol> TypedHandle<M> {
             let command = Command::Apply { once: None, version, encoding, payload: &payload }.encode();
             match self.client.node().propose_unchecked(command).await {
                 Ok(response) => decode_reply(encoding, version, &response.data),
-                Err(error) => Err(self.client.error(failed(error))),
+                Err(error) => Err(self.client.error(error.into())),
             }
         }
     }

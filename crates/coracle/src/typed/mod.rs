@@ -8,6 +8,7 @@
 #![doc = include_str!("../../examples/counter.rs")]
 //! ```
 
+mod attempt;
 mod changes;
 mod chores;
 mod client;

@@ -5,6 +5,7 @@ mod clear;
 pub(crate) mod codec;
 mod compat;
 mod conditional;
+mod failure;
 mod history;
 mod hooks;
 mod keeper;
@@ -18,6 +19,7 @@ mod retry;
 mod retrying_kv;
 mod scan;
 mod session;
+mod session_pool;
 mod snapshot;
 mod sublevel;
 mod watch;
@@ -31,6 +33,7 @@ use bytes::Bytes;
 pub use self::{
     batch::WriteBatch,
     clear::Clear,
+    failure::{AttemptError, Failure},
     hooks::{PendingWrite, Written},
     lease::Lease,
     lock::{Election, Holder, LeaderWatch, Leadership, Lock, LockGuard},
@@ -38,9 +41,10 @@ pub use self::{
     ordered::OrderedWriter,
     pinned::Pinned,
     projection::{Keys, Projection, Values},
-    retry::HandleOptions,
+    retry::{HandleOptions, retry},
     scan::Scan,
     session::Sessions,
+    session_pool::{SessionHost, SessionPool},
     snapshot::Snapshot,
     sublevel::{Sublevel, SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed},
     watch::Watch,

@@ -18,9 +18,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
+    failure::unknown_after,
     retry::{Attempts, HandleOptions},
-    session::{AbandonedWrite, SequencedWrite, Sessions},
-    write::unknown_after,
+    session::{KvHost, Sessions},
+    session_pool::{AbandonedWrite, SequencedWrite},
 };
 use crate::api::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
 
@@ -109,7 +110,7 @@ impl OrderedWriter {
 
     async fn begin(self, count: u64) -> Result<SequencedWrite> {
         self.fence().await?;
-        self.sessions.pool.begin(&*self.kv, count, &mut Attempts::new(&HandleOptions::default())).await
+        self.sessions.pool.open.begin(&KvHost(&*self.kv), count, &mut Attempts::new(&HandleOptions::default())).await
     }
 }
 
@@ -192,7 +193,7 @@ impl OrderedPipeline {
         let (now, window) = (Instant::now(), if self.store.supports_order() { IN_FLIGHT_MAX } else { 1 });
         if self.sent.is_empty() {
             let (writer, count) = (&self.writer, self.queued.len().min(window) as u64);
-            match writer.is_fenced().then(|| writer.sessions.pool.try_begin(count, now)).flatten() {
+            match writer.is_fenced().then(|| writer.sessions.pool.open.try_begin(count, now)).flatten() {
                 Some(sequence) => self.send(sequence, now),
                 None => self.waiting = Some(Waiting::Session(writer.clone().begin(count).boxed())),
             }
@@ -291,7 +292,7 @@ impl OrderedPipeline {
             let answer = match state {
                 State::Done(answer) => answer,
                 State::Failed(error @ Error::SessionExpired(_)) => {
-                    self.writer.sessions.pool.forget(&sequence);
+                    self.writer.sessions.pool.open.forget(&sequence);
                     Err(error)
                 }
                 State::Failed(error @ Error::Unknown(_)) => Err(error),

@@ -4,7 +4,8 @@ use std::{future::Future, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::api::{Backoff, Error, Result};
+use super::failure::{AttemptError, Failure};
+use crate::api::Backoff;
 
 /// Timeouts, retry backoff and page size for a [`Level`](crate::Level).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,10 +56,10 @@ impl Attempts {
     }
 
     /// Waits for the response to one request. Returns `Unknown` if there is none by the deadline.
-    pub(super) async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn call<T, E: AttemptError>(&self, request: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         timeout_at(self.deadline, request).await.unwrap_or_else(|_| {
             let previous = self.previous.as_ref().map(|error| format!("; the previous attempt failed: {error}"));
-            Err(Error::Unknown(format!("request timed out{}", previous.unwrap_or_default())))
+            Err(E::unknown(format!("request timed out{}", previous.unwrap_or_default())))
         })
     }
 
@@ -66,14 +67,12 @@ impl Attempts {
     /// remains.
     ///
     /// The request must be idempotent, because an unknown outcome is also retried.
-    pub(super) async fn pause(&mut self, error: &Error) -> bool {
-        if !error.is_retryable() && !matches!(error, Error::Unknown(_)) {
-            return false;
-        }
-        let mut pause = self.backoff.next_pause();
-        if let Error::Busy { retry_after } = error {
-            pause = pause.max(*retry_after);
-        }
+    pub(super) async fn pause(&mut self, error: &impl AttemptError) -> bool {
+        let pause = match error.failure() {
+            Failure::Temporary(retry_after) => self.backoff.next_pause().max(retry_after),
+            Failure::Unknown => self.backoff.next_pause(),
+            _ => return false,
+        };
         if self.deadline.saturating_duration_since(Instant::now()) <= pause {
             return false;
         }
@@ -83,9 +82,9 @@ impl Attempts {
     }
 
     /// Retries a request that writes no keys until it succeeds, fails permanently or times out.
-    pub(super) async fn retry<T, F>(&mut self, mut request: impl FnMut() -> F) -> Result<T>
+    pub(super) async fn retry<T, E: AttemptError, F>(&mut self, mut request: impl FnMut() -> F) -> Result<T, E>
     where
-        F: Future<Output = Result<T>>,
+        F: Future<Output = Result<T, E>>,
     {
         loop {
             let error = match self.call(request()).await {
@@ -93,19 +92,27 @@ impl Attempts {
                 Err(error) => error,
             };
             if !self.pause(&error).await {
-                return Err(match error {
-                    // Callers need not care whether such a request took effect.
-                    Error::Unknown(why) => Error::Unavailable(why),
-                    error => error,
-                });
+                return Err(error.ignoring_effect());
             }
         }
     }
 }
 
+/// Retries an idempotent request, which needs no session.
+///
+/// # Errors
+/// Returns a permanent error, or the last temporary error at the deadline.
+pub async fn retry<T, E: AttemptError, F: Future<Output = Result<T, E>>>(
+    options: &HandleOptions,
+    request: impl FnMut() -> F,
+) -> Result<T, E> {
+    Attempts::new(options).retry(request).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{Error, Result};
 
     #[tokio::test]
     async fn timeout_reports_the_error_of_the_previous_attempt() {

@@ -1,42 +1,21 @@
-//! Client sessions, whose sequence numbers deduplicate retried writes (C22).
+//! Sessions on a key-value store.
 
-use std::{collections::VecDeque, fmt, mem, pin::pin, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
-use parking_lot::Mutex;
-use tokio::{
-    sync::{Mutex as AsyncMutex, Notify},
-    time::{Instant, timeout_at},
-};
+use async_trait::async_trait;
 
 use super::{
     keeper::Keeper,
     retry::{Attempts, HandleOptions},
-    write::unknown_after,
+    session_pool::{AbandonedWrite, SessionHost, SessionPool},
 };
 use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
-
-/// Maximum distance from the floor to a new write's sequence number. Replicas must cache at least this many replies per
-/// session.
-const WINDOW: u64 = 512;
-
-/// Maximum number of sessions in a pool. A stalled write blocks one session while the others continue.
-const SESSIONS_MAX: usize = 8;
-
-/// A session that has been idle this long is checked before the next write, because replicas may have evicted it.
-const IDLE: Duration = Duration::from_secs(60);
-
-/// Delay before retrying a write whose session had no room for the reply.
-const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
 
 /// A small session pool, shared by the handles created with [`Level::with_sessions`](crate::Level::with_sessions).
 /// Clones share the pool.
 ///
 /// Replicas keep a limited number of sessions and evict the least recently used, so use one pool per store rather than
 /// one per handle. The first write opens a session; more are opened only when concurrent writes need them.
-///
-/// Each write gets a sequence number in its session, which stays pending until the write completes. The floor is one
-/// below the lowest pending number. Every attempt carries the current floor. Replicas deduplicate writes above the
-/// floor, in any arrival order, and discard cached responses up to it.
 #[derive(Clone)]
 pub struct Sessions {
     pub(super) pool: Arc<Pool>,
@@ -44,31 +23,20 @@ pub struct Sessions {
 
 pub(super) struct Pool {
     kv: Arc<dyn Kv>,
-    /// Open sessions. A write uses the first session with room, so that stalled writes block as few as possible.
-    sessions: Mutex<Vec<Arc<Session>>>,
-    /// Held by the writer that opens or checks a session, so that other writers wait instead of opening more.
-    opening: AsyncMutex<()>,
-    /// Notified when a floor rises, which may make room for another write.
-    write_ended: Arc<Notify>,
+    pub(super) open: SessionPool,
     pub(super) keeper: Keeper,
 }
 
 impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sessions").field("open", &self.pool.sessions.lock().len()).finish_non_exhaustive()
+        f.debug_struct("Sessions").field("open", &self.pool.open.count()).finish_non_exhaustive()
     }
 }
 
 impl Sessions {
     /// Creates an empty pool for writes to `kv`.
     pub fn new(kv: Arc<dyn Kv>) -> Sessions {
-        let pool = Pool {
-            kv,
-            sessions: Mutex::default(),
-            opening: AsyncMutex::default(),
-            write_ended: Arc::default(),
-            keeper: Keeper::default(),
-        };
+        let pool = Pool { kv, open: SessionPool::default(), keeper: Keeper::default() };
         Sessions { pool: Arc::new(pool) }
     }
 
@@ -81,10 +49,9 @@ impl Sessions {
     }
 
     pub(super) async fn close_with(&self, options: &HandleOptions) -> Result<()> {
-        let sessions = mem::take(&mut *self.pool.sessions.lock());
-        for session in sessions {
+        for session in self.pool.open.take_all() {
             let mut attempts = Attempts::new(options);
-            self.pool.wait_until(&session, |sequences| sequences.pending.is_empty(), attempts.deadline).await;
+            session.wait_until_idle(attempts.deadline).await;
             attempts.retry(|| self.pool.kv.close_session(session.id)).await?;
         }
         Ok(())
@@ -99,46 +66,9 @@ impl Sessions {
         &self,
         kv: &dyn Kv,
         options: &HandleOptions,
-        mut attempt: impl FnMut(IdempotencyKey) -> F,
+        attempt: impl FnMut(IdempotencyKey) -> F,
     ) -> Result<T> {
-        let now = Instant::now();
-        let mut attempts = Attempts::starting_at(now, options);
-        // Boxing the rare paths and pinning each attempt keep this future small, because every write moves it.
-        let write = match self.pool.try_begin(1, now) {
-            Some(write) => write,
-            None => Box::pin(self.pool.begin(kv, 1, &mut attempts)).await?,
-        };
-        let mut may_have_committed = false;
-        loop {
-            let key = write.idempotency_key();
-            let error = match attempts.call(pin!(attempt(key))).await {
-                Ok(response) => return Ok(response),
-                // The write had no effect. Cached replies are discarded only once all earlier writes have completed, so
-                // waiting helps every write but the oldest.
-                Err(error) if error.is_session_full() && key.floor + 1 < key.sequence => {
-                    Error::Busy { retry_after: FULL_SESSION_PAUSE }
-                }
-                Err(error) => error,
-            };
-            may_have_committed |= error.has_unknown_outcome();
-            if Box::pin(attempts.pause(&error)).await {
-                continue;
-            }
-            return Err(match error {
-                Error::SessionExpired(_) => {
-                    self.pool.forget(&write);
-                    error
-                }
-                // These errors come from applying the entry, so replicas return them for every attempt.
-                Error::NotAnInteger { .. }
-                | Error::QuotaExceeded { .. }
-                | Error::LeaseExpired(_)
-                | Error::SnapshotGone(_)
-                | Error::Unknown(_) => error,
-                error if may_have_committed => unknown_after(&error),
-                error => error,
-            });
-        }
+        self.pool.open.send(&KvHost(kv), options, attempt).await
     }
 
     /// Retries an idempotent request, which needs no session.
@@ -155,75 +85,9 @@ impl Sessions {
     }
 }
 
-/// The result of looking for a session with room for a write.
-enum Room {
-    /// The write has begun in a session.
-    Begun(SequencedWrite),
-    /// The session has to be checked first.
-    Unchecked(Arc<Session>),
-    /// Another session has to be opened first.
-    Unopened,
-    /// All sessions are full.
-    Full,
-}
-
 impl Pool {
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
         &self.kv
-    }
-
-    /// Begins a write in the first session with room for `count` writes.
-    fn find_room(&self, count: u64, now: Instant) -> Room {
-        let sessions = self.sessions.lock();
-        let room = sessions.iter().find_map(|session| session.find_room(count, now));
-        room.unwrap_or(if sessions.len() < SESSIONS_MAX { Room::Unopened } else { Room::Full })
-    }
-
-    /// Begins a write like [`Pool::begin`], unless that would wait.
-    pub(super) fn try_begin(&self, count: u64, now: Instant) -> Option<SequencedWrite> {
-        if let Room::Begun(write) = self.find_room(count, now) { Some(write) } else { None }
-    }
-
-    /// Allocates a fresh sequence number in a session with room for `count` writes. No replica may have seen the write
-    /// in any session yet. Sessions are opened and checked through `kv`, with the writer's permissions.
-    pub(super) async fn begin(&self, kv: &dyn Kv, count: u64, attempts: &mut Attempts) -> Result<SequencedWrite> {
-        let busy = |_| Error::Busy { retry_after: Duration::from_millis(100) };
-        loop {
-            if let Some(write) = self.try_begin(count, Instant::now()) {
-                return Ok(write);
-            }
-            // Register for notifications before checking again, to avoid a lost wake-up.
-            let write_ended = self.write_ended.notified();
-            match self.find_room(count, Instant::now()) {
-                Room::Begun(write) => return Ok(write),
-                Room::Full => timeout_at(attempts.deadline, write_ended).await.map_err(busy)?,
-                Room::Unchecked(_) | Room::Unopened => {
-                    let _opening = timeout_at(attempts.deadline, self.opening.lock()).await.map_err(busy)?;
-                    match self.find_room(count, Instant::now()) {
-                        Room::Begun(write) => return Ok(write),
-                        Room::Full => {}
-                        Room::Unchecked(session) => self.check(kv, &session, attempts).await?,
-                        Room::Unopened => {
-                            let id = attempts.retry(|| kv.open_session()).await?;
-                            self.sessions.lock().push(Arc::new(Session::new(id, self.write_ended.clone())));
-                        }
-                    }
-                }
-            }
-        }
-    }
-
-    /// Probes an idle session with an empty transaction, and drops the session if replicas have closed it.
-    ///
-    /// Otherwise the next write would find the session closed, and its outcome would be unknown.
-    async fn check(&self, kv: &dyn Kv, session: &Arc<Session>, attempts: &mut Attempts) -> Result<()> {
-        let write = session.begin(&mut session.sequences.lock());
-        match attempts.retry(|| kv.call(Call::write(Vec::new(), Some(write.idempotency_key())))).await {
-            Ok(_) => session.sequences.lock().last_used = Instant::now(),
-            Err(Error::SessionExpired(_)) => self.forget(&write),
-            Err(error) => return Err(error),
-        }
-        Ok(())
     }
 
     /// Makes replicas reject an abandoned write, in case an attempt is still in flight.
@@ -231,172 +95,27 @@ impl Pool {
     /// Replicas reject it once they have seen a floor at or above its sequence number, which requires all earlier
     /// writes in the session to complete.
     pub(super) async fn fence(&self, write: &AbandonedWrite, attempts: &mut Attempts) -> Result<()> {
-        let AbandonedWrite { session, sequence } = write;
-        if !self.wait_until(session, |sequences| sequences.floor >= *sequence, attempts.deadline).await {
+        if !write.wait_for_floor(attempts.deadline).await {
             return Err(Error::Unavailable("an earlier write may still be applied".to_owned()));
         }
-        match self.check(&*self.kv, session, attempts).await {
+        match self.open.check(&KvHost(&*self.kv), &write.session, attempts).await {
             // Other writes have filled the reply cache, but the floor was still raised.
             Err(error) if error.is_session_full() => Ok(()),
             result => result,
         }
     }
-
-    /// Removes a write's expired session from the pool. Writes that were not sent in it use another session.
-    pub(super) fn forget(&self, write: &SequencedWrite) {
-        self.sessions.lock().retain(|session| !Arc::ptr_eq(session, &write.session));
-    }
-
-    /// Waits until `holds` is true for a session's sequence numbers. Returns `false` at the deadline.
-    async fn wait_until(&self, session: &Session, holds: impl Fn(&Sequences) -> bool, deadline: Instant) -> bool {
-        loop {
-            let write_ended = self.write_ended.notified();
-            if holds(&session.sequences.lock()) {
-                return true;
-            }
-            if timeout_at(deadline, write_ended).await.is_err() {
-                return false;
-            }
-        }
-    }
 }
 
-struct Session {
-    id: SessionId,
-    sequences: Mutex<Sequences>,
-    write_ended: Arc<Notify>,
-}
+/// A store, or a user's view of one, as the host of sessions.
+pub(super) struct KvHost<'a>(pub(super) &'a dyn Kv);
 
-struct Sequences {
-    /// Highest number up to which no write is pending.
-    floor: u64,
-    /// Whether each write above the floor is pending. The first always is.
-    pending: VecDeque<bool>,
-    /// Time at which the last write began, or the last check succeeded.
-    last_used: Instant,
-}
-
-impl Session {
-    fn new(id: SessionId, write_ended: Arc<Notify>) -> Session {
-        let sequences = Sequences { floor: 0, pending: VecDeque::new(), last_used: Instant::now() };
-        Session { id, sequences: Mutex::new(sequences), write_ended }
+#[async_trait]
+impl SessionHost<Error> for KvHost<'_> {
+    async fn open(&self) -> Result<SessionId> {
+        self.0.open_session().await
     }
 
-    /// Begins a write, unless replicas may have closed the session. Returns `None` if the next `count` sequence numbers
-    /// are too far from the floor.
-    fn find_room(self: &Arc<Session>, count: u64, now: Instant) -> Option<Room> {
-        let mut sequences = self.sequences.lock();
-        if sequences.pending.len() as u64 + count > WINDOW {
-            return None;
-        }
-        if now.saturating_duration_since(sequences.last_used) >= IDLE {
-            return Some(Room::Unchecked(self.clone()));
-        }
-        sequences.last_used = now;
-        Some(Room::Begun(self.begin(&mut sequences)))
-    }
-
-    fn begin(self: &Arc<Session>, sequences: &mut Sequences) -> SequencedWrite {
-        sequences.pending.push_back(true);
-        SequencedWrite { session: self.clone(), sequence: sequences.floor + sequences.pending.len() as u64 }
-    }
-}
-
-/// A write's sequence number, which stays pending until this is dropped.
-pub(super) struct SequencedWrite {
-    session: Arc<Session>,
-    sequence: u64,
-}
-
-impl SequencedWrite {
-    /// Returns the idempotency key for the next attempt, with the current floor.
-    pub(super) fn idempotency_key(&self) -> IdempotencyKey {
-        let floor = self.session.sequences.lock().floor;
-        IdempotencyKey { session: self.session.id, sequence: self.sequence, floor }
-    }
-
-    pub(super) fn sequence(&self) -> u64 {
-        self.sequence
-    }
-
-    /// Begins another write in the same session, if it has room.
-    pub(super) fn next(&self, now: Instant) -> Option<SequencedWrite> {
-        if let Some(Room::Begun(write)) = self.session.find_room(1, now) { Some(write) } else { None }
-    }
-
-    /// Abandons a write whose outcome is unknown.
-    pub(super) fn abandon(self) -> AbandonedWrite {
-        AbandonedWrite { session: self.session.clone(), sequence: self.sequence }
-    }
-}
-
-/// A write that may still be applied until [`Pool::fence`] succeeds.
-#[derive(Clone)]
-pub(super) struct AbandonedWrite {
-    session: Arc<Session>,
-    sequence: u64,
-}
-
-impl PartialEq for AbandonedWrite {
-    fn eq(&self, other: &AbandonedWrite) -> bool {
-        (self.session.id, self.sequence) == (other.session.id, other.sequence)
-    }
-}
-
-impl Drop for SequencedWrite {
-    fn drop(&mut self) {
-        let mut sequences = self.session.sequences.lock();
-        let place = (self.sequence - sequences.floor - 1) as usize;
-        sequences.pending[place] = false;
-        if place > 0 {
-            return;
-        }
-        while sequences.pending.front() == Some(&false) {
-            sequences.pending.pop_front();
-            sequences.floor += 1;
-        }
-        drop(sequences);
-        self.session.write_ended.notify_waiters();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn begin(session: &Arc<Session>) -> Option<SequencedWrite> {
-        match session.find_room(1, Instant::now()) {
-            Some(Room::Begun(write)) => Some(write),
-            _ => None,
-        }
-    }
-
-    #[test]
-    fn c22_floor_is_below_the_lowest_pending_write() {
-        let session = Arc::new(Session::new(SessionId(1), Arc::default()));
-        let first = begin(&session).unwrap();
-        let second = begin(&session).unwrap();
-        let third = begin(&session).unwrap();
-        assert_eq!((first.sequence, second.sequence, third.sequence), (1, 2, 3));
-        assert_eq!(third.idempotency_key().floor, 0);
-        drop(second);
-        assert_eq!(third.idempotency_key().floor, 0, "the first write is still pending");
-        drop(first);
-        assert_eq!(third.idempotency_key().floor, 2);
-        drop(third);
-        let fourth = begin(&session).unwrap();
-        assert_eq!((fourth.sequence, fourth.idempotency_key().floor), (4, 3));
-    }
-
-    #[test]
-    fn sequence_numbers_stay_within_the_window() {
-        let session = Arc::new(Session::new(SessionId(1), Arc::default()));
-        let first = begin(&session).unwrap();
-        for _ in 1..WINDOW {
-            drop(begin(&session).unwrap());
-        }
-        assert!(begin(&session).is_none());
-        drop(first);
-        assert!(begin(&session).is_some());
+    async fn touch(&self, key: IdempotencyKey) -> Result<()> {
+        self.0.call(Call::write(Vec::new(), Some(key))).await.map(drop)
     }
 }

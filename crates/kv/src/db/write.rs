@@ -43,8 +43,3 @@ impl RetryingKv {
         self.sessions.send(kv, &self.options, |key| kv.call(call.clone().with_idempotency_key(key))).await
     }
 }
-
-/// Returns the error for a write whose last attempt failed after an earlier one may have committed.
-pub(super) fn unknown_after(error: &Error) -> Error {
-    Error::Unknown(format!("an earlier attempt got no response, and the last one failed: {error}"))
-}
