@@ -1,9 +1,7 @@
 //! The write path: hooks, then retries until the outcome is known.
 
 use super::{WriteBatch, hooks::Hooks, retrying_kv::RetryingKv};
-use crate::api::{
-    Answer, Call, Committed, Condition, Error, Outcome, Result, Transaction, WriteRequest, WriteResponse,
-};
+use crate::api::{Answer, Call, Committed, Condition, Outcome, Result, Transaction, WriteRequest, WriteResponse};
 
 impl RetryingKv {
     /// Applies a batch unconditionally, and runs the hooks.

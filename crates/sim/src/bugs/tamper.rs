@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, Message, internal::SideMessage};
+use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Message, internal::SideMessage};
 use coracle_level::{
     Changes, Condition, Expiry, Step, Value,
     store::{ChangeStream, WriteRequest},
