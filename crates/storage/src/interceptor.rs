@@ -15,8 +15,8 @@ use crate::{
 /// Every method passes the call to `inner` by default, and so does [`Intercepted`] with the methods that are not listed
 /// here, including those that later releases add. Errors have the same effect as in [`StateMachine`].
 ///
-/// The exception is an incoming snapshot, which is never streamed into `inner`: the node stores it first, so that it
-/// passes through [`Interceptor::install`].
+/// The exception is an incoming snapshot. The node stores it as a file first, so that it passes through
+/// [`Interceptor::install`], unless the interceptor [allows streaming](Interceptor::allows_streamed_snapshots).
 ///
 /// ```
 /// use bytes::Bytes;
@@ -31,6 +31,10 @@ use crate::{
 ///         inner.apply(entries, replies)?;
 ///         println!("applied in {:?}", started.elapsed());
 ///         Ok(())
+///     }
+///
+///     fn allows_streamed_snapshots(&self) -> bool {
+///         true
 ///     }
 /// }
 ///
@@ -68,6 +72,14 @@ pub trait Interceptor: Send {
     /// Intercepts [`StateMachine::set_aside`].
     fn set_aside(&mut self, inner: &mut dyn StateMachine, reason: &str, required: Index) -> Result<()> {
         inner.set_aside(reason, required)
+    }
+
+    /// Returns whether a snapshot may stream directly into `inner`, which bypasses [`Interceptor::install`].
+    ///
+    /// Return `true` unless you need to see every snapshot. Without streaming, the key-value store on `file:` storage
+    /// needs disk space for a snapshot file beside its data, and cannot discard its data to recover from a full disk.
+    fn allows_streamed_snapshots(&self) -> bool {
+        false
     }
 
     /// Returns whether the interceptor's own work is always fast and never blocks. Only then may the state machine run
@@ -192,9 +204,8 @@ impl<I: Interceptor> StateMachine for Intercepted<I> {
         self.inner.maintain()
     }
 
-    /// Every snapshot has to pass through [`Interceptor::install`].
     fn receiver(&self) -> Option<Arc<dyn crate::SnapshotReceiver>> {
-        None
+        self.inner.receiver().filter(|_| self.interceptor.allows_streamed_snapshots())
     }
 
     fn install_received(&mut self, index: Index) -> Result<()> {

@@ -16,7 +16,7 @@ use coracle_level::{
     machine::{LevelMachine, LevelOptions},
     wire::encode_user_command,
 };
-use coracle_storage::{LogBatch, Rebuild, StateMachine, Store, files::directory_bytes};
+use coracle_storage::{Intercepted, Interceptor, LogBatch, Rebuild, StateMachine, Store, files::directory_bytes};
 
 use crate::common::get;
 
@@ -56,7 +56,7 @@ fn add_user(machine: &mut LevelMachine) -> (SnapshotMeta, Vec<u8>) {
     )
 }
 
-fn receive(machine: &LevelMachine, meta: &SnapshotMeta, bytes: &[u8]) {
+fn receive(machine: &dyn StateMachine, meta: &SnapshotMeta, bytes: &[u8]) {
     let mut writer = machine.receiver().unwrap().begin(meta, 0).unwrap();
     writer.write(bytes).unwrap();
     writer.commit(meta).unwrap();
@@ -173,4 +173,26 @@ async fn c08_node_joins_without_snapshot_files_and_uses_the_value_log() {
     }
     second.shutdown().await;
     first.shutdown().await;
+}
+
+#[test]
+fn snapshot_streams_through_an_interceptor_only_if_it_opts_in() {
+    struct Plain;
+    impl Interceptor for Plain {}
+    struct Streaming;
+    impl Interceptor for Streaming {
+        fn allows_streamed_snapshots(&self) -> bool {
+            true
+        }
+    }
+
+    let folder = tempfile::tempdir().unwrap();
+    let store = open_store(&url(folder.path()).parse().unwrap()).unwrap();
+    assert!(Intercepted::new(Box::new(open(&*store)), Plain).receiver().is_none());
+
+    let (meta, bytes) = add_user(&mut open(&*open_store(&"memory:".parse().unwrap()).unwrap()));
+    let mut machine = Intercepted::new(Box::new(open(&*store)), Streaming);
+    receive(&machine, &meta, &bytes);
+    machine.install_received(meta.last_included_index).unwrap();
+    assert_eq!(machine.applied().applied, meta.last_included_index);
 }
