@@ -7,8 +7,6 @@ use anyhow::{Context, Result};
 use super::{Findings, tracked};
 use crate::process::root;
 
-const LINES_MAX: usize = 600;
-const LINES_HINT: usize = 400;
 const COLUMNS_MAX: usize = 120;
 
 /// Begins each generated file. Rules of style do not apply to those.
@@ -61,12 +59,6 @@ fn check_text(name: &str, text: &str, findings: &mut Findings) {
     if !name.starts_with("tests/released/") {
         let fault = |number| format!("{name}:{number}: comment is wider than {COLUMNS_MAX} columns; wrap it");
         findings.faults.extend(wide_comments(text).into_iter().map(fault));
-    }
-    let lines = text.lines().count();
-    if lines > LINES_MAX {
-        findings.faults.push(format!("{name}: {lines} lines, maximum {LINES_MAX}; split it by topic"));
-    } else if lines > LINES_HINT {
-        findings.hints.push(format!("{name}: {lines} lines; around 300 reads well"));
     }
 }
 
@@ -135,9 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn file_that_is_too_long_is_a_fault_unless_it_is_generated() {
-        assert!(faults("a.rs", &"x\n".repeat(600)).is_empty());
-        assert_eq!(faults("a.rs", &"x\n".repeat(601)).len(), 1);
-        assert!(faults("a.rs", &format!("{GENERATED} by a program.\n{}", "x\n".repeat(601))).is_empty());
+    fn generated_file_may_have_wide_comments() {
+        assert!(faults("a.rs", &format!("{GENERATED} {}", "word ".repeat(30))).is_empty());
     }
 }

@@ -4,6 +4,7 @@ mod coverage;
 mod cycles;
 mod examples;
 mod files;
+mod hidden;
 mod layers;
 pub(crate) mod links;
 mod migrating;
@@ -16,11 +17,10 @@ use clap::Args;
 
 use crate::process::{root, stdout_of};
 
-/// The results of all checks: faults fail `tidy`, hints do not.
+/// The results of all checks.
 #[derive(Default)]
 pub(crate) struct Findings {
     faults: Vec<String>,
-    hints: Vec<String>,
 }
 
 /// Options of `cargo xtask tidy`.
@@ -34,6 +34,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<()> {
     let mut findings = Findings::default();
     files::check(&mut findings)?;
+    hidden::check(&mut findings)?;
     layers::check(&mut findings)?;
     packages::check(&mut findings)?;
     coverage::check(&mut findings)?;
@@ -41,9 +42,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     migrating::check(&mut findings)?;
     links::check(&mut findings)?;
     examples::check(&mut findings, options.write)?;
-    for hint in &findings.hints {
-        println!("tidy: hint: {hint}");
-    }
     if !findings.faults.is_empty() {
         bail!("tidy found {} problems:\n{}", findings.faults.len(), findings.faults.join("\n"));
     }

@@ -1,0 +1,61 @@
+//! Checks that no new item is hidden from the documentation outside `compat` and `internal` modules.
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use super::{Findings, read, tracked};
+
+/// The items that releases have hidden elsewhere, one `CRATE NAME` per line. This list must not grow.
+const RELEASED: &str = include_str!("released_hidden.txt");
+const MODULES: [&str; 2] = ["compat", "internal"];
+const KEYWORDS: [&str; 11] =
+    ["async", "const", "enum", "fn", "macro_rules", "mod", "pub", "struct", "trait", "type", "use"];
+
+pub(super) fn check(findings: &mut Findings) -> Result<()> {
+    let mut allowed: Vec<&str> = RELEASED.lines().collect();
+    for file in tracked(&["crates/*/src/*.rs"])? {
+        findings.faults.extend(new_items(&file, &read(&file)?, &mut allowed));
+    }
+    findings.faults.extend(
+        allowed.iter().map(|item| format!("released_hidden.txt: remove \"{item}\", which is no longer hidden")),
+    );
+    Ok(())
+}
+
+/// Reports a file's hidden items, except for those that it finds in `allowed` and removes from there.
+fn new_items(file: &str, source: &str, allowed: &mut Vec<&str>) -> Vec<String> {
+    let mut faults = Vec::new();
+    if Path::new(file).with_extension("").iter().any(|part| MODULES.iter().any(|module| part == *module)) {
+        return faults;
+    }
+    let package = file.split('/').nth(1).unwrap_or_default();
+    let mut lines = source.lines().map(str::trim);
+    while lines.any(|line| line == "#[doc(hidden)]") {
+        let item = lines.find(|line| !line.starts_with(['#', '/'])).unwrap_or_default();
+        let mut words = item.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+        let name = words.find(|word| !KEYWORDS.contains(word)).unwrap_or_default();
+        if let Some(at) = allowed.iter().position(|entry| entry.split_once(' ') == Some((package, name))) {
+            allowed.swap_remove(at);
+        } else if !MODULES.contains(&name) {
+            faults.push(format!("{file}: `{name}` is hidden; document it, or move it to `compat` or `internal`"));
+        }
+    }
+    faults
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_released_items_and_two_modules_may_be_hidden() {
+        let items = ["pub fn old() {}", "#[inline]\npub const fn new() {}", "pub mod internal {}"];
+        let source = items.map(|item| format!("#[doc(hidden)]\n{item}\n")).concat();
+        let mut allowed = vec!["core old", "node new"];
+        let faults = new_items("crates/core/src/lib.rs", &source, &mut allowed);
+        assert!(matches!(&faults[..], [fault] if fault.contains("`new`")), "{faults:?}");
+        assert_eq!(allowed, ["node new"]);
+        assert!(new_items("crates/core/src/compat.rs", &source, &mut allowed).is_empty());
+    }
+}
