@@ -10,8 +10,8 @@ use std::{
 
 use coracle_core::ClusterFormat;
 use coracle_level::{UserId, history::HistoryCommand, store::WriteRequest, wire::encode_update_of};
-use coracle_node::{DiskRoom, WeakNode};
-use coracle_storage::simulation::limit;
+use coracle_node::WeakNode;
+use coracle_storage::{internal::DiskPolicy, simulation::limit};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -28,11 +28,13 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn run(node: WeakNode, mut room: watch::Receiver<u64>, space: Arc<Space>, bytes: Arc<AtomicU64>) {
     let mut not_before = Instant::now();
     while room.changed().await.is_ok() {
-        let (room_bytes, history_bytes) = (*room.borrow(), bytes.load(Ordering::Relaxed));
-        let near = space.usage().map_or(0, |disk| disk.reserve_bytes.min(DiskRoom::AMPLE_BYTES));
-        let is_urgent = room_bytes < near / 4;
+        let room_bytes = *room.borrow();
+        let history_bytes = bytes.load(Ordering::Relaxed);
+        let policy = DiskPolicy { reserve_bytes: space.usage().map_or(0, |disk| disk.reserve_bytes) };
+        let Some(bytes_max) = policy.history_limit(room_bytes, history_bytes) else { continue };
+        let is_urgent = bytes_max == 0;
         // Dropping a small history would only cancel watches.
-        if room_bytes >= near || history_bytes < limit(1 << 20, 64 << 10) || !is_urgent && Instant::now() < not_before {
+        if history_bytes < limit(1 << 20, 64 << 10) || !is_urgent && Instant::now() < not_before {
             continue;
         }
         let Some(node) = node.upgrade() else { return };
@@ -42,7 +44,7 @@ pub(crate) async fn run(node: WeakNode, mut room: watch::Receiver<u64>, space: A
                 history_bytes,
                 "most disks are near their reserve; compacting the history early"
             );
-            let command = HistoryCommand::Shrink { bytes_max: if is_urgent { 0 } else { history_bytes / 2 } };
+            let command = HistoryCommand::Shrink { bytes_max };
             let command = encode_update_of(Some(UserId::PROGRAM), &WriteRequest::History(command), None);
             // The next measurement causes another attempt.
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose(command)).await;

@@ -16,16 +16,17 @@ use coracle_level::{
     store::Kv,
     wire::{decode_administered, encode_quota, may_grow, uses_margin},
 };
-use coracle_node::{DiskReserve, DiskRoom, RequestError, StartOptions};
-use coracle_storage::{Store, files};
+use coracle_node::{DiskReserve, RequestError, StartOptions};
+use coracle_storage::{
+    Store, files,
+    internal::{DiskClaims, DiskPolicy, DiskRoom},
+};
 use parking_lot::Mutex;
 
 use crate::{Metric, Node, machine::Machine};
 
 /// Time for a store to delete obsolete files in the background, before a directory is measured.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
-/// Upper limit for the floor, the part of the reserve that not even committed writes may use.
-const FLOOR_BYTES_MAX: u64 = 64 << 20;
 
 /// Space on the volume that holds a node's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +39,6 @@ pub struct DiskUsage {
     /// Free space beyond the reserve and any unflushed data. Unless a majority of the voters has some, writes that add
     /// data fail with [`Error::LowSpace`].
     pub room_bytes: u64,
-    /// Free space beyond half the reserve and any unflushed data.
-    margin_bytes: u64,
-    /// Free space beyond the floor and any unflushed data, if the state can be given up.
-    above_floor: Option<u64>,
     /// Size of the key-value data of all groups.
     state_bytes: u64,
 }
@@ -130,14 +127,7 @@ impl Space {
         });
         if space.size.is_some() && space.directory.is_some() {
             let space = space.clone();
-            let measure = move |round| {
-                let disk = space.measure(round).filter(|disk| disk.reserve_bytes > 0)?;
-                Some(DiskRoom {
-                    bytes: disk.room_bytes,
-                    margin: Some(disk.margin_bytes),
-                    above_floor: disk.above_floor,
-                })
-            };
+            let measure = move |round| space.measure(round);
             start.disk_reserve = Some(DiskReserve::with_margin(measure, may_grow, uses_margin));
         }
         space
@@ -152,18 +142,17 @@ impl Space {
     }
 
     /// Measures the disk, and logs when the node reaches its reserve or recovers. May wait for the device.
-    fn measure(&self, round: u64) -> Option<DiskUsage> {
+    fn measure(&self, round: u64) -> Option<DiskRoom> {
         let store = self.store.upgrade()?;
         let Reading { unflushed, reusable, state: state_bytes, disk } = self.volume.read(round, &*store)?;
         let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(0, |size| size.bytes);
-        let (free_bytes, reserve_bytes) =
-            (disk.free_bytes, self.reserve_bytes.unwrap_or(files::default_reserve(disk.size_bytes)));
+        let free_bytes = disk.free_bytes;
+        let reserve_bytes = self.reserve_bytes.unwrap_or(files::default_reserve(disk.size_bytes));
+        // The default follows the volume's size, which can change.
         store.set_reserve(reserve_bytes);
-        let [room_bytes, margin_bytes] = [reserve_bytes, reserve_bytes / 2]
-            .map(|kept_free| room(free_bytes, kept_free, unflushed.saturating_add(snapshot), reusable));
-        let floor = (reserve_bytes / 4).min(FLOOR_BYTES_MAX);
-        let above_floor = self.can_give_up.then(|| room(free_bytes, floor, unflushed, reusable));
-        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes, margin_bytes, above_floor, state_bytes };
+        let claims = DiskClaims { free: free_bytes, unflushed, snapshot, reusable };
+        let room = DiskPolicy { reserve_bytes }.room(claims, self.can_give_up);
+        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes: room.bytes, state_bytes };
         let last = self.latest.lock().replace(usage);
         match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
             (false, true) => tracing::warn!(
@@ -174,7 +163,7 @@ impl Space {
             (true, false) => tracing::info!(free_bytes, reserve_bytes, "free disk space is above the reserve again"),
             _ => {}
         }
-        Some(usage)
+        (reserve_bytes > 0).then_some(room)
     }
 
     fn directory_bytes(&self) -> u64 {
@@ -191,16 +180,6 @@ impl Space {
         thread::sleep(SETTLE_TIME);
         Ok(self.directory_bytes())
     }
-}
-
-/// Returns how much more a node can write, given the space that it owes to accepted data and the space that it can
-/// reuse.
-///
-/// A nearly full disk has no space for the copy that would shrink the data file, so deletes only help if reusable space
-/// counts. It is an estimate, and of no use to the log, so it never replaces more than half the reserve.
-fn room(free: u64, reserve: u64, owed: u64, reusable: u64) -> u64 {
-    let credit = reusable.min(owed.saturating_add(reserve / 2));
-    free.saturating_add(credit).saturating_sub(reserve.saturating_add(owed))
 }
 
 impl DiskUsage {
@@ -237,7 +216,9 @@ impl Node {
         let others = status.membership.voters().filter(|id| *id != status.id).count();
         let may_give_up =
             status.membership.has_majority_without(status.id) && self.parts.space.volume.groups.lock().len() == 1;
-        let needed = reserve_bytes / 2 + state_bytes / 16 + if may_give_up { 0 } else { state_bytes };
+        let needed = DiskPolicy { reserve_bytes }.margin_threshold()
+            + state_bytes / 16
+            + if may_give_up { 0 } else { state_bytes };
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         (others > 0).then(|| signed(free_bytes) - signed(needed))
     }
@@ -328,12 +309,6 @@ async fn blocking(work: impl FnOnce() -> Result<u64> + Send + 'static) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn reusable_space_covers_unflushed_data_and_half_of_the_reserve() {
-        assert_eq!([0, 5, 20, 1000].map(|reusable| room(100, 100, 10, reusable)), [0, 0, 10, 50]);
-        assert_eq!([room(300, 100, 10, 0), room(50, 100, 0, 1000)], [190, 0]);
-    }
 
     #[test]
     fn c30_groups_share_one_measurement_per_round() {

@@ -44,6 +44,7 @@
 
 mod checksum;
 mod compat;
+mod disk_policy;
 mod error;
 mod external;
 mod in_memory;
@@ -99,3 +100,8 @@ pub use rows::kv::MemoryKvStore;
 pub use shape::{Bounded, LogEnd, LogShape};
 pub use snapshot::{SnapshotStore, SnapshotWriter};
 pub use store::{Durability, Identity, Store};
+
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+pub mod internal {
+    pub use crate::disk_policy::{DiskClaims, DiskPolicy, DiskRoom};
+}

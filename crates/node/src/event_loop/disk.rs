@@ -9,9 +9,7 @@ use crate::DiskRoom;
 impl EventLoop {
     /// Passes a measurement to the replica. A leader also publishes the majority's room while that is short.
     pub(super) fn set_disk_room(&mut self, now: Time, room: DiskRoom, applied: Index) {
-        self.replica.set_disk_margin(room.margin);
-        self.replica.set_space_above_floor(room.above_floor, applied);
-        self.replica.set_disk_room(now, room.bytes, applied);
+        self.replica.record_disk(now, room, applied);
         if let Some(room) = self.replica.majority_room().filter(|room| *room < DiskRoom::AMPLE_BYTES) {
             self.state.majority_room.send_replace(room);
         }

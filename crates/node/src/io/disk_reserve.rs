@@ -2,6 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
+pub use coracle_storage::internal::DiskRoom;
+
 /// Disk space that a node keeps free. Unless a majority of the voters has space beyond the reserve, the leader rejects
 /// commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
 #[derive(Clone)]
@@ -9,23 +11,6 @@ pub struct DiskReserve {
     pub(crate) measure: Arc<dyn Fn(u64) -> Option<DiskRoom> + Send + Sync>,
     pub(crate) may_grow: fn(&[u8]) -> bool,
     pub(crate) uses_margin: fn(&[u8]) -> bool,
-}
-
-/// A disk measurement, in bytes.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug)]
-pub struct DiskRoom {
-    /// Free space beyond the reserve.
-    pub bytes: u64,
-    /// Free space beyond half the reserve, if known.
-    pub margin: Option<u64>,
-    /// Free space beyond the floor, if the node can give up its state.
-    pub above_floor: Option<u64>,
-}
-
-impl DiskRoom {
-    /// Room from which a leader no longer reports a majority's disks.
-    pub const AMPLE_BYTES: u64 = 1 << 30;
 }
 
 impl DiskReserve {

@@ -5,12 +5,15 @@
 //!
 //! Commands that may add only a little are admitted at the reserve, until they have used up its first half, the margin.
 
+mod compat;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use coracle_core::{
     ClusterFormat, EntryBatch, EntryKind, Index, NodeId, Persist, RejectReason, Term, Time,
     internal::{FreeSpace, SideMessage},
 };
+use coracle_storage::internal::DiskRoom;
 
 use super::Replica;
 use crate::RequestError;
@@ -40,8 +43,8 @@ pub(super) struct Reserve {
     uses_margin: Option<fn(&[u8]) -> bool>,
     /// This node's latest margin.
     own_margin: Option<u64>,
-    /// This node's latest free space above its floor, and the position at which later entries may have used it up.
-    above_floor: Option<(u64, u64)>,
+    /// This node's latest free space above its floor.
+    above_floor: Option<Allowance>,
     /// This node's latest room, and the applied index at which it was measured.
     own: Option<(u64, Index)>,
     /// This node's last report to the current leader, and its time.
@@ -58,16 +61,24 @@ pub(super) struct Reserve {
     log_bytes_max: Option<u64>,
 }
 
+/// Free space up to one threshold.
 #[derive(Clone, Copy, Debug)]
-struct Room {
+struct Allowance {
     bytes: u64,
     /// Position at which later entries may have used up `bytes`.
     limit: u64,
-    /// The same two numbers for the margin, which includes the room.
-    margin: (u64, u64),
 }
 
-const UNLIMITED: Room = Room { bytes: u64::MAX, limit: u64::MAX, margin: (u64::MAX, u64::MAX) };
+#[derive(Clone, Copy, Debug)]
+struct Room {
+    /// Space for commands that may grow the state.
+    growth: Allowance,
+    /// Space for small additions, which includes `growth`.
+    margin: Allowance,
+}
+
+const NO_LIMIT: Allowance = Allowance { bytes: u64::MAX, limit: u64::MAX };
+const UNLIMITED: Room = Room { growth: NO_LIMIT, margin: NO_LIMIT };
 
 impl Reserve {
     /// Forgets the charges for commands that are not in the log, after the core has rejected some.
@@ -89,28 +100,15 @@ impl Replica {
         self.reserve.uses_margin = Some(uses_margin);
     }
 
-    /// Records the margin for the next [`set_disk_room`](Replica::set_disk_room).
-    #[doc(hidden)]
-    pub fn set_disk_margin(&mut self, bytes: Option<u64>) {
-        self.reserve.own_margin = bytes;
-    }
-
-    /// Records the free space above the floor, which a node keeps in order to replace its state. All entries up to
-    /// `applied` must be accounted for.
-    #[doc(hidden)]
-    pub fn set_space_above_floor(&mut self, bytes: Option<u64>, applied: Index) {
-        self.reserve.above_floor = bytes.map(|bytes| (bytes, self.position_limit(bytes, applied)));
-    }
-
     /// Returns the space that a log write needs, if the driver should treat the disk as full instead of starting it.
     ///
     /// The leader admits commands for which only the other voters have room. A completely full disk would block this
     /// node's state, which then could not even be given up (C35).
     #[doc(hidden)]
     pub fn space_needed_above_floor(&self, write: &Persist) -> Option<u64> {
-        let ((above, limit), may_grow) = self.reserve.above_floor.zip(self.reserve.may_grow)?;
+        let (above, may_grow) = self.reserve.above_floor.zip(self.reserve.may_grow)?;
         // An election and a snapshot both wait for this write.
-        if above > 0 && self.compaction.log.appended() <= limit
+        if above.bytes > 0 && self.compaction.log.appended() <= above.limit
             || self.raft.leader().is_none()
             || self.raft.is_installing()
             || self.is_behind_log()
@@ -129,14 +127,15 @@ impl Replica {
     pub fn majority_room(&self) -> Option<u64> {
         let room_of = |voter| self.reserve.rooms.get(&voter).filter(|(_, at)| self.now.since(*at) < REPORT_AGE_MAX);
         let voters = self.raft.is_leader().then(|| self.raft.membership_at(Index::MAX).1.voters())?;
-        let mut rooms: Vec<_> = voters.map(|voter| room_of(voter).map_or(u64::MAX, |(room, _)| room.bytes)).collect();
+        let mut rooms: Vec<_> =
+            voters.map(|voter| room_of(voter).map_or(u64::MAX, |(room, _)| room.growth.bytes)).collect();
         rooms.sort_unstable();
         rooms.get(rooms.len() / 2).copied().filter(|bytes| *bytes < u64::MAX)
     }
 
     /// Returns whether this leader admits commands for which another member has no room, and may wait at its floor.
     pub(super) fn is_any_peer_outgrown(&self) -> bool {
-        self.reserve.rooms.iter().any(|(node, (room, _))| *node != self.options.raft.id && room.bytes == 0)
+        self.reserve.rooms.iter().any(|(node, (room, _))| *node != self.options.raft.id && room.growth.bytes == 0)
             && self.majority_room() != Some(0)
             && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number()
     }
@@ -144,6 +143,13 @@ impl Replica {
     /// Returns whether writing this much would take this node into its reserve.
     pub(super) fn exceeds_room(&self, bytes: u64) -> bool {
         self.reserve.own.is_some_and(|(room, _)| bytes > room.saturating_add(OVERDRAFT_BYTES))
+    }
+
+    /// Like [`set_disk_room`](Replica::set_disk_room), with the distance to the margin and the floor too.
+    pub fn record_disk(&mut self, now: Time, room: DiskRoom, applied: Index) {
+        self.reserve.own_margin = room.margin;
+        self.reserve.above_floor = room.above_floor.map(|bytes| self.allowance(bytes, applied));
+        self.set_disk_room(now, room.bytes, applied);
     }
 
     /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied`
@@ -169,17 +175,16 @@ impl Replica {
         self.reserve.own.is_some_and(|(room, _)| bytes > LOG_BYTES_MIN && bytes / 3 > room)
     }
 
-    /// Returns the position at which the entries after `applied` may have used up `bytes`.
-    fn position_limit(&self, bytes: u64, applied: Index) -> u64 {
+    /// Charges the entries after `applied` against `bytes`.
+    fn allowance(&self, bytes: u64, applied: Index) -> Allowance {
         let log = &self.compaction.log;
-        log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST)
+        Allowance { bytes, limit: log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST) }
     }
 
     fn note_room(&mut self, node: NodeId, bytes: u64, margin: Option<u64>, applied: Index) {
-        let limit = |bytes: u64| self.position_limit(bytes, applied);
         // A report holds only one number, and older versions know no margin.
-        let margin = margin.or((bytes > 0).then_some(bytes)).map_or(UNLIMITED.margin, |bytes| (bytes, limit(bytes)));
-        let room = Room { bytes, limit: limit(bytes), margin };
+        let margin = margin.or((bytes > 0).then_some(bytes)).map_or(NO_LIMIT, |bytes| self.allowance(bytes, applied));
+        let room = Room { growth: self.allowance(bytes, applied), margin };
         self.reserve.rooms.insert(node, (room, self.now));
         self.reserve.quorum = None;
     }
@@ -212,15 +217,18 @@ impl Replica {
         let leader = self.raft.leader().filter(|leader| *leader != own && self.durable_term.term == term);
         let (Some(leader), Some(&(room, _))) = (leader, self.reserve.rooms.get(&own)) else { return };
         let has_margin = bytes == 0 && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number();
-        let numbers = |room: Room| if has_margin { room.margin } else { (room.bytes, room.limit) };
+        let reported = |room: Room| if has_margin { room.margin } else { room.growth };
         let is_current = |(last, at): (Room, Time)| {
-            let ((before, limit_before), (now, limit)) = (numbers(last), numbers(room));
-            let change = before.abs_diff(now).max(limit_before.abs_diff(limit).saturating_mul(COST));
-            self.now.since(at) < REPORT_INTERVAL && change <= before / 8 && (last.bytes == 0) == (bytes == 0)
+            let [before, now] = [last, room].map(reported);
+            let change = before.bytes.abs_diff(now.bytes).max(before.limit.abs_diff(now.limit).saturating_mul(COST));
+            self.now.since(at) < REPORT_INTERVAL
+                && change <= before.bytes / 8
+                && (last.growth.bytes == 0) == (bytes == 0)
         };
         if !self.is_stopped && !self.reserve.reported.is_some_and(is_current) {
             self.reserve.reported = Some((room, self.now));
-            let free = if has_margin { FreeSpace::Margin(room.margin.0) } else { FreeSpace::Room(room.bytes) };
+            let free =
+                if has_margin { FreeSpace::Margin(room.margin.bytes) } else { FreeSpace::Room(room.growth.bytes) };
             self.effects.send_early(leader, term, SideMessage::DiskReport { free, applied }.to_body());
         }
     }
@@ -243,8 +251,8 @@ impl Replica {
         let Some(may_grow) = self.reserve.may_grow.filter(|_| !self.reserve.rooms.is_empty()) else { return Ok(()) };
         let (room, bytes) = (self.quorum_room(), command.len() as u64);
         let position = self.reserve.position.max(self.compaction.log.appended());
-        for (needs_it, (left, limit)) in
-            [(Some(may_grow), (room.bytes, room.limit)), (self.reserve.uses_margin, room.margin)]
+        for (needs_it, Allowance { bytes: left, limit }) in
+            [(Some(may_grow), room.growth), (self.reserve.uses_margin, room.margin)]
         {
             let is_low = left == 0 || bytes * COST > left.saturating_add(OVERDRAFT_BYTES);
             if (is_low || position > limit) && needs_it.is_some_and(|needs_it| needs_it(command)) {
@@ -264,8 +272,10 @@ impl Replica {
         reserve.rooms.retain(|_, (_, at)| now.since(*at) < REPORT_AGE_MAX);
         // Disks tend to fill up together, so a new leader does not outrun its own room before it has the reports.
         let own = reserve.rooms.get(&status.id).filter(|_| now < reserve.awaited_until);
-        let unreported =
-            own.map_or(UNLIMITED, |(own, _)| Room { bytes: u64::MAX, margin: (u64::MAX, own.margin.1), ..*own });
+        let unreported = own.map_or(UNLIMITED, |(own, _)| Room {
+            growth: Allowance { bytes: u64::MAX, ..own.growth },
+            margin: Allowance { bytes: u64::MAX, ..own.margin },
+        });
         let room_of = |voter: &NodeId| reserve.rooms.get(voter).map_or(unreported, |(room, _)| *room);
         let mut voters: Vec<NodeId> = status.membership.voters().collect();
         let majority = voters.len() / 2 + 1;
@@ -279,8 +289,10 @@ impl Replica {
             values.sort_unstable_by(|a, b| b.cmp(a));
             values.get(majority - 1).copied().unwrap_or(u64::MAX)
         };
-        let margin = (of_majority(|room| room.margin.0), of_majority(|room| room.margin.1));
-        let room = Room { bytes: of_majority(|room| room.bytes), limit: of_majority(|room| room.limit), margin };
+        let room = Room {
+            growth: Allowance { bytes: of_majority(|it| it.growth.bytes), limit: of_majority(|it| it.growth.limit) },
+            margin: Allowance { bytes: of_majority(|it| it.margin.bytes), limit: of_majority(|it| it.margin.limit) },
+        };
         reserve.quorum = Some((room, now));
         room
     }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use coracle_storage::Result;
+use coracle_storage::{Result, internal::DiskPolicy};
 
 use super::{Shared, rewrite::MARGIN_BYTES};
 
@@ -22,9 +22,13 @@ impl Shared {
         }
     }
 
-    /// Returns the space that a received snapshot leaves free. It may use half the reserve.
+    fn policy(&self) -> Result<DiskPolicy> {
+        Ok(DiskPolicy { reserve_bytes: self.reserve_bytes()? })
+    }
+
+    /// Returns the space that a received snapshot leaves free.
     pub(super) fn snapshot_margin(&self) -> Result<u64> {
-        Ok((self.reserve_bytes()? / 2).max(2 * MARGIN_BYTES))
+        Ok(self.policy()?.margin_threshold().max(2 * MARGIN_BYTES))
     }
 
     /// Returns whether the disk is so full that garbage is worth collecting at once.
@@ -34,7 +38,7 @@ impl Shared {
 
     /// Returns whether writing `bytes` more would leave the disk low on space.
     pub(super) fn is_low_on_space_after(&self, bytes: u64) -> Result<bool> {
-        Ok(self.database.disk.available_bytes(&self.path)? < 2 * self.reserve_bytes()? + bytes)
+        Ok(self.database.disk.available_bytes(&self.path)? < self.policy()?.garbage_threshold() + bytes)
     }
 
     /// Checks that new rows fit into the free pages and the free space beyond `margin`. Otherwise returns
