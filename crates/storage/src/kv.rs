@@ -162,6 +162,8 @@ pub trait KvEngine: Send + Sync {
 ///
 /// A store must accept keys of up to [`KV_KEY_BYTES_MAX`] and values of up to [`KV_VALUE_BYTES_MAX`]. Rows come from
 /// committed entries, so rejecting one stops the node, and stops it again at every start.
+///
+/// Only the first eight methods are required. The others have defaults, and are grouped by purpose.
 pub trait KvStore: Send + Sync {
     /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and
     /// `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is
@@ -177,6 +179,47 @@ pub trait KvStore: Send + Sync {
     /// # Errors
     /// Fails if the data cannot be written.
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()>;
+
+    /// Returns the value of a key.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
+
+    /// Returns the first keys in the range along with their values. Stops after `count_max` keys or once `bytes_max` is
+    /// reached, but always returns at least one key if the range has any. The keys and values may share one buffer,
+    /// which stays allocated as long as any of them is alive.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page>;
+
+    /// Makes all batches durable and returns the applied index of the last one.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be synced. The caller must not retry: the operating system may have dropped the data
+    /// that it could not write.
+    fn flush(&self) -> Result<Index>;
+
+    /// Starts replacing all data.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be written.
+    fn replace_begin(&self) -> Result<()>;
+
+    /// Adds rows to the new data. Only valid between `replace_begin` and `replace_end`.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be written.
+    fn replace_add(&self, page: Page) -> Result<()>;
+
+    /// Completes the replacement. The new data has the applied index `applied` and is durable when this method returns.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be written.
+    fn replace_end(&self, applied: Index) -> Result<()>;
+
+    // Cheaper writes.
 
     /// Like [`KvStore::write`]. Each pair in `copies` names a key in the batch, and the key that had the same value
     /// before the batch. The store may share that value instead of writing it again.
@@ -207,11 +250,7 @@ pub trait KvStore: Send + Sync {
         Ok(false)
     }
 
-    /// Returns the value of a key.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
+    // Cheaper reads.
 
     /// Calls `visit` once with the value that [`KvStore::get`] would return, without copying it if it is in memory.
     /// `visit` must not call the store.
@@ -231,14 +270,6 @@ pub trait KvStore: Send + Sync {
     fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
         self.inspect(key, &mut |value| visit(value.map(ValueStart::whole)))
     }
-
-    /// Returns the first keys in the range along with their values. Stops after `count_max` keys or once `bytes_max` is
-    /// reached, but always returns at least one key if the range has any. The keys and values may share one buffer,
-    /// which stays allocated as long as any of them is alive.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page>;
 
     /// Calls `visit` with each row that [`KvStore::scan`] would return. `visit` must not call the store.
     /// A store that can lend its values does not copy them.
@@ -274,12 +305,13 @@ pub trait KvStore: Send + Sync {
         self.visit(range, count_max, 1 << 20, &mut |key, _| visit(key))
     }
 
-    /// Makes all batches durable and returns the applied index of the last one.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be synced. The caller must not retry: the operating system may have dropped the data
-    /// that it could not write.
-    fn flush(&self) -> Result<Index>;
+    // Durability and scheduling.
+
+    /// Returns whether flushed data is as durable as this store's log. If not, a state machine built on this data is
+    /// not durable either, and the log must not be compacted beyond a snapshot.
+    fn is_durable(&self) -> bool {
+        true
+    }
 
     /// Starts a flush that runs concurrently with later calls. The job may run on any thread. Returns `None` if the
     /// store only supports [`KvStore::flush`].
@@ -290,23 +322,26 @@ pub trait KvStore: Send + Sync {
         Ok(None)
     }
 
-    /// Starts replacing all data.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be written.
-    fn replace_begin(&self) -> Result<()>;
+    /// Returns whether reads and writes never block on a device. If so, the caller may use the store directly on its
+    /// own thread.
+    fn never_blocks(&self) -> bool {
+        false
+    }
 
-    /// Adds rows to the new data. Only valid between `replace_begin` and `replace_end`.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be written.
-    fn replace_add(&self, page: Page) -> Result<()>;
+    /// Returns whether the next read, and writes for entries totaling `bytes`, will complete without blocking on a
+    /// device, even if other calls might block.
+    fn is_quick(&self, bytes: usize) -> bool {
+        let _ = bytes;
+        self.never_blocks()
+    }
 
-    /// Completes the replacement. The new data has the applied index `applied` and is durable when this method returns.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be written.
-    fn replace_end(&self, applied: Index) -> Result<()>;
+    /// Returns whether writes are about to outpace the store's background work, and will then have to wait for it.
+    /// Writes that can be postponed should leave the remaining room to clients.
+    fn is_congested(&self) -> bool {
+        false
+    }
+
+    // Disk space and damage.
 
     /// Returns the interface for building new data while the current data stays in use, if the store has one.
     #[doc(hidden)]
@@ -349,30 +384,5 @@ pub trait KvStore: Send + Sync {
     /// Returns the error that stopped the store.
     fn check_health(&self) -> Result<()> {
         Ok(())
-    }
-
-    /// Returns whether reads and writes never block on a device. If so, the caller may use the store directly on its
-    /// own thread.
-    fn never_blocks(&self) -> bool {
-        false
-    }
-
-    /// Returns whether the next read, and writes for entries totaling `bytes`, will complete without blocking on a
-    /// device, even if other calls might block.
-    fn is_quick(&self, bytes: usize) -> bool {
-        let _ = bytes;
-        self.never_blocks()
-    }
-
-    /// Returns whether writes are about to outpace the store's background work, and will then have to wait for it.
-    /// Writes that can be postponed should leave the remaining room to clients.
-    fn is_congested(&self) -> bool {
-        false
-    }
-
-    /// Returns whether flushed data is as durable as this store's log. If not, a state machine built on this data is
-    /// not durable either, and the log must not be compacted beyond a snapshot.
-    fn is_durable(&self) -> bool {
-        true
     }
 }

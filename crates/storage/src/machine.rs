@@ -44,6 +44,8 @@ pub enum Rebuild {
 ///
 /// To wrap another state machine, implement [`Interceptor`](crate::Interceptor) instead. A wrapper that implements this
 /// trait silently replaces each method that it omits with the default.
+///
+/// Only the first seven methods are required. The others have defaults, and are grouped by purpose.
 pub trait StateMachine: Send {
     /// Returns the state machine's progress. At startup, this reflects the recovered state.
     fn applied(&self) -> Applied;
@@ -54,6 +56,59 @@ pub trait StateMachine: Send {
     /// # Errors
     /// Fails if the state cannot be written. The replica then stops.
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()>;
+
+    /// Answers a query from the current state without changing it.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read. The replica then stops.
+    fn query(&mut self, query: &[u8]) -> Result<Bytes>;
+
+    /// Makes the state durable if possible, and returns the last durable index. An in-memory state machine returns the
+    /// index of its last snapshot.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be synced. The replica then stops.
+    fn flush(&mut self) -> Result<Index>;
+
+    /// Returns whether `flush` advances the flushed index. If not, the replica takes a snapshot before compacting the
+    /// log, and installs that snapshot at startup.
+    fn is_durable(&self) -> bool;
+
+    /// Starts a point-in-time snapshot of the current state. Later entries must not change its contents.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read. The replica then stops, unless this call or the source returns
+    /// [`StorageError::SnapshotRefused`].
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>>;
+
+    /// Replaces the state with a snapshot covering all entries up to `index`. In a durable state machine, the new state
+    /// is durable when this method returns.
+    ///
+    /// # Errors
+    /// Fails if the snapshot is invalid or the state cannot be written. The replica then stops.
+    fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()>;
+
+    // Facts about the state.
+
+    /// Returns the state machine's kind, which the node stores with the data and compares with its peers. The kind must
+    /// not change once data exists, because a node refuses to open data recorded with a different kind.
+    fn kind(&self) -> MachineKind {
+        MachineKind::Custom
+    }
+
+    /// Returns the approximate size of a snapshot of the current state, if that is cheap to compute. Called after each
+    /// `apply`. The replica uses it to reclaim space when the log or a snapshot is much larger than the state.
+    fn size_hint(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns a hash of the state that is equal on all replicas at the same applied index, or `None` if that is too
+    /// expensive.
+    fn state_hash(&mut self) -> Option<u64> {
+        None
+    }
+
+    // Log time and deadlines.
 
     /// Returns the time from the last applied time entry ([`Entry::log_time`](coracle_core::Entry::log_time)), or
     /// [`LogTime::ZERO`] before the first one. The time is part of the state, so it survives restarts and snapshots,
@@ -88,11 +143,7 @@ pub trait StateMachine: Send {
         let _ = time;
     }
 
-    /// Answers a query from the current state without changing it.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read. The replica then stops.
-    fn query(&mut self, query: &[u8]) -> Result<Bytes>;
+    // Scheduling: which thread runs a call.
 
     /// Answers a query like [`query`](StateMachine::query), or returns a job if the query reads a lot of data. The job
     /// runs on another thread, concurrently with later calls, and must answer from the state as of this call.
@@ -103,13 +154,6 @@ pub trait StateMachine: Send {
         self.query(query).map(Queried::Answer)
     }
 
-    /// Makes the state durable if possible, and returns the last durable index. An in-memory state machine returns the
-    /// index of its last snapshot.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be synced. The replica then stops.
-    fn flush(&mut self) -> Result<Index>;
-
     /// Starts a flush that runs concurrently with later calls. Returns `None` if the state machine only supports
     /// [`StateMachine::flush`].
     ///
@@ -117,36 +161,6 @@ pub trait StateMachine: Send {
     /// Fails if the state cannot be written. The replica then stops.
     fn begin_flush(&mut self) -> Result<Option<FlushJob>> {
         Ok(None)
-    }
-
-    /// Returns whether `flush` advances the flushed index. If not, the replica takes a snapshot before compacting the
-    /// log, and installs that snapshot at startup.
-    fn is_durable(&self) -> bool;
-
-    /// Starts a point-in-time snapshot of the current state. Later entries must not change its contents.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read. The replica then stops, unless this call or the source returns
-    /// [`StorageError::SnapshotRefused`].
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>>;
-
-    /// Replaces the state with a snapshot covering all entries up to `index`. In a durable state machine, the new state
-    /// is durable when this method returns.
-    ///
-    /// # Errors
-    /// Fails if the snapshot is invalid or the state cannot be written. The replica then stops.
-    fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()>;
-
-    /// Returns the approximate size of a snapshot of the current state, if that is cheap to compute. Called after each
-    /// `apply`. The replica uses it to reclaim space when the log or a snapshot is much larger than the state.
-    fn size_hint(&self) -> Option<u64> {
-        None
-    }
-
-    /// Returns a hash of the state that is equal on all replicas at the same applied index, or `None` if that is too
-    /// expensive.
-    fn state_hash(&mut self) -> Option<u64> {
-        None
     }
 
     /// Returns whether `apply` and `query` are always fast and never block on a device. If so, the replica may call
@@ -160,12 +174,6 @@ pub trait StateMachine: Send {
     fn is_quick(&self, bytes: usize) -> bool {
         let _ = bytes;
         self.never_blocks()
-    }
-
-    /// Returns the state machine's kind, which the node stores with the data and compares with its peers. The kind must
-    /// not change once data exists, because a node refuses to open data recorded with a different kind.
-    fn kind(&self) -> MachineKind {
-        MachineKind::Custom
     }
 
     /// Returns whether this query is fast enough to run on the thread that sends heartbeats. Only called if
@@ -182,6 +190,8 @@ pub trait StateMachine: Send {
         let _ = entries;
         true
     }
+
+    // Rebuilds and housekeeping.
 
     /// Returns whether the replica rebuilds the state after a call has reported [damage](StorageError::is_damage),
     /// instead of stopping.
@@ -228,6 +238,8 @@ pub trait StateMachine: Send {
         let _ = required;
         Err(StorageError::Invalid(format!("the state machine cannot be rebuilt after {reason}")))
     }
+
+    // Links to Coracle's own state machines.
 
     /// Returns the part that receives snapshots without a file, if the state machine has one.
     #[doc(hidden)]

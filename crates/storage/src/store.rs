@@ -109,6 +109,8 @@ impl From<StoredIdentity> for Identity {
 }
 
 /// A node's storage. Its log, snapshots and key-value data belong together.
+///
+/// Only the first seven methods are required. The others have defaults, and are grouped by purpose.
 pub trait Store: Send + Sync {
     /// Returns the engine name as it appears in the storage URL, for example `memory` or `sled`.
     fn engine(&self) -> &'static str;
@@ -116,12 +118,6 @@ pub trait Store: Send + Sync {
     /// Returns the durability of acknowledged writes. This may change while the store is open, for example when a
     /// server is reconfigured. Must not block.
     fn durability(&self) -> Durability;
-
-    /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) reports, if
-    /// there is one. Must not block.
-    fn durability_doubt(&self) -> Option<&'static str> {
-        None
-    }
 
     /// Returns the identity, or `None` if the store is new.
     ///
@@ -134,6 +130,42 @@ pub trait Store: Send + Sync {
     /// # Errors
     /// Fails if the identity cannot be written.
     fn set_identity(&self, identity: &Identity) -> Result<()>;
+
+    /// Returns the logs for all groups.
+    fn log(&self) -> Arc<dyn LogStore>;
+
+    /// Returns a group's snapshots.
+    ///
+    /// # Errors
+    /// Fails if the snapshots cannot be opened.
+    fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>>;
+
+    /// Returns a group's key-value data.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be opened.
+    fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
+
+    // Lifecycle.
+
+    /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) reports, if
+    /// there is one. Must not block.
+    fn durability_doubt(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns whether this process still owns the store. If not, the node sends nothing to its peers. Called often;
+    /// must not block.
+    fn may_answer(&self) -> bool {
+        true
+    }
+
+    /// Closes the store. Calls that are waiting for a server or device return
+    /// [`StorageError::Stopped`], as do all later calls. A node calls this once, after
+    /// shutting down. Stores whose calls never block for long need not implement it.
+    fn close(&self) {}
+
+    // Groups.
 
     /// Adds or replaces one entry of [`Identity::clusters`]. It is durable when this method returns.
     ///
@@ -152,15 +184,6 @@ pub trait Store: Send + Sync {
         self.set_identity(&identity)
     }
 
-    /// Returns the logs for all groups.
-    fn log(&self) -> Arc<dyn LogStore>;
-
-    /// Returns a group's snapshots.
-    ///
-    /// # Errors
-    /// Fails if the snapshots cannot be opened.
-    fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>>;
-
     /// Returns whether the store contains any trace of a snapshot for a group. In a store without an identity, this
     /// indicates an incomplete restore from backup, and the node refuses to start. The default returns `false`, which
     /// skips that check.
@@ -170,12 +193,6 @@ pub trait Store: Send + Sync {
     fn has_begun_snapshot(&self, _group: GroupId) -> Result<bool> {
         Ok(false)
     }
-
-    /// Returns a group's key-value data.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be opened.
-    fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
     /// Returns whether the store implements [`Store::delete_group`]. Must not block.
     fn can_delete_groups(&self) -> bool {
@@ -202,6 +219,8 @@ pub trait Store: Send + Sync {
         )))
     }
 
+    // Disk space.
+
     /// Returns the local directory that holds the store, if any. The node keeps a free space reserve on that disk.
     fn directory(&self) -> Option<&Path> {
         None
@@ -226,15 +245,4 @@ pub trait Store: Send + Sync {
     /// Sets the disk space that the node keeps free, for the store's background work.
     #[doc(hidden)]
     fn set_reserve(&self, _bytes: u64) {}
-
-    /// Returns whether this process still owns the store. If not, the node sends nothing to its peers. Called often;
-    /// must not block.
-    fn may_answer(&self) -> bool {
-        true
-    }
-
-    /// Closes the store. Calls that are waiting for a server or device return
-    /// [`StorageError::Stopped`], as do all later calls. A node calls this once, after
-    /// shutting down. Stores whose calls never block for long need not implement it.
-    fn close(&self) {}
 }
