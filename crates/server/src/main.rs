@@ -20,7 +20,7 @@ use crate::{
     common::{exit::Failure, runtime},
 };
 
-#[cfg(feature = "mimalloc")]
+#[cfg(all(unix, feature = "mimalloc"))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
