@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use coracle::{Node, StoppedNode, StorageUrl, StoreOptions, storage::files};
+use coracle::{MemoryNetwork, Node, StoppedNode, StorageUrl, StoreOptions, storage::files};
 
 use crate::common::get;
 
@@ -22,7 +22,8 @@ fn value(key: usize) -> String {
 }
 
 async fn start(engine: &str, path: &Path) -> Node {
-    Node::builder().address("/memory/7387").storage(format!("{engine}:{}", path.display())).build().await.unwrap()
+    let builder = Node::builder().network(&MemoryNetwork::new()).address("/memory/1");
+    builder.storage(format!("{engine}:{}", path.display())).build().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
