@@ -122,7 +122,7 @@ enum Task {
     Clients(clients::Options),
     /// Regenerate the gRPC code from proto/
     Proto,
-    /// Check project rules: layering, file size, comment width, links and test coverage of the guarantees
+    /// Check project rules: layering, hidden items, comment width, links and test coverage of the guarantees
     Tidy(tidy::Options),
     /// Lint and type-check Python, JavaScript and shell files
     Lint,

@@ -19,7 +19,7 @@ use coracle_level::{
 use coracle_node::{DiskReserve, RequestError, StartOptions};
 use coracle_storage::{
     Store, files,
-    internal::{DiskClaims, DiskPolicy, DiskRoom},
+    internal::{DiskMeasurement, DiskPolicy, DiskRoom},
 };
 use parking_lot::Mutex;
 
@@ -150,8 +150,8 @@ impl Space {
         let reserve_bytes = self.reserve_bytes.unwrap_or(files::default_reserve(disk.size_bytes));
         // The default follows the volume's size, which can change.
         store.set_reserve(reserve_bytes);
-        let claims = DiskClaims { free: free_bytes, unflushed, snapshot, reusable };
-        let room = DiskPolicy { reserve_bytes }.room(claims, self.can_give_up);
+        let measured = DiskMeasurement { free: free_bytes, unflushed, snapshot, reusable };
+        let room = DiskPolicy { reserve_bytes }.room(measured, self.can_give_up);
         let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes: room.bytes, state_bytes };
         let last = self.latest.lock().replace(usage);
         match (last.is_some_and(|last| last.is_low()), usage.is_low()) {

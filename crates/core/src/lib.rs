@@ -72,6 +72,7 @@ pub use runs::{EntryBatches, IntoRuns};
 pub use types::{ClusterId, GroupId, Incarnation, Index, NodeId, ProposalId, ReadId, Term, Time, WriteSeq};
 
 /// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
 pub mod internal {
     pub use crate::side_message::{ClockReading, FreeSpace, ProcessMessage, SideMessage, Signal, Standing};
 }

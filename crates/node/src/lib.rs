@@ -86,6 +86,8 @@ pub use cluster::bootstrap_control::BootstrapControl;
 pub use cluster::metadata::MetadataError;
 pub use compat::*;
 pub use coracle_replica::{Consistency, FoundingRefusal, JoinRefusal, JoinRole, LeaveOutError, Reply, RequestError};
+#[doc(hidden)]
+pub use coracle_storage::internal::DiskRoom;
 pub use deletion::DeleteError;
 pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
@@ -94,7 +96,7 @@ pub use handle::{
     SubscriptionError, TransferError, WeakNode, ping::Ping, upgrade::UpgradeStatus,
 };
 pub use host::Reservation;
-pub use io::disk_reserve::{DiskReserve, DiskRoom};
+pub use io::disk_reserve::DiskReserve;
 #[doc(hidden)]
 pub use io::external::ExternalDriver;
 pub use io::external::{External, ExternalError, ExternalState};

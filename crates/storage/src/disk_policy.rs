@@ -7,10 +7,11 @@ const FLOOR_BYTES_MAX: u64 = 64 << 20;
 ///
 /// | Free space | Effect |
 /// |---|---|
-/// | Below twice the reserve | The store collects garbage at once, and the leader shortens the history |
+/// | Below twice the reserve | The store collects garbage at once |
+/// | Within the reserve's size of it, up to 1 GiB | The leader halves the history, and drops it in the last quarter |
 /// | Below the reserve | The leader rejects commands that may grow the state |
 /// | Below half the reserve | It also rejects small additions, and a snapshot no longer fits |
-/// | Below the floor | A node that can give up its state stops appending growing commands |
+/// | Below the floor: a quarter of it, up to 64 MiB | A node that can give up its state stops appending growing commands |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskPolicy {
     /// Space that the node keeps free.
@@ -19,7 +20,7 @@ pub struct DiskPolicy {
 
 /// A disk's free space and the claims on it, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct DiskClaims {
+pub struct DiskMeasurement {
     /// Free space on the volume.
     pub free: u64,
     /// Accepted data that the store has not written yet.
@@ -30,7 +31,7 @@ pub struct DiskClaims {
     pub reusable: u64,
 }
 
-/// A disk measurement, in bytes.
+/// The distance to each threshold, in bytes. `coracle-node` has released this type, so its fields are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskRoom {
     /// Free space beyond the reserve.
@@ -42,14 +43,14 @@ pub struct DiskRoom {
 }
 
 impl DiskRoom {
-    /// Room from which a leader no longer reports a majority's disks.
+    /// Room above which a leader no longer reports a majority's disks.
     pub const AMPLE_BYTES: u64 = 1 << 30;
 }
 
 impl DiskPolicy {
     /// Returns the distance to each threshold. Only a node that `can_give_up` its state has a floor.
-    pub fn room(self, disk: DiskClaims, can_give_up: bool) -> DiskRoom {
-        let DiskClaims { free, unflushed, snapshot, reusable } = disk;
+    pub fn room(self, disk: DiskMeasurement, can_give_up: bool) -> DiskRoom {
+        let DiskMeasurement { free, unflushed, snapshot, reusable } = disk;
         let owed = unflushed.saturating_add(snapshot);
         let floor = (self.reserve_bytes / 4).min(FLOOR_BYTES_MAX);
         DiskRoom {
@@ -99,7 +100,7 @@ mod tests {
     #[test]
     fn c30_thresholds_follow_the_reserve() {
         let policy = DiskPolicy { reserve_bytes: 100 };
-        let disk = DiskClaims { free: 200, unflushed: 10, snapshot: 20, reusable: 0 };
+        let disk = DiskMeasurement { free: 200, unflushed: 10, snapshot: 20, reusable: 0 };
         assert_eq!(policy.room(disk, true), DiskRoom { bytes: 70, margin: Some(120), above_floor: Some(165) });
         assert_eq!(policy.room(disk, false).above_floor, None);
         assert_eq!([100, 25, 24].map(|room| policy.history_limit(room, 8)), [None, Some(4), Some(0)]);

@@ -76,7 +76,9 @@ pub trait Interceptor: Send {
 
     /// Returns whether a snapshot may stream directly into `inner`, which bypasses [`Interceptor::install`].
     ///
-    /// Return `true` unless you need to see every snapshot. Without streaming, the key-value store on `file:` storage
+    /// Keep `false` if you override `install`, or change the contents of snapshots.
+    ///
+    /// Without streaming, the key-value store on `file:` storage
     /// needs disk space for a snapshot file beside its data, and cannot discard its data to recover from a full disk.
     fn allows_streamed_snapshots(&self) -> bool {
         false

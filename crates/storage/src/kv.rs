@@ -163,7 +163,7 @@ pub trait KvEngine: Send + Sync {
 /// A store must accept keys of up to [`KV_KEY_BYTES_MAX`] and values of up to [`KV_VALUE_BYTES_MAX`]. Rows come from
 /// committed entries, so rejecting one stops the node, and stops it again at every start.
 ///
-/// Only the first eight methods are required. The others have defaults, and are grouped by purpose.
+/// Only the first eight methods are required. The others have defaults.
 pub trait KvStore: Send + Sync {
     /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and
     /// `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is

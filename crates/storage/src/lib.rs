@@ -102,6 +102,7 @@ pub use snapshot::{SnapshotStore, SnapshotWriter};
 pub use store::{Durability, Identity, Store};
 
 /// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
 pub mod internal {
-    pub use crate::disk_policy::{DiskClaims, DiskPolicy, DiskRoom};
+    pub use crate::disk_policy::{DiskMeasurement, DiskPolicy, DiskRoom};
 }

@@ -45,7 +45,7 @@ pub enum Rebuild {
 /// To wrap another state machine, implement [`Interceptor`](crate::Interceptor) instead. A wrapper that implements this
 /// trait silently replaces each method that it omits with the default.
 ///
-/// Only the first seven methods are required. The others have defaults, and are grouped by purpose.
+/// Only the first seven methods are required. The others have defaults.
 pub trait StateMachine: Send {
     /// Returns the state machine's progress. At startup, this reflects the recovered state.
     fn applied(&self) -> Applied;

@@ -110,7 +110,7 @@ impl From<StoredIdentity> for Identity {
 
 /// A node's storage. Its log, snapshots and key-value data belong together.
 ///
-/// Only the first seven methods are required. The others have defaults, and are grouped by purpose.
+/// Only the first seven methods are required. The others have defaults.
 pub trait Store: Send + Sync {
     /// Returns the engine name as it appears in the storage URL, for example `memory` or `sled`.
     fn engine(&self) -> &'static str;
@@ -146,7 +146,7 @@ pub trait Store: Send + Sync {
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
-    // Lifecycle.
+    // Durability and ownership.
 
     /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) reports, if
     /// there is one. Must not block.

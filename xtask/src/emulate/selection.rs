@@ -32,7 +32,7 @@ pub(super) fn default(system: System) -> Vec<Selection> {
 pub(super) fn excluded(system: System) -> Vec<(&'static str, &'static [&'static str])> {
     let mut excluded: Vec<(_, &[_])> = vec![(
         "the examples are not built",
-        &["examples::", "example_with_", "counter_example", "sharded_example", "three_nodes_find_each_other", "udp::"],
+        &["examples::", "example_with_", "counter_example", "example_succeeds", "three_nodes_find_each_other", "udp::"],
     )];
     if system == System::Windows {
         excluded.push(("Wine has no tar.exe", &["released::"]));

@@ -30,11 +30,7 @@ fn new_items(file: &str, source: &str, allowed: &mut Vec<&str>) -> Vec<String> {
         return faults;
     }
     let package = file.split('/').nth(1).unwrap_or_default();
-    let mut lines = source.lines().map(str::trim);
-    while lines.any(|line| line == "#[doc(hidden)]") {
-        let item = lines.find(|line| !line.starts_with(['#', '/'])).unwrap_or_default();
-        let mut words = item.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
-        let name = words.find(|word| !KEYWORDS.contains(word)).unwrap_or_default();
+    for name in source.split("#[doc(hidden)]\n").skip(1).flat_map(declared_names) {
         if let Some(at) = allowed.iter().position(|entry| entry.split_once(' ') == Some((package, name))) {
             allowed.swap_remove(at);
         } else if !MODULES.contains(&name) {
@@ -44,9 +40,32 @@ fn new_items(file: &str, source: &str, allowed: &mut Vec<&str>) -> Vec<String> {
     faults
 }
 
+/// Returns the name of the first item in formatted source code, or all the names that it re-exports.
+fn declared_names(source: &str) -> Vec<&str> {
+    let mut item = source.trim_start();
+    while item.starts_with(['#', '/']) {
+        let end = if item.starts_with('#') { "]\n" } else { "\n" };
+        item = item.split_once(end).map_or("", |(_, rest)| rest.trim_start());
+    }
+    match item.strip_prefix("pub use ").and_then(|rest| rest.split_once(';')) {
+        Some((paths, _)) => paths.split(',').filter_map(|path| identifiers(path).last()).collect(),
+        None => identifiers(item).take(1).collect(),
+    }
+}
+
+fn identifiers(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    words.filter(|word| !word.is_empty() && !KEYWORDS.contains(word))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_name_in_a_hidden_reexport_counts() {
+        assert_eq!(declared_names("#[deprecated(\n    note = \"x\"\n)]\npub use a::{B, c::D as E};\n"), ["B", "E"]);
+    }
 
     #[test]
     fn only_released_items_and_two_modules_may_be_hidden() {

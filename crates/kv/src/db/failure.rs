@@ -14,7 +14,7 @@ pub enum Failure {
     /// The attempt may have been applied, or may be applied later.
     Unknown,
     /// The error is the result of applying the entry, so replicas return it for every attempt.
-    Applied,
+    Deterministic,
     /// The attempt had no effect, because its session has no room to cache the reply.
     SessionFull,
     /// Replicas have closed the session, and no longer know about earlier attempts.
@@ -51,7 +51,7 @@ impl AttemptError for Error {
             Error::NotAnInteger { .. }
             | Error::QuotaExceeded { .. }
             | Error::LeaseExpired(_)
-            | Error::SnapshotGone(_) => Failure::Applied,
+            | Error::SnapshotGone(_) => Failure::Deterministic,
             _ if self.is_session_full() => Failure::SessionFull,
             _ if self.is_retryable() => Failure::Temporary(Duration::ZERO),
             _ => Failure::Permanent,

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::{
     keeper::Keeper,
-    retry::{Attempts, HandleOptions},
+    retry::{Attempts, HandleOptions, retry},
     session_pool::{AbandonedWrite, SessionHost, SessionPool},
 };
 use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
@@ -77,7 +77,7 @@ impl Sessions {
         options: &HandleOptions,
         request: impl FnMut() -> F,
     ) -> Result<T> {
-        Attempts::new(options).retry(request).await
+        retry(options, request).await
     }
 
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {

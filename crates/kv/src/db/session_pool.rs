@@ -105,7 +105,7 @@ impl SessionPool {
                     self.forget(&write);
                     error
                 }
-                Failure::Applied | Failure::Unknown => error,
+                Failure::Deterministic | Failure::Unknown => error,
                 _ if may_have_committed => unknown_after(&error),
                 _ => error,
             });

@@ -1,6 +1,6 @@
 //! The write path: hooks, then retries until the outcome is known.
 
-use super::{WriteBatch, hooks::Hooks, retrying_kv::RetryingKv};
+use super::{WriteBatch, hooks::Hooks, retrying_kv::RetryingKv, session::KvHost};
 use crate::api::{Answer, Call, Committed, Condition, Outcome, Result, Transaction, WriteRequest, WriteResponse};
 
 impl RetryingKv {
@@ -38,6 +38,10 @@ impl RetryingKv {
     /// Retries a write until its outcome is known or the deadline passes. It is applied at most once (C22).
     async fn send(&self, call: Call) -> Result<Answer> {
         let kv = &**self.kv();
-        self.sessions.send(kv, &self.options, |key| kv.call(call.clone().with_idempotency_key(key))).await
+        self.sessions
+            .pool
+            .open
+            .send(&KvHost(kv), &self.options, |key| kv.call(call.clone().with_idempotency_key(key)))
+            .await
     }
 }

@@ -40,7 +40,7 @@ impl Recipient {
     fn tag(self) -> Tag {
         match self {
             Recipient::Application => Tag::Application,
-            Recipient::Node => Tag::Admin,
+            Recipient::Node => Tag::Node,
         }
     }
 }

@@ -10,7 +10,7 @@ pub(crate) enum Tag {
     Metadata = 0xa2,
     LoadedState = 0xa3,
     Application = 0xa4,
-    Admin = 0xa6,
+    Node = 0xa6,
     Removal = 0xa7,
 }
 
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn c26_headers_keep_the_bytes_of_0_1_3_and_do_not_overlap() {
-        let tags = [Applied, Metadata, LoadedState, Application, Admin, Removal];
+        let tags = [Applied, Metadata, LoadedState, Application, Node, Removal];
         for (tag, byte) in tags.into_iter().zip([0xa1, 0xa2, 0xa3, 0xa4, 0xa6, 0xa7]) {
             let request = tag.encode(&[0x0102], b"x");
             assert_eq!(request[..], [byte, 2, 1, 0, 0, 0, 0, 0, 0, b'x']);

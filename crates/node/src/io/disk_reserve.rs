@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-pub use coracle_storage::internal::DiskRoom;
+use coracle_storage::internal::DiskRoom;
 
 /// Disk space that a node keeps free. Unless a majority of the voters has space beyond the reserve, the leader rejects
 /// commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).

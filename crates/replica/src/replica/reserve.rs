@@ -6,6 +6,7 @@
 //! Commands that may add only a little are admitted at the reserve, until they have used up its first half, the margin.
 
 mod compat;
+mod internal;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,7 +14,6 @@ use coracle_core::{
     ClusterFormat, EntryBatch, EntryKind, Index, NodeId, Persist, RejectReason, Term, Time,
     internal::{FreeSpace, SideMessage},
 };
-use coracle_storage::internal::DiskRoom;
 
 use super::Replica;
 use crate::RequestError;
@@ -143,13 +143,6 @@ impl Replica {
     /// Returns whether writing this much would take this node into its reserve.
     pub(super) fn exceeds_room(&self, bytes: u64) -> bool {
         self.reserve.own.is_some_and(|(room, _)| bytes > room.saturating_add(OVERDRAFT_BYTES))
-    }
-
-    /// Like [`set_disk_room`](Replica::set_disk_room), with the distance to the margin and the floor too.
-    pub fn record_disk(&mut self, now: Time, room: DiskRoom, applied: Index) {
-        self.reserve.own_margin = room.margin;
-        self.reserve.above_floor = room.above_floor.map(|bytes| self.allowance(bytes, applied));
-        self.set_disk_room(now, room.bytes, applied);
     }
 
     /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied`
