@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     lease::{LeaseState, after},
-    session::Pool,
+    session::Shared,
 };
 use crate::api::{Error, LeaseId, Result, WriteRequest, WriteResponse};
 
@@ -57,14 +57,14 @@ impl Default for Queue {
 
 impl Keeper {
     /// Renews a lease from now on, until its last handle is dropped.
-    pub(super) fn add(&self, pool: &Arc<Pool>, lease: &Arc<LeaseState>) {
+    pub(super) fn add(&self, shared: &Arc<Shared>, lease: &Arc<LeaseState>) {
         let now = Instant::now();
         // The lease may have little time left.
         let left = lease.valid_until().map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
-        self.add_at(pool, after(now, left.min(lease.ttl) / RENEWALS), lease);
+        self.add_at(shared, after(now, left.min(lease.ttl) / RENEWALS), lease);
     }
 
-    fn add_at(&self, pool: &Arc<Pool>, due: Instant, lease: &Arc<LeaseState>) {
+    fn add_at(&self, shared: &Arc<Shared>, due: Instant, lease: &Arc<LeaseState>) {
         let mut queue = self.queue.lock();
         if queue.leases.len() >= queue.purge_len {
             queue.leases.retain(|_, lease| lease.strong_count() > 0);
@@ -75,7 +75,7 @@ impl Keeper {
         drop(queue);
         if is_first {
             // The task must not keep the store open, because the store may be a node that stops with its last handle.
-            tokio::spawn(run(Running(Some(Arc::downgrade(pool))), self.added.clone()));
+            tokio::spawn(run(Running(Some(Arc::downgrade(shared))), self.added.clone()));
         }
         self.added.notify_one();
     }
@@ -107,12 +107,12 @@ impl Keeper {
 }
 
 /// Guard for the keeper's task. If the task is dropped with its runtime, the next lease spawns a new one.
-struct Running(Option<Weak<Pool>>);
+struct Running(Option<Weak<Shared>>);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        if let Some(pool) = self.0.take().and_then(|pool| pool.upgrade()) {
-            pool.keeper.queue.lock().has_task = false;
+        if let Some(shared) = self.0.take().and_then(|shared| shared.upgrade()) {
+            shared.keeper.queue.lock().has_task = false;
         }
     }
 }
@@ -122,7 +122,7 @@ async fn run(mut running: Running, added: Arc<Notify>) {
     loop {
         let next = match running.0.as_ref().and_then(Weak::upgrade) {
             None => return,
-            Some(pool) => match pool.keeper.take_due() {
+            Some(shared) => match shared.keeper.take_due() {
                 None => {
                     // Another task may have started already.
                     running.0 = None;
@@ -130,7 +130,7 @@ async fn run(mut running: Running, added: Arc<Notify>) {
                 }
                 Some(Err(next)) => next,
                 Some(Ok(leases)) => {
-                    tokio::spawn(renew(pool, leases));
+                    tokio::spawn(renew(shared, leases));
                     continue;
                 }
             },
@@ -140,14 +140,14 @@ async fn run(mut running: Running, added: Arc<Notify>) {
 }
 
 /// Renews leases in one request, and requeues them.
-async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
+async fn renew(shared: Arc<Shared>, leases: Vec<Arc<LeaseState>>) {
     let sent = Instant::now();
     let ttl = leases.iter().map(|lease| lease.ttl).min().unwrap_or_default();
     let repeat = || {
         let pause = (ttl / SHARED).min(RETRY_MAX);
-        leases.iter().for_each(|lease| pool.keeper.add_at(&pool, Instant::now() + pause, lease));
+        leases.iter().for_each(|lease| shared.keeper.add_at(&shared, Instant::now() + pause, lease));
     };
-    let mut request = pool.kv().update(WriteRequest::KeepAlive(leases.iter().map(|lease| lease.id).collect()), None);
+    let mut request = shared.kv().update(WriteRequest::KeepAlive(leases.iter().map(|lease| lease.id).collect()), None);
     let response = timeout((ttl / RENEWALS).max(ATTEMPT_MIN), &mut request).await;
     let is_late = response.is_err();
     let response = match response {
@@ -169,15 +169,15 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
                 }
                 lease.renewed(sent);
                 if !is_late {
-                    pool.keeper.add_at(&pool, after(sent, lease.ttl / RENEWALS), lease);
+                    shared.keeper.add_at(&shared, after(sent, lease.ttl / RENEWALS), lease);
                 }
             }
         }
         Err(_) if is_late => {}
         Err(error) if error.is_retryable() || error.has_unknown_outcome() => repeat(),
         Err(Error::LimitExceeded { max, .. }) if leases.len() > 1 => {
-            pool.keeper.queue.lock().batch_max = usize::try_from(max).unwrap_or(1).clamp(1, leases.len() / 2);
-            leases.iter().for_each(|lease| pool.keeper.add_at(&pool, Instant::now(), lease));
+            shared.keeper.queue.lock().batch_max = usize::try_from(max).unwrap_or(1).clamp(1, leases.len() / 2);
+            leases.iter().for_each(|lease| shared.keeper.add_at(&shared, Instant::now(), lease));
         }
         Err(_) => leases.iter().for_each(|lease| lease.ended()),
     }
@@ -228,7 +228,7 @@ mod tests {
         for _ in 0..2 * PURGE_LEN_MIN {
             drop(db.grant(ttl).await.unwrap().with_keep_alive());
         }
-        assert!(db.store().sessions.pool.keeper.queue.lock().leases.len() <= PURGE_LEN_MIN);
+        assert!(db.store().sessions.shared.keeper.queue.lock().leases.len() <= PURGE_LEN_MIN);
         assert!(timeout(2 * ttl, kept.lost()).await.is_err());
     }
 }

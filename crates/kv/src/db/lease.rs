@@ -154,8 +154,8 @@ impl Lease {
     /// If called outside a tokio runtime.
     #[must_use = "dropping the handle stops the keep-alive"]
     pub fn with_keep_alive(self) -> Lease {
-        let pool = &self.state.store.sessions.pool;
-        pool.keeper.add(pool, &self.state);
+        let shared = &self.state.store.sessions.shared;
+        shared.keeper.add(shared, &self.state);
         self
     }
 

@@ -99,7 +99,7 @@ impl OrderedWriter {
     pub async fn fence(&self) -> Result<()> {
         loop {
             let Some(write) = self.abandoned.lock().first().cloned() else { return Ok(()) };
-            Box::pin(self.sessions.pool.fence(&write, &mut Attempts::new(&HandleOptions::default()))).await?;
+            Box::pin(self.sessions.shared.fence(&write, &mut Attempts::new(&HandleOptions::default()))).await?;
             self.abandoned.lock().retain(|other| *other != write);
         }
     }
@@ -110,7 +110,7 @@ impl OrderedWriter {
 
     async fn begin(self, count: u64) -> Result<SequencedWrite> {
         self.fence().await?;
-        self.sessions.pool.open.begin(&KvHost(&*self.kv), count, &mut Attempts::new(&HandleOptions::default())).await
+        self.sessions.shared.pool.begin(&KvHost(&*self.kv), count, &mut Attempts::new(&HandleOptions::default())).await
     }
 }
 
@@ -193,7 +193,7 @@ impl OrderedPipeline {
         let (now, window) = (Instant::now(), if self.store.supports_order() { IN_FLIGHT_MAX } else { 1 });
         if self.sent.is_empty() {
             let (writer, count) = (&self.writer, self.queued.len().min(window) as u64);
-            match writer.is_fenced().then(|| writer.sessions.pool.open.try_begin(count, now)).flatten() {
+            match writer.is_fenced().then(|| writer.sessions.shared.pool.try_begin(count, now)).flatten() {
                 Some(sequence) => self.send(sequence, now),
                 None => self.waiting = Some(Waiting::Session(writer.clone().begin(count).boxed())),
             }
@@ -292,7 +292,7 @@ impl OrderedPipeline {
             let answer = match state {
                 State::Done(answer) => answer,
                 State::Failed(error @ Error::SessionExpired(_)) => {
-                    self.writer.sessions.pool.open.forget(&sequence);
+                    self.writer.sessions.shared.pool.forget(&sequence);
                     Err(error)
                 }
                 State::Failed(error @ Error::Unknown(_)) => Err(error),

@@ -18,26 +18,26 @@ use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
 /// one per handle. The first write opens a session; more are opened only when concurrent writes need them.
 #[derive(Clone)]
 pub struct Sessions {
-    pub(super) pool: Arc<Pool>,
+    pub(super) shared: Arc<Shared>,
 }
 
-pub(super) struct Pool {
+pub(super) struct Shared {
     kv: Arc<dyn Kv>,
-    pub(super) open: SessionPool,
+    pub(super) pool: SessionPool,
     pub(super) keeper: Keeper,
 }
 
 impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sessions").field("open", &self.pool.open.count()).finish_non_exhaustive()
+        f.debug_struct("Sessions").field("open", &self.shared.pool.count()).finish_non_exhaustive()
     }
 }
 
 impl Sessions {
     /// Creates an empty pool for writes to `kv`.
     pub fn new(kv: Arc<dyn Kv>) -> Sessions {
-        let pool = Pool { kv, open: SessionPool::default(), keeper: Keeper::default() };
-        Sessions { pool: Arc::new(pool) }
+        let shared = Shared { kv, pool: SessionPool::default(), keeper: Keeper::default() };
+        Sessions { shared: Arc::new(shared) }
     }
 
     /// Closes all sessions in the pool. A later write opens a new one.
@@ -49,10 +49,10 @@ impl Sessions {
     }
 
     pub(super) async fn close_with(&self, options: &HandleOptions) -> Result<()> {
-        for session in self.pool.open.take_all() {
+        for session in self.shared.pool.take_all() {
             let mut attempts = Attempts::new(options);
             session.wait_until_idle(attempts.deadline).await;
-            attempts.retry(|| self.pool.kv.close_session(session.id)).await?;
+            attempts.retry(|| self.shared.kv.close_session(session.id)).await?;
         }
         Ok(())
     }
@@ -68,7 +68,7 @@ impl Sessions {
         options: &HandleOptions,
         attempt: impl FnMut(IdempotencyKey) -> F,
     ) -> Result<T> {
-        self.pool.open.send(&KvHost(kv), options, attempt).await
+        self.shared.pool.send(&KvHost(kv), options, attempt).await
     }
 
     /// Retries an idempotent request, which needs no session.
@@ -81,11 +81,11 @@ impl Sessions {
     }
 
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
-        &self.pool.kv
+        &self.shared.kv
     }
 }
 
-impl Pool {
+impl Shared {
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
         &self.kv
     }
@@ -98,7 +98,7 @@ impl Pool {
         if !write.wait_for_floor(attempts.deadline).await {
             return Err(Error::Unavailable("an earlier write may still be applied".to_owned()));
         }
-        match self.open.check(&KvHost(&*self.kv), &write.session, attempts).await {
+        match self.pool.check(&KvHost(&*self.kv), &write.session, attempts).await {
             // Other writes have filled the reply cache, but the floor was still raised.
             Err(error) if error.is_session_full() => Ok(()),
             result => result,

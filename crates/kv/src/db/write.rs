@@ -38,10 +38,7 @@ impl RetryingKv {
     /// Retries a write until its outcome is known or the deadline passes. It is applied at most once (C22).
     async fn send(&self, call: Call) -> Result<Answer> {
         let kv = &**self.kv();
-        self.sessions
-            .pool
-            .open
-            .send(&KvHost(kv), &self.options, |key| kv.call(call.clone().with_idempotency_key(key)))
-            .await
+        let attempt = |key| kv.call(call.clone().with_idempotency_key(key));
+        self.sessions.shared.pool.send(&KvHost(kv), &self.options, attempt).await
     }
 }
