@@ -100,6 +100,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn volume_of_a_long_path_is_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a".repeat(200)).join("b".repeat(200));
+        std::fs::create_dir_all(&path).unwrap();
+        assert!(crate::files::disk_space(&path).unwrap().size_bytes > 0);
+    }
+
+    #[test]
     fn tmpfs_survives_only_process_crash() {
         coracle_test_scope::require!(coracle_test_scope::is_linux("the test uses /dev/shm"));
         assert_eq!(durability(Path::new("/dev/shm")).unwrap(), Durability::ProcessCrash);

@@ -109,7 +109,14 @@ mod windows {
 
     /// Returns the mount point of the volume that contains `path`.
     fn root(path: &Path) -> io::Result<String> {
-        GetVolumePathName(&path.canonicalize()?.to_string_lossy()).map_err(to_io)
+        let mut path = path.canonicalize()?;
+        loop {
+            match GetVolumePathName(&path.to_string_lossy()) {
+                // The call's buffer holds 260 characters, and may have to fit the whole path.
+                Err(ERROR::MORE_DATA | ERROR::FILENAME_EXCED_RANGE) if path.pop() => {}
+                result => return result.map_err(to_io),
+            }
+        }
     }
 
     const fn code(error: ERROR) -> i32 {
