@@ -17,7 +17,7 @@ use coracle_sim::{
     typed::{Completed, TypedWorkload},
 };
 use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
-use coracle_test_scope::{quick_or_full, require, runs_long_tests};
+use coracle_test_scope::{require, runs_long_tests};
 use coracle_typed::{ApplyContext, Typed, TypedMachine, wire::Command};
 use serde::{Deserialize, Serialize};
 
@@ -50,8 +50,7 @@ fn counting<S: StateMachine + 'static>(open: impl Fn() -> S + 'static) -> TypedW
 
 #[test]
 fn c22_typed_commands_take_effect_once() {
-    let report = run(quick_or_full(4, 20), || counting(|| Typed::new(Counter::default())))
-        .unwrap_or_else(|failure| panic!("{failure}"));
+    let report = run(20, || counting(|| Typed::new(Counter::default()))).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(report.answered_from_session > 0 && report.snapshots_installed > 0, "{report:?}");
 }
 
