@@ -109,12 +109,13 @@ mod windows {
 
     /// Returns the mount point of the volume that contains `path`.
     fn root(path: &Path) -> io::Result<String> {
-        let mut path = path.canonicalize()?;
+        const TOO_LONG: [i32; 2] = [code(ERROR::MORE_DATA), code(ERROR::FILENAME_EXCED_RANGE)];
+        let mut path = std::path::absolute(path)?;
         loop {
-            match GetVolumePathName(&path.to_string_lossy()) {
-                // The call's buffer holds 260 characters, and may have to fit the whole path.
-                Err(ERROR::MORE_DATA | ERROR::FILENAME_EXCED_RANGE) if path.pop() => {}
-                result => return result.map_err(to_io),
+            match path.canonicalize().and_then(|path| GetVolumePathName(&path.to_string_lossy()).map_err(to_io)) {
+                // Either call may reject a path of over 260 characters.
+                Err(error) if error.raw_os_error().is_some_and(|it| TOO_LONG.contains(&it)) && path.pop() => {}
+                result => return result,
             }
         }
     }
