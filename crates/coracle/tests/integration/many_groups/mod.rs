@@ -134,7 +134,7 @@ async fn groups_can_be_listed_and_looked_up_across_a_restart() {
     assert_eq!(processes.nodes(0).len(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_process_hosts_more_than_1024_groups() {
     let processes = Processes::open(1).await;
     let started = join_all((1..=1100).map(|number| processes.all[0].group(number).start())).await;
