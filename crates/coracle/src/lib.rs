@@ -125,12 +125,12 @@ pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;
 pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open_transport};
 pub use prepared::PreparedNode;
+#[doc(hidden)]
+pub use recovery::is_library_backup;
 pub use recovery::{
     Backup, BackupError, BackupReader, Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode,
     StoredGroup, restore, restore_at,
 };
-#[doc(hidden)]
-pub use recovery::{internal, is_library_backup};
 pub use space::{Defragmented, DiskUsage};
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 
@@ -155,6 +155,14 @@ pub use coracle_storage_redis::RedisClient;
 pub use coracle_transport as transport;
 #[cfg(feature = "memory")]
 pub use coracle_transport_memory::MemoryNetwork;
+
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+
+    pub use crate::recovery::internal::*;
+}
 
 #[cfg(all(doctest, feature = "memory"))]
 #[doc = include_str!("../../../docs/guides/backups.md")]

@@ -153,7 +153,7 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
     if let Some(volume) = volume.filter(|volume| volume.size_bytes > 0) {
         options.segment_bytes = (volume.size_bytes / 32).clamp(4 << 20, options.segment_bytes);
     }
-    options.segment_bytes = coracle_storage::simulation::limit(options.segment_bytes, 256 << 10);
+    options.segment_bytes = coracle_storage::internal::simulator::limit(options.segment_bytes, 256 << 10);
     Ok(Arc::new(match state {
         StateEngine::Disk => {
             FileStore::open_with(path, options, Arc::new(DirectoryState::new(path, Some(budget), hold)?))?

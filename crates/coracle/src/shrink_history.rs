@@ -11,7 +11,7 @@ use std::{
 use coracle_core::ClusterFormat;
 use coracle_level::{UserId, history::HistoryCommand, store::WriteRequest, wire::encode_update_of};
 use coracle_node::WeakNode;
-use coracle_storage::{internal::DiskPolicy, simulation::limit};
+use coracle_storage::internal::{DiskPolicy, simulator::limit};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},

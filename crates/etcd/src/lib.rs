@@ -53,6 +53,12 @@ pub use {
     tonic::{Code, Status},
 };
 
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}
+
 /// The protocol's messages.
 pub mod pb {
     pub use coracle_proto::etcd::{etcdserverpb::*, mvccpb::*, v3electionpb::*, v3lockpb::*};

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes};
 use coracle_kv::{
     Error, Level, ReadAt, Snapshot,
     history::{RangePage, RangeQuery, Record, SortBy},
-    internal::{simulation::Bug, within},
+    internal::within,
 };
 use coracle_listener::{Purpose, Reservation, SMALL_BYTES, cpu};
 use futures_util::{
@@ -20,6 +20,7 @@ use crate::{
     convert::{self, signed},
     error::{Result, status},
     grpc::Messages,
+    internal::probes,
     pb,
     store::Store,
 };
@@ -69,7 +70,7 @@ pub(crate) struct Pages {
 
 pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<Listing> {
     let query = convert::query(&request)?;
-    let at = if request.serializable || Bug::StaleRange.is_on() { ReadAt::Stale } else { ReadAt::Linearizable };
+    let at = if request.serializable || probes::STALE_RANGE.is_on() { ReadAt::Stale } else { ReadAt::Linearizable };
     let whole = |page: RangePage, memory| {
         let header = store.header(page.latest);
         Ok(Listing::Whole(convert::range_response(&request, page, header), memory))

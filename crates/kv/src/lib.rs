@@ -78,7 +78,9 @@ pub mod procedure {
 /// Helpers for other Coracle crates.
 #[doc(hidden)]
 pub mod internal {
-    pub use coracle_storage::simulation;
+    pub mod probes;
+
+    pub use coracle_storage::{internal::simulator, simulation};
 
     pub use crate::api::{
         Backoff, RankedScan, index_range,

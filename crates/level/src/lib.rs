@@ -73,6 +73,8 @@ pub mod procedure {
 /// Helpers for other Coracle crates.
 #[doc(hidden)]
 pub mod internal {
+    pub mod probes;
+
     pub use coracle_kv::internal::*;
     pub use coracle_tables::comparison::{
         COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest,

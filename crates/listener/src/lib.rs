@@ -33,6 +33,12 @@ pub use self::{
     slots::{Activity, Slots},
 };
 
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}
+
 /// Maximum number of sockets that a port holds beyond its connection limit, for clients being rejected or evicted.
 pub const SURPLUS_MAX: usize = 16;
 /// Idle time before the kernel sends TCP keepalive probes.

@@ -109,3 +109,9 @@ pub use observe::status::{MemberStatus, NodeRole, NodeStatus, PeerProgress, Peer
 pub use options::{BootstrapMode, DiscoveredNodes, GroupOptions, NodeOptions, ProcessOptions, StartOptions};
 pub use process::identify;
 pub use runtime::NodeRuntime;
+
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}

@@ -61,3 +61,9 @@ pub use access::{Credentials, Gate, Login, Rights, Stream};
 pub use discovery::{Appointment, Member, Topology};
 pub use options::{Mode, Options, Resources, Status};
 pub use server::{Server, reject, serve};
+
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}

@@ -111,3 +111,9 @@ pub use state_time::StateTime;
 pub use state_worker::{StateWorker, Work};
 pub use streams::SnapshotStreams;
 pub use tombstone::{Tombstone, TombstoneError};
+
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}

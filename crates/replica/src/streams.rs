@@ -10,7 +10,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::{NodeId, SnapshotMeta};
-use coracle_storage::{SnapshotReceiver, SnapshotSource, StorageError, simulation::limit};
+use coracle_storage::{SnapshotReceiver, SnapshotSource, StorageError, internal::simulator::limit};
 use parking_lot::Mutex;
 
 use crate::{

@@ -4,7 +4,9 @@ cfg_if::cfg_if! {
     if #[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))] {
         mod application;
         mod batch;
+        mod bugs;
         mod bulk_writes;
+        mod child;
         mod clients;
         mod cluster;
         mod efficiency;
@@ -12,6 +14,8 @@ cfg_if::cfg_if! {
         mod network;
         mod node;
         mod os;
+        mod options;
+        mod probes;
         mod run;
         mod shape;
         mod trace;

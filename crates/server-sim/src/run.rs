@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
-use coracle::storage::simulation::{self, Bug};
+use coracle_storage::internal::simulator::Probe;
 use fastrand::Rng;
 use tokio::{runtime, sync::mpsc};
 
@@ -22,6 +22,7 @@ use crate::{
     network::Network,
     node::grpc_address,
     os,
+    probes::Probes,
     shape::{Profile, Shape},
     trace::{self, note, violation},
     workloads::{self, Client, Name, Pace, collections},
@@ -33,10 +34,10 @@ const SUPERVISION_INTERVAL: Duration = Duration::from_millis(300);
 /// The client memory that the request for it takes. Any stream, and any Redis connection, takes more.
 const REQUEST_BYTES_MAX: u64 = 5 << 10;
 
-pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Bug>, folder: PathBuf) -> Result<ExitCode> {
+pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Probe>, folder: PathBuf) -> Result<ExitCode> {
     let mut rng = Rng::with_seed(seed);
     let (shape, (dials, dialed)) = (Shape::new(&mut rng, profile), mpsc::unbounded_channel());
-    simulation::configure(bug, shape.has_small_limits);
+    let probes = Probes::install(&shape, bug, rng.fork());
     os::boot(rng.fork(), dials);
     trace::start();
     note(format_args!("seed {seed}, bug {bug:?}: {shape:?}"));
@@ -44,12 +45,13 @@ pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Bug>, folder: PathBuf
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.spawn(network.clone().run(dialed));
     let clients = Clients { runtime: runtime.handle().clone(), shape };
-    thread::Builder::new().stack_size(8 << 20).spawn(move || or_violation(scenario(clients, network, folder, rng)))?;
+    let scenario = move || or_violation(scenario(clients, network, probes, folder, rng));
+    thread::Builder::new().stack_size(8 << 20).spawn(scenario)?;
     sleep(TIME_MAX);
     violation("the seed timed out")
 }
 
-fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: Rng) -> Result<()> {
+fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: PathBuf, mut rng: Rng) -> Result<()> {
     let shape = clients.shape.clone();
     let mut cluster = Cluster::start(shape.clone(), folder, clients.clone(), rng.fork())?;
     if shape.workloads.contains(&Name::Collections) {
@@ -61,6 +63,7 @@ fn scenario(clients: Clients, network: Arc<Network>, folder: PathBuf, mut rng: R
     let workloads = workloads.collect::<Result<Vec<_>>>()?;
     let first_term = shape.is_steady.then(|| efficiency::term(&clients));
     let pace = Arc::new(Pace::until(os::now() + shape.duration));
+    probes.hold_during(pace.clone());
     let mut faults = Faults {
         cluster: &mut cluster,
         network: network.clone(),

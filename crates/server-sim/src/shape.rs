@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use coracle::storage::simulation::Bug;
 use fastrand::Rng;
 
 use crate::{
@@ -12,7 +11,7 @@ use crate::{
 };
 
 /// Conditions beyond the usual faults.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Profile {
     /// Links and disks as in one data center
     #[default]
@@ -29,13 +28,6 @@ pub(crate) enum Profile {
     SlowState,
 }
 
-impl Profile {
-    /// Returns the profile in which a bug can show, if the usual one is not enough.
-    pub(crate) fn needed_by(bug: Bug) -> Option<Profile> {
-        matches!(bug, Bug::LateReadAnswerIgnored | Bug::ResendOnTimeout).then_some(Profile::SlowLinks)
-    }
-}
-
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) profile: Profile,
@@ -46,6 +38,10 @@ pub(crate) struct Shape {
     pub(crate) think_time: Duration,
     /// The longest time for which a fault lasts, or a node is down.
     pub(crate) outage_max: Duration,
+    /// The share of the product's gaps in which threads are held.
+    pub(crate) held_gaps_percent: u8,
+    /// The longest time for which a thread is held in a gap, beyond a few round trips.
+    pub(crate) hold_max: Duration,
     /// The time after which a Redis or etcd client gives up. Only a long one lets it see a node's own timeouts.
     pub(crate) client_timeout: Duration,
     /// Whether each node loses power once more before the checks, in an idle cluster.
@@ -104,6 +100,8 @@ impl Shape {
             duration: Duration::from_secs(5) + think_time * 20,
             think_time,
             outage_max: Duration::from_secs(pick(rng, &[1, 4, 4, 4, 30])),
+            held_gaps_percent: pick(rng, &[0, 20, 50, 100]),
+            hold_max: millis(pick(rng, &[50, 500, 500, 3000])),
             client_timeout: Duration::from_secs(pick(rng, &[5, 45])),
             has_users: rng.u8(..4) > 0,
             // With the usual limits, hashing them would take most of the time.
@@ -145,6 +143,7 @@ impl Shape {
         let (quota_bytes, log_entries_max, clock_percents) = (None, 100_000, (100, 100));
         Shape {
             is_steady,
+            held_gaps_percent: 0,
             ends_with_restarts,
             prefers_leader_without_redis,
             quota_bytes,
@@ -182,31 +181,6 @@ impl Shape {
     /// Returns whether a write may be refused for lack of space.
     pub(crate) fn may_be_full(&self) -> bool {
         self.quota_bytes.is_some() || matches!(self.profile, Profile::FullDisks | Profile::TinyDisks)
-    }
-
-    /// Returns whether this seed has the ports, limits, faults and clients without which a bug is rarely noticed.
-    pub(crate) fn may_show(&self, bug: Bug) -> bool {
-        let runs = |name| self.workloads.contains(&name);
-        let has = |fault| self.faults.contains(&fault);
-        let loses_writes = has(Fault::PowerCut) && has(Fault::PowerCutAll);
-        let reopens_values = self.has_small_limits && self.ends_with_restarts && runs(Name::Values);
-        let has_remote_leader = self.without_redis.is_some() && self.prefers_leader_without_redis;
-        match bug {
-            Bug::RowsRetiredOnAnswer => has_remote_leader && runs(Name::Counters),
-            Bug::StagedRowsHidden => has_remote_leader && self.has_small_limits && runs(Name::History),
-            Bug::ScanUnchecked => {
-                self.sync_time_max > millis(2) && self.think_time <= millis(100) && runs(Name::History)
-            }
-            Bug::WatchedKeysIgnored => runs(Name::History),
-            Bug::DeadlineFromEstimate => self.ends_with_restarts && self.has_exact_clocks() && runs(Name::Expiry),
-            Bug::ClaimsIgnored => runs(Name::Collections),
-            Bug::PopOutlivesClient => runs(Name::Queue),
-            Bug::IncompleteUserTable => has(Fault::Replace) && self.think_time <= millis(100) && runs(Name::Access),
-            Bug::WatchOmitsStart | Bug::WatchSkipsRevision | Bug::StaleRange => self.has_etcd && runs(Name::Watches),
-            Bug::ValueLogNotSynced | Bug::JournalLosesDeletions => reopens_values,
-            Bug::LogNotSynced | Bug::SegmentNameNotSynced => loses_writes,
-            Bug::LateReadAnswerIgnored | Bug::ResendOnTimeout => self.is_steady,
-        }
     }
 
     pub(crate) fn has_exact_clocks(&self) -> bool {

@@ -41,6 +41,8 @@ pub use self::{
 /// Code shared with the `coracle` binary. Not part of the public API: it can change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub mod probes;
+
     pub use crate::{
         admin::{name, node_state, rates},
         auth::{recovery::RecoveryToken, secret::new_token},

@@ -94,6 +94,12 @@ pub use layout::Layout;
 #[doc(hidden)]
 pub use layout::StoreKvEngine;
 
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}
+
 /// Minimum segment size: room for the header and some blocks.
 const SEGMENT_BYTES_MIN: u64 = 64 * 1024;
 /// Maximum segment size. Opening the log reads each segment into memory as a whole.

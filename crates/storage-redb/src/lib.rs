@@ -64,6 +64,12 @@ use crate::{
     handle::{Engines, Handle},
 };
 
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}
+
 /// Memory limits for a [`RedbEngine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedbOptions {

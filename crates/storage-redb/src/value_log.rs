@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-use coracle_storage::{Result, StorageError, ValueStart, crc32, files, simulation::Bug};
+use coracle_storage::{Result, StorageError, ValueStart, crc32, files};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
         device::{DataFile, read_or_damage},
         disk::{Disk, with_suffix},
     },
+    internal::probes,
     row::Pointer,
     value_starts::{Starts, VALUE_BYTES_MIN},
 };
@@ -269,7 +270,7 @@ impl ValueLog {
         let named = |error: io::Error| {
             io::Error::new(error.kind(), format!("sync {}: {error}", self.path(segment.number).display()))
         };
-        if Bug::ValueLogNotSynced.is_on() { Ok(()) } else { segment.file.sync().map_err(named) }
+        if probes::VALUE_LOG_NOT_SYNCED.is_on() { Ok(()) } else { segment.file.sync().map_err(named) }
     }
 
     /// Stops appending to the current segment if `is_sealed` accepts its number. No transaction may be running.

@@ -68,13 +68,15 @@ pub mod conformance;
 pub mod faulty;
 #[cfg(feature = "files")]
 pub mod files;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "rows")]
 mod rows;
-#[doc(hidden)]
-pub mod simulation;
 
 #[doc(hidden)]
 pub use checksum::crc32;
+#[doc(hidden)]
+pub use compat::simulation;
 #[doc(hidden)]
 pub use error::panic_message;
 pub use error::{Result, StorageError};
@@ -100,9 +102,3 @@ pub use rows::kv::MemoryKvStore;
 pub use shape::{Bounded, LogEnd, LogShape};
 pub use snapshot::{SnapshotStore, SnapshotWriter};
 pub use store::{Durability, Identity, Store};
-
-/// Support for other Coracle crates. Not covered by the compatibility promise.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::disk_policy::{DiskMeasurement, DiskPolicy, DiskRoom};
-}

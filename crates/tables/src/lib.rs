@@ -16,6 +16,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub mod probes;
+}
+
 /// A store version: the index of the log entry that produced it. Revisions increase with every write, but are not
 /// contiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]

@@ -26,6 +26,8 @@ pub use machine::{CustomSnapshot, Protocol, SnapshotError, TypedMachine};
 /// Helpers for other Coracle crates.
 #[doc(hidden)]
 pub mod internal {
+    pub mod probes;
+
     pub use coracle_core::Index;
 
     pub use crate::{

@@ -16,8 +16,8 @@ mod salvage;
 mod stopped_node;
 mod swap;
 
-/// Support for the `coracle` binary. Not covered by the compatibility promise.
-pub mod internal {
+/// Support for the `coracle` binary.
+pub(crate) mod internal {
     #[cfg(feature = "file-redb")]
     pub use coracle_storage_file::inspect::damaged_files;
 

@@ -16,10 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
-    Changes, Error, ReadAt, Revision, auth::Users, history::HistoryStatus, internal::simulation::Bug,
-    store::ReadRequest,
-};
+use coracle_kv::{Changes, Error, ReadAt, Revision, auth::Users, history::HistoryStatus, store::ReadRequest};
 use coracle_listener::{
     Purpose, Reservation, SMALL_BYTES, cpu,
     history::{self, Advance, Interest},
@@ -40,6 +37,7 @@ use self::{encoding::Messages, output::events_len, watcher::Watcher};
 use crate::{
     convert::{self, signed},
     error::{Result, etcd, status},
+    internal::probes,
     pb::{self, watch_create_request::FilterType, watch_request::RequestUnion},
     store::Store,
 };
@@ -216,7 +214,7 @@ impl Watchers {
         let id = if request.watch_id == 0 { self.next_id } else { request.watch_id };
         self.next_id += i64::from(request.watch_id == 0);
         let mut from = convert::revision(request.start_revision).unwrap_or(after(latest));
-        if Bug::WatchOmitsStart.is_on() && from <= latest {
+        if probes::WATCH_OMITS_START.is_on() && from <= latest {
             from = after(from);
         }
         let (signals, responded) = (self.listen(id, &interest), (Instant::now(), latest));
@@ -306,7 +304,7 @@ impl Watchers {
             }
             Err(error) => return self.cancel(id, Some(error)).await,
         };
-        if watcher.is_following() || Bug::WatchSkipsRevision.is_on() && watcher.is_queued {
+        if watcher.is_following() || probes::WATCH_SKIPS_REVISION.is_on() && watcher.is_queued {
             watcher.from = watcher.from.max(if changes.is_empty() { after(revision) } else { revision });
         }
         watcher.reported = Some(revision);

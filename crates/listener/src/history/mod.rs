@@ -13,7 +13,7 @@ use coracle_kv::{
     Error, HandleOptions, ReadAt, Result, Revision,
     handle::Sessions,
     history::{EventPage, EventQuery, Position},
-    internal::simulation::limit,
+    internal::simulator::limit,
     store::{Kv, ReadRequest},
 };
 use parking_lot::Mutex;

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use coracle_kv::{
     Expiry,
-    internal::simulation::limit,
+    internal::simulator::limit,
     procedure::{CollectionHead, Effect, elements_prefix, split_claim},
 };
 

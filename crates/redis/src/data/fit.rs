@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashSet};
 use bytes::Bytes;
 use coracle_kv::{
     Expiry, KeyRange,
-    internal::simulation::limit,
+    internal::simulator::limit,
     procedure::{CollectionHead, Effect, Margin, PACKED, READ_BYTES_MAX, claim_row, elements_prefix, split_versioned},
 };
 

@@ -5,7 +5,7 @@ use std::{ops::Bound, time::Duration};
 use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, KeyRange,
-    internal::{simulation::Bug, within},
+    internal::within,
     procedure::{CollectionHead, Effect, KeyCount, PACKED, elements_prefix},
 };
 
@@ -14,7 +14,7 @@ use super::{
     keys::{self, RESERVED},
     rows::Proof,
 };
-use crate::{error, resp::Reply};
+use crate::{error, internal::probes, resp::Reply};
 
 /// Time that the store adds to each TTL, because log time advances in steps.
 const EXPIRY_DELAY: Duration = Duration::from_millis(100);
@@ -160,7 +160,7 @@ impl Db<'_> {
 
     /// Returns the current log time for a new deadline. A replica's own estimate can be hours old after a restart.
     fn current_time(&self) -> Result<(Duration, Option<ClockReading>)> {
-        let reading = if Bug::DeadlineFromEstimate.is_on() { None } else { (self.settings.read_clock)()? };
+        let reading = if probes::DEADLINE_FROM_ESTIMATE.is_on() { None } else { (self.settings.read_clock)()? };
         let time = self.probable_time()?.max(reading.map(|reading| reading.log_time).unwrap_or_default());
         self.time.set(Some(time));
         Ok((time, reading))

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Expiry, KeyRange,
     auth::User,
-    internal::simulation::limit,
+    internal::simulator::limit,
     procedure::{CollectionHead, Effect, Margin, claim_row, elements_prefix},
 };
 

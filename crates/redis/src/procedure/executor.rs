@@ -34,7 +34,6 @@ use std::{
 use bytes::Bytes;
 use coracle_kv::{
     Condition, Error, Result,
-    internal::simulation::Bug,
     procedure::{Effect, Effects, Expected, PACKED},
     store::{Call, KvPipeline, WriteRequest, WriteResponse},
 };
@@ -57,6 +56,7 @@ use super::{
 use crate::{
     command,
     data::{Changes, Layout, keys::RESERVED},
+    internal::probes,
 };
 
 /// Stack size for the executor thread, which also runs Lua.
@@ -254,7 +254,7 @@ impl Executor {
 
     fn execute(&mut self, job: Job) {
         match job.invocation.waiter {
-            Some(_) if Bug::PopOutlivesClient.is_on() => {}
+            Some(_) if probes::POP_OUTLIVES_CLIENT.is_on() => {}
             // After a leader change, a client's departure may not reach this node.
             Some(waiter) if self.departed.contains(&waiter) || self.runner.is_outdated(&job) => return,
             // The popped element's client may give up while this job runs.
@@ -352,7 +352,7 @@ impl Executor {
         } else {
             (self.runner.run(job, &self.speculation, &self.turns)?, None)
         };
-        changes.has_scan &= !Bug::ScanUnchecked.is_on();
+        changes.has_scan &= !probes::SCAN_UNCHECKED.is_on();
         job.needs_pin |= changes.has_scan;
         let conditions = match (&outcome, pinned) {
             (Err(Error::SnapshotGone(_)), _) => return Err(Error::Conflict),
@@ -377,7 +377,7 @@ impl Executor {
     fn propose(&mut self, mut job: Job, Draft { outcome, mut changes, mut conditions }: Draft) {
         let (number, attempt) = (self.next_number, fastrand::u64(..));
         self.next_number += 1;
-        if Bug::StagedRowsHidden.is_on() {
+        if probes::STAGED_ROWS_HIDDEN.is_on() {
             self.runner.outbox().stage(&mut changes, job.is_oversized).ok();
         }
         let work = self.speculation.add(number, &changes.writes);
@@ -397,7 +397,7 @@ impl Executor {
                 return self.fail(&job, Error::Unavailable(error.to_string()));
             }
         };
-        if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) && !Bug::WatchedKeysIgnored.is_on() {
+        if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) && !probes::WATCHED_KEYS_IGNORED.is_on() {
             conditions.extend(job.invocation.watches(Layout::Versioned));
         }
         let Changes { expected, mut writes, patches, mut edits, created, margin, .. } = changes;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, Result,
     auth::UserId,
-    internal::simulation::limit,
+    internal::simulator::limit,
     procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, Margin, fingerprint, split_versioned},
     store::{Kv, WriteRequest, WriteResponse},
 };

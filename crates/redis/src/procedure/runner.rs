@@ -12,7 +12,6 @@ use std::{
 
 use coracle_kv::{
     Error, Level, ReadAt, Result, Revision,
-    internal::simulation::Bug,
     procedure::{LocalReplica, Margin, StateReader},
     store::Kv,
 };
@@ -30,6 +29,7 @@ use super::{
 use crate::{
     command::Services,
     data::{Changes, ClockReading, Layered, Layout, LocalSource, RemoteSource, Settings},
+    internal::probes,
 };
 
 /// Runs jobs on the executor thread. Its methods block.
@@ -101,7 +101,7 @@ impl Runner {
             let (pending, below) = (speculation.over(self.applied()).ok_or(Error::Conflict)?, self.source(None));
             let source = Layered { pending, below: &below };
             let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
-            Ok(self.execute(job, turns, Settings { may_scan: Bug::ScanUnchecked.is_on(), ..settings }))
+            Ok(self.execute(job, turns, Settings { may_scan: probes::SCAN_UNCHECKED.is_on(), ..settings }))
         })
     }
 

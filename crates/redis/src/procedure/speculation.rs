@@ -11,10 +11,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_kv::{Revision, internal::simulation::Bug, procedure::Effect};
+use coracle_kv::{Revision, procedure::Effect};
 
 use super::outbox;
-use crate::data::Overlay;
+use crate::{data::Overlay, internal::probes};
 
 /// Maximum number and total size of speculative entries.
 const ENTRIES_MAX: (usize, usize) = (1024, 8 << 20);
@@ -43,7 +43,7 @@ pub(super) struct Speculation {
 impl Speculation {
     /// Returns the overlay for a replica that has applied this revision, or `None` if the replica has moved backwards.
     pub(super) fn over(&self, applied: Revision) -> Option<&Overlay> {
-        (applied >= self.floor || Bug::RowsRetiredOnAnswer.is_on()).then_some(&self.overlay)
+        (applied >= self.floor || probes::ROWS_RETIRED_ON_ANSWER.is_on()).then_some(&self.overlay)
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -71,7 +71,7 @@ impl Speculation {
         if self.entries.front().is_none_or(|entry| entry.revision.is_none()) {
             return;
         }
-        let applied = if Bug::RowsRetiredOnAnswer.is_on() { Revision(u64::MAX) } else { applied() };
+        let applied = if probes::ROWS_RETIRED_ON_ANSWER.is_on() { Revision(u64::MAX) } else { applied() };
         while let Some(revision) = self.entries.front().and_then(|entry| entry.revision).filter(|it| *it <= applied)
             && let Some(Entry { number, written, bytes, .. }) = self.entries.pop_front()
         {

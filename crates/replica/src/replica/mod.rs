@@ -53,7 +53,7 @@ use coracle_core::{
     Body, Bug, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, Status,
     Term, Time, WriteSeq, internal::SideMessage,
 };
-use coracle_storage::simulation;
+use coracle_storage::internal::simulator;
 
 pub(crate) use self::scrub::{SCRUB_PEER, SCRUB_READ};
 use self::{
@@ -64,15 +64,14 @@ use crate::{
     Completion, Effect, Input, ReplicaOptions, Reply, RequestError, RequestId, Start,
     effects::Effects,
     forwarded::{ForwardResponses, SeenCommands},
+    internal::probes,
     numbered_queue::pop_front_if,
     pending_requests::{AdmitError, PendingRequests},
 };
 
 /// The server simulator's switches for bugs in the core.
-const SIMULATED_BUGS: [(simulation::Bug, Bug); 2] = [
-    (simulation::Bug::LateReadAnswerIgnored, Bug::LateReadAnswerIgnored),
-    (simulation::Bug::ResendOnTimeout, Bug::ResendOnTimeout),
-];
+const SIMULATED_BUGS: [(simulator::Bug, Bug); 2] =
+    [(probes::LATE_READ_ANSWER_IGNORED, Bug::LateReadAnswerIgnored), (probes::RESEND_ON_TIMEOUT, Bug::ResendOnTimeout)];
 
 /// One replica of a group, without I/O.
 ///

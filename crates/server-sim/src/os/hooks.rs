@@ -392,6 +392,18 @@ pub(crate) fn set_alarm(seconds: u32) {
     unsafe { libc::alarm(seconds) };
 }
 
+/// Returns the CPU time of all child processes that have exited.
+pub(crate) fn children_cpu_time() -> Duration {
+    // SAFETY: zeros are a valid `rusage`, which the call fills.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_CHILDREN, &raw mut usage);
+        usage
+    };
+    let times = [usage.ru_utime, usage.ru_stime];
+    times.iter().map(|time| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000)).sum()
+}
+
 /// Gives child processes the same addresses in every run. `parking_lot` and Lua hash addresses.
 pub(crate) fn disable_address_randomization() -> io::Result<()> {
     // SAFETY: the flag affects only programs that are started afterwards.

@@ -28,7 +28,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 pub(crate) use self::{
     disk::Disk,
-    hooks::{disable_address_randomization, pin_to_core, set_alarm},
+    hooks::{children_cpu_time, disable_address_randomization, pin_to_core, set_alarm},
     sockets::Dial,
 };
 use self::{scheduler::Scheduler, sockets::Sockets};

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use crate::internal::probes;
 use coracle::{
     Node, NodeRole,
     core::Index,
-    level::{Error, ReadAt, Result, internal::simulation::Bug, wire::is_user_command},
+    level::{Error, ReadAt, Result, wire::is_user_command},
 };
 use tokio::{
     sync::watch,
@@ -48,7 +49,7 @@ impl Default for Completeness {
 impl Completeness {
     /// Spawns a task on `tasks` that monitors the node until its table is complete.
     pub(crate) fn follow(node: &Node, tasks: &mut JoinSet<()>) -> Completeness {
-        if Bug::IncompleteUserTable.is_on() {
+        if probes::INCOMPLETE_USER_TABLE.is_on() {
             return Completeness::default();
         }
         if node.kv().users().is_none() || has_replayed(node) && continues_stored_users(node) {

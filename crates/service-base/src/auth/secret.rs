@@ -5,7 +5,7 @@
 
 use std::{io, num::NonZeroU32};
 
-use coracle::storage::simulation::limit;
+use coracle::storage::internal::simulator::limit;
 use ring::{
     digest, pbkdf2,
     rand::{SecureRandom, SystemRandom},

@@ -6,12 +6,12 @@ mod tests;
 
 use std::{collections::BTreeMap, fmt, future::pending, net::SocketAddr, sync::Arc};
 
-#[cfg(feature = "redis")]
-use coracle::storage::simulation::Bug;
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
 use coracle::{BootstrapControl, Node};
 use coracle_listener::Budget;
+#[cfg(feature = "redis")]
+use coracle_redis::internal::probes;
 use futures_util::future::{BoxFuture, join_all, select_all};
 use tokio::task::JoinSet;
 
@@ -358,7 +358,7 @@ impl Listeners {
         #[cfg(feature = "redis")]
         if let Some(port) = self.redis {
             ports.push((Port::Redis, port.start(&local, &access)));
-        } else if !Bug::RowsRetiredOnAnswer.is_on() && !Bug::StagedRowsHidden.is_on() {
+        } else if !probes::ROWS_RETIRED_ON_ANSWER.is_on() && !probes::STAGED_ROWS_HIDDEN.is_on() {
             feed.spawn(redis::serve_peers(&local, &self.redis_settings));
         }
         Ok(Server { addresses: self.addresses, ports, feed, _local: local })

@@ -6,7 +6,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::{LogEnd, Result, StorageError, simulation::Bug};
+use coracle_storage::{LogEnd, Result, StorageError};
 use parking_lot::MutexGuard;
 
 use super::{FileLog, Groups, LogOptions, PlannedWrite};
@@ -20,6 +20,7 @@ use crate::{
         segment::{BLOCKS, SegmentHeader},
     },
     group::GroupLog,
+    internal::probes,
     mark::Mark,
     scan::{ScannedLog, write_error},
     segment::Segment,
@@ -174,7 +175,7 @@ impl Writer {
         file.write_at(&header.encode(), 0).map_err(failed)?;
         file.sync().map_err(io)?;
         self.disk.rename(self.allocator.name(), &Segment::name(number)).map_err(failed)?;
-        if !Bug::SegmentNameNotSynced.is_on() {
+        if !probes::SEGMENT_NAME_NOT_SYNCED.is_on() {
             self.disk.sync_names().map_err(io)?;
         }
         drop(spare);
@@ -233,7 +234,7 @@ impl Writer {
             self.leftover = len;
             return Err(write_error(&*self.disk, &name(), len, error));
         }
-        if !Bug::LogNotSynced.is_on() {
+        if !probes::LOG_NOT_SYNCED.is_on() {
             segment.file.sync().map_err(|error| StorageError::io(format!("sync {}", name()), error))?;
         }
         self.mark.set_durable(self.sequence);

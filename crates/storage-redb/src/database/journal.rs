@@ -15,12 +15,13 @@ use bincode::{
     error::{DecodeError, EncodeError},
 };
 use coracle_core::{GroupId, Index};
-use coracle_storage::{Result, StorageError, simulation::Bug};
+use coracle_storage::{Result, StorageError};
 use redb::ReadableTable;
 
 use super::{Database, Part, Table, transaction::Transaction};
 use crate::{
     buffer::changes::Changes,
+    internal::probes,
     row::{self, Changed, Pointer, Stored},
 };
 
@@ -117,7 +118,7 @@ pub(crate) fn load(database: &Database, journal: &Table, applied: Index) -> Resu
         let known = chunks.get_or_insert(number..number);
         let chunk = decode(key.value(), row.value()).filter(|_| known.end == number).ok_or_else(damaged)?;
         known.end += 1;
-        let chunk = chunk.filter(|(_, value)| value.is_some() || !Bug::JournalLosesDeletions.is_on());
+        let chunk = chunk.filter(|(_, value)| value.is_some() || !probes::JOURNAL_LOSES_DELETIONS.is_on());
         chunk.for_each(|(key, value)| changes.store(key, value));
     }
     changes.build_filter();

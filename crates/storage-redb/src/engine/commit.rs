@@ -13,7 +13,7 @@ use std::{
 };
 
 use coracle_core::Index;
-use coracle_storage::{Result, crc32, simulation::limit};
+use coracle_storage::{Result, crc32, internal::simulator::limit};
 
 use super::{
     Shared,

@@ -4,7 +4,7 @@ use std::mem;
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{Page, Result, simulation::limit};
+use coracle_storage::{Page, Result, internal::simulator::limit};
 use redb::ReadableTable;
 
 use super::{Shared, group::Group, kv::check_size};

@@ -18,12 +18,8 @@ use coracle_core::{
     ClusterFormat::{self, V0_1_2, V0_1_3},
     LogTime, TIME_RESOLUTION,
 };
-use coracle_storage::{KvStore, Result, ScanRange, simulation::Bug};
+use coracle_storage::{KvStore, Result, ScanRange};
 
-use crate::api::{
-    KeyRange,
-    collection::{ELEMENTS, GUARDS, claim_row, elements_prefix},
-};
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
     LevelMachine,
@@ -32,6 +28,13 @@ use crate::machine::{
     head::ValueHead,
     layout::{self, FIRST_SCAN_ROWS, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     transaction::Changes,
+};
+use crate::{
+    api::{
+        KeyRange,
+        collection::{ELEMENTS, GUARDS, claim_row, elements_prefix},
+    },
+    internal::probes,
 };
 
 /// Row kind for queued collections.
@@ -233,7 +236,7 @@ impl LevelMachine {
     /// Adds deletes for a collection's elements to `changes` while there is room. Returns whether it finished.
     fn take_elements(&self, key: &[u8], version: u64, room: &mut u64, changes: &mut Changes) -> Result<bool> {
         // The head may have been restored, or moved to a guard or claim. Its next removal requeues it.
-        let claim = (self.format >= V0_1_3 && !Bug::ClaimsIgnored.is_on()).then(|| claim_row(key, version));
+        let claim = (self.format >= V0_1_3 && !probes::CLAIMS_IGNORED.is_on()).then(|| claim_row(key, version));
         for holder in [key, &[GUARDS, key].concat()].into_iter().chain(claim.as_deref()) {
             if self.stored(holder)?.is_some_and(|head| head.collection == Some(version)) {
                 return Ok(true);

@@ -21,7 +21,7 @@ use coracle_core::{
     ClusterFormat::{self, V0_1_3},
     LogTime,
 };
-use coracle_storage::{KvStore, Result, simulation::limit};
+use coracle_storage::{KvStore, Result, internal::simulator::limit};
 use serde::{Deserialize, Serialize};
 
 use self::{ranges::Pieces, snapshot::Saved};

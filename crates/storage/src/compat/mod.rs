@@ -1,5 +1,9 @@
-//! Auto traits that these types had in earlier releases, and that their fields no longer imply.
+//! Names and traits that exist only because earlier releases had them.
 
+#[doc(hidden)]
+pub mod simulation;
+
+// Auto traits that these types' fields no longer imply.
 #[cfg(feature = "faulty")]
 impl std::panic::UnwindSafe for crate::faulty::Faults {}
 #[cfg(feature = "faulty")]

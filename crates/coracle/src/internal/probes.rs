@@ -1,0 +1,3 @@
+//! The server simulator's probes in this crate.
+
+coracle_storage::internal::simulator::declare_probes! {}

@@ -1,0 +1,51 @@
+//! The seeds in which to look for each deliberate bug.
+
+use coracle_etcd::internal::probes as etcd;
+use coracle_level::internal::probes as level;
+use coracle_redis::internal::probes as redis;
+use coracle_replica::internal::probes as replica;
+use coracle_service_base::internal::probes as service;
+use coracle_storage::internal::simulator::Probe;
+use coracle_storage_file::internal::probes as log;
+use coracle_storage_redb::internal::probes as redb;
+
+use crate::{
+    faults::Fault,
+    shape::{Profile, Shape, millis},
+    workloads::Name,
+};
+
+/// Returns the profile in which a bug can show, if the usual one is not enough.
+pub(crate) fn needed_profile(bug: Probe) -> Option<Profile> {
+    let wastes_time = matches!(bug, Probe::Bug(replica::LATE_READ_ANSWER_IGNORED | replica::RESEND_ON_TIMEOUT));
+    wastes_time.then_some(Profile::SlowLinks)
+}
+
+/// Returns whether a seed has the ports, limits, faults and clients without which a bug is rarely noticed.
+pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
+    let Probe::Bug(bug) = bug else { return shape.held_gaps_percent > 0 };
+    let runs = |name| shape.workloads.contains(&name);
+    let has = |fault| shape.faults.contains(&fault);
+    let loses_writes = has(Fault::PowerCut) && has(Fault::PowerCutAll);
+    let reopens_values = shape.has_small_limits && shape.ends_with_restarts && runs(Name::Values);
+    let has_remote_leader = shape.without_redis.is_some() && shape.prefers_leader_without_redis;
+    match bug {
+        redis::ROWS_RETIRED_ON_ANSWER => has_remote_leader && runs(Name::Counters),
+        redis::STAGED_ROWS_HIDDEN => has_remote_leader && shape.has_small_limits && runs(Name::History),
+        redis::SCAN_UNCHECKED => {
+            shape.sync_time_max > millis(2) && shape.think_time <= millis(100) && runs(Name::History)
+        }
+        redis::WATCHED_KEYS_IGNORED => runs(Name::History),
+        redis::DEADLINE_FROM_ESTIMATE => shape.ends_with_restarts && shape.has_exact_clocks() && runs(Name::Expiry),
+        level::CLAIMS_IGNORED => runs(Name::Collections),
+        redis::POP_OUTLIVES_CLIENT => runs(Name::Queue),
+        service::INCOMPLETE_USER_TABLE => has(Fault::Replace) && shape.think_time <= millis(100) && runs(Name::Access),
+        etcd::WATCH_OMITS_START | etcd::WATCH_SKIPS_REVISION | etcd::STALE_RANGE => {
+            shape.has_etcd && runs(Name::Watches)
+        }
+        redb::VALUE_LOG_NOT_SYNCED | redb::JOURNAL_LOSES_DELETIONS => reopens_values,
+        log::LOG_NOT_SYNCED | log::SEGMENT_NAME_NOT_SYNCED => loses_writes,
+        replica::LATE_READ_ANSWER_IGNORED | replica::RESEND_ON_TIMEOUT => shape.is_steady,
+        _ => true,
+    }
+}

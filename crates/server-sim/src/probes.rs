@@ -1,0 +1,126 @@
+//! Connects the product's probes to a seed: counts them, holds threads in gaps, and injects a bug.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock},
+    thread::sleep,
+    time::Duration,
+};
+
+use coracle_storage::internal::simulator::{self, Bug, Gap, Mark, Probe, Recheck, Simulator};
+use fastrand::Rng;
+use parking_lot::Mutex;
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    task::block_in_place,
+};
+
+use crate::{
+    os,
+    shape::{Shape, millis, up_to},
+    trace::{count, note},
+    workloads::Pace,
+};
+
+/// Precedes a probe's name in the trace, where a seed reaches it for the first time.
+pub(crate) const REACHED: &str = " PROBE ";
+
+/// Returns the probes of all crates.
+pub(crate) fn all() -> impl Iterator<Item = Probe> {
+    let crates = [
+        coracle_storage_file::internal::probes::ALL,
+        coracle_storage_redb::internal::probes::ALL,
+        coracle_replica::internal::probes::ALL,
+        coracle_node::internal::probes::ALL,
+        coracle_tables::internal::probes::ALL,
+        coracle_kv::internal::probes::ALL,
+        coracle_level::internal::probes::ALL,
+        coracle_typed::internal::probes::ALL,
+        coracle::internal::probes::ALL,
+        coracle_listener::internal::probes::ALL,
+        coracle_redis::internal::probes::ALL,
+        coracle_etcd::internal::probes::ALL,
+        coracle_service_base::internal::probes::ALL,
+    ];
+    crates.into_iter().flatten().copied()
+}
+
+/// Returns a probe's name, such as `redis::SCAN_UNCHECKED`.
+pub(crate) fn name(probe: Probe) -> &'static str {
+    let (Probe::Gap(Gap(name)) | Probe::Mark(Mark(name)) | Probe::Recheck(Recheck(name)) | Probe::Bug(Bug(name))) =
+        probe;
+    name.strip_prefix("coracle-").unwrap_or(name)
+}
+
+pub(crate) struct Probes {
+    /// The deliberate bug, or the recheck that is switched off.
+    injected: Option<Probe>,
+    shape: Shape,
+    /// Set while the workloads run. No thread is held before.
+    pace: OnceLock<Arc<Pace>>,
+    holds: Mutex<Holds>,
+    reached: Mutex<BTreeSet<&'static str>>,
+}
+
+struct Holds {
+    rng: Rng,
+    /// The gaps that this seed widens, and the time from which each may hold a thread again.
+    next: BTreeMap<&'static str, Duration>,
+}
+
+impl Probes {
+    pub(crate) fn install(shape: &Shape, injected: Option<Probe>, mut rng: Rng) -> &'static Probes {
+        let gaps = all().filter_map(|probe| if let Probe::Gap(Gap(name)) = probe { Some(name) } else { None });
+        let next = gaps.filter(|_| rng.u8(..100) < shape.held_gaps_percent).map(|gap| (gap, Duration::ZERO)).collect();
+        let holds = Mutex::new(Holds { rng, next });
+        let probes = Probes { injected, shape: shape.clone(), pace: OnceLock::new(), holds, reached: Mutex::default() };
+        let probes = Box::leak(Box::new(probes));
+        simulator::install(probes);
+        probes
+    }
+
+    /// Holds threads from now until the workloads end.
+    pub(crate) fn hold_during(&self, pace: Arc<Pace>) {
+        self.pace.get_or_init(|| pace);
+    }
+
+    /// Returns the time for which to hold a thread that has reached `gap`. A pause after each hold keeps a gap on a hot
+    /// path from taking the whole seed, while a rare gap is held almost every time.
+    fn draw_hold(&self, Gap(gap): Gap) -> Option<Duration> {
+        let Holds { rng, next } = &mut *self.holds.lock();
+        let next = next.get_mut(gap).filter(|next| **next <= os::now())?;
+        let hold = millis(5) + self.shape.link_delay_max * 4 + up_to(rng, self.shape.hold_max);
+        *next = os::now() + hold + up_to(rng, self.shape.duration);
+        Some(hold)
+    }
+
+    fn widen(&self, gap: Gap) {
+        let Some(pace) = self.pace.get().filter(|pace| os::now() < pace.end) else { return };
+        let Some(hold) = self.draw_hold(gap) else { return };
+        note(format_args!("hold at {} for {hold:.3?}", name(Probe::Gap(gap))));
+        count("threads held in a gap");
+        pace.burst();
+        // A blocked worker would also stall the tasks and the I/O that are meant to overtake it.
+        if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
+            block_in_place(|| sleep(hold));
+        } else {
+            sleep(hold);
+        }
+    }
+}
+
+impl Simulator for Probes {
+    fn reach(&self, probe: Probe) -> bool {
+        if !matches!(probe, Probe::Bug(_)) && self.reached.lock().insert(name(probe)) {
+            note(format_args!("{REACHED}{}", name(probe)));
+        }
+        if let Probe::Gap(gap) = probe {
+            self.widen(gap);
+        }
+        self.injected == Some(probe)
+    }
+
+    fn has_small_limits(&self) -> bool {
+        self.shape.has_small_limits
+    }
+}
