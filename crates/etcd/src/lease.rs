@@ -11,6 +11,7 @@ use coracle_kv::{
 use crate::{
     convert::{lease_id, signed},
     error::{Result, lease_not_found, status},
+    internal::probes,
     pb,
     store::Store,
 };
@@ -42,6 +43,7 @@ async fn find(store: &Store, at: ReadAt, id: LeaseId) -> Result<Option<LeaseStat
 pub(crate) async fn revoke(store: &Store, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse> {
     let id = lease_id(request.id);
     find(store, ReadAt::Linearizable, id).await?.ok_or_else(lease_not_found)?;
+    probes::LEASE_FOUND.widen();
     store.write::<u64>(WriteRequest::Revoke(id)).await?;
     Ok(pb::LeaseRevokeResponse { header: store.current_header().await? })
 }

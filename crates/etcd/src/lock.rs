@@ -15,6 +15,7 @@ use tonic::Status;
 use crate::{
     convert::{self, lease_id, signed},
     error::{Result, status, unexpected},
+    internal::probes,
     kv, lease, pb,
     store::Store,
 };
@@ -49,6 +50,7 @@ impl Drop for Withdrawal {
         if let (Some((store, key, joined)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
             let (conditions, then) = (vec![Condition::RevisionIs(key.clone(), joined)], vec![Step::Delete(key)]);
             let withdraw = WriteRequest::Transaction(Transaction { conditions, then, otherwise: Vec::new() });
+            probes::CONTENDER_WITHDRAWN.reach();
             runtime.spawn(async move { store.write::<Outcome>(withdraw).await });
         }
     }
@@ -83,8 +85,9 @@ async fn acquire(
     let read = async |query| store.range(ReadAt::Linearizable, query).await.map_err(status);
     loop {
         let RangePage { records: older, latest, .. } = read(query.clone()).await?;
+        probes::LOCK_QUEUE_READ.widen();
         let current = read(RangeQuery::new(KeyRange::key(&key))).await?.records;
-        if current.first().is_none_or(|record| record.value.created != own.created) {
+        if probes::LOCK_KEY_LOST.finds(current.first().is_none_or(|record| record.value.created != own.created)) {
             return Err(Status::unknown("mutex: session is expired"));
         }
         let Some(older) = older.first() else { break };

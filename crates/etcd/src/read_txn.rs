@@ -12,6 +12,7 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream
 use crate::{
     convert,
     error::{Result, status, unexpected},
+    internal::probes,
     pb::{self, request_op::Request, response_op::Response},
     range::{Collector, RESTARTS_MAX},
     store::{Store, latest_query},
@@ -49,8 +50,9 @@ pub(crate) async fn evaluate(
         let (revision, mut collector) =
             (store.range(at, latest_query()).await.map_err(status)?.latest, Collector::new(store));
         // As in etcd, the client needs permission for both branches.
-        let probes = stream::iter(ranges.clone()).map(|range| async move { store.probe(&range).await.map(drop) });
-        probes.buffer_unordered(PROBES_MAX).try_collect::<()>().await.map_err(status)?;
+        let checks = stream::iter(ranges.clone()).map(|range| async move { store.probe(&range).await.map(drop) });
+        checks.buffer_unordered(PROBES_MAX).try_collect::<()>().await.map_err(status)?;
+        probes::READ_TXN_AUTHORIZED.widen();
         loop {
             match plan.run(store, &mut collector, revision).await {
                 Ok(response) => return Ok(Some((response, collector.memory))),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_kv::{
-    Error, HandleOptions, KeyRange, ReadAt, Revision,
+    Error, HandleOptions, KeyRange, ReadAt, Revision, Step,
     handle::Sessions,
     history::{EventPage, EventQuery, Position, RangePage, RangeQuery},
     store::{ChangeStream, Kv, ReadRequest, ReadResponse, WatchSpec, WriteRequest, WriteResponse},
@@ -14,6 +14,7 @@ use crate::{
     Cluster, Identity,
     convert::signed,
     error::{Result, status},
+    internal::probes,
     origin::Origin,
     pb,
 };
@@ -96,7 +97,11 @@ impl Store {
 
     /// Applies a write exactly once, and waits until this node has applied it too.
     pub(crate) async fn write<T: TryFrom<WriteResponse, Error = Error>>(&self, request: WriteRequest) -> Result<T> {
-        let (options, attempt) = (HandleOptions::default(), |once| self.kv.update(request.clone(), Some(once)));
+        let is_delete = |step: &Step| matches!(step, Step::Delete(_) | Step::Clear { .. });
+        let is_blind = probes::DELETE_NOT_DEDUPLICATED.is_on()
+            && matches!(&request, WriteRequest::Transaction(transaction) if transaction.then.iter().any(is_delete));
+        let attempt = |once| self.kv.update(request.clone(), (!is_blind).then_some(once));
+        let options = HandleOptions::default();
         let before = self.cluster.identity();
         let response = self.sessions.send(&*self.kv, &options, attempt).await.map_err(status)?;
         // A follower gets the response from the leader. With etcd, a client's serializable reads and new watches see

@@ -19,6 +19,7 @@ use tonic::Status;
 use crate::{
     convert,
     error::{Result, invalid, too_many_operations, unexpected},
+    internal::probes,
     pb::{self, request_op::Request, response_op::Response},
     read_txn,
     store::{Store, latest_query},
@@ -63,7 +64,10 @@ pub(crate) async fn txn(store: &Store, request: pb::TxnRequest) -> Result<(pb::T
         if !conditions.is_empty() {
             let then = transaction.clone().into_steps().collect();
             match run(Transaction { conditions, then, otherwise: Vec::new() }).await {
-                Ok(Outcome { held: false, .. }) => continue,
+                Ok(Outcome { held: false, .. }) => {
+                    probes::TXN_FINDS_DUE_KEYS.reach();
+                    continue;
+                }
                 Ok(Outcome { mut results, .. }) => {
                     break (results.drain(..results.len().min(1)).eq([StepResult::Branch(true)]), results);
                 }

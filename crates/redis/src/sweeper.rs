@@ -22,6 +22,7 @@ use crate::{
         hash::{ALARMS, TIMERS},
         keys::{self, RESERVED, SWEPT},
     },
+    internal::probes,
     node::Node,
     number,
     procedure::{Invocation, Outcome},
@@ -284,6 +285,7 @@ impl Sweeper {
         while !keys.is_empty() {
             let request = command.iter().copied().map(Bytes::from).chain(keys.iter().take(PAGE_LEN as usize).cloned());
             let invocation = Invocation { requests: vec![request.collect()], ..Invocation::default() };
+            probes::SWEEPER_KEYS_SELECTED.widen();
             self.node.admit(ReadAt::Linearizable).await?;
             let reply = match self.node.caller.invoke(ReadAt::Linearizable, invocation).await? {
                 Outcome::Replies { mut replies, .. } => replies.pop().unwrap_or_default(),

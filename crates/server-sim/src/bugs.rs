@@ -43,6 +43,9 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         etcd::WATCH_OMITS_START | etcd::WATCH_SKIPS_REVISION | etcd::STALE_RANGE => {
             shape.has_etcd && runs(Name::Watches)
         }
+        redis::BROKEN_FEED_KEPT => shape.outage_max > millis(6000) && runs(Name::Messages),
+        etcd::DELETE_NOT_DEDUPLICATED => shape.has_etcd && (runs(Name::Ranges) || runs(Name::History)),
+        etcd::WATCH_SKIPS_SNAPSHOT => shape.has_etcd && shape.log_entries_max <= 50 && runs(Name::Watches),
         redb::VALUE_LOG_NOT_SYNCED | redb::JOURNAL_LOSES_DELETIONS => reopens_values,
         log::LOG_NOT_SYNCED | log::SEGMENT_NAME_NOT_SYNCED => loses_writes,
         replica::LATE_READ_ANSWER_IGNORED | replica::RESEND_ON_TIMEOUT => shape.is_steady,

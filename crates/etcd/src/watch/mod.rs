@@ -213,6 +213,7 @@ impl Watchers {
         }
         let id = if request.watch_id == 0 { self.next_id } else { request.watch_id };
         self.next_id += i64::from(request.watch_id == 0);
+        probes::WATCHER_CREATED.widen();
         let mut from = convert::revision(request.start_revision).unwrap_or(after(latest));
         if probes::WATCH_OMITS_START.is_on() && from <= latest {
             from = after(from);
@@ -252,7 +253,10 @@ impl Watchers {
         self.progress.iter_mut().for_each(|(_, behind)| _ = behind.remove(&id));
         let (compact_revision, cancel_reason) = match error {
             None => (0, String::new()),
-            Some(Error::Compacted { oldest, .. }) => (signed(oldest.0 + 1), String::new()),
+            Some(Error::Compacted { oldest, .. }) => {
+                probes::WATCHER_COMPACTED.reach();
+                (signed(oldest.0 + 1), String::new())
+            }
             Some(error @ Error::PermissionDenied(_)) => (0, reason(error)),
             // Without that header, Go's client would give up after "no leader" instead of trying another node.
             Some(error @ (Error::Unavailable(_) | Error::Busy { .. }))
@@ -297,9 +301,13 @@ impl Watchers {
         let Changes { revision, changes } = match signal {
             Ok(changes) => changes,
             Err(error) if watcher.can_resume_after(&error, self.requires_leader) => {
+                probes::SIGNALS_REOPENED.reach();
+                if !(probes::WATCH_SKIPS_SNAPSHOT.is_on() && matches!(error, Error::Compacted { .. })) {
+                    watcher.reported = None;
+                }
                 let interest = watcher.interest.clone();
                 let signals = self.listen(id, &interest);
-                self.watchers.entry(id).and_modify(|watcher| (watcher.signals, watcher.reported) = (signals, None));
+                self.watchers.entry(id).and_modify(|watcher| watcher.signals = signals);
                 return Ok(());
             }
             Err(error) => return self.cancel(id, Some(error)).await,
@@ -377,8 +385,10 @@ impl Watchers {
         if page.revision_bytes_max > LARGE_REVISION_BYTES {
             cpu::spend(page.revision_bytes_max).await;
         }
+        probes::WATCHER_PAGE_FOUND.widen();
         // The store publishes user changes before later key changes, so this check must follow the read.
-        if self.users.as_ref().is_some_and(|(users, version)| users.version() != *version) {
+        let has_changed = self.users.as_ref().is_some_and(|(users, version)| users.version() != *version);
+        if probes::WATCHER_ROLES_CHANGED.finds(has_changed) {
             return self.check_permissions().await.map(|()| None);
         }
         Ok(self.send(id, &page, last).err())
@@ -444,6 +454,7 @@ impl Watchers {
     async fn begin_progress(&mut self) -> Result<()> {
         self.progress_timer = None;
         let revision = self.store.latest().await?;
+        probes::PROGRESS_REVISION_READ.widen();
         // The client would resume such a watcher before its start.
         if self.watchers.values().any(|watcher| watcher.starts_after(revision)) {
             return Ok(());

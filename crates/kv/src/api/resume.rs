@@ -10,9 +10,12 @@ use std::{
 use futures_core::Stream;
 use futures_util::{FutureExt, future::BoxFuture};
 
-use crate::api::{
-    ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
-    history::{Event, EventPage, EventQuery, Position},
+use crate::{
+    api::{
+        ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
+        history::{Event, EventPage, EventQuery, Position},
+    },
+    internal::probes,
 };
 
 /// Keeps a page's memory reserved until it is dropped.
@@ -129,6 +132,7 @@ impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
                         if !std::mem::replace(&mut this.has_started, true) {
                             this.queue.push_front(Changes { revision: *after, changes: Vec::new() });
                         }
+                        probes::WATCH_HISTORY_READ.widen();
                         State::Live((this.open)(WatchSpec { after: Some(last), ..this.spec.clone() }))
                     }
                     Err(error) => {

@@ -10,6 +10,7 @@ use super::{Hooks, Level, hooks, retry::Attempts, scan::Scan, snapshot::Snapshot
 use crate::{
     api::{Condition, Error, KeyRange, Result, Step, StepResult, Transaction, limits::within},
     db::WriteBatch,
+    internal::probes,
 };
 
 use bytes::Bytes;
@@ -120,6 +121,7 @@ async fn clear_with_hooks(level: &Level, mut range: KeyRange, limit: Option<u32>
     let mut batch = WriteBatch::deferring();
     batch.push_hooked(Step::clear(range), &level.hooks)?;
     deletes.drain(count..).try_for_each(|(added, hooks)| batch.push_hooked(added, &hooks))?;
+    probes::CLEAR_KEYS_READ.widen();
     let outcome = level.store().transact(&Hooks::default(), conditions, batch, WriteBatch::new()).await?;
     if outcome.succeeded() { Ok(count as u64) } else { Err(Error::Conflict) }
 }

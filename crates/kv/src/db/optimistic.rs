@@ -24,6 +24,7 @@ use super::{
 use crate::{
     api::{Condition, Error, Expiry, KeyRange, ReadAt, Result, Revision, Step, Value, copy},
     db::{Sublevel, Typed},
+    internal::probes,
 };
 
 /// Upper bound on the first delay after a conflict. It is short because the competing transaction has already
@@ -76,7 +77,9 @@ impl Level {
             return Ok(());
         }
         let conditions = attempt.reads.lock().await.conditions();
+        probes::TRANSACTION_READ.widen();
         let outcome = self.store().transact(&self.hooks, conditions, then, WriteBatch::new()).await?;
+        probes::TRANSACTION_CONFLICT.reach_if(!outcome.succeeded());
         if outcome.succeeded() { Ok(()) } else { Err(Error::Conflict) }
     }
 }

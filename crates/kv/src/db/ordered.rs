@@ -23,7 +23,10 @@ use super::{
     session::{KvHost, Sessions},
     session_pool::{AbandonedWrite, SequencedWrite},
 };
-use crate::api::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
+use crate::{
+    api::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse},
+    internal::probes,
+};
 
 /// Maximum in-flight writes per pipeline. Several pipelines share a session, whose window is twice as large.
 const IN_FLIGHT_MAX: usize = 256;
@@ -225,6 +228,7 @@ impl OrderedPipeline {
         let mut previous = None;
         for (number, write) in (self.first..).zip(&mut self.sent) {
             if matches!(write.state, State::Failed(_)) {
+                probes::PIPELINE_RESENT.reach_if(write.may_have_committed);
                 self.store.push(number, write.attempt(previous));
                 self.in_flight += 1;
                 previous = Some(write.sequence.sequence());
@@ -303,6 +307,7 @@ impl OrderedPipeline {
             if answer.as_ref().is_err_and(Error::has_unknown_outcome) {
                 // A fence for the last write also covers those before it.
                 abandoned = Some(sequence.abandon());
+                probes::PIPELINE_ABANDONED.reach();
             }
             answers.push((number, answer));
         }

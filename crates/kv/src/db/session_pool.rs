@@ -13,7 +13,10 @@ use super::{
     failure::{AttemptError, Failure, unknown_after},
     retry::{Attempts, HandleOptions},
 };
-use crate::api::{IdempotencyKey, SessionId};
+use crate::{
+    api::{IdempotencyKey, SessionId},
+    internal::probes,
+};
 
 /// Maximum distance from the floor to a new write's sequence number. Replicas must cache at least this many replies per
 /// session.
@@ -87,8 +90,12 @@ impl SessionPool {
         let mut may_have_committed = false;
         loop {
             let key = write.idempotency_key();
+            probes::WRITE_NUMBERED.widen();
             let error = match attempts.call(pin!(attempt(key))).await {
-                Ok(response) => return Ok(response),
+                Ok(response) => {
+                    probes::WRITE_RETRIED.reach_if(may_have_committed);
+                    return Ok(response);
+                }
                 // Cached replies are discarded only once all earlier writes have completed, so waiting helps every
                 // write but the oldest.
                 Err(error) if error.failure() == Failure::SessionFull && key.floor + 1 < key.sequence => {

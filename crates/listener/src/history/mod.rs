@@ -24,7 +24,7 @@ use tokio::{
 };
 
 pub use self::page::{Encoding, Entry, Interest, Page};
-use crate::{Account, Purpose, cpu};
+use crate::{Account, Purpose, cpu, internal::probes};
 
 /// A request that starts within this many revisions of the newest is up to date.
 const LIVE_REVISIONS: u64 = 1024;
@@ -153,6 +153,7 @@ impl<E: Encoding> Hub<E> {
         let lane = if from.0.saturating_add(limit(LIVE_REVISIONS as usize, 4) as u64) > state.newest.0 {
             Lane::Live
         } else {
+            probes::WATCHER_LAGS.reach();
             Lane::Lagging
         };
         self.enqueue(
@@ -196,6 +197,7 @@ impl<E: Encoding> Hub<E> {
             let read = self.read(&plan, lane, waiting).await;
             let page_bytes = read.iter().flatten().map(Page::bytes).sum::<usize>();
             cpu::spend(ITEM_COST * waiting + page_bytes).await;
+            probes::HISTORY_PAGE_READ.widen();
             self.deliver(lane, &plan, read, began);
         }
     }
@@ -260,7 +262,9 @@ impl<E: Encoding> Hub<E> {
                     (is_planned || from <= *oldest).then(|| Err(error.clone()))
                 }
                 (Err(error), _) => Some(Err(error.clone())),
-                (_, Some(page)) if page.covers(&request.interest, from) => request.pass(page).map(Ok),
+                (_, Some(page)) if !probes::REQUEST_NOT_COVERED.finds(!page.covers(&request.interest, from)) => {
+                    request.pass(page).map(Ok)
+                }
                 (Ok(None), _) if lane == Lane::Live => None,
                 (Ok(None), _) if is_own => Some(Err(self.too_large())),
                 // A large delete's events appear gradually, and hold back every read whose range overlaps it.

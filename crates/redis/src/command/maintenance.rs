@@ -15,6 +15,7 @@ use crate::{
     cpu,
     data::{Collection, Db, Failure, Head, Kind, Result, Rows, hash, keys, sorted_set::SortedSet},
     error,
+    internal::probes,
     resp::Reply,
 };
 
@@ -67,7 +68,9 @@ fn wake(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         match db.read_row(key)?.as_ref().and_then(Head::decode) {
             Some(Head { kind: Kind::Hash, .. }) => {
                 if let Some(collection) = open(db, Kind::Hash, key)? {
-                    return Ok(!hash::purge(db, collection)?);
+                    let has_more = hash::purge(db, collection)?;
+                    probes::FIELDS_PURGED.widen();
+                    return Ok(!has_more);
                 }
             }
             // `coracle load` leaves a timer with a large set from an old dump.
@@ -91,10 +94,14 @@ fn settle(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
             is_needed = collection.needs_claim(&claimed);
             if has_changed {
                 collection.save(db)?;
+                probes::ROWS_SETTLED.widen();
             }
-        } else if !(db.settings().has_same_roles)(&claimed, &key) && !has_version(db, &claimed, version)? {
-            // Without the claim, the former key's roles would cover the rows until they are garbage-collected.
-            is_needed = !delete_rows(db, &Rows::internal(elements_prefix(&claimed, version)))?;
+        } else {
+            probes::CLAIM_ORPHANED.reach();
+            if !(db.settings().has_same_roles)(&claimed, &key) && !has_version(db, &claimed, version)? {
+                // Without the claim, the former key's roles would cover the rows until they are garbage-collected.
+                is_needed = !delete_rows(db, &Rows::internal(elements_prefix(&claimed, version)))?;
+            }
         }
         if !is_needed {
             db.write_row(row.clone(), Effect::Delete)?;

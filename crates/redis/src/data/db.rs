@@ -16,7 +16,7 @@ use coracle_kv::{
 };
 
 use super::{Clock, ClockReading, Failure, Kind, Overlay, Result, Source};
-use crate::{cpu, resp::Reply};
+use crate::{cpu, internal::probes, resp::Reply};
 
 /// Maximum memory for the data that one command collects.
 const KEPT_BYTES_MAX: usize = 256 << 20;
@@ -412,6 +412,7 @@ impl<'a> Db<'a> {
     /// Reads a row from the source, without adding it to the read set.
     pub(super) fn fetch(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         let value = self.settings.source.get(key)?.map(|(value, _)| value);
+        probes::ROW_READ.widen();
         self.spend(READ_COST + value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }

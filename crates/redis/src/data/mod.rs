@@ -41,7 +41,10 @@ pub(crate) use self::{
     source::{LocalSource, RemoteSource, Source},
     watch::watch,
 };
-use crate::resp::{Reply, Request};
+use crate::{
+    internal::probes,
+    resp::{Reply, Request},
+};
 
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
@@ -60,6 +63,7 @@ impl Failure {
     /// Returns the failure for rows that contradict each other. A procedure can see such rows while another node
     /// changes the collection, and must not panic.
     pub(crate) fn inconsistent() -> Failure {
+        probes::ROWS_INCONSISTENT.reach();
         Failure::Store(Error::Conflict)
     }
 }

@@ -21,7 +21,7 @@ use super::{
     rows::{Proof, Storage},
     sorted_set,
 };
-use crate::resp::Reply;
+use crate::{internal::probes, resp::Reply};
 
 /// Size of the rows that one step deletes or moves, beyond its first row.
 pub(super) const STEP_BYTES: usize = 256 << 10;
@@ -134,6 +134,8 @@ impl Collection {
         let head = Head { stamp: fastrand::u64(..), placement: placement.encode(), ..self.head.clone() };
         db.notify_change(head.kind, name, true);
         db.replace(self.key.clone(), Effect::Put(head.encode(), expiry))?;
+        probes::UNSETTLED_HEAD_MOVED.reach_if(self.placement().is_some());
+        probes::HEAD_MOVED.widen();
         Ok(true)
     }
 

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{Caller, Invocation, Outcome, router::Router};
-use crate::{command, resp::Reply};
+use crate::{command, internal::probes, resp::Reply};
 
 /// Approximate memory that a blocked command uses per request word.
 const WORD_BYTES: usize = 2 << 10;
@@ -125,6 +125,7 @@ async fn run(
         if block.keys.is_empty() {
             continue;
         }
+        probes::CLIENT_BLOCKS.widen();
         let deadline = block.timeout.and_then(|timeout| started.checked_add(timeout));
         let timeout = async {
             match deadline {

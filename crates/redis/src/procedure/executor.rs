@@ -256,7 +256,11 @@ impl Executor {
         match job.invocation.waiter {
             Some(_) if probes::POP_OUTLIVES_CLIENT.is_on() => {}
             // After a leader change, a client's departure may not reach this node.
-            Some(waiter) if self.departed.contains(&waiter) || self.runner.is_outdated(&job) => return,
+            Some(waiter)
+                if probes::POP_ABANDONED.finds(self.departed.contains(&waiter) || self.runner.is_outdated(&job)) =>
+            {
+                return;
+            }
             // The popped element's client may give up while this job runs.
             None if self.has_pop => self.submit(),
             _ => {}
@@ -304,7 +308,9 @@ impl Executor {
             && !job.has_yielded
             && let Some(key) = self.turns.broken_promise(&draft.changes.writes)
         {
-            (job.has_yielded, self.yielding) = (true, Some((key, Instant::now() + PROMISE_TIME)));
+            probes::ELEMENT_PROMISED.reach();
+            job.has_yielded = true;
+            self.yielding = Some((key, Instant::now() + PROMISE_TIME));
             return self.backlog.push_front(job.author, job);
         }
         match (job.invocation.waiter, &draft.outcome) {
@@ -318,6 +324,7 @@ impl Executor {
             (None, _) => {}
         }
         self.expected.extend(self.turns.promise(&draft.changes.writes, &self.waiting));
+        probes::PROCEDURE_RUN.widen();
         self.propose(job, draft);
     }
 
@@ -439,11 +446,11 @@ impl Executor {
         let Some(Proposal { mut job, attempt }) = self.proposals.remove(&number) else { return };
         match answer {
             Ok(WriteResponse::Completed(revision, kept)) => {
-                if kept.starts_with(&attempt.to_le_bytes()) {
-                    self.speculation.commit(number, revision);
-                } else {
+                if probes::EARLIER_ATTEMPT_APPLIED.finds(!kept.starts_with(&attempt.to_le_bytes())) {
                     // An earlier attempt was applied, so the successors have seen writes that never happened.
                     self.is_draining = true;
+                } else {
+                    self.speculation.commit(number, revision);
                 }
                 self.completed.insert(job.key());
             }
@@ -487,15 +494,17 @@ impl Executor {
             Ok(_) if job.attempts >= ATTEMPTS_MAX => return Err(Error::Conflict),
             Ok(WriteResponse::Conflict(None)) => {
                 if job.needs_pin && self.runner.holds_watches(job).map_err(as_retryable)? {
+                    probes::SCAN_CONFLICT.reach();
                     self.signal(&Message::Contended);
                 } else {
+                    probes::WATCH_ABORTS_ENTRY.reach();
                     job.verdict = Some(Ok(Outcome::Aborted { is_certain: false }));
                 }
             }
             Ok(_) if job.attempts >= FOLLOWER_ATTEMPTS_MAX && job.is_forwardable && self.runner.is_forwarding() => {
                 return Err(Error::Conflict);
             }
-            Ok(_) => {}
+            Ok(_) => probes::PROCEDURE_CONFLICT.reach(),
             Err(Error::Unavailable(_)) if follows_retry => job.attempts = 0,
             Err(Error::LimitExceeded { limit, .. }) if limit == "command_bytes_max" && job.may_stage_more => {
                 job.is_oversized = true

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{self, Services},
     data::{Block, Changes, Db, Failure, Layout, Settings},
+    internal::probes,
     resp::{Protocol, Reply, Request},
     script,
 };
@@ -164,6 +165,7 @@ impl Invocation {
                     return Err(Error::Conflict);
                 }
                 db.read_row(key).map_err(|_| Error::Conflict)?;
+                probes::WATCH_ABORTS_PROCEDURE.reach();
                 return Ok(Outcome::Aborted { is_certain: true });
             }
         }

@@ -20,7 +20,7 @@ use coracle_kv::{
 use tokio::runtime::Handle;
 
 use super::message::{self, Message, TicketKey};
-use crate::data::Changes;
+use crate::{data::Changes, internal::probes};
 
 /// Approximate size of a row in an entry, besides its key and value.
 const ROW_BYTES: usize = 40;
@@ -90,7 +90,10 @@ impl Outbox<'_> {
         };
         let update = WriteRequest::Effects(Box::new(effects.within(margin)));
         match self.runtime.block_on(self.kv.update(update, None))? {
-            WriteResponse::Completed(..) => Ok(()),
+            WriteResponse::Completed(..) => {
+                probes::ROWS_STAGED.widen();
+                Ok(())
+            }
             _ => Err(Error::Conflict),
         }
     }

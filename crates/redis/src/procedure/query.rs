@@ -17,6 +17,7 @@ use crate::{
     command::{self, Flags, Services, Spec},
     cpu,
     data::{Layout, LocalSource, RemoteSource, Settings},
+    internal::probes,
 };
 
 /// Maximum [cost](cpu) without a pinned revision, which is about a thousand rows.
@@ -40,6 +41,9 @@ pub(super) async fn run(
 ) -> Result<Outcome> {
     // The roles must be at least as new as the state.
     invocation.roles = caller.access.limited_user()?.map(|user| user.roles.clone());
+    if invocation.roles.is_some() {
+        probes::QUERY_AUTHORIZED.widen();
+    }
     let has_scripts = has_command(&invocation, |spec| spec.has(Flags::SCRIPTING));
     // A pin needs a leader, and a stale read must work without one.
     let is_stale = matches!(at, ReadAt::Stale | ReadAt::Bounded(_));
@@ -111,13 +115,14 @@ fn attempt(
     let settings = Settings { budget, reserve, is_read_only: true, may_scan, ..settings };
     let Execution { outcome, changes, cost } = invocation.execute(services, settings);
     let validate = |outcome| {
-        if changes.has_scan && generation.is_some_and(|before| before != source.state.generation()) {
+        let is_overtaken = changes.has_scan && generation.is_some_and(|before| before != source.state.generation());
+        if probes::QUERY_RANGE_CHANGED.finds(is_overtaken) {
             return Err(Error::Conflict);
         }
         if mode != Mode::Pinned {
             check_reads(source.state, &changes.expected)?;
         }
-        if epoch.is_none() || source.state.epoch() != epoch {
+        if probes::QUERY_STATE_REPLACED.finds(epoch.is_none() || source.state.epoch() != epoch) {
             return Err(Error::Unavailable("the node is installing a snapshot".to_owned()));
         }
         if !changes.writes.is_empty() {
@@ -135,13 +140,16 @@ fn check_reads(state: &dyn StateReader, reads: &[Expected]) -> Result<()> {
         let before = generation();
         for expected in reads {
             let now = state.get(&expected.key, None)?;
-            if now.as_ref().map(|now| fingerprint(&now.value)) != expected.value
-                || expected.expiry.is_some_and(|expiry| now.is_none_or(|now| now.expiry != expiry))
-            {
+            let has_changed = now.as_ref().map(|now| fingerprint(&now.value)) != expected.value
+                || expected.expiry.is_some_and(|expiry| now.is_none_or(|now| now.expiry != expiry));
+            if probes::QUERY_KEY_CHANGED.finds(has_changed) {
                 return Err(Error::Conflict);
             }
+            if before.is_some() {
+                probes::QUERY_VALIDATING.widen();
+            }
         }
-        if generation() == before {
+        if !probes::QUERY_VALIDATION_OVERTAKEN.finds(generation() != before) {
             return Ok(());
         }
     }

@@ -43,7 +43,7 @@ use super::{
     tickets::{Inbox, Receiver, Tickets},
     waiting::Waiting,
 };
-use crate::{command::Services, data::Block, discovery::Topology};
+use crate::{command::Services, data::Block, discovery::Topology, internal::probes};
 
 /// Interval at which forwarded procedures are checked for a leader change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -241,6 +241,7 @@ impl Router {
                 }
                 self.serving.store(0, Ordering::Relaxed);
             }
+            probes::FORWARDED_PROCEDURE_RESENT.reach();
             self.tickets.fail(*key, true, Error::Unknown("the leader changed or did not respond".to_owned()));
         }
         !forwarded.is_empty()

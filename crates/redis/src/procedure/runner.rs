@@ -108,6 +108,7 @@ impl Runner {
     /// Runs a procedure on the latest committed revision, and returns that too.
     pub(super) fn run_pinned(&self, job: &Job, turns: &Turns) -> Result<(Execution, Revision)> {
         let snapshot = self.runtime.block_on(self.db.snapshot()).map_err(as_retryable)?;
+        probes::PROCEDURE_PINNED.widen();
         let source = self.source(Some(snapshot.revision()));
         let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
         Ok((self.on_one_replica(|| Ok(self.execute(job, turns, settings)))?, snapshot.revision()))

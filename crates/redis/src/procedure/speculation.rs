@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_kv::{Revision, procedure::Effect};
+use coracle_kv::{Revision, internal::simulator::limit, procedure::Effect};
 
 use super::outbox;
 use crate::{data::Overlay, internal::probes};
@@ -47,7 +47,10 @@ impl Speculation {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.entries.len() >= ENTRIES_MAX.0 || self.bytes >= ENTRIES_MAX.1
+        let (entries_max, bytes_max) = limit(ENTRIES_MAX, (8, 64 << 10));
+        let is_full = self.entries.len() >= entries_max || self.bytes >= bytes_max;
+        probes::SPECULATION_FULL.reach_if(is_full);
+        is_full
     }
 
     /// Adds all a procedure's writes, including those staged ahead of its entry. Returns their size.

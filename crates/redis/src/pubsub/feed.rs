@@ -30,6 +30,7 @@ use crate::{
         self, Message,
         keys::{self, MESSAGES},
     },
+    internal::probes,
 };
 
 /// Interval between checks that the node is still connected to its cluster.
@@ -123,6 +124,7 @@ impl Hub {
             // The mirror may not be loaded yet.
             let setting = if source == Source::Events { self.db.get(rows::SETTING).await? } else { None };
             opened = Some((watch, classes(setting.as_ref())));
+            probes::FEED_OPENED.widen();
         }
     }
 
@@ -183,7 +185,8 @@ impl Hub {
                     tracing::warn!("disconnecting Redis subscribers: the node lost contact with its cluster");
                 }
             }
-            let Some(hub) = hub.upgrade() else { return };
+            probes::FEED_BROKEN.reach();
+            let Some(hub) = hub.upgrade().filter(|_| !probes::BROKEN_FEED_KEPT.is_on()) else { return };
             let closes_catch_alls = source == Source::Events && hub.serves_catch_alls();
             let mut state = hub.state.lock();
             state.feed(source).stop();

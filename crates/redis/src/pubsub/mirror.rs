@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::{Hub, classes::Classes, rows};
-use crate::cpu;
+use crate::{cpu, internal::probes};
 
 /// [Cost](cpu) of applying one row of counts.
 pub(super) const ROW_COST: usize = 500 * cpu::ITEM;
@@ -175,6 +175,7 @@ impl Hub {
             from = Bound::Excluded(last);
         };
         self.mirror.store_setting(loaded.remove(rows::SETTING).as_ref(), revision);
+        probes::MIRROR_READ.widen();
         let watch = self.db.watch_after(KeyRange::prefix(rows::MIRRORED), revision).await?;
         {
             let Rows { watch: current, queue, applied } = &mut *self.mirror.rows.lock();

@@ -11,7 +11,7 @@ use coracle_listener::Account;
 use parking_lot::Mutex;
 
 use super::{AccessControl, Audit, NEW_STATE_TIMEOUT, REFRESH_TIMEOUT, denied, store::CheckedKv};
-use crate::listener::MeteredKv;
+use crate::{internal::probes, listener::MeteredKv};
 
 /// An authenticated client. Clones are cheap, and share the cached roles.
 #[derive(Clone)]
@@ -68,7 +68,8 @@ impl Login {
             Login::Anyone => Err(denied("no credentials provided, and authentication is now required")),
             Login::Operator => Err(Error::PermissionDenied("a recovery token can only manage users".to_owned())),
             Login::User { name, id, proof } => {
-                let user = table.get(name).filter(|user| user.id == *id && proof.holds(user)).cloned();
+                let user = table.get(name).filter(|user| user.id == *id);
+                let user = user.filter(|user| !probes::CREDENTIALS_CHANGED.finds(!proof.holds(user))).cloned();
                 user.ok_or_else(|| denied("credentials revoked: the user was removed or its credentials changed"))
             }
         }

@@ -9,6 +9,8 @@ use coracle::level::{
     store::{Call, Kv},
 };
 
+use crate::internal::probes;
+
 /// Number of claims per read.
 const PAGE_LEN: usize = 1024;
 
@@ -29,6 +31,7 @@ impl Claims {
         if user.writes_everything() {
             return Ok(None);
         }
+        probes::CALL_ROLES_READ.widen();
         let mut reach = Reach::new(user);
         reach.add_call(call);
         let checks = reach.into_checks()?;

@@ -45,6 +45,7 @@ use self::{
 };
 use crate::{
     admin::Completeness,
+    internal::probes,
     listener::{Peer, SharedHistory},
 };
 
@@ -247,6 +248,7 @@ impl AccessControl {
         // enumeration.
         let stored = user.and_then(|user| user.password.clone()).unwrap_or_else(secret::unknown_password);
         let is_valid = self.passwords.is_valid(name, password, &stored).await?;
+        probes::PASSWORD_CHECKED.widen();
         match user.filter(|_| is_valid) {
             Some(user) => Ok(Login::new(name, user, Proof::Password(stored))),
             None => Err(denied("invalid user name or password")),

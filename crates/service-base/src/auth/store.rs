@@ -23,6 +23,7 @@ use super::{
     Audit, Caller,
     claims::{Claims, check_watch},
 };
+use crate::internal::probes;
 
 /// Maximum number of key bytes shown in an error.
 const SHOWN_KEY_BYTES: usize = 100;
@@ -103,7 +104,7 @@ fn check_answer(user: &User, answer: &Answer, is_same_user: impl FnOnce() -> boo
         Answer::Values(_) | Answer::Contained(_) | Answer::Page(_) | Answer::Found(_) => {}
         _ => return Ok(()),
     }
-    if is_same_user() { Ok(()) } else { Err(changed()) }
+    if probes::READ_ROLES_CHANGED.finds(!is_same_user()) { Err(changed()) } else { Ok(()) }
 }
 
 /// Describes a call for the audit log.
@@ -268,7 +269,10 @@ impl CheckedWatch {
     fn check(&mut self) -> Result<()> {
         let version = self.caller.version();
         if version != self.version {
-            check_watch(&*self.caller.user()?, &self.range)?;
+            let checked = self.caller.user().and_then(|user| check_watch(&user, &self.range));
+            if probes::WATCH_ROLES_CHANGED.finds(checked.is_err()) {
+                return checked;
+            }
             self.version = version;
             self.changed = Box::pin(self.caller.clone().changed(version));
         }

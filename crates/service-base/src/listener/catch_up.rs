@@ -15,6 +15,8 @@ use coracle_listener::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::internal::probes;
+
 /// Number of a connection's watches that may hold a page. They must leave room for the changes that are being sent.
 const PAGES_MAX: usize = 16;
 /// Size above which a watch's page ends at the next revision.
@@ -114,6 +116,7 @@ impl CatchUp {
                 (from, _advance) = (advance.from, Some(advance));
             }
             self.admit(held).await?;
+            probes::CATCH_UP_PAGE_CACHED.widen();
             // The hub may have dropped the page while the watch waited for memory.
             if let Some(page) = hub.cached(&interest, from) {
                 return Ok(Some(select(&page, &interest, from)));

@@ -33,6 +33,7 @@ use tokio::{runtime::Handle, time::sleep};
 
 use self::need::{AnswerSize, FIRST_CAP, Need};
 use super::catch_up::{CatchUp, SharedHistory};
+use crate::internal::probes;
 
 /// Time for which an abandoned write keeps its share of the queue.
 const ABANDONED_WRITE_TIME: Duration = Duration::from_secs(2);
@@ -98,6 +99,7 @@ impl MeteredKv {
             *at = ReadAt::Stale;
         }
         loop {
+            probes::READ_EXCEEDS_CAP.widen();
             // The answer may have grown in the meantime.
             let bytes_max = bytes + bytes / 4;
             let _answer = self.account.reserve(Purpose::Read, bytes_max).await?;

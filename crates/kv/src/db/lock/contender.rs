@@ -17,6 +17,7 @@ use super::queue::{Queue, hex, is_temporary};
 use crate::{
     api::{Condition, Error, KeyRange, LeaseId, Result, Revision, Step, StepResult, Transaction, WatchSpec},
     db::Lease,
+    internal::probes,
 };
 
 /// Number of times per TTL that a waiter checks its queue position while its lease may have expired.
@@ -122,6 +123,7 @@ impl Contender {
         let revision = self.queue.db.store().seen();
         let mut keys = self.queue.keys_up_to(self.ticket.id()).await?.into_iter().peekable();
         let is_queued = keys.next_if_eq(&self.queue.ticket_key(self.ticket.id())).is_some();
+        probes::LOCK_QUEUE_READ.widen();
         Ok(Place { revision, is_queued, ahead: keys.next() })
     }
 
@@ -151,7 +153,9 @@ impl Contender {
         otherwise.push(Step::get(&key));
         let outcome = self.queue.db.transact(Transaction { conditions, then, otherwise }).await?;
         Ok(match outcome.results.last() {
-            Some(StepResult::Value(Some(stored))) if stored.value == ticket => Some(stored.created),
+            Some(StepResult::Value(Some(stored))) if !probes::LOCK_TAKEN.finds(stored.value != ticket) => {
+                Some(stored.created)
+            }
             _ => None,
         })
     }
