@@ -15,7 +15,7 @@ use coracle_level::{
 use coracle_node::WeakNode;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Metric, Node};
+use crate::{Metric, Node, internal::probes};
 
 /// Poll intervals during a replica comparison, and otherwise.
 const BUSY_TICK: Duration = Duration::from_millis(100);
@@ -48,6 +48,7 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
         let Some(node) = node.upgrade().filter(coracle_node::Node::is_running) else { return };
         let status = node.raft_status();
         if let Some(command) = comparer.poll(Time::ZERO.plus(started.elapsed()), &status) {
+            probes::COMPARISON_PROPOSAL.widen();
             // The comparer proposes the command again unless it takes effect.
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
             continue;

@@ -32,6 +32,7 @@ use futures_util::FutureExt;
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
+    internal::probes,
     long_keys,
     open::compatible_key_bytes_max,
     pinned_revisions::{self, PinnedRevisions},
@@ -241,6 +242,7 @@ impl LocalKv {
             let answer = if is_lookup { kv.look_up(call).await } else { kv.request(call).await };
             let revision = answer.as_ref().ok().and_then(Answer::held_revision);
             if let Some(revision) = revision {
+                probes::PIN_REGISTRATION.widen();
                 kv.pinned.add(kv.user, revision, hold);
             }
             // If the caller is gone, the second channel is closed too.

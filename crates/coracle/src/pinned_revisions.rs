@@ -17,6 +17,8 @@ use coracle_replica::{Consistency, RequestError};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinHandle};
 
+use crate::internal::probes;
+
 /// Backoff before retrying on a busy node.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -89,6 +91,7 @@ async fn release_expired(shared: Arc<Shared>, node: Node) {
         }
         let expired = shared.deadlines.lock().expired_with_holders(now());
         for (revision, holder) in expired {
+            probes::PIN_EXPIRED.reach();
             // This fails only if the node has stopped, which has released all revisions.
             let _ = release(&node, holder, revision).await;
         }

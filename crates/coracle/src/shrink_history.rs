@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::space::Space;
+use crate::{internal::probes, space::Space};
 
 /// Time that the replicas get to free the space of one compaction, before the history is halved again.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -46,6 +46,7 @@ pub(crate) async fn run(node: WeakNode, mut room: watch::Receiver<u64>, space: A
             );
             let command = HistoryCommand::Shrink { bytes_max };
             let command = encode_update_of(Some(UserId::PROGRAM), &WriteRequest::History(command), None);
+            probes::HISTORY_SHRINK.widen();
             // The next measurement causes another attempt.
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose(command)).await;
             not_before = Instant::now() + PAUSE;

@@ -27,6 +27,7 @@ use crate::{
     groups::Groups,
     host::{GroupHost, HostedGroup, Reservation},
     inbox::Lifecycle,
+    internal::probes,
     process::Process,
 };
 
@@ -121,6 +122,7 @@ impl Groups {
         if let Some(hosted) = process.host.hosted(group) {
             let view = || View::of_running(&hosted.state).ok_or(DeleteError::InUse { group });
             known = Some(wait_for_removal(process, group, view).await?);
+            probes::REPLICA_DELETION.widen();
             stop(process, &hosted).await;
         }
         let Some(stopped) = Stopped::read(process, group).await? else { return Ok(()) };
@@ -171,6 +173,7 @@ impl Groups {
             .await
             .is_ok_and(|waited| waited.is_ok());
         if is_alone {
+            probes::GROUP_DELETION.widen();
             stop(process, &hosted).await;
         }
         // Another node may have joined just before the replica stopped.
@@ -317,6 +320,7 @@ impl Stopped {
             let _reservation = reservation;
             tombstone::begin(resources, group, deletion)?;
             host.set_deleted(group, deletion);
+            probes::TOMBSTONE_WRITTEN.widen();
             tombstone::finish(resources, group, deletion)?;
             tracing::info!(%group, is_group_deleted, "deleted a replica");
             Ok(())
@@ -359,9 +363,11 @@ fn leaderless_groups(host: &GroupHost) -> BTreeSet<GroupId> {
 
 async fn delete_if_orphaned(process: Arc<Process>, group: GroupId) {
     let Some(view) = process.host.hosted(group).and_then(|hosted| View::of_running(&hosted.state)) else { return };
-    if view.consult(&process, group).await == Some(Standing::GroupDeleted)
-        && let Err(error) = (Groups { process }).delete_replica(group).await
-    {
+    if view.consult(&process, group).await != Some(Standing::GroupDeleted) {
+        return;
+    }
+    probes::ORPHAN_DELETED.reach();
+    if let Err(error) = (Groups { process }).delete_replica(group).await {
         tracing::warn!(%group, %error, "cannot delete the replica of a deleted group");
     }
 }

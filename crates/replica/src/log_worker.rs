@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_core::{GroupId, Index, LogRead, Persist, WriteSeq};
 use coracle_storage::{LogBatch, LogStore, StorageError};
 
-use crate::{Completion, replica::SCRUB_READ};
+use crate::{Completion, internal::probes, replica::SCRUB_READ};
 
 /// Writes and reads one group's log. Reads may run concurrently with a write.
 #[derive(Clone)]
@@ -35,10 +35,16 @@ impl LogWorker {
             self.log.evict(self.group, from, to, bytes_max);
         }
         match self.log.read(self.group, from, to, bytes_max) {
-            Ok(result) => Completion::LogRead { request, result },
+            Ok(result) => {
+                probes::LOG_READ_OUTDATED.reach_if(matches!(result, LogRead::Compacted));
+                Completion::LogRead { request, result }
+            }
             // The log was truncated after this read was requested. The core checks whether that is possible, and asks
             // again if it still needs the entries (C9).
-            Err(StorageError::Invalid(_)) => Completion::LogRead { request, result: LogRead::Compacted },
+            Err(StorageError::Invalid(_)) => {
+                probes::LOG_READ_OUTDATED.reach();
+                Completion::LogRead { request, result: LogRead::Compacted }
+            }
             Err(error) => failed(&error),
         }
     }

@@ -4,6 +4,7 @@ use coracle_storage::{Applied, FlushJob};
 
 use crate::{
     Completion,
+    internal::probes,
     state_health::JobGuard,
     state_worker::{SnapshotWrite, failed},
     streams::Measuring,
@@ -62,7 +63,10 @@ impl Task {
             Task::Snapshot(writing) => writing.step(),
             Task::Stream(measuring) => measuring.step(),
             Task::Flush(job) => Some(match job.take()?() {
-                Ok(flushed) => Completion::Flushed { applied: Applied { applied: flushed, flushed } },
+                Ok(flushed) => {
+                    probes::BACKGROUND_FLUSH.widen();
+                    Completion::Flushed { applied: Applied { applied: flushed, flushed } }
+                }
                 Err(error) => failed("the state machine", &error),
             }),
         }

@@ -8,6 +8,7 @@ use coracle_storage::{SnapshotStore, SnapshotWriter, StorageError};
 
 use crate::{
     Completion, SnapshotStreams,
+    internal::probes,
     replica::SCRUB_PEER,
     state_worker::{damaged, failed, is_no_space},
     streams::PRUNE_PEER,
@@ -65,7 +66,9 @@ impl SnapshotWorker {
     pub fn read(&mut self, peer: NodeId, content: u64, offset: u64, len: usize) -> Completion {
         if peer == PRUNE_PEER {
             return self.prune(content);
-        } else if peer == SCRUB_PEER && offset == 0 {
+        }
+        probes::SNAPSHOT_CHUNK_READ.widen();
+        if peer == SCRUB_PEER && offset == 0 {
             self.store.evict(content);
         } else if peer != SCRUB_PEER
             && let Some(read) = self.streams.read(peer, content, offset, len)
@@ -148,6 +151,7 @@ impl SnapshotWorker {
             self.open = Some((meta, writer));
             return Ok((stored, false));
         }
+        probes::SNAPSHOT_RECEIVED.widen();
         match writer.commit(&meta) {
             Ok(()) => Ok((meta.size, true)),
             // The checksum of the received bytes is wrong. They are deleted, and the sender may start again.

@@ -8,6 +8,7 @@ use coracle_storage::{Applied, Queried, SnapshotSource, SnapshotStore, SnapshotW
 
 use crate::{
     Completion, LongQuery, QueryWork, RequestId, SnapshotJob, SnapshotStreams, StateEffect, StateHealth, StateTime,
+    internal::probes,
     state_health::StateGuard,
     streams::{Measuring, STREAMED},
 };
@@ -167,10 +168,13 @@ impl StateWorker {
     }
 
     fn install(&mut self, meta: &SnapshotMeta) -> Result<Completion, StorageError> {
+        probes::SNAPSHOT_INSTALLATION.widen();
         if self.streams.receiver_for(meta).is_some_and(|receiver| receiver.received().as_ref() == Some(meta)) {
             self.machine.install_received(meta.last_included_index)?;
+            probes::SNAPSHOT_ROWS_INSTALLED.reach();
         } else {
             VerifyingReader::install(&*self.snapshots, meta, &mut *self.machine)?;
+            probes::SNAPSHOT_FILE_INSTALLED.reach();
         }
         self.time.update(&*self.machine);
         self.delete_older_snapshots()?;
@@ -213,6 +217,7 @@ impl StateWorker {
     fn delete_older_snapshots(&self) -> Result<(), StorageError> {
         match self.snapshots.latest()? {
             Some(latest) if latest.last_included_index <= self.machine.applied().applied => {
+                probes::SNAPSHOT_CLEANUP.widen();
                 self.snapshots.keep_only(latest.content)
             }
             _ => Ok(()),
@@ -265,6 +270,7 @@ impl SnapshotWrite {
         }
         self.meta.checksum = self.hasher.clone().finalize();
         self.meta.content = content(&self.meta);
+        probes::SNAPSHOT_COMMIT.widen();
         self.finish(writer)?;
         Ok(false)
     }
@@ -280,7 +286,10 @@ impl SnapshotWrite {
     /// Commits the snapshot, unless the store has received a newer one from a peer in the meantime.
     fn finish(&mut self, writer: Box<dyn SnapshotWriter>) -> Result<(), StorageError> {
         match self.store.latest()? {
-            Some(latest) if latest.last_included_index >= self.meta.last_included_index => self.meta = latest,
+            Some(latest) if latest.last_included_index >= self.meta.last_included_index => {
+                probes::OWN_SNAPSHOT_SUPERSEDED.reach();
+                self.meta = latest;
+            }
             latest => {
                 writer.commit(&self.meta)?;
                 // The previous snapshot normally stays for transfers in progress, but they would now be faster with the

@@ -10,7 +10,10 @@ use std::{
 use coracle_storage::files::is_full;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::disk::{Disk, DiskFile, ZeroFill};
+use crate::{
+    disk::{Disk, DiskFile, ZeroFill},
+    internal::probes,
+};
 
 /// Suffix for files that are not in the log yet. Opening the log deletes them.
 pub(crate) const SUFFIX: &str = ".spare";
@@ -108,7 +111,10 @@ fn run(disk: &dyn Disk, spare: &Mutex<Spare>, queue: &mpsc::Receiver<Job>) {
     while let Ok(job) = queue.recv() {
         match job {
             Job::Make(bytes, zeros) => make(disk, &mut spare.lock(), bytes, zeros),
-            Job::Remove(name) => removals.add(disk, name),
+            Job::Remove(name) => {
+                probes::SEGMENT_REMOVAL.widen();
+                removals.add(disk, name);
+            }
         }
     }
 }

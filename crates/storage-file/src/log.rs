@@ -19,6 +19,7 @@ use crate::{
     disk::Disk,
     format::record::{self, ENTRY_BYTES_END, RecordRef},
     group::GroupLog,
+    internal::probes,
     mark::Mark,
     scan,
     segment::Segment,
@@ -159,6 +160,7 @@ impl FileLog {
                     slot.insert(groups.get(&batch.group).map(|group| group.shape.clone()).unwrap_or_default())
                 }
             };
+            probes::ENTRIES_TRUNCATED.reach_if(batch.truncate_from.is_some());
             *shape = shape.after(batch)?;
         }
         Ok(shapes)
@@ -167,6 +169,7 @@ impl FileLog {
     /// Writes the batches and the relocated entries as one block with one sync, then updates the logs in memory.
     fn commit(&self, writer: &mut Writer, batches: &[LogBatch], planned: PlannedWrite) -> Result<()> {
         let PlannedWrite { shapes, relocated, .. } = planned;
+        probes::ENTRIES_RELOCATED.reach_if(!relocated.is_empty());
         let records = relocated.iter().map(relocation).chain(batches.iter().map(RecordRef::from_batch));
         let (segment, mut offset) = self.write_block(writer, records.clone())?;
         let mut groups = self.groups.write();
@@ -240,6 +243,7 @@ impl LogStore for FileLog {
                 Err(answer) => return Ok(answer),
             }
         };
+        probes::LOG_READ.widen();
         let (runs, _) = self.read_entries(group, &locations)?;
         Ok(if runs.is_empty() { LogRead::Damaged { at: from } } else { LogRead::Entries(runs) })
     }

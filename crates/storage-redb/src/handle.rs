@@ -24,6 +24,7 @@ use crate::{
     RedbOptions,
     database::Mode,
     engine::{Engine, aside, kv::RedbKv},
+    internal::probes,
 };
 
 /// The successive engines at one path.
@@ -94,6 +95,7 @@ impl Engines {
             return Ok(current);
         }
         current.shared.set_aside(reason)?;
+        probes::DATABASE_SET_ASIDE.reach();
         self.has_superseded.store(aside::has_superseded(&self.path), Ordering::Relaxed);
         let mode = if current.shared.database.has_checksums() { Mode::Checksums } else { Mode::Plain };
         let new = Arc::new(Engine::open(&self.path, self.options.clone(), mode)?);

@@ -196,6 +196,7 @@ impl ValueLog {
     pub(crate) fn look_up<T>(&self, key: &[u8], pointer: Pointer, see: impl FnOnce(&[u8]) -> T) -> Result<T> {
         let (recent, mut value) = mem::take(&mut *self.recent.lock());
         if recent != Some(pointer) {
+            probes::VALUE_READ.widen();
             self.read(key, pointer, &mut value)?;
         }
         let seen = see(&value);

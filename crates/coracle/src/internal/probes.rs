@@ -1,3 +1,15 @@
 //! The server simulator's probes in this crate.
 
-coracle_storage::internal::simulator::declare_probes! {}
+coracle_storage::internal::simulator::declare_probes! {
+    /// The state machine has pinned a revision for a client, whose deadline is not registered yet.
+    PIN_REGISTRATION: Gap;
+    /// A node has chosen its next comparison command, and the round or the leader may change first.
+    COMPARISON_PROPOSAL: Gap;
+    /// A leader has chosen the history's new size from a measurement that may be outdated at the entry.
+    HISTORY_SHRINK: Gap;
+    /// A typed replica has chosen to announce its version, skip or migrate, and the group may move on first.
+    TYPED_CHORE: Gap;
+
+    /// A client's pinned revision is released after its idle timeout.
+    PIN_EXPIRED: Mark;
+}

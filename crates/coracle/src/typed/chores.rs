@@ -15,6 +15,8 @@ use coracle_typed::{
 };
 use tokio::time::sleep;
 
+use crate::internal::probes;
+
 /// Initial and maximum backoff between proposal attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -71,6 +73,7 @@ async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {
     if matches!(chore, Command::Skip(_)) && !node.raft_status().membership.is_voter(node.id()) {
         return Err(RequestError::Rejected(RejectReason::ChangeInProgress));
     }
+    probes::TYPED_CHORE.widen();
     node.propose_unchecked(chore.encode()).await?;
     if let Command::Skip(index) = chore {
         tracing::warn!(node = %node.id(), %index, "recorded in the log that all replicas skip an entry");

@@ -9,9 +9,12 @@ use super::{
     head::{KeyExpiry, StoredValue, ValueHead},
     transaction::{Fallible, Transaction},
 };
-use crate::api::{
-    Effect, Effects, Expiry, WriteResponse,
-    procedure::{Expected, Margin, Notice, Splice, fingerprint},
+use crate::{
+    api::{
+        Effect, Effects, Expiry, WriteResponse,
+        procedure::{Expected, Margin, Notice, Splice, fingerprint},
+    },
+    internal::probes,
 };
 
 impl LevelMachine {
@@ -20,12 +23,12 @@ impl LevelMachine {
             let is_expected =
                 self.current(&expected.key, expected.value.is_some(), |found| self.is_expected(found, expected))?;
             self.meter.check()?;
-            if !is_expected {
+            if probes::EXPECTED_KEY_CHANGED.finds(!is_expected) {
                 self.procedures.notify(|| Notice::Conflict(expected.key.clone()));
                 return Ok(WriteResponse::Conflict(Some(expected.key.clone())));
             }
         }
-        if !self.check_conditions(&effects.conditions)?.0 {
+        if probes::PROCEDURE_CONDITION_FAILED.finds(!self.check_conditions(&effects.conditions)?.0) {
             return Ok(WriteResponse::Conflict(None));
         }
         Ok(match self.transact(index, Cause::Steps, |machine, it| machine.write_effects(it, effects))? {
@@ -64,6 +67,7 @@ impl LevelMachine {
             let patched =
                 transaction.get(&patch.key)?.and_then(|old| Some((patch.apply(&old.value)?, old.head.expiry)));
             let Some((value, expiry)) = patched else {
+                probes::PATCH_DOES_NOT_FIT.reach();
                 transaction.discard();
                 return Ok(Some(patch.key.clone()));
             };

@@ -14,9 +14,12 @@ use super::{
     sessions::{self, Admission},
     transaction::{Fallible, separate},
 };
-use crate::api::{
-    Committed, Error, IdempotencyKey, Limits, Revision, SessionId, Step, StepResult, WriteRequest, WriteResponse,
-    procedure::Notice,
+use crate::{
+    api::{
+        Committed, Error, IdempotencyKey, Limits, Revision, SessionId, Step, StepResult, WriteRequest, WriteResponse,
+        procedure::Notice,
+    },
+    internal::probes,
 };
 
 /// Room that a session reserves for the reply to a plain write, besides its integers. An error fits.
@@ -42,7 +45,10 @@ impl LevelMachine {
             .map_or(Ok(()), |(session, previous)| {
                 self.sessions.check_previous(session, previous).map_err(sessions::error)
             })
-            .and_then(|()| self.admit(index, user, &request))
+            .and_then(|()| match self.admit(index, user, &request) {
+                Err(error) if probes::WRITE_NOT_ADMITTED.finds(true) => Err(error),
+                _ => Ok(()),
+            })
             .and_then(|()| format::check(self.format, command, request));
         let fail = |error| encode_failure(command, error);
         if let Ok(request) = &admitted

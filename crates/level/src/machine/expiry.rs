@@ -19,7 +19,7 @@ use coracle_core::{
     ClusterFormat::{self, V0_1_2, V0_1_3},
     Index, LogTime, TIME_RESOLUTION,
 };
-use coracle_storage::{KvStore, Page, Result, ScanRange};
+use coracle_storage::{KvStore, Page, Result, ScanRange, internal::simulator::limit};
 use tokio::time::Instant;
 
 use super::{
@@ -34,8 +34,11 @@ use super::{
     transaction::{Changes, Fallible, Transaction},
     unknown_variant,
 };
-use crate::api::{Error, LeaseId, Revision, limits::within};
 use crate::machine::tables::{Row, SnapshotInfo, Table};
+use crate::{
+    api::{Error, LeaseId, Revision, limits::within},
+    internal::probes,
+};
 
 /// Row kind for the log time.
 pub(super) const TIME: u8 = b't';
@@ -259,6 +262,7 @@ impl Expiry {
         layout::visit(kv, rows, FIRST_SCAN_ROWS, |row, _| {
             let (deadline, key) = parse_numbered(row)?;
             if deadline > self.time.as_millis() || room == 0 {
+                probes::EXPIRY_BACKLOG.reach_if(deadline <= self.time.as_millis());
                 self.next_key = Some(position(row)?);
                 return Ok(false);
             }
@@ -455,7 +459,7 @@ impl LevelMachine {
     fn expire(&mut self, index: u64) -> Result<()> {
         let expiry = &mut self.expiry;
         let catch_up = expiry.backlog.unwrap_or(0).min(CATCH_UP_MAX) as usize;
-        let max = if expiry.is_unlimited { EXPIRED_STEP + catch_up } else { EXPIRED_MAX };
+        let max = if expiry.is_unlimited { limit(EXPIRED_STEP, 1) + catch_up } else { EXPIRED_MAX };
         let (due, mut leased) = (expiry.take_due_rows(&*self.kv, max)?, Vec::new());
         // A separate budget keeps leases, and the locks attached to them, from waiting behind a key backlog.
         let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - due.len() };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_core::LogTime;
-use coracle_storage::{KvStore, Queried, QueryJob, Result};
+use coracle_storage::{KvStore, Queried, QueryJob, Result, internal::simulator::limit};
 
 use super::{
     LevelMachine,
@@ -24,6 +24,7 @@ use crate::{
     api::{
         Error, KeyRange, ReadResponse, Revision, ScanPage, UserId, Value, Versioned, history::RangePage, limits::within,
     },
+    internal::probes,
     machine::command::{QueryReply, encode_answer, encode_found},
 };
 
@@ -31,6 +32,8 @@ use crate::{
 const FIRST_STEP: Budget = Budget { rows: 256, bytes: 256 << 10 };
 /// Budget between cancellation points.
 const LATER_STEP: Budget = Budget { rows: 1024, bytes: 1 << 20 };
+/// Replaces both budgets under the simulator's small limits.
+const SMALL_STEP: Budget = Budget { rows: 6, bytes: 16 << 10 };
 /// Maximum number of keys in one count. Clients count larger ranges with a scan, which no single deadline limits.
 const COUNTED_KEYS_MAX: usize = 20_000_000;
 
@@ -97,7 +100,7 @@ impl LevelMachine {
         let (kv, pins, expired_at) = (self.kv.clone(), self.past.pins.clone(), self.view(at).expired_at);
         let hidden = self.past.hidden.clears.clone();
         let mut read = LongRead { kv, pins, at, revision, expired_at, hidden, pin: None, task };
-        if let Some(answer) = self.with_cap(cap, |kv| read.run(kv, FIRST_STEP))? {
+        if let Some(answer) = self.with_cap(cap, |kv| read.run(kv, limit(FIRST_STEP, SMALL_STEP)))? {
             return Ok(Queried::Answer(answer));
         }
         let changes = match &read.task {
@@ -179,8 +182,9 @@ impl LongRead {
 
 impl QueryJob for LongRead {
     fn step(&mut self) -> Result<Option<Bytes>> {
-        let answer = self.run(&*self.kv.clone(), LATER_STEP);
-        if self.pin.as_ref().is_some_and(SnapshotPin::is_valid) {
+        probes::LONG_READ_STEP.widen();
+        let answer = self.run(&*self.kv.clone(), limit(LATER_STEP, SMALL_STEP));
+        if !probes::READ_STATE_REPLACED.finds(!self.pin.as_ref().is_some_and(SnapshotPin::is_valid)) {
             return answer;
         }
         // The step may have read a store that was being replaced, so even a storage error is meaningless.

@@ -86,7 +86,10 @@ use self::{
     size::{Size, SizeFeed},
     users::Users,
 };
-use crate::api::{Limits, UserId};
+use crate::{
+    api::{Limits, UserId},
+    internal::probes,
+};
 
 /// Options for a [`LevelMachine`]. They may differ between replicas, because none of them affects what a log entry
 /// does.
@@ -274,6 +277,7 @@ impl LevelMachine {
             self.past.pins.set_history(span);
         }
         self.kv.write_with_copies(batch, copies, self.applied)?;
+        probes::BATCH_WRITTEN.widen();
         self.publish_totals();
         Ok(())
     }
@@ -332,6 +336,7 @@ impl StateMachine for LevelMachine {
         if self.users.is_changed() && self.kv.is_durable() {
             self.flushed = self.kv.flush()?;
         }
+        probes::BATCH_UNPUBLISHED.widen();
         // A watch checks the users before it returns changes.
         self.users.publish();
         self.publish_size();

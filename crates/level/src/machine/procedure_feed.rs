@@ -27,11 +27,14 @@ use super::{
     past::{hidden::Clears, pins::Pins},
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
 };
-use crate::api::{
-    Error, KeyRange, Result, Revision, ScanPage, User,
-    procedure::{KeyCount, Margin, Notice, StateReader, StoredKey},
-};
 use crate::machine::layout::RangeRows;
+use crate::{
+    api::{
+        Error, KeyRange, Result, Revision, ScanPage, User,
+        procedure::{KeyCount, Margin, Notice, StateReader, StoredKey},
+    },
+    internal::probes,
+};
 
 /// Number of applied batches whose notices a slow subscriber can still receive.
 const BATCHES_MAX: usize = 4096;
@@ -93,6 +96,7 @@ impl ProcedureFeed {
         let (newest, hidden) = (totals.expired_at, totals.hidden.clone());
         drop(totals);
         let expired_at = at.map_or(newest, |revision| self.pins.expired_at(revision.0));
+        probes::PROCEDURE_READ.widen();
         let found = read(View { kv: &*kv, pinned, expired_at, hidden: &hidden });
         // The read may have seen a partial batch. Wait, so that the next read sees all of it.
         drop(self.pins.lock_write());

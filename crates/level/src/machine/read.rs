@@ -14,8 +14,8 @@ use super::{
         pins::Pins,
     },
 };
-use crate::api::KeyRange;
 use crate::machine::layout::RangeRows;
+use crate::{api::KeyRange, internal::probes};
 
 /// A non-empty page ends once this many bytes have been read from the store.
 const WORK_BYTES: usize = 16 << 20;
@@ -72,7 +72,9 @@ impl View<'_> {
         }
         match (current?, self.pinned) {
             (current, Some(PinnedRevision { revision, pins }))
-                if current.as_ref().is_none_or(|value| value.head.modified.0 > revision) =>
+                if current
+                    .as_ref()
+                    .is_none_or(|value| probes::PINNED_KEY_REPLACED.finds(value.head.modified.0 > revision)) =>
             {
                 drop(pins.lock_write());
                 Ok(past_value(self.kv, key, revision, values)?.filter(|it| !it.head.is_expired(self.expired_at)))
@@ -205,6 +207,7 @@ impl Pager {
         current: impl Iterator<Item = Result<(Bytes, StoredValue)>>,
         budget: &mut Budget,
     ) -> Result<Option<Bytes>> {
+        probes::PINNED_PAGE.widen();
         // The first read may have seen a partial batch. A store guarantees that the whole batch is visible only once it
         // is written, so wait for that.
         drop(pinned.pins.lock_write());
@@ -222,7 +225,7 @@ impl Pager {
             paused_at,
         };
         let mut history = history.filter(|row| !is_expired(row, view)).peekable();
-        let is_later = |value: &StoredValue| value.head.modified.0 > pinned.revision;
+        let is_later = |value: &StoredValue| probes::PINNED_ROW_REPLACED.finds(value.head.modified.0 > pinned.revision);
         let mut current = current.filter(|row| !matches!(row, Ok((_, value)) if is_later(value))).peekable();
         let mut historical = 0;
         while !self.out.is_full {

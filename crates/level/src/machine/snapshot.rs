@@ -35,7 +35,7 @@ use super::{
     read::{self, PageLimits, PinnedRevision, View},
     tables::{self, SnapshotInfo},
 };
-use crate::api::KeyRange;
+use crate::{api::KeyRange, internal::probes};
 
 pub(super) const MAGIC: &[u8; 4] = b"CLVL";
 /// Snapshot version in cluster format 1.
@@ -128,7 +128,7 @@ impl Source {
     /// Checks that the store still holds the snapshot's state. If so, everything read before the check came from that
     /// state.
     fn check_pin(&self) -> Result<()> {
-        if self.pin.is_valid() {
+        if !probes::SNAPSHOT_STATE_REPLACED.finds(!self.pin.is_valid()) {
             return Ok(());
         }
         Err(StorageError::Stopped("an installed snapshot replaced the state during this snapshot".to_owned()))
@@ -336,6 +336,7 @@ impl SnapshotSource for Source {
         }
         self.writer.frame_bytes = bytes_max.clamp(1, PIECE_BYTES_MAX);
         while let Some(rest) = self.rest.take_if(|_| out.is_empty()) {
+            probes::SNAPSHOT_PIECE.widen();
             self.rest = self.advance(rest, &mut out)?;
             if self.rest.is_none() {
                 self.writer.write_end(&mut out);

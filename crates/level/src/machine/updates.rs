@@ -17,11 +17,14 @@ use super::{
     transaction::{Changes, Failure, Fallible, Transaction},
     unknown_variant,
 };
-use crate::api::{
-    Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
-    history::{KEY_NOT_FOUND, LEASE_EXISTS},
-    limits::within,
-    procedure::Notice,
+use crate::{
+    api::{
+        Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
+        history::{KEY_NOT_FOUND, LEASE_EXISTS},
+        limits::within,
+        procedure::Notice,
+    },
+    internal::probes,
 };
 
 /// Maximum number of keys that a transaction's conditions read in ranges.
@@ -107,7 +110,7 @@ impl Checked {
         if head.is_expired(expiry.expired_at()) && self.expired.len() < EXPIRED_STEP {
             self.expired.push(Bytes::copy_from_slice(key));
         }
-        head.modified <= revision
+        !probes::KEY_WRITTEN_SINCE_READ.finds(head.modified > revision)
     }
 }
 
@@ -270,7 +273,7 @@ impl LevelMachine {
             }
             Condition::Unchanged(range, revision) => {
                 self.meter.add_comparisons(self.past.deletions.count_after(revision.0));
-                self.past.deletions.is_none_after(revision.0, range)
+                !probes::KEY_DELETED_SINCE_READ.finds(!self.past.deletions.is_none_after(revision.0, range))
                     && match range.single_key() {
                         Some(key) => self
                             .stored(key)?

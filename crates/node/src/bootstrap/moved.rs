@@ -34,6 +34,7 @@ use crate::{
         shared_state::SharedNodeState,
     },
     inbox::Control,
+    internal::probes,
     options::BootstrapMode,
     request::{RECORD_REQUEST, Request, Waiter},
 };
@@ -277,6 +278,7 @@ impl Background {
         if set.is_empty() {
             return;
         }
+        probes::MEMBER_RECORDS.widen();
         let (waiter, outcome) = oneshot::channel();
         let change = MembershipChange { set, remove: Vec::new() };
         let input = Input::ChangeMembership { request: RECORD_REQUEST, change };

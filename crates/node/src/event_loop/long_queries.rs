@@ -3,7 +3,7 @@
 use coracle_core::{RejectReason, Time};
 use coracle_replica::{Completion, RequestError, RequestId};
 
-use crate::{event_loop::EventLoop, inbox::QueryStep};
+use crate::{event_loop::EventLoop, inbox::QueryStep, internal::probes};
 
 /// Maximum number of queries per group that run interleaved. Each may hold most of its answer in memory.
 const RUNNING_MAX: usize = 32;
@@ -46,6 +46,7 @@ impl EventLoop {
 
     /// Rejects a query that the state machine has already started.
     fn reject_query(&mut self, now: Time, request: RequestId) {
+        probes::LONG_QUERY_DROPPED.reach();
         let busy = RequestError::Rejected(RejectReason::Busy);
         if let Some(pending) = self.reads.remove_running(request) {
             return self.finish(now, pending, Err(busy));

@@ -16,6 +16,7 @@ use coracle_replica::{Completion, Consistency, Input, Reply, RequestError, Reque
 
 use crate::{
     event_loop::{EventLoop, stopwatch::PendingRequest},
+    internal::probes,
     request::{BARRIER, Outcome},
 };
 
@@ -137,6 +138,7 @@ impl EventLoop {
         let consistency = Consistency::Linearizable;
         if self.reads.arrived.len() > 1 && self.storage.answers_at_once() {
             let queries = mem::take(&mut self.reads.arrived);
+            probes::READS_SHARE_BARRIER.reach();
             self.reads.barriers += 1;
             let request = RequestId(SHARED | self.reads.barriers);
             self.reads.waiting.insert(request, queries);

@@ -24,6 +24,7 @@ use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use crate::{
     clock::PausedClock,
     inbox::Inbox,
+    internal::probes,
     io::{
         external::ExternalLink,
         log_thread::{self, GroupWrite},
@@ -203,6 +204,7 @@ struct Offloaded {
 impl Worker<StateEffect> for Offloaded {
     fn work(&mut self, items: Vec<StateEffect>, done: &mut dyn FnMut(Completion)) {
         for effect in items {
+            probes::OFFLOADED_EFFECT.widen();
             self.runner.lock().work(vec![effect], done);
             // The completion must be in the inbox before the event loop reclaims the state machine.
             self.pending.fetch_sub(1, Ordering::Release);

@@ -6,7 +6,7 @@ use coracle_core::{Bug, Event, Index, Input as RaftInput, RejectReason, Snapshot
 use coracle_storage::Applied;
 
 use super::{Replica, change::SnapshotRequests};
-use crate::{Effect, LogUse, RequestError, Start, StateEffect, log_size::LogSize, streams::STREAMED};
+use crate::{Effect, LogUse, RequestError, Start, StateEffect, internal::probes, log_size::LogSize, streams::STREAMED};
 
 /// Factor on the log's limits while a snapshot is being sent to a peer. A new snapshot would replace the one in
 /// transfer.
@@ -445,6 +445,7 @@ impl Replica {
             wanted = wanted.max(self.shrunk_base(flushed));
         }
         let floor = self.sending.floor(self.now).unwrap_or(flushed);
+        probes::LOG_KEPT_FOR_PEER.reach_if(floor < wanted.min(flushed));
         let up_to = wanted.min(flushed).min(floor);
         if up_to > self.compaction.base_index {
             self.step_core(RaftInput::Compact { up_to });

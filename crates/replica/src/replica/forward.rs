@@ -8,6 +8,7 @@ use coracle_core::{Body, Forwarded, Index, NodeId, RejectReason, Term, Time};
 use super::{Leadership, Replica, proposals::Waiting};
 use crate::{
     ReplicaOptions, Reply, RequestError, RequestId,
+    internal::probes,
     latency::LatencyEstimate,
     numbered_queue::{NumberedQueue, pop_front_if},
 };
@@ -166,6 +167,7 @@ impl Replica {
             }
         }
         if !returned.is_empty() {
+            probes::FORWARD_RETURNED.reach();
             self.forwarding.blocked = Some(Blocked { leader, term, until_message: false });
             self.requeue(returned);
         }

@@ -11,6 +11,7 @@ use coracle_core::{Index, Input as RaftInput, ReadId, RejectReason, Time};
 use super::Replica;
 use crate::{
     Consistency, Effect, Reply, RequestError, RequestId, StateEffect,
+    internal::probes,
     numbered_queue::{NumberedQueue, pop_front_if},
 };
 
@@ -156,6 +157,7 @@ impl Replica {
             }
         }
         if !returned.is_empty() {
+            probes::READ_RETURNED.reach();
             self.reads.retry_at = Some(self.now.plus(self.options.raft.heartbeat_interval));
         }
         for query in returned.into_iter().rev() {

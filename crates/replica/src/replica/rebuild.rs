@@ -12,6 +12,7 @@ use coracle_storage::Applied;
 use super::{Replica, apply::Applying};
 use crate::{
     Completion, Effect, RequestError, StateEffect, StateHealth,
+    internal::probes,
     state_health::{CHECK, RESET, Reset, ResetOutcome},
 };
 
@@ -168,6 +169,7 @@ impl Replica {
                 let index = self.applying.applied.applied;
                 if index >= required.max(self.raft.base_index()) {
                     (self.rebuilding.phase, self.rebuilding.finished_at) = (Phase::Healthy, self.now);
+                    probes::STATE_REBUILT.reach();
                     self.effects.late.push_back(Effect::Event(Event::StateRebuilt { index }));
                 }
             }

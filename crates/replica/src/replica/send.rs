@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::{Body, Index, Input as RaftInput, InstallSnapshot, NodeId, Progress, SnapshotMeta, Term, Time};
 
 use super::Replica;
-use crate::{Effect, ReplicaOptions, latency::LatencyEstimate};
+use crate::{Effect, ReplicaOptions, internal::probes, latency::LatencyEstimate};
 
 /// Snapshot transfers by peer.
 #[derive(Debug, Default)]
@@ -182,6 +182,7 @@ impl Active {
     /// Handles the receiver's offset. Sending continues from there.
     fn on_response(&mut self, offset: u64, now: Time, options: &ReplicaOptions) {
         let offset = offset.min(self.meta.size);
+        probes::TRANSFER_RESUMED.reach_if(self.next == 0 && offset > 0);
         if offset > self.acknowledged {
             self.abort_at = now.plus(options.snapshot_timeout);
         }
@@ -381,6 +382,7 @@ impl Replica {
     /// Aborts the transfer to a peer. The core decides when to try again.
     pub(super) fn fail_transfer(&mut self, peer: NodeId) {
         if self.sending.transfers.contains_key(&peer) {
+            probes::TRANSFER_ABORTED.reach();
             self.sending.keep_log(peer, self.now.plus(self.options.snapshot_timeout));
             self.sending.stop(peer);
             self.step_core(RaftInput::SnapshotSendFailed { peer });

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use coracle_storage::ScanRange;
 
 use super::changes::Changes;
+use crate::internal::probes;
 
 /// Maximum number of gaps. Forgetting a gap costs one more walk over its tombstones.
 const GAPS_MAX: usize = 1024;
@@ -48,10 +49,8 @@ impl Gaps {
     ///
     /// Scans run concurrently with writes, so only a put into that range in `changed` invalidates the result.
     pub(crate) fn record(&mut self, version: u64, start: &[u8], end: &[u8], changed: &Changes) {
-        if version == self.version
-            && start < end
-            && changed.range(Bound::Included(start), Bound::Excluded(end)).all(|(_, value)| value.is_none())
-        {
+        let has_put = || changed.range(Bound::Included(start), Bound::Excluded(end)).any(|(_, value)| value.is_some());
+        if start < end && !probes::EMPTY_RANGE_CHANGED.finds(version != self.version || has_put()) {
             self.add(start, end);
         }
     }

@@ -7,6 +7,7 @@ use redb::{ReadableTable, TableDefinition, WriteTransaction};
 
 use super::{GROUPS, Part, Writer, pack::write_rows};
 use crate::{
+    internal::probes,
     row::{self, Changed, Pointer, Stored},
     value_log::{LARGE_BYTES, Segments, ValueLog},
 };
@@ -35,7 +36,9 @@ impl Transaction<'_> {
         let Writer { usage, copy, .. } = &mut *self.writer.borrow_mut();
         let (mut table, mut repeated) = (self.inner.open_table(TableDefinition::new(name))?, Vec::new());
         let rows = rows.inspect(|&(key, value)| {
-            if let Some(copy) = copy.as_mut().filter(|copy| copy.position.covers(name, key)) {
+            if let Some(copy) =
+                copy.as_mut().filter(|copy| probes::COPIED_ROW_CHANGED.finds(copy.position.covers(name, key)))
+            {
                 let mut row = Vec::new();
                 repeated.push((key.to_vec(), value.inspect(|value| row::encode(key, *value, &mut row)).map(|_| row)));
                 if repeated.len() == REPEATED_ROWS {
@@ -97,7 +100,8 @@ impl Transaction<'_> {
         }
         let (table, mut unchanged) = (self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(name))?, Vec::new());
         for (key, pointer, value) in values {
-            if table.get(&key[..])?.is_some_and(|row| row::pointer(key, row.value()) == Some(*pointer)) {
+            let current = table.get(&key[..])?.and_then(|row| row::pointer(key, row.value()));
+            if !probes::MOVED_ROW_CHANGED.finds(current != Some(*pointer)) {
                 unchanged.push((&key[..], Some(Stored::Inline(value))));
             }
         }

@@ -10,6 +10,7 @@ use coracle_storage::Result;
 use super::{Shared, deferral::Deferral, rewrite::MARGIN_BYTES};
 use crate::{
     database::reader::Position,
+    internal::probes,
     row::{self, Pointer},
 };
 
@@ -43,6 +44,7 @@ impl Shared {
     pub(crate) fn collect(&self, pass: Pass) -> Result<bool> {
         let _one = self.maintenance.begin_job();
         let Some((victims, tables)) = self.plan_collection(pass)? else { return Ok(false) };
+        probes::COLLECTION_PLANNED.widen();
         let paused_before = self.maintenance.paused();
         let (mut position, mut deferral) = (Position::over(tables), Deferral::new(self));
         while self.move_next_values(&victims, &mut position)? {
@@ -141,6 +143,7 @@ impl Shared {
         drop(reader);
         let mut has_room = true;
         if !tables.is_empty() {
+            probes::VALUES_READ_FOR_MOVE.widen();
             if self.database.disk.available_bytes(&self.path)? < self.collection_margin() {
                 return Err(self.full(self.collection_margin()));
             }

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     buffer::changes::Changes,
     database::{Part, journal, transaction::Transaction},
+    internal::probes,
     row::{Changed, Pointer, Stored},
 };
 
@@ -113,6 +114,7 @@ impl Shared {
         if flushes.is_empty() {
             return Ok(());
         }
+        probes::FLUSH_PLANNED.widen();
         self.transact("commit the data", |transaction| {
             for Flush { group, journaled, buffers, next_chunk } in &mut flushes {
                 for changes in buffers {
@@ -127,6 +129,7 @@ impl Shared {
             }
             Ok(())
         })?;
+        probes::FLUSH_COMMITTED.widen();
         self.close_tables();
         for Flush { group, buffers, next_chunk, .. } in &flushes {
             if let Some(next) = *next_chunk {
@@ -166,6 +169,7 @@ impl Shared {
             if let Ok(at) = rows.binary_search_by_key(&key, |(key, _)| *key) {
                 rows[at].1 = Some(Stored::Pointer(pointer));
                 used.insert(pointer.segment);
+                probes::VALUE_SHARED.reach();
             }
         }
         if self.prefers_value_log()
@@ -211,6 +215,9 @@ impl Shared {
             (merge, buffers, layers.journal.start)
         };
         let last = merge.last.take();
+        if last.is_some() {
+            probes::MERGE_STEP.widen();
+        }
         let (rows, is_last) = self.next_rows(&buffers, last.as_deref(), &mut merge.merged_rows);
         self.transact("merge the data", |transaction| {
             transaction.change(group.id, Part::Rows, rows.iter().copied())?;

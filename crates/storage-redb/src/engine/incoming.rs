@@ -11,6 +11,7 @@ use super::{Shared, group::Group, kv::check_size};
 use crate::{
     buffer::changes::Changes,
     database::{Part, Table, transaction::Transaction},
+    internal::probes,
     row::Stored,
 };
 
@@ -111,6 +112,7 @@ impl Shared {
 
     /// Switches to the table, after the group's changes were discarded.
     pub(crate) fn switch_to_incoming(&self, group: &Group, applied: Index, has_label: bool) -> Result<()> {
+        probes::SNAPSHOT_SWITCH.widen();
         self.transact("install a snapshot", |transaction: &Transaction<'_>| {
             transaction.change(group.id, Part::Incoming, has_label.then_some((LABEL, None)).into_iter())?;
             transaction.swap(group.id)?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{
     FlushJob, KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError, ValueStart, VisitRow,
-    VisitStart,
+    VisitStart, internal::simulator::limit,
 };
 use parking_lot::MutexGuard;
 use redb::ReadableTable;
@@ -22,6 +22,7 @@ use super::{
 use crate::{
     buffer::{filter::KeyHash, gaps},
     database::{Table, check_bounds},
+    internal::probes,
     row::Stored,
 };
 
@@ -75,6 +76,7 @@ impl RedbKv {
             {
                 break;
             } else {
+                probes::WRITE_STALLED.reach();
                 shared.maintenance.note_stall(Instant::now());
                 layers = self.group.wait(layers);
                 shared.check()?;
@@ -223,7 +225,9 @@ impl RedbKv {
             let chunk = Chunk::copy(&layers.changed, &rest, request, tombstones_max);
             let (frozen, table) = (layers.frozen.clone(), layers.table.clone());
             drop(layers);
-            let (database, layers) = (&self.engine.shared.database, (&chunk, &frozen, table.as_deref()));
+            probes::SCAN.widen();
+            let database = &self.engine.shared.database;
+            let layers = (&chunk, &frozen, table.as_deref());
             let first = scan::visit(database, layers, &chunk.covered(&rest), request, &mut skipped, visit);
             let first = self.stop_on_error(first)?;
             match chunk.rest(&rest) {
@@ -233,7 +237,7 @@ impl RedbKv {
             }
             tombstones_max = tombstones_max.saturating_mul(4).min(TOMBSTONES_MAX).max(request.count_max);
         };
-        if let Some((version, range)) = start.filter(|_| skipped > GAP_ROWS) {
+        if let Some((version, range)) = start.filter(|_| skipped > limit(GAP_ROWS, 1)) {
             self.record_gap(version, &range, first.as_ref());
         }
         Ok(())

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_storage::{Result, StorageError};
+use coracle_storage::{Result, StorageError, internal::simulator::limit};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Shared, collect::Pass, deferral::QUIET_TIME, group::Group};
@@ -261,7 +261,7 @@ impl Shared {
         // There may be space for a rewrite even if there was none for the values.
         self.check_open()?;
         let live = self.database.writer().usage.live_bytes();
-        if live.is_none_or(|live| self.file_bytes() > live.saturating_add(live / 4 + DEFRAGMENT_SLACK)) {
+        if live.is_none_or(|live| self.file_bytes() > live.saturating_add(live / 4 + limit(DEFRAGMENT_SLACK, 0))) {
             self.rewrite()?;
         }
         last_pass.transpose().map(drop)

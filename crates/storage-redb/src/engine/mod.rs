@@ -42,6 +42,7 @@ use crate::{
         device::Space,
         disk::{FileSystem, with_suffix},
     },
+    internal::probes,
     value_log,
 };
 
@@ -168,12 +169,14 @@ impl Engine {
         let journal = journal.transpose().inspect_err(|error| self.shared.stop(error))?;
         if incoming.map(|table| self.shared.label(&table)).transpose()? == Some(None) {
             // A crash interrupted a snapshot's transfer or installation.
+            probes::INCOMPLETE_SNAPSHOT_DELETED.reach();
             drop(view);
             self.shared
                 .transact("delete an incomplete snapshot", |transaction| transaction.clear(id, Part::Incoming))?;
         }
         let group = Arc::new(Group::new(id, table.is_some(), applied.unwrap_or_default()));
         if let Some((mut changes, chunks)) = journal.filter(|(_, chunks)| !chunks.is_empty()) {
+            probes::JOURNAL_REPLAYED.reach();
             changes.segments = database.values.segments();
             let mut layers = group.lock();
             layers.frozen.push_back((Arc::new(changes), 0));

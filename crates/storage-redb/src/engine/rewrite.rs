@@ -16,6 +16,7 @@ use crate::{
         reader::Position,
     },
     file::{checksums::PAGE, device::Backing, disk::with_suffix},
+    internal::probes,
 };
 
 /// Free space that a copy always leaves for the log and for commits.
@@ -49,6 +50,7 @@ impl Shared {
         let (begun, bytes_before) = (Instant::now(), self.file_bytes());
         let mut rewrite = Rewrite::begin(self, reserve)?;
         while !rewrite.step()? {
+            probes::REWRITE_STEP.widen();
             self.check_open()?;
         }
         let (bytes, has_checksums) = (self.file_bytes(), self.database.has_checksums());

@@ -10,7 +10,7 @@ use coracle_core::{LogTime, Membership, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
-use crate::{Revision, encoding};
+use crate::{Revision, encoding, internal::probes};
 
 /// Tag byte for these commands. Nodes encode client requests themselves, and never with this tag.
 const ENVELOPE: u8 = 6;
@@ -223,6 +223,7 @@ impl Rounds {
             && self.standing(leader) == Some(Standing::Agrees)
             && self.is_dispensable(node)
         {
+            probes::STATE_GIVE_UP_GRANTED.reach();
             self.rebuilding.get_or_insert(node);
         }
     }

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     UserId,
     batch::Batch,
+    internal::probes,
     rows::{self, SessionRow},
 };
 
@@ -227,10 +228,10 @@ impl Sessions {
     /// received the reply no longer names that write.
     pub fn check_previous(&self, id: SessionId, previous: u64) -> std::result::Result<(), Rejection> {
         let session = self.table.get(&id.0).ok_or(Rejection::Expired(id))?;
-        match session.replies.get(previous) {
-            Some(_) => Ok(()),
-            None => Err(Rejection::PreviousMissing),
+        if probes::PREVIOUS_WRITE_MISSING.finds(session.replies.get(previous).is_none()) {
+            return Err(Rejection::PreviousMissing);
         }
+        Ok(())
     }
 
     /// Decides whether to execute the write in the entry at `index`, whose reply has at most `reply_bytes`.
@@ -244,6 +245,7 @@ impl Sessions {
         // The reply to such a write has been discarded, so its outcome is unknown. The write does not count as session
         // activity.
         if once.sequence <= session.floor {
+            probes::WRITE_BELOW_FLOOR.reach();
             return expired;
         }
         if batch.keeps_tables() {
@@ -253,7 +255,9 @@ impl Sessions {
         let before = session.charge();
         session.raise_floor(id, once.floor, batch);
         recharge(&mut self.charges, session.owner, before, session.charge());
-        if let Some(reply) = session.replies.get(once.sequence) {
+        if let Some(reply) = session.replies.get(once.sequence)
+            && probes::WRITE_REPEATED.finds(true)
+        {
             return Admission::Repeated(Bytes::copy_from_slice(reply));
         }
         // Later writes may have filled the session while the oldest one was lost, and only the oldest one can raise the

@@ -1,3 +1,8 @@
 //! The server simulator's probes in this crate.
 
-coracle_storage::internal::simulator::declare_probes! {}
+coracle_storage::internal::simulator::declare_probes! {
+    /// A command needs a version that some member does not support at its entry.
+    VERSION_NOT_ACCEPTED: Mark;
+    /// An entry raises the state's version.
+    STATE_MIGRATED: Mark;
+}

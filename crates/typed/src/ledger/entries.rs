@@ -14,6 +14,7 @@ use crate::{
     codec::Encoding,
     history::Cause,
     initial::{Origin, Recorded},
+    internal::probes,
     wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response},
 };
 
@@ -214,6 +215,7 @@ impl Ledger {
         if version > self.version() {
             let (supported, node) = self.status.versions.accepted();
             if version > supported {
+                probes::VERSION_NOT_ACCEPTED.reach();
                 return Ok(Some(Response::Unsupported { node, supported }));
             }
             if !is_skipped {
@@ -267,6 +269,7 @@ impl Ledger {
     fn enter(&mut self, index: Index, version: u32) {
         self.context = ApplyContext::new(index, self.time, version).with_pending(self.deadlines.len());
         if version > self.version() {
+            probes::STATE_MIGRATED.reach();
             self.status.versions.state = version;
             self.note(Row::Versions);
             self.record(Cause::Migration, &[], &[]);

@@ -18,7 +18,7 @@ use coracle_core::{
     ClusterFormat::{self, V0_1_2, V0_1_3},
     LogTime, TIME_RESOLUTION,
 };
-use coracle_storage::{KvStore, Result, ScanRange};
+use coracle_storage::{KvStore, Result, ScanRange, internal::simulator::limit};
 
 use crate::machine::tables::{Row, SnapshotInfo, Table};
 use crate::machine::{
@@ -107,7 +107,7 @@ impl Garbage {
 
     /// Returns whether a full step of work is queued. Anything less can wait for the next regular time entry.
     pub(crate) fn is_overdue(&self) -> bool {
-        !self.is_empty() && self.queue.owed >= STEP
+        !self.is_empty() && self.queue.owed >= step_min()
     }
 
     /// Returns the queued collections' rows, if any.
@@ -124,7 +124,9 @@ impl Garbage {
 
     /// Deletes up to `limit` finished queue rows, unless a snapshot may still need them.
     pub(crate) fn trim(&mut self, kv: &dyn KvStore, mut limit: u64, batch: &mut Batch) -> Result<()> {
-        if self.trimmed == self.queue.first || Arc::strong_count(&self.readers) > 1 {
+        if self.trimmed == self.queue.first
+            || probes::GARBAGE_QUEUE_IN_SNAPSHOT.finds(Arc::strong_count(&self.readers) > 1)
+        {
             return Ok(());
         }
         let finished = rows(std::mem::replace(&mut self.trimmed, self.queue.first), self.queue.first);
@@ -193,6 +195,10 @@ pub(crate) fn parse<'a>(row: &[u8], value: &'a [u8]) -> Result<(u64, u64, &'a [u
     if rest.is_empty() { Ok((position, value.get_u64(), value)) } else { Err(damaged(row, "invalid queue position")) }
 }
 
+fn step_min() -> u64 {
+    limit(STEP, 16)
+}
+
 fn collection_work(key: &[u8]) -> u64 {
     COLLECTION_WORK + (key.len() / UNIT_BYTES) as u64
 }
@@ -209,13 +215,14 @@ impl LevelMachine {
         if first == end {
             return Ok(());
         }
-        let step = owed.clamp(STEP, STEP_MAX);
+        let step = owed.clamp(step_min(), STEP_MAX);
         let (mut room, mut changes, mut next) = (step, Changes::default(), end);
         for queued in RowScan::new(&*self.kv, rows(first, end)) {
             let (row, value) = queued?;
             let (position, version, key) = parse(&row, &value)?;
             room = room.saturating_sub(collection_work(key));
             if room == 0 || !self.take_elements(key, version, &mut room, &mut changes)? {
+                probes::GARBAGE_STEP_INCOMPLETE.reach();
                 next = position;
                 break;
             }
@@ -224,7 +231,7 @@ impl LevelMachine {
         let queue = &mut self.garbage.queue;
         queue.first = next;
         queue.owed = if next < end {
-            owed.saturating_sub(step).saturating_add(STEP)
+            owed.saturating_sub(step).saturating_add(step_min())
         } else {
             COLLECTION_WORK.saturating_mul(queue.end - end)
         };
@@ -238,7 +245,8 @@ impl LevelMachine {
         // The head may have been restored, or moved to a guard or claim. Its next removal requeues it.
         let claim = (self.format >= V0_1_3 && !probes::CLAIMS_IGNORED.is_on()).then(|| claim_row(key, version));
         for holder in [key, &[GUARDS, key].concat()].into_iter().chain(claim.as_deref()) {
-            if self.stored(holder)?.is_some_and(|head| head.collection == Some(version)) {
+            let is_held = self.stored(holder)?.is_some_and(|head| head.collection == Some(version));
+            if probes::COLLECTION_STILL_HELD.finds(is_held) {
                 return Ok(true);
             }
         }

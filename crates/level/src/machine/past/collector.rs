@@ -14,12 +14,15 @@ use super::{
     history::{Kind, parse_change, rows_from},
     pins::Pins,
 };
-use crate::machine::{
-    batch::Batch,
-    head::ValueHead,
-    layout::{self, SCAN_BYTES},
-    tables::Table,
-    transaction,
+use crate::{
+    internal::probes,
+    machine::{
+        batch::Batch,
+        head::ValueHead,
+        layout::{self, SCAN_BYTES},
+        tables::Table,
+        transaction,
+    },
 };
 
 /// Maximum number of rows checked per batch.
@@ -227,7 +230,7 @@ impl Past {
                 let is_needed = has_older_pin
                     && transaction::current(kv, batch, &replaced, false, |start| start.map(head).transpose())??
                         .is_some_and(|head| self.pins.is_needed(head.modified.0, position.revision.0));
-                if is_needed {
+                if probes::OLD_VALUE_PINNED.finds(is_needed) {
                     self.sweep.row_added();
                 } else {
                     batch.set(replaced, None);

@@ -8,6 +8,7 @@ use coracle_storage::Result;
 use super::work;
 use crate::{
     api::{Revision, history::Position},
+    internal::probes,
     machine::{
         LevelMachine,
         head::{KeyExpiry, ValueHead},
@@ -46,6 +47,7 @@ impl LevelMachine {
                     it.map(|it| Bytes::copy_from_slice(it.bytes))
                 })?
             {
+                probes::HIDDEN_ROW_OVERWRITTEN.reach();
                 self.reclaim_row(row.clone(), bytes)?;
             }
         }
@@ -67,6 +69,7 @@ impl LevelMachine {
                 } else if self.batch.row(row).is_none() {
                     let (head, _) = ValueHead::decode(row, bytes)?;
                     room = room.saturating_sub(work(row, head));
+                    probes::RECLAIM_PASSES_NEW_ROW.reach_if(head.modified.0 >= clear.revision);
                     if head.modified.0 < clear.revision {
                         found.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(bytes)));
                     }

@@ -15,6 +15,7 @@ use coracle_storage::{KvStore, Page, Result, ScanRange};
 use super::{Clears, HIDDEN, Hidden, deleted_at};
 use crate::{
     api::{KeyRange, history::Position},
+    internal::probes,
     machine::{
         batch::Batch,
         head::ValueHead,
@@ -39,7 +40,7 @@ impl Saved {
     }
 
     pub(super) fn add(&mut self, position: Position, key: &[u8], bytes: &[u8], batch: &mut Batch) {
-        if Arc::strong_count(&self.readers) > 1 {
+        if probes::HIDDEN_ROW_IN_SNAPSHOT.finds(Arc::strong_count(&self.readers) > 1) {
             let value = [&position.index.to_be_bytes(), bytes].concat();
             batch.set(numbered_key(HIDDEN, position.revision.0, key), Some(value.into()));
             (self.has_rows, self.has_new_rows) = (true, true);
@@ -97,6 +98,7 @@ impl HiddenRows {
         let clear = &self.clears[at];
         let name = |key: &[u8]| numbered_key(HIDDEN, clear.revision, key);
         let stored = layout::scan(kv, &range.data(false), SCAN_ROWS, SCAN_BYTES)?;
+        probes::HIDDEN_PAGE.widen();
         drop(pins.lock_write());
         let bound =
             |bound: &Bound<Bytes>, or| if *bound == Bound::Unbounded { or } else { bound.as_ref().map(|it| name(it)) };
