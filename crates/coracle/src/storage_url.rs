@@ -191,6 +191,9 @@ fn directory(engine: &str, text: &str) -> Result<PathBuf, String> {
     if text.is_empty() {
         return Err(format!("missing directory after {engine}:"));
     }
+    if cfg!(windows) && text.contains('"') {
+        return Err("a Windows path cannot contain quotes; remove them, even if the path has spaces".to_owned());
+    }
     if text.starts_with('~') {
         let home = env::var_os(HOME).filter(|home| !home.is_empty()).map(PathBuf::from);
         return home_directory(engine, text, home);
@@ -287,6 +290,18 @@ mod tests {
     #[test]
     fn drive_letters_are_ordinary_names_on_unix() {
         assert_eq!("sled:///C:/data".parse(), Ok(StorageUrl::Sled { path: "/C:/data".into() }));
+    }
+
+    #[test]
+    fn quoted_paths_are_rejected_only_on_windows() {
+        for url in [r#"file:"C:\my data""#, r#"file:"C:\data"?state=memory"#, r#"sled:C:\"my data""#] {
+            let parsed = url.parse::<StorageUrl>();
+            if cfg!(windows) {
+                assert!(parsed.unwrap_err().reason.contains("cannot contain quotes"), "{url}");
+            } else {
+                assert_eq!(parsed.unwrap().to_string(), url);
+            }
+        }
     }
 
     #[test]
