@@ -37,9 +37,16 @@ use crate::{Result, StorageError};
 /// Fails if a directory cannot be created or synced.
 pub fn ensure_dir(path: &Path) -> Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
-    private::create_dir(path).map_err(io("create the directory", path))?;
+    let created = private::create_dir(path).map_err(|error| name_missing_drive(&missing, error));
+    created.map_err(io("create the directory", path))?;
     missing.into_iter().try_for_each(|dir| sync_dir(parent(dir)))?;
     sync_dir(path)
+}
+
+/// Names the drive if it is among a path's `missing` ancestors. Windows reports only that it cannot find the path.
+fn name_missing_drive(missing: &[&Path], error: std::io::Error) -> std::io::Error {
+    let Some(root) = missing.iter().find(|dir| dir.parent().is_none()) else { return error };
+    std::io::Error::new(error.kind(), format!("drive or network share {} is not available: {error}", root.display()))
 }
 
 /// Returns the directory that contains `path`.
@@ -145,4 +152,19 @@ fn write_temporary(path: &Path, content: &[u8], sync: bool) -> Result<PathBuf> {
         return Err(io("write", &temporary)(error));
     }
     Ok(temporary)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drive_is_blamed_only_if_the_root_is_missing() {
+        let message = |missing: [&str; 2]| {
+            name_missing_drive(&missing.map(Path::new), std::io::Error::other("not found")).to_string()
+        };
+        assert_eq!(message(["/data", "/"]), "drive or network share / is not available: not found");
+        assert_eq!(message(["/data/n1", "/data"]), "not found");
+        assert_eq!(message(["data/n1", "data"]), "not found");
+    }
 }
