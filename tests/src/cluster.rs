@@ -76,12 +76,20 @@ impl Cluster {
         panic!("other processes took the free ports in all {PORT_ATTEMPTS} attempts");
     }
 
+    /// Watches all nodes at once, because a bootstrap waits for every peer, including one that has exited.
     #[track_caller]
     fn all_ready(&mut self) -> bool {
-        self.nodes.iter_mut().all(|node| match node.wait_until_ready() {
-            Ok(()) => true,
-            Err(NotReady::PortTaken) => false,
-            Err(error) => panic!("{} is not ready: {error:?}:\n{}", node.name, node.log_tail()),
+        eventually("the nodes are ready", || {
+            let mut starting = Vec::new();
+            for node in &mut self.nodes {
+                match node.start_result() {
+                    None => starting.push(&node.name),
+                    Some(Ok(())) => {}
+                    Some(Err(NotReady::PortTaken)) => return Ok(false),
+                    Some(Err(error)) => panic!("{} is not ready: {error:?}:\n{}", node.name, node.log_tail()),
+                }
+            }
+            if starting.is_empty() { Ok(true) } else { Err(format!("{starting:?} are still starting")) }
         })
     }
 
@@ -320,4 +328,21 @@ fn id(id: u64) -> String {
 /// Returns whether a node leads, and has neither stopped nor a damaged log.
 fn is_leading(status: &pb::StatusResponse) -> bool {
     status.role() == pb::Role::Leader && status.stopped.is_empty() && status.damaged_entries == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn start_is_retried_if_the_last_nodes_port_is_taken() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut port = Some(taken.local_addr().unwrap().port());
+        let cluster = Cluster::configured(2, &[], |nodes| {
+            nodes[1].api_port = port.take().unwrap_or(nodes[1].api_port);
+        });
+        assert_ne!(cluster.nodes[1].api_port, taken.local_addr().unwrap().port());
+    }
 }

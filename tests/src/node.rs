@@ -217,15 +217,18 @@ impl Node {
     pub fn wait_until_ready(&mut self) -> Result<(), NotReady> {
         let name = self.name.clone();
         eventually(&format!("{name} is ready"), || {
-            if self.log_since_start().lines().any(|line| line.starts_with("ready ")) {
-                return Ok(Ok(()));
-            }
-            match self.exit_status() {
-                Some(_) if self.log_since_start().contains("in use (os error") => Ok(Err(NotReady::PortTaken)),
-                Some(status) => Ok(Err(NotReady::Exited(status))),
-                None => Err(format!("the process runs; end of its log:\n{}", self.log_tail())),
-            }
+            self.start_result().ok_or_else(|| format!("the process runs; end of its log:\n{}", self.log_tail()))
         })
+    }
+
+    /// Returns whether the node has become ready or has exited, or `None` while it is still starting.
+    pub(crate) fn start_result(&mut self) -> Option<Result<(), NotReady>> {
+        if self.log_since_start().lines().any(|line| line.starts_with("ready ")) {
+            return Some(Ok(()));
+        }
+        let status = self.exit_status()?;
+        let is_port_taken = self.log_since_start().contains("in use (os error");
+        Some(Err(if is_port_taken { NotReady::PortTaken } else { NotReady::Exited(status) }))
     }
 
     /// Waits until the node is ready.
