@@ -51,6 +51,7 @@ async fn moved_directory_keeps_its_snapshot_log_and_values() {
         }
         node.shutdown().await;
         drop(node);
+        assert!(!moved.join("state.aside").exists(), "the state was rebuilt from the snapshot and the log");
 
         let url = StorageUrl::of_directory(&moved).unwrap();
         let mut stopped = StoppedNode::open(&url, &StoreOptions::default()).unwrap();

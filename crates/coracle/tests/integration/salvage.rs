@@ -187,6 +187,18 @@ fn database_is_found_after_an_interrupted_replacement() {
 }
 
 #[test]
+fn interrupted_replacement_is_used_even_if_it_is_ahead_of_the_log() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut entries = first_entries();
+    let own = [directory(folder.path().join("own"), &entries, 4, 4)];
+    entries.push(write([put("last", "", 0)]));
+    apply(&*open_store(&format!("file:{}", own[0].display()).parse().unwrap()).unwrap(), &entries);
+    fs::rename(own[0].join("state.redb"), own[0].join("state.redb.next")).unwrap();
+    let doubts = Salvage::open(&own).unwrap().doubts;
+    assert!(matches!(&doubts[..], [doubt] if doubt.contains("writes after entry 5")), "{doubts:?}");
+}
+
+#[test]
 fn damaged_snapshot_loses_only_its_damaged_frame() {
     let (folder, entries) = (tempfile::tempdir().unwrap(), first_entries());
     let own = [directory(folder.path().join("own"), &entries, 4, 4)];
