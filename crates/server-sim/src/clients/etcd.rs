@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use coracle::level::history::LEASE_EXISTS;
 use coracle_etcd::{
     Client,
     pb::{self, watch_request::RequestUnion},
@@ -46,6 +47,7 @@ impl From<Status> for Failure {
         match status.code() {
             Code::Unauthenticated | Code::PermissionDenied => Failure::Denied(text),
             Code::NotFound | Code::OutOfRange => Failure::Rejected(text),
+            Code::FailedPrecondition if text.ends_with(LEASE_EXISTS) => Failure::Rejected(text),
             Code::InvalidArgument if text.contains("authentication failed") || text.contains("user name") => {
                 Failure::Denied(text)
             }

@@ -1,7 +1,8 @@
 //! Collections keep their elements through renames, range removals and changes in the middle of a list, while the
 //! sweeper moves their rows. They may have been written in an older cluster format.
 //!
-//! There is one client. Each change is numbered, so that it takes effect once however often it is sent.
+//! The clients share one sequence of changes. Each is numbered, so that it takes effect once however often and through
+//! however many nodes it is sent. A read must fit one of the states that were possible while it ran.
 
 use std::collections::BTreeMap;
 
@@ -26,13 +27,19 @@ const KINDS: [&str; 3] = ["list", "zset", "hash"];
 const LEFTOVERS: [&str; 4] =
     ["!redis!tw", "!redis!l18:collections/", "!redis!z18:collections/", "!redis!h18:collections/"];
 
-pub(super) struct Collections(Mutex<Model>);
+pub(super) struct Collections(Mutex<Record>);
 
-/// The state after the last change, which may not have been applied yet.
+struct Record {
+    /// The state after each number of changes.
+    states: Vec<Model>,
+    /// The number of changes that are known to be applied. At most one more exists.
+    applied: usize,
+}
+
+#[derive(Clone)]
 struct Model {
-    changes: u32,
-    /// The last change's command, until it is known to be applied.
-    pending: Option<Vec<String>>,
+    /// The command that has led to this state.
+    command: String,
     /// The number in each type's current key.
     keys: [u8; 3],
     list: Vec<String>,
@@ -61,31 +68,33 @@ pub(crate) fn fill(clients: &Clients) {
 
 impl Default for Collections {
     fn default() -> Collections {
-        Collections(Mutex::new(Model::new()))
+        Collections(Mutex::new(Record { states: vec![Model::new()], applied: 0 }))
     }
 }
 
 impl Workload for Collections {
     fn clients(&self) -> usize {
-        1
+        3
     }
 
     fn run(&self, client: &mut Client) {
-        let model = &mut *self.0.lock();
-        while client.think(1) {
+        while client.think(2) {
             let kind = client.rng.usize(..KINDS.len());
-            if model.pending.is_none() {
-                model.change(kind, &mut client.rng);
-            }
             let mut rng = client.rng.fork();
-            client.redis(|redis| model.apply(redis).and_then(|()| model.compare(redis, kind, &mut rng))).ok();
+            if client.rng.u8(..3) > 0 {
+                self.add_change(kind, &mut rng);
+                client.redis(|redis| self.apply(redis)).ok();
+            }
+            let is_whole = client.rng.u8(..3) == 0;
+            client.redis(|redis| self.compare(redis, kind, is_whole, &mut rng)).ok();
         }
     }
 
     fn check(&self, client: &mut Client) {
-        let (model, mut rng) = (&mut *self.0.lock(), client.rng.fork());
-        eventually("the last change is applied", || Ok(client.redis(|redis| model.apply(redis))?));
-        let (clients, db) = (client.clients.clone(), client.clients.level(ADMIN, None));
+        let mut rng = client.rng.fork();
+        eventually("the last change is applied", || Ok(client.redis(|redis| self.apply(redis))?));
+        let clients = client.clients.clone();
+        let db = clients.level(ADMIN, None);
         for prefix in LEFTOVERS {
             eventually("all collections are settled", || -> Result<()> {
                 let rows = clients.block_on(db.prefix(prefix).keys().collect_all())?;
@@ -94,8 +103,47 @@ impl Workload for Collections {
             });
         }
         for kind in 0..KINDS.len() {
-            eventually("a collection is read", || Ok(client.redis(|redis| model.compare(redis, kind, &mut rng))?));
+            eventually("a collection is read", || Ok(client.redis(|redis| self.compare(redis, kind, true, &mut rng))?));
         }
+    }
+}
+
+impl Collections {
+    /// Chooses the next change, unless one is pending.
+    fn add_change(&self, kind: usize, rng: &mut Rng) {
+        let Record { states, applied } = &mut *self.0.lock();
+        if states.len() == *applied + 1 {
+            let mut next = states[*applied].clone();
+            next.change(kind, format!("new{applied}"), rng);
+            states.push(next);
+        }
+    }
+
+    /// Sends the pending change, if there is one.
+    fn apply(&self, redis: &mut Redis) -> Outcome<()> {
+        let number = self.0.lock().applied + 1;
+        let Some(command) = self.0.lock().states.get(number).map(|state| state.command.clone()) else { return Ok(()) };
+        let script = ["EVAL", ONCE, "1", COUNTER, &number.to_string()];
+        if let Reply::Error(error) = redis.call(&Vec::from_iter(script.into_iter().chain(command.split(' '))))? {
+            violation(format_args!("{command} has failed: {error}"));
+        }
+        let applied = &mut self.0.lock().applied;
+        *applied = number.max(*applied);
+        Ok(())
+    }
+
+    /// Reads a whole collection, or one element.
+    fn compare(&self, redis: &mut Redis, kind: usize, is_whole: bool, rng: &mut Rng) -> Outcome<()> {
+        let oldest = self.0.lock().applied;
+        let command = self.0.lock().states[oldest].choose_read(kind, is_whole, rng);
+        let words = Vec::from_iter(command.split(' '));
+        let reply = redis.call(&words)?;
+        count("collections compared");
+        let expected = Vec::from_iter(self.0.lock().states[oldest..].iter().map(|state| state.read(kind, &words)));
+        if !expected.contains(&reply) {
+            violation(format_args!("{command} has returned {reply:?}, not one of {expected:?}"));
+        }
+        Ok(())
     }
 }
 
@@ -103,8 +151,7 @@ impl Model {
     fn new() -> Model {
         let numbers = || (0..FIRST_LEN).map(|number| (number * 1000, format!("first{number}")));
         Model {
-            changes: 0,
-            pending: None,
+            command: String::new(),
             keys: [0; 3],
             list: numbers().map(|(_, name)| name).collect(),
             sorted_set: numbers().collect(),
@@ -117,12 +164,12 @@ impl Model {
     }
 
     /// Chooses a command, and applies it to the model. It never empties a collection.
-    fn change(&mut self, kind: usize, rng: &mut Rng) {
-        self.changes += 1;
-        let (key, new, choice) = (self.key(kind), format!("new{}", self.changes), rng.u8(..5));
+    fn change(&mut self, kind: usize, new: String, rng: &mut Rng) {
+        let key = self.key(kind);
+        let choice = rng.u8(..5);
         let len = [self.list.len(), self.sorted_set.len(), self.hash.len()][kind];
         let (at, removed) = (rng.usize(..len), rng.usize(..len.div_ceil(8)));
-        let command = match (kind, choice) {
+        self.command = match (kind, choice) {
             (_, 0) => {
                 self.keys[kind] = (self.keys[kind] + rng.u8(1..3)) % 3;
                 format!("RENAME {key} {}", self.key(kind))
@@ -161,44 +208,33 @@ impl Model {
                 format!("HSET {key} {field} {new}")
             }
         };
-        self.pending = Some(command.split(' ').map(str::to_owned).collect());
     }
 
-    fn apply(&mut self, redis: &mut Redis) -> Outcome<()> {
-        let Some(command) = &self.pending else { return Ok(()) };
-        let script = ["EVAL", ONCE, "1", COUNTER, &self.changes.to_string()].map(str::to_owned);
-        if let Reply::Error(error) = redis.call(&[&script[..], command].concat())? {
-            violation(format_args!("{command:?} has failed: {error}"));
+    fn choose_read(&self, kind: usize, is_whole: bool, rng: &mut Rng) -> String {
+        let key = self.key(kind);
+        match (kind, is_whole) {
+            (0, true) => format!("LRANGE {key} 0 -1"),
+            (0, false) => format!("LINDEX {key} {}", rng.usize(..self.list.len())),
+            (1, true) => format!("ZRANGE {key} 0 -1"),
+            (1, false) => format!("ZRANK {key} first{}", rng.u32(..FIRST_LEN)),
+            (_, true) => format!("HVALS {key}"),
+            (_, false) => format!("HGET {key} first{}", rng.u32(..FIRST_LEN)),
         }
-        self.pending = None;
-        Ok(())
     }
 
-    fn compare(&self, redis: &mut Redis, kind: usize, rng: &mut Rng) -> Outcome<()> {
-        let (key, member) = (self.key(kind), format!("first{}", rng.u32(..FIRST_LEN)));
-        let (at, rank) = (rng.usize(..self.list.len()), self.sorted_set.values().position(|it| *it == member));
-        let list = |items: Vec<&String>| Reply::List(items.into_iter().map(Reply::text).collect());
-        let reads = match kind {
-            0 => [
-                (format!("LRANGE {key} 0 -1"), list(self.list.iter().collect())),
-                (format!("LINDEX {key} {at}"), Reply::text(&self.list[at])),
-            ],
-            1 => [
-                (format!("ZRANGE {key} 0 -1"), list(self.sorted_set.values().collect())),
-                (format!("ZRANK {key} {member}"), rank.map_or(Reply::Nil, |rank| Reply::Int(rank as i64))),
-            ],
-            _ => [
-                (format!("HVALS {key}"), list(self.hash.values().collect())),
-                (format!("HGET {key} {member}"), Reply::optional(self.hash.get(&member))),
-            ],
-        };
-        for (command, expected) in reads {
-            let reply = redis.call(&Vec::from_iter(command.split(' ')))?;
-            count("collections compared");
-            if reply != expected {
-                violation(format_args!("{command} has returned {reply:?}, not {expected:?}"));
+    fn read(&self, kind: usize, command: &[&str]) -> Reply {
+        let exists = command[1] == self.key(kind);
+        let list = |items: Vec<&String>| Reply::List(items.into_iter().filter(|_| exists).map(Reply::text).collect());
+        match *command {
+            ["LRANGE", ..] => list(self.list.iter().collect()),
+            ["ZRANGE", ..] => list(self.sorted_set.values().collect()),
+            ["HVALS", ..] => list(self.hash.values().collect()),
+            ["LINDEX", _, at] if exists => Reply::optional(self.list.get(at.parse::<usize>().expect("an index"))),
+            ["ZRANK", _, member] if exists => {
+                self.sorted_set.values().position(|it| it == member).map_or(Reply::Nil, |rank| Reply::Int(rank as i64))
             }
+            ["HGET", _, field] if exists => Reply::optional(self.hash.get(field)),
+            _ => Reply::Nil,
         }
-        Ok(())
     }
 }

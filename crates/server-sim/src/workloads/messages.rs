@@ -3,21 +3,30 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::ensure;
+use fastrand::Rng;
 use parking_lot::Mutex;
 
 use super::{Client, Listeners, Workload};
 use crate::{
     clients::{ADMIN, APPLICATION, Clients, Outcome, RECOVERY_TIMEOUT, Redis, Reply, eventually},
     os::{self, Host},
+    shape::pick,
     trace::{count, violation},
 };
 
 const CHANNEL: &str = "news";
 const LAST: &str = "last";
 
-/// The first client publishes numbers, one at a time. Each of the others subscribes at its own node.
-#[derive(Default)]
+/// The first clients publish, each to its own topic. Each of the others but the last subscribes at its own node, so that
+/// one is there when a node installs a snapshot. The last one joins them for a few messages at a time.
 pub(super) struct Messages {
+    nodes: usize,
+    topics: [Topic; 2],
+}
+
+/// A sequence of numbers, which are published one at a time.
+#[derive(Default)]
+struct Topic {
     /// Whether a number is published by writing a key that ends with it.
     is_keyspace: bool,
     /// The time at which each acknowledged message was sent.
@@ -36,30 +45,71 @@ struct Subscription {
 
 impl Workload for Messages {
     fn clients(&self) -> usize {
-        4
+        self.topics.len() + self.nodes + 1
     }
 
     fn run(&self, client: &mut Client) {
-        let mut next = 0_u64;
-        while client.think(3) {
-            if client.number == 0 {
-                let sent = os::now();
-                if self.publish(client, &next.to_string()).is_ok() {
-                    self.published.lock().insert(next, sent);
-                }
-                next += 1;
-            } else {
-                let is_pattern = client.rng.bool();
-                client.move_to(Some(client.number as Host));
-                self.listeners.listen(|| client.redis(|redis| self.listen(redis, is_pattern)).ok());
-            }
+        if let Some(topic) = self.topics.get(client.number) {
+            return topic.publish_all(client);
         }
-        if client.number == 0 {
-            self.listeners.dismiss(|| drop(self.publish(client, LAST)));
+        let host = Some(client.number + 1 - self.topics.len()).filter(|host| *host <= self.nodes);
+        let host = host.map(|host| host as Host);
+        while client.think(3) {
+            let topic = &self.topics[usize::from(client.rng.u8(..3) == 0)];
+            let is_pattern = client.rng.bool();
+            // A node stops its feed when the last subscriber leaves.
+            let len_max = pick(&mut client.rng, if host.is_some() { &[3, usize::MAX, usize::MAX] } else { &[1, 3, 8] });
+            client.move_to(host);
+            topic.listeners.listen(|| client.redis(|redis| topic.listen(redis, is_pattern, len_max)).ok());
+            client.move_to(None);
         }
     }
 
     fn check(&self, client: &mut Client) {
+        self.topics.iter().for_each(Topic::check);
+        eventually("a message is delivered", || {
+            let host = client.redis_host();
+            let mut subscriber = Redis::connect(&client.clients, APPLICATION, host)?;
+            subscriber.call(&["SUBSCRIBE", "last"])?;
+            client.redis(|redis| redis.call(&["PUBLISH", "last", "1"]))?;
+            let message = subscriber.receive()?;
+            ensure!(message == Reply::List(["message", "last", "1"].map(Reply::text).into()), "{message:?}");
+            Ok(())
+        });
+    }
+}
+
+impl Messages {
+    pub(super) fn new(clients: &Clients, rng: &mut Rng) -> Messages {
+        // Without this setting, nodes derive the events. With it, every write runs as a procedure.
+        if rng.u8(..3) == 0 {
+            let host = if clients.shape.without_redis == Some(1) { 2 } else { 1 };
+            eventually("keyspace notifications are selected", || {
+                let reply =
+                    Redis::connect(clients, ADMIN, host)?.call(&["CONFIG", "SET", "notify-keyspace-events", "KEA"])?;
+                ensure!(reply == Reply::text("OK"), "{reply:?}");
+                Ok(())
+            });
+        }
+        let topics = [false, true].map(|is_keyspace| Topic { is_keyspace, ..Topic::default() });
+        Messages { nodes: clients.shape.nodes.into(), topics }
+    }
+}
+
+impl Topic {
+    fn publish_all(&self, client: &mut Client) {
+        let mut next = 0_u64;
+        while client.think(3) {
+            let sent = os::now();
+            if self.publish(client, &next.to_string()).is_ok() {
+                self.published.lock().insert(next, sent);
+            }
+            next += 1;
+        }
+        self.listeners.dismiss(|| drop(self.publish(client, LAST)));
+    }
+
+    fn check(&self) {
         let published = self.published.lock();
         for Subscription { subscribed, messages, is_complete } in self.received.lock().iter() {
             // A message without an acknowledgement may arrive at any time.
@@ -75,30 +125,6 @@ impl Workload for Messages {
                 ));
             }
         }
-        eventually("a message is delivered", || {
-            let host = client.redis_host();
-            let mut subscriber = Redis::connect(&client.clients, APPLICATION, host)?;
-            subscriber.call(&["SUBSCRIBE", "last"])?;
-            client.redis(|redis| redis.call(&["PUBLISH", "last", "1"]))?;
-            let message = subscriber.receive()?;
-            ensure!(message == Reply::List(["message", "last", "1"].map(Reply::text).into()), "{message:?}");
-            Ok(())
-        });
-    }
-}
-
-impl Messages {
-    pub(super) fn new(clients: &Clients, is_keyspace: bool) -> Messages {
-        if is_keyspace {
-            let host = if clients.shape.without_redis == Some(1) { 2 } else { 1 };
-            eventually("keyspace notifications are selected", || {
-                let reply =
-                    Redis::connect(clients, ADMIN, host)?.call(&["CONFIG", "SET", "notify-keyspace-events", "KEA"])?;
-                ensure!(reply == Reply::text("OK"), "{reply:?}");
-                Ok(())
-            });
-        }
-        Messages { is_keyspace, ..Messages::default() }
     }
 
     fn publish(&self, client: &mut Client, message: &str) -> Outcome<()> {
@@ -110,16 +136,19 @@ impl Messages {
         Ok(())
     }
 
-    /// Receives messages until the last one, or until the connection is closed.
-    fn listen(&self, redis: &mut Redis, is_pattern: bool) -> Outcome<()> {
+    /// Receives messages until the last one, until there are `len_max`, or until the connection is closed.
+    fn listen(&self, redis: &mut Redis, is_pattern: bool, len_max: usize) -> Outcome<()> {
         redis.call(&match (self.is_keyspace, is_pattern) {
             (true, _) => ["PSUBSCRIBE", "__keyspace@0__:news/*"],
             (false, true) => ["PSUBSCRIBE", "ne*"],
             (false, false) => ["SUBSCRIBE", CHANNEL],
         })?;
-        let (subscribed, mut messages) = (os::now(), Vec::new());
+        let subscribed = os::now();
+        let mut messages = Vec::new();
         redis.set_timeout(RECOVERY_TIMEOUT * 2);
-        while let Ok(Reply::List(parts)) = redis.receive() {
+        while messages.len() < len_max
+            && let Ok(Reply::List(parts)) = redis.receive()
+        {
             count("messages received");
             let Some(Reply::Text(text)) = parts.iter().nth_back(self.is_keyspace.into()) else {
                 violation(format_args!("a subscriber has received {parts:?}"))
@@ -132,7 +161,7 @@ impl Messages {
         if redis.has_timed_out() {
             violation(format_args!("a subscriber since {subscribed:?} is connected, but receives nothing"));
         }
-        let is_complete = !redis.is_broken();
+        let is_complete = !redis.is_broken() && messages.len() < len_max;
         self.received.lock().push(Subscription { subscribed, messages, is_complete });
         Ok(())
     }

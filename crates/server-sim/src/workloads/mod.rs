@@ -99,6 +99,9 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         // It excludes two faults, so it runs less often.
         Ledgers => rng.u8(..200) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
+        // These notice races, which need many seeds.
+        History => rng.u8(..100) < 70 || main == History,
+        Values | Watches | Messages | Ranges | Collections => rng.u8(..100) < percent.max(35) || *name == main,
         name => rng.u8(..100) < percent || *name == main,
     };
     Name::value_variants().iter().copied().filter(is_chosen).collect()
@@ -108,10 +111,10 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
     Ok(match name {
         Name::Expiry => Box::new(expiry::Expiry),
         Name::Ballast => Box::new(ballast::Ballast::load(clients)),
-        Name::Values => Box::<values::Values>::default(),
+        Name::Values => Box::new(values::Values::new(&clients.shape, rng)),
         Name::History => Box::<history::Transactions>::default(),
-        Name::Watches => Box::<watches::Watches>::default(),
-        Name::Messages => Box::new(messages::Messages::new(clients, rng.bool())),
+        Name::Watches => Box::new(watches::Watches::new(&clients.shape)),
+        Name::Messages => Box::new(messages::Messages::new(clients, rng)),
         Name::Counters => Box::new(counters::Counters),
         Name::Commands => Box::new(commands::Commands::start(clients)?),
         Name::Bank => Box::new(bank::Bank::open(clients)),
@@ -179,6 +182,8 @@ pub(crate) struct Client {
     pace: Arc<Pace>,
     /// The requests that remain in a burst.
     burst: u32,
+    /// Whether the last pause was ended by a burst.
+    is_in_burst: bool,
     /// The node for new connections, or `None` for any.
     host: Option<Host>,
     level: Option<Level>,
@@ -188,7 +193,18 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(clients: Clients, number: usize, rng: Rng, pace: Arc<Pace>) -> Client {
-        Client { clients, number, rng, pace, burst: 0, host: None, level: None, etcd: None, redis: None }
+        Client {
+            clients,
+            number,
+            rng,
+            pace,
+            burst: 0,
+            is_in_burst: false,
+            host: None,
+            level: None,
+            etcd: None,
+            redis: None,
+        }
     }
 
     fn shape(&self) -> &Shape {
@@ -198,10 +214,10 @@ impl Client {
     /// Pauses for up to `factor` times the seed's think time. Returns whether the workload should go on.
     fn think(&mut self, factor: u32) -> bool {
         if self.burst == 0 {
-            let (pause, (lock, burst)) =
-                (up_to(&mut self.rng, self.clients.shape.think_time * factor), &self.pace.burst);
-            self.burst =
-                if burst.wait_for(&mut lock.lock(), pause).timed_out() { 1 } else { BURST_REQUESTS.div_ceil(factor) };
+            let pause = up_to(&mut self.rng, self.clients.shape.think_time * factor);
+            let (lock, burst) = &self.pace.burst;
+            self.is_in_burst = !burst.wait_for(&mut lock.lock(), pause).timed_out();
+            self.burst = if self.is_in_burst { BURST_REQUESTS.div_ceil(factor) } else { 1 };
         }
         self.burst -= 1;
         if self.rng.u8(..40) == 0 {

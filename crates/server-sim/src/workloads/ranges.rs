@@ -1,10 +1,9 @@
-//! A single client checks etcd's comparisons, sorted ranges and JSON gateway against a model.
+//! Each client checks etcd's comparisons, previous values, sorted ranges and JSON gateway against a model of its own
+//! keys. Its writes meet the faults, so a retry that takes effect twice shows in the response.
 
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
-    thread::sleep,
-    time::Duration,
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -20,40 +19,39 @@ use serde_json::json;
 
 use super::{Client, Workload};
 use crate::{
-    clients::{Etcd, Outcome, eventually, prefix_end},
-    shape::{pick, up_to},
+    clients::{Etcd, Failure, Outcome, eventually, prefix_end},
+    shape::pick,
     trace::{count, violation},
 };
 
 const KEYS: u8 = 4;
-const STEPS: u32 = 8;
 
 pub(super) struct Ranges;
 
 impl Workload for Ranges {
     fn clients(&self) -> usize {
-        1
+        3
     }
 
     fn run(&self, client: &mut Client) {
+        let mut model = Model::new(client.rng.fork());
         while client.think(3) {
-            round(client, client.shape().think_time / 2).ok();
+            if let Err(Failure::Unknown(_)) = client.etcd(|etcd| model.step(etcd)) {
+                // The keys are no longer known.
+                model = Model::new(client.rng.fork());
+            }
         }
     }
 
     fn check(&self, client: &mut Client) {
-        eventually("ranges are written and read", || Ok(round(client, Duration::ZERO)?));
+        eventually("ranges are written and read", || {
+            let mut model = Model::new(client.rng.fork());
+            Ok(client.etcd(|etcd| model.put(etcd).and_then(|()| model.read_json(etcd)))?)
+        });
     }
 }
 
-/// Uses a new prefix, because the keys are no longer known after a failure.
-fn round(client: &mut Client, pause_max: Duration) -> Outcome<()> {
-    let (prefix, rng) = (format!("ranges/{}/", client.rng.u64(..)), client.rng.fork());
-    client.etcd(|etcd| Round { etcd, prefix, keys: BTreeMap::new(), rng }.run(pause_max))
-}
-
-struct Round<'a> {
-    etcd: &'a Etcd,
+struct Model {
     prefix: String,
     keys: BTreeMap<Bytes, pb::KeyValue>,
     rng: Rng,
@@ -63,21 +61,64 @@ fn operations(request: Request) -> Vec<pb::RequestOp> {
     vec![pb::RequestOp { request: Some(request) }]
 }
 
-impl Round<'_> {
-    fn run(mut self, pause_max: Duration) -> Outcome<()> {
-        for step in 1..=STEPS {
-            self.write()?;
-            if step % 4 == 0 { self.read_json() } else { self.read_sorted() }?;
-            count("ranges checked");
-            sleep(up_to(&mut self.rng, pause_max));
+impl Model {
+    fn new(mut rng: Rng) -> Model {
+        Model { prefix: format!("ranges/{}/", rng.u64(..)), keys: BTreeMap::new(), rng }
+    }
+
+    fn step(&mut self, etcd: &Etcd) -> Outcome<()> {
+        match self.rng.u8(..10) {
+            0..=3 if !self.keys.is_empty() => self.delete(etcd),
+            0..=5 => self.put(etcd),
+            _ => self.put_or_delete(etcd),
+        }?;
+        count("ranges checked");
+        match self.rng.u8(..12) {
+            0 => self.read_json(etcd),
+            1..=4 => self.read_sorted(etcd),
+            _ => Ok(()),
         }
-        let (key, range_end) = (self.prefix.clone().into(), prefix_end(&self.prefix).into());
-        let pb::DeleteRangeResponse { prev_kvs, .. } =
-            self.etcd.call("kv/deleterange", pb::DeleteRangeRequest { key, range_end, prev_kv: true })?;
-        if !prev_kvs.iter().eq(self.keys.values()) {
-            violation(format_args!("a deletion has returned {prev_kvs:?}, not {:?}", self.keys));
+    }
+
+    /// Deletes an existing key, or all of them.
+    fn delete(&mut self, etcd: &Etcd) -> Outcome<()> {
+        let mut request = pb::DeleteRangeRequest { prev_kv: self.rng.bool(), ..Default::default() };
+        let is_range = self.rng.u8(..5) == 0;
+        if is_range {
+            request.key = self.prefix.clone().into();
+            request.range_end = prefix_end(&self.prefix).into();
+        } else {
+            request.key = self.rng.choice(self.keys.keys()).cloned().unwrap_or_default();
+        }
+        let response: pb::DeleteRangeResponse = etcd.call("kv/deleterange", request.clone())?;
+        let is_deleted = |key: &Bytes| is_range || *key == request.key;
+        let deleted = Vec::from_iter(self.keys.values().filter(|kv| is_deleted(&kv.key)).cloned());
+        self.keys.retain(|key, _| !is_deleted(key));
+        if response.deleted != deleted.len() as i64 || request.prev_kv && response.prev_kvs != deleted {
+            violation(format_args!("{request:?} has returned {response:?} for {deleted:?}"));
         }
         Ok(())
+    }
+
+    fn put(&mut self, etcd: &Etcd) -> Outcome<()> {
+        let request = pb::PutRequest { prev_kv: true, ..self.put_request() };
+        let pb::PutResponse { header, prev_kv } = etcd.call("kv/put", request.clone())?;
+        if prev_kv.as_ref() != self.keys.get(&request.key) {
+            violation(format_args!("{request:?} has returned {prev_kv:?} for {:?}", self.keys));
+        }
+        self.apply(request, header.unwrap_or_default().revision);
+        Ok(())
+    }
+
+    fn put_request(&mut self) -> pb::PutRequest {
+        pb::PutRequest { key: self.key(), value: self.rng.u8(..).to_string().into(), ..Default::default() }
+    }
+
+    fn apply(&mut self, pb::PutRequest { key, value, .. }: pb::PutRequest, mod_revision: i64) {
+        let old = self.keys.get(&key);
+        let create_revision = old.map_or(mod_revision, |old| old.create_revision);
+        let version = old.map_or(1, |old| old.version + 1);
+        self.keys.insert(key.clone(), pb::KeyValue { key, value, create_revision, mod_revision, version, lease: 0 });
     }
 
     fn key(&mut self) -> Bytes {
@@ -115,30 +156,29 @@ impl Round<'_> {
     }
 
     /// Puts a key if either of two comparisons holds, and deletes it otherwise.
-    fn write(&mut self) -> Outcome<()> {
-        let ((outer, outer_holds), (inner, inner_holds)) = (self.comparison(), self.comparison());
-        let (key, value) = (self.key(), Bytes::from(self.rng.u8(..).to_string()));
-        let put = pb::PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
-        let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
-        let (put, delete) = (operations(Request::RequestPut(put)), operations(Request::RequestDeleteRange(delete)));
-        let nested = pb::TxnRequest { compare: vec![inner], success: put.clone(), failure: delete };
-        let failure = operations(Request::RequestTxn(nested));
-        let request = pb::TxnRequest { compare: vec![outer], success: put, failure };
-        let response = self.etcd.txn(request.clone())?;
+    fn put_or_delete(&mut self, etcd: &Etcd) -> Outcome<()> {
+        let (outer, outer_holds) = self.comparison();
+        let (inner, inner_holds) = self.comparison();
+        let put = self.put_request();
+        let delete = pb::DeleteRangeRequest { key: put.key.clone(), ..Default::default() };
+        let success = operations(Request::RequestPut(put.clone()));
+        let failure = operations(Request::RequestDeleteRange(delete));
+        let nested = pb::TxnRequest { compare: vec![inner], success: success.clone(), failure };
+        let request =
+            pb::TxnRequest { compare: vec![outer], success, failure: operations(Request::RequestTxn(nested)) };
+        let response = etcd.txn(request.clone())?;
         if response.succeeded != outer_holds {
             violation(format_args!("{request:?} has returned {response:?} for {:?}", self.keys));
         }
-        let (mod_revision, old) = (response.header.unwrap_or_default().revision, self.keys.remove(&key));
         if outer_holds || inner_holds {
-            let (create_revision, version) =
-                old.map_or((mod_revision, 1), |old| (old.create_revision, old.version + 1));
-            self.keys
-                .insert(key.clone(), pb::KeyValue { key, value, create_revision, mod_revision, version, lease: 0 });
+            self.apply(put, response.header.unwrap_or_default().revision);
+        } else {
+            self.keys.remove(&put.key);
         }
         Ok(())
     }
 
-    fn read_sorted(&mut self) -> Outcome<()> {
+    fn read_sorted(&mut self, etcd: &Etcd) -> Outcome<()> {
         use SortTarget::*;
         let target = pick(&mut self.rng, &[Key, Version, Create, Mod, Value]);
         let (order, limit) = (pick(&mut self.rng, &[SortOrder::Ascend, SortOrder::Descend]), self.rng.u8(1..=KEYS));
@@ -160,7 +200,7 @@ impl Round<'_> {
             sort_target: target.into(),
             ..Default::default()
         };
-        let pb::RangeResponse { kvs, more, count, .. } = self.etcd.range(request.clone())?;
+        let pb::RangeResponse { kvs, more, count, .. } = etcd.range(request.clone())?;
         // Keys that sort equally may come in any order.
         let is_expected = |(found, expected): (&pb::KeyValue, &&pb::KeyValue)| {
             self.keys.get(&found.key) == Some(found) && compare(found, expected) == Ordering::Equal
@@ -173,9 +213,9 @@ impl Round<'_> {
         Ok(())
     }
 
-    fn read_json(&mut self) -> Outcome<()> {
+    fn read_json(&mut self, etcd: &Etcd) -> Outcome<()> {
         let key = self.key();
-        let response = self.etcd.post("kv/range", &json!({ "key": BASE64_STANDARD.encode(&key) }))?;
+        let response = etcd.post("kv/range", &json!({ "key": BASE64_STANDARD.encode(&key) }))?;
         let (found, stored) = (&response["kvs"][0], self.keys.get(&key));
         let expected = stored.map(|it| (BASE64_STANDARD.encode(&it.value), it.mod_revision.to_string())).unzip();
         if json!([found["value"], found["mod_revision"]]) != json!(expected) {

@@ -1,33 +1,69 @@
-//! Many keys with values of all sizes, which keep the storage engine flushing, merging and collecting. A full store
-//! recovers when they are deleted.
+//! Keys with values of all sizes, which keep the storage engine flushing, merging and collecting while several clients
+//! overwrite, clear and read them. A full store recovers when they are deleted.
+//!
+//! Revisions order the writes, so no search is needed to tell what a read may return.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{Range, RangeInclusive},
+    time::Duration,
+};
 
-use coracle::level::WriteBatch;
+use bytes::Bytes;
+use coracle::level::{Level, Result, Revision, WriteBatch, history::RangeQuery};
+use coracle_etcd::pb;
+use fastrand::Rng;
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use super::{Client, Workload, label, padded};
 use crate::{
     clients::{Failure, Outcome, eventually},
-    shape::pick,
-    trace::{count, violation},
+    shape::{Shape, pick, up_to},
+    trace::{count, note, violation},
 };
 
 const PREFIX: &str = "values/";
-const KEYS: usize = 400;
+const WRITERS: usize = 2;
+/// Most are large enough for the value log.
+const SIZES: [usize; 12] = [0, 0, 0, 200, 950, 1100, 1100, 1100, 2000, 2000, 4000, 9000];
 
-/// The possible labels of a key's value. `None` stands for a missing key.
-#[derive(Clone, Debug, Default)]
-struct Expected {
-    /// The last one that was acknowledged or read.
-    latest: Option<String>,
-    /// These writes may take effect at any later time.
+pub(super) struct Values {
+    keys: usize,
+    record: Mutex<Record>,
+}
+
+#[derive(Default)]
+struct Record {
+    writes: BTreeMap<usize, Writes>,
+    reads: Vec<Read>,
+    /// The revisions of the acknowledged writes.
+    revisions: BTreeSet<u64>,
+}
+
+/// The labels that were written to one key. `None` stands for a deletion.
+#[derive(Debug, Default)]
+struct Writes {
+    by_revision: BTreeMap<u64, Option<String>>,
+    /// These may take effect at any time.
     unknown: BTreeSet<Option<String>>,
 }
 
-/// There is one client, so it knows what each key holds.
-#[derive(Default)]
-pub(super) struct Values(Mutex<BTreeMap<String, Expected>>);
+struct Read {
+    method: Method,
+    keys: Range<usize>,
+    /// The revisions that it may have read.
+    revisions: RangeInclusive<u64>,
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Method {
+    Scan,
+    Snapshot,
+    Pin,
+    History,
+}
 
 fn key(number: usize) -> String {
     format!("{PREFIX}{number:03}")
@@ -35,81 +71,167 @@ fn key(number: usize) -> String {
 
 impl Workload for Values {
     fn clients(&self) -> usize {
-        1
+        WRITERS + 1
     }
 
     fn run(&self, client: &mut Client) {
-        let mut serial = 0;
         while client.think(3) {
-            serial += 1;
-            // A few keys are rewritten often, also while the collector moves their values.
-            let first = if client.rng.bool() { client.rng.usize(..KEYS) } else { 0 };
-            let keys = first..(first + pick(&mut client.rng, &[1, 5, 30])).min(KEYS);
-            let outcome = match client.rng.u8(..8) {
-                0..=4 => self.write(client, keys, Some(serial)),
-                5 => self.write(client, keys, None),
-                _ => self.read(client, keys),
+            // A value that the collector is moving may belong to any key, so a burst overwrites many.
+            let len = pick(&mut client.rng, if client.is_in_burst { &[15, 30] } else { &[1, 1, 5, 15, 30] });
+            let first = client.rng.usize(..=self.keys - len);
+            let keys = first..first + len;
+            let outcome = match client.rng.u8(..10) {
+                _ if client.number >= WRITERS => {
+                    let method = pick(&mut client.rng, &[Method::Scan, Method::Snapshot, Method::Pin, Method::History]);
+                    self.read(client, keys, method)
+                }
+                0 | 1 => self.delete(client, keys),
+                2 if client.shape().has_etcd => self.compact(client),
+                _ => self.put(client, keys),
             };
             if outcome.is_err_and(|failure| failure.to_string().contains("quota")) {
                 count("writes beyond the quota");
             }
         }
-        if client.shape().quota_bytes.is_some() {
-            eventually("a full store accepts deletions", || Ok(self.write(client, 0..KEYS, None)?));
+        if client.number < WRITERS && client.shape().quota_bytes.is_some() {
+            eventually("a full store accepts deletions", || Ok(self.delete(client, 0..self.keys)?));
         }
     }
 
     fn check(&self, client: &mut Client) {
         for host in 1..=client.shape().nodes {
             client.move_to(Some(host));
-            eventually("all values are read", || Ok(self.read(client, 0..KEYS)?));
+            eventually("all values are read", || Ok(self.read(client, 0..self.keys, Method::Scan)?));
         }
         client.move_to(None);
+        let Record { writes, reads, .. } = &mut *self.record.lock();
+        for Read { method, keys, revisions, labels } in reads {
+            count("value ranges checked");
+            for number in keys.clone() {
+                let found = labels.get(&key(number)).cloned();
+                let writes = writes.entry(number).or_default();
+                if !writes.explain(&found, revisions) {
+                    let key = key(number);
+                    violation(format_args!("{method:?} at {revisions:?} has found {key} = {found:?} after {writes:?}"));
+                }
+            }
+        }
+    }
+}
+
+impl Writes {
+    /// Returns whether the key may have had a label at one of the revisions.
+    fn explain(&self, label: &Option<String>, revisions: &RangeInclusive<u64>) -> bool {
+        let first = self.by_revision.range(..=revisions.start()).next_back().map_or(&None, |(_, label)| label);
+        first == label
+            || self.by_revision.range(revisions.clone()).any(|(_, written)| written == label)
+            || self.unknown.contains(label)
     }
 }
 
 impl Values {
-    /// Writes the keys in one batch, or deletes them.
-    fn write(&self, client: &mut Client, keys: std::ops::Range<usize>, serial: Option<u32>) -> Outcome<()> {
-        let (mut batch, mut labels, range) = (WriteBatch::new(), Vec::new(), key(keys.start)..key(keys.end));
-        for number in keys {
-            let label = serial.map(|serial| format!("{number}.{serial}"));
-            match &label {
-                Some(label) => batch.put(key(number), padded(label, pick(&mut client.rng, &[0, 0, 200, 2000, 9000]))),
-                None => batch.del(key(number)),
-            };
-            labels.push((key(number), label));
-        }
-        let outcome = match serial.is_none() && client.rng.bool() {
-            true => client.native(async |db| db.clear(range).await.map(drop)),
-            false => client.native(async |db| db.write(batch).await.map(drop)),
-        };
+    pub(super) fn new(shape: &Shape, rng: &mut Rng) -> Values {
+        // Few keys turn the value log into garbage quickly, and many reach the quota.
+        let keys = if shape.quota_bytes.is_some() { 400 } else { pick(rng, &[40, 40, 80, 300]) };
+        Values { keys, record: Mutex::default() }
+    }
 
-        let expected = &mut *self.0.lock();
-        for (key, label) in labels {
+    /// Writes some of the keys in one batch. The others keep their value log segments partly alive.
+    fn put(&self, client: &mut Client, keys: Range<usize>) -> Outcome<()> {
+        let serial = client.rng.u32(..);
+        let mut batch = WriteBatch::new();
+        let mut labels = Vec::new();
+        for number in keys.step_by(client.rng.usize(1..4)) {
+            let label = format!("{number}.{serial}");
+            batch.put(key(number), padded(&label, pick(&mut client.rng, &SIZES)));
+            labels.push((number, Some(label)));
+        }
+        self.record_write(labels, client.native(async |db| Ok(db.write(batch).await?.revision.0)))
+    }
+
+    fn delete(&self, client: &mut Client, keys: Range<usize>) -> Outcome<()> {
+        let mut batch = WriteBatch::new();
+        if client.rng.u8(..3) == 0 {
+            keys.clone().for_each(|number| _ = batch.del(key(number)));
+        } else {
+            batch.del_range(key(keys.start)..key(keys.end));
+        }
+        let outcome = if client.shape().has_etcd && client.rng.u8(..3) == 0 {
+            let range_end = key(keys.end).into();
+            let request = pb::DeleteRangeRequest { key: key(keys.start).into(), range_end, prev_kv: false };
+            let response = client.etcd(|etcd| etcd.call("kv/deleterange", request));
+            response.map(|pb::DeleteRangeResponse { header, .. }| header.unwrap_or_default().revision as u64)
+        } else {
+            client.native(async |db| Ok(db.write(batch).await?.revision.0))
+        };
+        self.record_write(keys.map(|number| (number, None)).collect(), outcome)
+    }
+
+    fn record_write(&self, labels: Vec<(usize, Option<String>)>, outcome: Outcome<u64>) -> Outcome<()> {
+        note(format_args!("values {:?} to {:?}: {outcome:?}", labels.first(), labels.last()));
+        let record = &mut *self.record.lock();
+        for (number, label) in labels {
+            let writes = record.writes.entry(number).or_default();
             match outcome {
-                Ok(()) => expected.entry(key).or_default().latest = label,
-                Err(Failure::Unknown(_)) => drop(expected.entry(key).or_default().unknown.insert(label)),
+                Ok(revision) => drop(writes.by_revision.insert(revision, label)),
+                Err(Failure::Unknown(_)) => drop(writes.unknown.insert(label)),
                 Err(_) => {}
             }
         }
-        outcome
+        outcome.map(|revision| _ = record.revisions.insert(revision))
     }
 
-    fn read(&self, client: &mut Client, keys: std::ops::Range<usize>) -> Outcome<()> {
-        let rows = client.native(async |db| db.scan(key(keys.start)..key(keys.end)).collect_all().await)?;
-        let mut found: BTreeMap<String, String> =
-            rows.into_iter().map(|(key, value)| (label(key), label(value))).collect();
-        for key in keys.map(key) {
-            let (found, mut all) = (found.remove(&key), self.0.lock());
-            let expected = all.entry(key.clone()).or_default();
-            if found != expected.latest && !expected.unknown.contains(&found) {
-                violation(format_args!("{key} is {found:?}, not {expected:?}"));
-            }
-            // Several deletions may be pending.
-            expected.unknown.retain(|label| label.is_none() || *label != found);
-            expected.latest = found;
-        }
+    /// Returns the revision of one of the last `writes` acknowledged writes.
+    fn recent_revision(&self, rng: &mut Rng, writes: usize) -> u64 {
+        self.record.lock().revisions.iter().nth_back(rng.usize(..writes)).copied().unwrap_or(1)
+    }
+
+    /// The history keeps replaced values, which become garbage only with this.
+    fn compact(&self, client: &mut Client) -> Outcome<()> {
+        let revision = self.recent_revision(&mut client.rng, 4);
+        client.etcd(|etcd| etcd.compact(revision as i64)).map(drop)
+    }
+
+    fn read(&self, client: &mut Client, keys: Range<usize>, method: Method) -> Outcome<()> {
+        let known = self.recent_revision(&mut client.rng, if let Method::History = method { 6 } else { 1 });
+        let pause = up_to(&mut client.rng, client.clients.shape.think_time * 4);
+        let range = key(keys.start)..key(keys.end);
+        let (revisions, rows) = client.native(async |db| read(db, range, method, known, pause).await)?;
+        let labels = rows.into_iter().map(|(key, value)| (label(key), label(value))).collect();
+        self.record.lock().reads.push(Read { method, keys, revisions, labels });
         Ok(())
     }
+}
+
+/// Returns a range's rows, and the revisions that they may be from. `known` is a revision that was acknowledged.
+async fn read(
+    db: &Level,
+    range: Range<String>,
+    method: Method,
+    known: u64,
+    pause: Duration,
+) -> Result<(RangeInclusive<u64>, Vec<(Bytes, Bytes)>)> {
+    let (Revision(revision), rows) = match method {
+        Method::Scan => return Ok((known..=u64::MAX, db.scan(range).collect_all().await?)),
+        Method::Snapshot => {
+            let snapshot = db.snapshot().await?;
+            sleep(pause).await;
+            (snapshot.revision(), snapshot.scan(range).collect_all().await?)
+        }
+        Method::Pin => {
+            let pinned = db.pin(Duration::from_secs(3)).await?;
+            sleep(pause).await;
+            let found = (pinned.revision(), pinned.scan(range).collect_all().await?);
+            pinned.release().await.map(|()| found)?
+        }
+        Method::History => {
+            let query = RangeQuery { revision: Some(Revision(known)), count: true, ..RangeQuery::new(range) };
+            let page = db.query(query).await?;
+            if page.count != page.records.len() as u64 {
+                violation(format_args!("revision {known} has {} keys, but counts {}", page.records.len(), page.count));
+            }
+            (Revision(known), page.records.into_iter().map(|record| (record.key, record.value.value)).collect())
+        }
+    };
+    Ok((revision..=revision, rows))
 }

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use super::{Client, Listeners, Workload, label, padded};
 use crate::{
     clients::{Etcd, Outcome, RECOVERY_TIMEOUT, eventually, prefix_end},
-    os,
-    shape::{millis, pick, up_to},
+    os::{self, Host},
+    shape::{Shape, millis, pick, up_to},
     trace::{count, note, violation},
 };
 
@@ -38,10 +38,12 @@ struct Stream {
     events: BTreeMap<u64, Changes>,
 }
 
+/// The clients after the writers watch: one at each node, so that one is there when a node installs a snapshot.
 #[derive(Default)]
 pub(super) struct Watches {
-    /// The puts that were acknowledged or read, by revision and key.
-    puts: Mutex<BTreeMap<(u64, String), String>>,
+    nodes: usize,
+    /// The changes that were acknowledged or read, by revision and key.
+    changes: Mutex<BTreeMap<(u64, String), Option<String>>>,
     contents: Mutex<BTreeMap<u64, Content>>,
     streams: Mutex<Vec<Stream>>,
     listeners: Listeners,
@@ -57,6 +59,16 @@ impl Stream {
         self.progress = self.progress.max(revision);
     }
 
+    /// Checks the value that an event reports for a key before its change.
+    fn check_previous(&self, key: &str, previous: String) {
+        let last = self.events.values().rev().find_map(|changes| changes.get(key));
+        if last.is_some_and(|last| last.as_ref() != Some(&previous)) {
+            violation(format_args!(
+                "an event says that {key} was {previous}, but the one before has set it to {last:?}"
+            ));
+        }
+    }
+
     /// Returns whether these are the last changes.
     fn add(&mut self, revision: u64, changes: Changes) -> bool {
         count("watch events");
@@ -69,11 +81,12 @@ impl Stream {
 
 impl Workload for Watches {
     fn clients(&self) -> usize {
-        WRITERS + 2
+        WRITERS + self.nodes
     }
 
     fn run(&self, client: &mut Client) {
-        let (mut serial, mut stream) = (0, None);
+        let mut serial = 0;
+        let mut stream = None;
         while client.think(3) {
             serial += 1;
             if client.number < WRITERS {
@@ -81,8 +94,11 @@ impl Workload for Watches {
                 continue;
             }
             let Some(mut current) = stream.take().or_else(|| self.new_stream(client)) else { continue };
-            let is_etcd = client.shape().has_etcd && client.rng.bool();
-            let time = Some(up_to(&mut client.rng, millis(8000))).filter(|time| os::now() + *time < client.pace.end);
+            // Another node sometimes continues the stream.
+            let host = (client.rng.u8(..4) > 0).then_some((client.number - WRITERS + 1) as Host);
+            client.move_to(host);
+            let is_etcd = client.shape().has_etcd && client.rng.u8(..3) > 0;
+            let time = Some(up_to(&mut client.rng, millis(16_000))).filter(|time| os::now() + *time < client.pace.end);
             if self.listeners.listen(|| follow(client, &mut current, is_etcd, time)) == Ok(End::Compacted) {
                 self.streams.lock().push(current)
             } else {
@@ -111,16 +127,33 @@ impl Workload for Watches {
 }
 
 impl Watches {
+    pub(super) fn new(shape: &Shape) -> Watches {
+        Watches { nodes: shape.nodes.into(), ..Watches::default() }
+    }
+
     /// Starts at the present revision, or at a recent one.
     fn new_stream(&self, client: &mut Client) -> Option<Stream> {
-        let latest = self.puts.lock().last_key_value().map(|((revision, _), _)| *revision)?;
+        let latest = self.changes.lock().last_key_value().map(|((revision, _), _)| *revision)?;
         Some(Stream { after: latest.saturating_sub(pick(&mut client.rng, &[0, 20])), ..Stream::default() })
     }
 
-    fn note_put(&self, revision: u64, key: &str, value: &str) {
-        if self.puts.lock().insert((revision, key.to_owned()), value.to_owned()).is_some_and(|known| known != value) {
+    fn note_change(&self, revision: u64, key: &str, value: Option<&str>) {
+        let known = self.changes.lock().insert((revision, key.to_owned()), value.map(str::to_owned));
+        if known.is_some_and(|known| known.as_deref() != value) {
             violation(format_args!("revision {revision} has two values for {key}"));
         }
+    }
+
+    /// Deletes a range through the etcd API, or one key if `range_end` is empty.
+    fn delete(&self, etcd: &Etcd, key: &str, range_end: &str) -> Outcome<()> {
+        let range_end = range_end.to_owned().into();
+        let request = pb::DeleteRangeRequest { key: key.to_owned().into(), range_end, prev_kv: true };
+        let pb::DeleteRangeResponse { header, prev_kvs, .. } = etcd.call("kv/deleterange", request)?;
+        for kv in prev_kvs {
+            self.note_change(kv.mod_revision as u64, &label(&kv.key), Some(&label(kv.value)));
+            self.note_change(header.unwrap_or_default().revision as u64, &label(kv.key), None);
+        }
+        Ok(())
     }
 
     fn put(&self, client: &mut Client, key: &str, value: &str) -> Outcome<u64> {
@@ -129,25 +162,25 @@ impl Watches {
             true => client.etcd(|etcd| etcd.put(key, &bytes, 0))? as u64,
             false => client.native(async |db| db.put(key, &bytes).await)?.0,
         };
-        self.note_put(revision, key, value);
+        self.note_change(revision, key, Some(value));
         Ok(revision)
     }
 
     fn write_or_read(&self, client: &mut Client, value: &str) -> Outcome<()> {
         let [key, other] = [0..3, 3..6].map(|numbers| format!("{PREFIX}{}", client.rng.u8(numbers)));
-        let known: Vec<u64> = self.puts.lock().keys().rev().take(30).map(|(revision, _)| *revision).collect();
-        let (past, has_etcd) = (client.rng.choice(known).unwrap_or(0) as i64, client.shape().has_etcd);
-        match client.rng.u8(..20) {
-            0 if has_etcd => {
-                let request = pb::DeleteRangeRequest { key: key.into(), range_end: other.into(), prev_kv: true };
-                client.etcd(|etcd| etcd.call("kv/deleterange", request)).map(|pb::DeleteRangeResponse { .. }| ())
-            }
-            0..=2 => client.native(async |db| db.del(&key).await).map(drop),
+        let known: Vec<u64> = self.changes.lock().keys().rev().take(30).map(|(revision, _)| *revision).collect();
+        let past = client.rng.choice(known).unwrap_or(0) as i64;
+        let has_etcd = client.shape().has_etcd;
+        match client.rng.u8(..24) {
+            20 | 21 if has_etcd => client.etcd(|etcd| self.delete(etcd, &key, &other)),
+            22 | 23 if has_etcd => client.etcd(|etcd| self.delete(etcd, &key, "")),
+            0 => client.native(async |db| db.clear(key..other).await).map(drop),
+            1 | 2 => client.native(async |db| db.del(&key).await).map(drop),
             3..=6 => {
                 let mut batch = WriteBatch::new();
                 batch.put(&key, value).put_with(&other, value, millis(client.rng.u64(1..500)));
                 let revision = client.native(async |db| db.write(batch).await)?.revision.0;
-                [key, other].iter().for_each(|key| self.note_put(revision, key, value));
+                [key, other].iter().for_each(|key| self.note_change(revision, key, Some(value)));
                 Ok(())
             }
             7..=9 if has_etcd => client.etcd(|etcd| self.read(etcd, 0)),
@@ -160,7 +193,7 @@ impl Watches {
     /// Reads all keys at a revision, or at the latest one if it is 0.
     fn read(&self, etcd: &Etcd, revision: i64) -> Outcome<()> {
         let (key, range_end) = (PREFIX.into(), prefix_end(PREFIX).into());
-        let known = self.puts.lock().last_key_value().filter(|_| revision == 0).map_or(0, |((known, _), _)| *known);
+        let known = self.changes.lock().last_key_value().filter(|_| revision == 0).map_or(0, |((known, _), _)| *known);
         let response = etcd.range(pb::RangeRequest { key, range_end, revision, ..Default::default() })?;
         let revision = if revision == 0 { response.header.unwrap_or_default().revision } else { revision } as u64;
         if revision < known {
@@ -168,7 +201,7 @@ impl Watches {
         }
         let row = |kv: pb::KeyValue| (label(kv.key), (label(kv.value), kv.mod_revision as u64));
         let content: Content = response.kvs.into_iter().map(row).collect();
-        content.iter().for_each(|(key, (value, modified))| self.note_put(*modified, key, value));
+        content.iter().for_each(|(key, (value, modified))| self.note_change(*modified, key, Some(value)));
         count("revisions read");
         if let Some(earlier) = self.contents.lock().insert(revision, content.clone()).filter(|it| *it != content) {
             violation(format_args!("revision {revision} was {earlier:?}, and is now {content:?}"));
@@ -180,10 +213,18 @@ impl Watches {
     fn check_stream(&self, stream: &Stream, others: &[Stream]) {
         let covers = |revision: u64| (stream.after + 1..=stream.position()).contains(&revision);
         let change = |revision, key: &str| stream.events.get(&revision).and_then(|changes| changes.get(key).cloned());
-        for ((revision, key), value) in self.puts.lock().iter().filter(|((revision, _), _)| covers(*revision)) {
-            if change(*revision, key) != Some(Some(value.clone())) {
-                violation(format_args!("a watch after {} lacks {key} = {value} at revision {revision}", stream.after));
+        for ((revision, key), value) in self.changes.lock().iter().filter(|((revision, _), _)| covers(*revision)) {
+            if change(*revision, key).as_ref() != Some(value) {
+                violation(format_args!(
+                    "a watch after {} lacks {key} = {value:?} at revision {revision}",
+                    stream.after
+                ));
             }
+        }
+        let mut seen = BTreeSet::new();
+        let mut puts = stream.events.values().flatten().filter(|(key, value)| *key != LAST && value.is_some());
+        if let Some(put) = puts.find(|put| !seen.insert(*put)) {
+            violation(format_args!("a watch reports {put:?} at two revisions"));
         }
         for (revision, changes) in others.iter().flat_map(|other| &other.events).filter(|(it, _)| covers(**it)) {
             if stream.events.get(revision) != Some(changes) {
@@ -264,6 +305,9 @@ fn follow_etcd(etcd: &Etcd, stream: &mut Stream, until: Duration) -> Outcome<End
         }
         let revision = |event: &pb::Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision as u64);
         for events in response.events.chunk_by(|one, other| revision(one) == revision(other)) {
+            for kv in events.iter().filter_map(|event| event.prev_kv.as_ref()) {
+                stream.check_previous(&label(&kv.key), label(&kv.value));
+            }
             let change = |event: &pb::Event| {
                 let kv = event.kv.clone().unwrap_or_default();
                 (label(kv.key), (event.r#type() == pb::event::EventType::Put).then(|| label(kv.value)))

@@ -1,14 +1,17 @@
 //! One history across the native, etcd and Redis APIs is strictly serializable.
 //!
-//! All clients work on the same nine keys: a family. A transaction stays within its family, so each family can be
+//! All clients work on the same few keys: a family. A transaction stays within its family, so each family can be
 //! checked by itself. The clients move on to a new one before the search for a serial order gets expensive.
 
+mod etcd;
 mod generator;
 mod model;
-mod requests;
+mod native;
+mod redis;
+mod runs;
+mod value;
 
 use std::{
-    collections::BTreeMap,
     thread::{self, sleep},
     time::Duration,
 };
@@ -17,7 +20,7 @@ use coracle_sim::linearizability::{History, Verdict, check};
 use parking_lot::Mutex;
 
 use self::{
-    generator::{EVERYTHING, Generator, STRINGS, prefix},
+    generator::{Family, Generator},
     model::{Command, Store, Transaction},
 };
 use super::{Client, Workload};
@@ -28,24 +31,47 @@ use crate::{
     trace::{count, note, violation},
 };
 
-/// The number of transactions after which the clients leave a family.
-const TRANSACTIONS_MAX: usize = 120;
+/// The number of transactions after which the clients leave a family. Background work must have time to start.
+const TRANSACTIONS_MAX: usize = 300;
 /// The same for transactions with an unknown outcome, each of which can double the search.
 const UNKNOWN_MAX: usize = 3;
-const STEPS_MAX: u64 = 20_000_000;
+/// A crash can leave a dozen writes to one key with an unknown outcome, which have too many orders to try.
+const STEPS_MAX: u64 = 200_000;
 
 #[derive(Default)]
-pub(super) struct Transactions(Mutex<Record>);
+pub(super) struct Transactions(Mutex<Vec<Record>>);
 
-#[derive(Default)]
 struct Record {
-    histories: BTreeMap<usize, History<Transaction, Vec<Reply>>>,
-    family: usize,
-    last_number: u64,
+    family: Family,
+    history: History<Transaction, Vec<Reply>>,
+    len: usize,
+    unknown: usize,
 }
 
-/// A transaction's commands, and its outcome with the time at which that was known.
-type Finished = (Vec<Command>, Outcome<Vec<Reply>>, Duration);
+/// A transaction that was sent.
+struct Finished {
+    commands: Vec<Command>,
+    watched: Option<(Command, Reply)>,
+    outcome: Outcome<Vec<Reply>>,
+    began: Duration,
+    ended: Duration,
+}
+
+impl Finished {
+    fn since(began: Duration, commands: Vec<Command>, outcome: Outcome<Vec<Reply>>) -> Finished {
+        Finished { commands, watched: None, outcome, began, ended: os::now() }
+    }
+
+    /// Returns an `IF` command for a string that the transaction has read.
+    fn condition(&self) -> Option<Command> {
+        self.commands.iter().zip(self.outcome.as_ref().ok()?).find_map(|read| match read {
+            (command, Reply::Text(value)) if command[0] == "GET" => {
+                Some(vec!["IF".to_owned(), command[1].clone(), value.clone()])
+            }
+            _ => None,
+        })
+    }
+}
 
 impl Workload for Transactions {
     fn clients(&self) -> usize {
@@ -53,85 +79,102 @@ impl Workload for Transactions {
     }
 
     fn run(&self, client: &mut Client) {
-        let mut seen = None;
+        let mut condition = None;
         while client.think(1) {
-            let mut generator = Generator { family: self.family(), rng: client.rng.fork() };
-            let mut began = os::now();
-            let finished = match client.rng.u8(..12) {
-                0..=2 => vec![strings(client, &mut generator, seen.take())],
-                3 => blocking_pop(client, &mut generator),
-                4 if client.rng.bool() => {
-                    let pause = up_to(&mut client.rng, client.clients.shape.think_time * 3);
-                    watched(client, &mut generator, &mut began, || sleep(pause))
+            let family = self.current_family(client);
+            let generator = &mut Generator::new(family, client.is_in_burst, client.rng.fork());
+            let finished = match client.rng.u8(..40) {
+                0 if family.number > 1 && client.shape().may_be_full() => {
+                    self.make_room(client, family.number - 2);
+                    continue;
                 }
-                4 => self.race(client, &mut generator, &mut began),
-                _ => pipeline(client, &mut generator),
+                1 => self.race(client, generator),
+                2 | 3 => {
+                    let pause = up_to(&mut client.rng, client.clients.shape.think_time * 3);
+                    watched(client, generator, || sleep(pause))
+                }
+                4..=6 => vec![store(client, generator, None)],
+                7..=20 if generator.has_strings() => vec![store(client, generator, condition.take())],
+                7..=10 if generator.has_lists() => vec![blocking_pop(client, generator)],
+                _ => send(client, generator.pipeline()),
             };
-            let reads = finished.iter().filter_map(|(commands, outcome, _)| Some((commands, outcome.as_ref().ok()?)));
-            let read = reads.flat_map(|(commands, replies)| commands.iter().zip(replies)).find_map(|read| match read {
-                (command, Reply::Text(value)) if command[0] == "GET" => Some((command[1].clone(), value.clone())),
-                _ => None,
-            });
-            seen = read.or(seen);
-            self.record(client.shape(), generator.family, began, finished);
+            condition = finished.iter().find_map(Finished::condition).or(condition);
+            self.record(client.shape(), family, finished);
         }
     }
 
     /// Reads all families once more, and sends a write to each API on each node.
     fn check(&self, client: &mut Client) {
-        let (last, nodes, has_etcd) = (self.0.lock().family, client.shape().nodes, client.shape().has_etcd);
-        let mut succeed = |family, host, request: &dyn Fn(&mut Client, &mut Generator) -> Vec<Finished>| {
-            client.move_to(host);
-            eventually(&format!("a request succeeds at node {host:?}"), || {
-                let (began, mut generator) = (os::now(), Generator { family, rng: client.rng.fork() });
-                let finished = request(client, &mut generator);
-                let outcome = finished.first().map(|(_, outcome, _)| outcome.clone());
-                self.record(client.shape(), family, began, finished);
-                Ok(outcome.unwrap_or(Err(Failure::Rejected("no connection".to_owned())))?)
-            });
-        };
-        for family in 0..=last {
-            succeed(family, None, &|client, it| {
-                send(client, vec![EVERYTHING.split(',').map(|read| it.command(read)).collect()])
-            });
+        let families: Vec<Family> = self.0.lock().iter().map(|record| record.family).collect();
+        for family in families {
+            self.succeed(client, family, |client, it| send(client, vec![it.everything()]));
         }
-        for host in 1..=nodes {
-            let family = last + usize::from(host);
-            succeed(family, Some(host), &|client, it| send(client, vec![vec![it.command("RPUSH @l $")]]));
-            for is_etcd in [false, has_etcd] {
-                succeed(family, Some(host), &|client, it| {
-                    vec![send_strings(client, vec![it.command("SET @a $")], is_etcd)]
+        for host in 1..=client.shape().nodes {
+            client.move_to(Some(host));
+            let family = add_family(&mut self.0.lock(), client);
+            self.succeed(client, family, |client, it| send(client, vec![it.transaction("RPUSH @list/0 e0")]));
+            for is_etcd in [false, client.shape().has_etcd] {
+                self.succeed(client, family, |client, it| {
+                    vec![send_to_store(client, it.transaction("SET @string/0 v#"), is_etcd)]
                 });
             }
         }
         client.move_to(None);
-        self.check_order();
+        self.0.lock().iter().for_each(Record::check_order);
     }
 }
 
+fn add_family(records: &mut Vec<Record>, client: &mut Client) -> Family {
+    let family = Family::new(records.len(), &client.clients.shape, &mut client.rng);
+    note(format_args!("{family:?}"));
+    records.push(Record { family, history: History::new(), len: 0, unknown: 0 });
+    family
+}
+
 impl Transactions {
-    fn family(&self) -> usize {
-        let record = &mut *self.0.lock();
-        let calls = || record.histories.get(&record.family).into_iter().flat_map(History::calls);
-        let unknown = calls().filter(|(_, call)| call.answer.is_none()).count();
-        record.family += usize::from(calls().count() >= TRANSACTIONS_MAX || unknown >= UNKNOWN_MAX);
-        record.family
+    fn current_family(&self, client: &mut Client) -> Family {
+        let records = &mut *self.0.lock();
+        let current = records.last().filter(|it| it.len < TRANSACTIONS_MAX && it.unknown < UNKNOWN_MAX);
+        current.map(|record| record.family).unwrap_or_else(|| add_family(records, client))
+    }
+
+    /// Deletes an earlier family, so that the families do not fill the store for good.
+    fn make_room(&self, client: &mut Client, number: usize) {
+        let family = self.0.lock()[number].family;
+        let clear = send_to_store(client, vec![vec!["CLEAR".to_owned(), family.prefix()]], false);
+        self.record(client.shape(), family, vec![clear]);
+    }
+
+    fn succeed(
+        &self,
+        client: &mut Client,
+        family: Family,
+        send: impl Fn(&mut Client, &mut Generator) -> Vec<Finished>,
+    ) {
+        eventually(&format!("a request succeeds at node {:?}", client.host), || {
+            let generator = &mut Generator::new(family, false, client.rng.fork());
+            let finished = send(client, generator);
+            let outcome = finished.first().map(|it| it.outcome.clone());
+            self.record(client.shape(), family, finished);
+            Ok(outcome.unwrap_or(Err(Failure::Rejected("no connection".to_owned())))?)
+        });
     }
 
     /// Sends `EXEC` while a write to its watched key is in flight through the native API.
-    fn race(&self, client: &mut Client, generator: &mut Generator, began: &mut Duration) -> Vec<Finished> {
+    fn race(&self, client: &mut Client, generator: &mut Generator) -> Vec<Finished> {
         // Its read of a key that `EXEC` writes shows which of the two came first.
-        let write = ["SET @a $", "GET @b"].map(|pattern| generator.command(pattern)).into();
-        let (family, clients) = (generator.family, client.clients.clone());
-        let mut rival = Client::new(clients.clone(), client.number, client.rng.fork(), client.pace.clone());
-        let lead = up_to(&mut client.rng, millis(1) + clients.shape.link_delay_max * 3);
+        let write = if generator.has_strings() { "SET K $, GET @number" } else { "DEL K, GET @number" };
+        let write = generator.transaction(write);
+        let family = generator.family;
+        let mut rival = Client::new(client.clients.clone(), client.number, client.rng.fork(), client.pace.clone());
+        let lead = up_to(&mut client.rng, millis(1) + rival.shape().link_delay_max * 3);
         // This opens its connection and session.
         rival.native(async |db| db.del("rival").await).ok();
         thread::scope(|scope| {
-            watched(client, generator, began, || {
+            watched(client, generator, || {
                 scope.spawn(move || {
-                    let began = os::now();
-                    self.record(&clients.shape, family, began, vec![send_strings(&mut rival, write, false)]);
+                    let finished = send_to_store(&mut rival, write, false);
+                    self.record(rival.shape(), family, vec![finished]);
                 });
                 sleep(lead);
             })
@@ -139,86 +182,87 @@ impl Transactions {
     }
 
     /// Records the transactions of one pipeline, except those that certainly have had no effect.
-    fn record(&self, shape: &Shape, family: usize, began: Duration, mut finished: Vec<Finished>) {
-        for (commands, outcome, ended) in &finished {
+    fn record(&self, shape: &Shape, family: Family, mut finished: Vec<Finished>) {
+        for Finished { commands, watched, outcome, began, ended } in &finished {
             let commands: Vec<String> = commands.iter().map(|command| command.join(" ")).collect();
-            note(format_args!("{began:.6?} to {ended:.6?}: {}: {outcome:?}", commands.join(", ")));
+            let watched = watched.as_ref().map(|watched| format!(" while {watched:?}")).unwrap_or_default();
+            note(format_args!("{began:.6?} to {ended:.6?}: {}{watched}: {outcome:?}", commands.join(", ")));
         }
-        let is_gap = |(commands, outcome, _): &&Finished| {
-            !model::is_read(commands)
-                && matches!(outcome, Err(Failure::Rejected(why)) if why.starts_with("CLUSTERDOWN"))
+        let is_gap = |it: &Finished| {
+            !model::is_read(&it.commands)
+                && matches!(&it.outcome, Err(Failure::Rejected(why)) if why.starts_with("CLUSTERDOWN"))
         };
-        if finished.iter().skip_while(|it| !is_gap(it)).any(|(_, outcome, _)| outcome.is_ok()) {
+        if finished.iter().skip_while(|it| !is_gap(it)).any(|it| it.outcome.is_ok()) {
             violation("a pipeline has continued after a failed write");
         }
-        finished.retain(|(commands, outcome, _)| match outcome {
-            Err(Failure::Unknown(_)) => !model::is_read(commands),
+        finished.retain(|it| match &it.outcome {
+            Err(Failure::Unknown(_)) => !model::is_read(&it.commands),
             outcome => outcome.is_ok(),
         });
-        let (record, len, mut after) = (&mut *self.0.lock(), finished.len(), None);
-        for (at, (commands, outcome, ended)) in finished.into_iter().enumerate() {
+        let record = &mut self.0.lock()[family.number];
+        let end = record.len + finished.len();
+        let mut after = None;
+        for Finished { commands, watched, outcome, began, ended } in finished {
             count(if outcome.is_ok() { "transactions completed" } else { "transactions with an unknown outcome" });
-            record.last_number += 1;
+            record.len += 1;
+            record.unknown += usize::from(outcome.is_err());
             // An unknown outcome may be a lack of space, which does not stop a pipeline.
-            let number = Some(record.last_number).filter(|_| at + 1 < len && (outcome.is_ok() || !shape.may_be_full()));
-            let history = record.histories.entry(family).or_default();
-            let call = history.invoke(began.as_nanos() as u64, Transaction { commands, after, number });
+            let number = (record.len < end && (outcome.is_ok() || !shape.may_be_full())).then_some(record.len as u64);
+            let call = record.history.invoke(began.as_nanos() as u64, Transaction { commands, watched, after, number });
             if let Ok(replies) = outcome {
-                history.answer(call, ended.as_nanos() as u64, replies).expect("a new call");
+                record.history.answer(call, ended.as_nanos() as u64, replies).expect("a new call");
             }
             after = number;
         }
     }
+}
 
+impl Record {
     fn check_order(&self) {
-        for (family, history) in &self.0.lock().histories {
-            count("histories checked");
-            match check(&Store, history, STEPS_MAX) {
-                Verdict::Linearizable => {}
-                verdict @ Verdict::Unknown { .. } => violation(format_args!("family {family}: {verdict}")),
-                Verdict::NotLinearizable(obstacle) => {
-                    let (stuck, state) = (history.call(obstacle.stuck), obstacle.state);
-                    violation(format_args!("family {family} has no serial order: {stuck:?} does not fit {state:?}"));
-                }
+        let Family { number, has_short_ttls, .. } = self.family;
+        match check(&Store { has_short_ttls }, &self.history, STEPS_MAX) {
+            Verdict::Linearizable => count("histories checked"),
+            Verdict::Unknown { .. } => count("histories with too many orders to check"),
+            Verdict::NotLinearizable(obstacle) => {
+                let stuck = self.history.call(obstacle.stuck);
+                violation(format_args!(
+                    "family {number} has no serial order: {stuck:?} does not fit {:?}",
+                    obstacle.state
+                ));
             }
         }
     }
 }
 
-/// Uses the string keys through the native or the etcd API. `seen` is a key and a value that it has had.
-fn strings(client: &mut Client, generator: &mut Generator, seen: Option<(String, String)>) -> Finished {
-    let (is_etcd, len) = (client.shape().has_etcd && client.rng.bool(), pick(&mut client.rng, &[1, 1, 3]));
-    let mut commands = generator.commands(len, |rng| pick(rng, &STRINGS));
-    if is_etcd {
-        // etcd has no increment, and refuses two changes to one key.
-        commands.iter_mut().filter(|it| it[0] == "INCR").for_each(|it| *it = generator.command("DEL @b"));
-        commands.sort_by(|one, other| one[1].cmp(&other[1]));
-        commands.dedup_by(|one, other| one[1] == other[1]);
+/// Sends a transaction through the native or the etcd API.
+fn store(client: &mut Client, generator: &mut Generator, condition: Option<Command>) -> Finished {
+    let is_etcd = client.shape().has_etcd && client.rng.bool();
+    let mut commands = generator.store(is_etcd);
+    let has_lease = ["GRANT", "ATTACH", "REVOKE", "LEASED"].contains(&&*commands[0][0]);
+    if let Some(condition) = condition.filter(|it| !has_lease && it[1].starts_with(&generator.family.prefix())) {
+        commands.insert(0, condition);
     }
-    if let Some((key, value)) = seen.filter(|(key, _)| key.starts_with(&prefix(generator.family))) {
-        commands.insert(0, vec!["IF".to_owned(), key, value]);
-    }
-    send_strings(client, commands, is_etcd)
+    send_to_store(client, commands, is_etcd)
 }
 
-fn send_strings(client: &mut Client, commands: Vec<Command>, is_etcd: bool) -> Finished {
+fn send_to_store(client: &mut Client, commands: Vec<Command>, is_etcd: bool) -> Finished {
+    let began = os::now();
+    let is_optimistic = client.rng.bool();
     let outcome = match is_etcd {
-        true => client.etcd(|etcd| requests::etcd(etcd, &commands)),
-        false => requests::native(client, &commands),
+        true => client.etcd(|etcd| etcd::run(etcd, &commands)),
+        false => client.native(async |db| native::run(db, &commands, is_optimistic).await),
     };
-    (commands, outcome, os::now())
-}
-
-fn pipeline(client: &mut Client, generator: &mut Generator) -> Vec<Finished> {
-    let len = pick(&mut client.rng, &[1, 1, 2, 4]);
-    send(client, generator.pipeline(len))
+    Finished::since(began, commands, outcome)
 }
 
 /// Sends transactions to a Redis port in one write. The client sometimes reads the replies late, or disconnects.
 fn send(client: &mut Client, transactions: Vec<Vec<Command>>) -> Vec<Finished> {
-    let wrapped: Vec<_> = transactions.iter().map(|commands| requests::wrapped(commands, client.rng.bool())).collect();
-    let ([stalls, leaves], pause) = ([(); 2].map(|()| client.rng.u8(..60) == 0), up_to(&mut client.rng, millis(200)));
+    let wrapped: Vec<_> = transactions.iter().map(|commands| redis::wrapped(commands, client.rng.bool())).collect();
+    let stalls = client.rng.u8(..60) == 0;
+    let leaves = client.rng.u8(..150) == 0;
+    let pause = up_to(&mut client.rng, millis(200));
     let exchange = |redis: &mut Redis| {
+        let began = os::now();
         redis.send(&wrapped.concat());
         if leaves {
             redis.set_timeout(pause / 20);
@@ -226,67 +270,54 @@ fn send(client: &mut Client, transactions: Vec<Vec<Command>>) -> Vec<Finished> {
             sleep(pause);
         }
         let finish = |(commands, sent): (Vec<Command>, &Vec<Command>)| {
-            let outcome = super::allowed(requests::receive(redis, &commands, sent.len()));
-            (commands, outcome, os::now())
+            let outcome = super::allowed(redis::receive(redis, &commands, sent.len()));
+            Finished::since(began, commands, outcome)
         };
         Ok(transactions.into_iter().zip(&wrapped).map(finish).collect())
     };
     let finished: Vec<Finished> = client.redis(exchange).unwrap_or_default();
-    if leaves || finished.iter().any(|(_, outcome, _)| outcome.is_err()) {
+    if leaves || finished.iter().any(|it| it.outcome.is_err()) {
         client.move_to(client.host);
     }
     finished
 }
 
-/// Runs a transaction on the condition that a key is unchanged. Sets `began` to the time of its `MULTI`.
-fn watched(
-    client: &mut Client,
-    generator: &mut Generator,
-    began: &mut Duration,
-    before_exec: impl FnOnce(),
-) -> Vec<Finished> {
-    let (read, mut commands) = (generator.command("GET @a"), generator.redis());
-    commands.retain(|command| !command[0].starts_with('X'));
-    commands.extend([generator.command("SET @b $"), generator.command("INCR @n")]);
+/// Runs a transaction on the condition that a key is unchanged.
+fn watched(client: &mut Client, generator: &mut Generator, before_exec: impl FnOnce()) -> Vec<Finished> {
+    let read = generator.watched_read();
+    let commands = [generator.redis(), generator.transaction("INCR @number")].concat();
     let exchange = |redis: &mut Redis| {
         redis.call(&["WATCH", &read[1]])?;
-        let Reply::Text(value) = requests::normalized(&read, redis.call(&read)?) else {
-            return redis.call(&["UNWATCH"]).map(|_| Vec::new());
-        };
-        let wrapped = requests::wrapped(&commands, false);
+        let reply = redis::normalized(&read, redis.call(&read)?);
+        let wrapped = redis::wrapped(&commands, false);
         before_exec();
-        *began = os::now();
+        let began = os::now();
         redis.send(&wrapped);
-        let outcome = super::allowed(requests::receive(redis, &commands, wrapped.len()));
+        let outcome = super::allowed(redis::receive(redis, &commands, wrapped.len()));
         if outcome == Ok(vec![Reply::Nil]) {
             count("transactions aborted");
             return Ok(Vec::new());
         }
-        commands.insert(0, vec!["IF".to_owned(), read[1].clone(), value]);
-        Ok(vec![(commands, outcome.map(|replies| [vec![Reply::Int(1)], replies].concat()), os::now())])
+        Ok(vec![Finished { watched: Some((read, reply)), ..Finished::since(began, commands, outcome) }])
     };
     let finished = client.redis(exchange).unwrap_or_default();
-    if finished.iter().any(|(_, outcome, _)| outcome.is_err()) {
+    if finished.iter().any(|it| it.outcome.is_err()) {
         client.move_to(client.host);
     }
     finished
 }
 
 /// Waits for a list element. A pop that times out has had no effect.
-fn blocking_pop(client: &mut Client, generator: &mut Generator) -> Vec<Finished> {
-    let (sent, meaning) = pick(
-        &mut client.rng,
-        &[
-            ("BLPOP @l 0.3", "LPOP @l"),
-            ("BRPOP @m 0.1", "RPOP @m"),
-            ("BLMOVE @l @m LEFT RIGHT 0.3", "LMOVE @l @m LEFT RIGHT"),
-        ],
-    );
-    let (sent, meaning) = (generator.command(sent), generator.command(meaning));
-    let outcome = client.redis(|redis| redis.call(&sent)).and_then(|reply| match requests::normalized(&sent, reply) {
+fn blocking_pop(client: &mut Client, generator: &mut Generator) -> Finished {
+    const POPS: [&str; 3] =
+        ["BLPOP K 0.3, LPOP K", "BRPOP K 0.1, RPOP K", "BLMOVE K L LEFT RIGHT 0.3, LMOVE K L LEFT RIGHT"];
+    let mut meaning = generator.transaction(pick(&mut client.rng, &POPS));
+    let sent = meaning.remove(0);
+    let began = os::now();
+    let outcome = client.redis(|redis| redis.call(&sent)).and_then(|reply| match redis::normalized(&sent, reply) {
         Reply::Nil => Err(Failure::Rejected("timed out".to_owned())),
         Reply::List(mut key_and_element) => Ok(key_and_element.split_off(1)),
         element => Ok(vec![element]),
     });
-    vec![(vec![meaning], outcome, os::now())]
+    Finished::since(began, meaning, outcome)
 }

@@ -1,7 +1,15 @@
 //! The sequential specification of the history's commands. It shares no code with the product.
 //!
-//! Requests to all APIs are written as Redis commands. One command is added: `IF key value` ends a transaction unless
-//! the key has this value.
+//! Requests to all APIs are written as Redis commands, with these additions:
+//!
+//! | Command | Meaning |
+//! |---|---|
+//! | `IF key value` | Ends the transaction unless the key has this value |
+//! | `RANGE prefix`, `COUNT prefix`, `CLEAR prefix` | Reads, counts or deletes a range |
+//! | `GRANT id`, `REVOKE id`, `LEASED id` | Creates a lease, revokes it, or lists its keys |
+//! | `ATTACH key value id` | Sets a key with a lease |
+//!
+//! The model has no clock. A long TTL never ends, and a short one may end between any two transactions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,14 +18,30 @@ use std::{
 
 use coracle_sim::linearizability::Model;
 
+use super::value::{Expiry, Kind, Value, error, int, list, ok};
 use crate::clients::Reply;
 
+/// A TTL in milliseconds that outlasts any seed.
+pub(super) const LONG_TTL: u64 = 100_000_000;
+
 pub(super) type Command = Vec<String>;
+
+/// Returns the ID of one of a family's two leases. It is far above the revisions, which other leases use as their IDs.
+pub(super) fn lease_id(family: usize, is_short: bool) -> u64 {
+    (1 << 40) + 2 * family as u64 + u64::from(is_short)
+}
+
+/// Returns a lease's TTL in milliseconds.
+pub(super) fn lease_ttl(id: u64) -> u64 {
+    if id % 2 == 1 { 1000 } else { LONG_TTL }
+}
 
 /// Commands that take effect together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Transaction {
     pub(super) commands: Vec<Command>,
+    /// An earlier read of a watched key, whose reply must still be the same.
+    pub(super) watched: Option<(Command, Reply)>,
     /// Its predecessor in a pipeline.
     pub(super) after: Option<u64>,
     /// Its number, if it has a successor in a pipeline.
@@ -25,32 +49,32 @@ pub(super) struct Transaction {
 }
 
 pub(super) fn is_read(commands: &[Command]) -> bool {
-    const READS: [&str; 13] = [
-        "IF", "GET", "EXISTS", "KEYS", "HGET", "HLEN", "HKEYS", "LRANGE", "LLEN", "SMEMBERS", "ZRANGE", "XRANGE",
-        "XLEN",
+    #[rustfmt::skip]
+    const READS: [&str; 23] = [
+        "IF", "RANGE", "COUNT", "LEASED", "EXISTS", "KEYS", "PTTL", "GET", "STRLEN", "HGET", "HLEN", "HGETALL", "LRANGE",
+        "LINDEX", "LLEN", "SMEMBERS", "SCARD", "ZRANGE", "ZSCORE", "ZRANK", "ZCARD", "XRANGE", "XLEN",
     ];
     commands.iter().all(|command| READS.contains(&&*command[0]))
 }
 
-/// A key's value. Keys never change their type, so each uses only some fields.
+/// A family's keys and leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Value {
-    /// A string's value, or the elements of a list or stream.
-    items: Vec<String>,
-    /// The fields of a hash, or the members of a set or sorted set with their scores.
-    members: BTreeMap<String, String>,
-    /// The number of stream entries that the consumer group has delivered, if it exists.
-    delivered: Option<usize>,
+struct Content {
+    keys: BTreeMap<Arc<str>, Arc<Value>>,
+    leases: BTreeSet<u64>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
-    keys: BTreeMap<String, Arc<Value>>,
+    /// The contents that fit the replies so far. They differ in what has expired, and when.
+    contents: Vec<Content>,
     /// The pipelined transactions whose successors may come next.
     released: BTreeSet<u64>,
 }
 
-pub(super) struct Store;
+pub(super) struct Store {
+    pub(super) has_short_ttls: bool,
+}
 
 impl Model for Store {
     type Key = ();
@@ -61,131 +85,187 @@ impl Model for Store {
     fn key(&self, _: &Transaction) {}
 
     fn initial(&self, (): &()) -> State {
-        State::default()
+        State { contents: vec![Content::default()], released: BTreeSet::new() }
     }
 
     fn step(&self, state: &State, input: &Transaction, output: Option<&Vec<Reply>>) -> Option<State> {
-        let (mut state, mut replies) = (state.clone(), Vec::new());
-        input.after.is_none_or(|after| state.released.remove(&after)).then_some(())?;
-        state.released.extend(input.number);
-        for command in &input.commands {
-            replies.push(state.execute(&command.iter().map(String::as_str).collect::<Vec<_>>()));
-            if command[0] == "IF" && replies.last() == Some(&Reply::Int(0)) {
-                break;
+        let mut released = state.released.clone();
+        input.after.is_none_or(|after| released.remove(&after)).then_some(())?;
+        released.extend(input.number);
+        let mut before = state.contents.clone();
+        let mut visited = 0;
+        while let Some(content) = before.get(visited).filter(|_| self.has_short_ttls) {
+            content.after_one_expiry().into_iter().for_each(|content| add(&mut before, content));
+            visited += 1;
+        }
+        let mut contents = Vec::new();
+        for mut content in before {
+            if content.run(input, output) {
+                add(&mut contents, content);
             }
         }
-        output.is_none_or(|output| *output == replies).then_some(state)
+        (!contents.is_empty()).then_some(State { contents, released })
     }
 
     fn is_read(&self, input: &Transaction, _: Option<&Vec<Reply>>) -> bool {
-        input.after.is_none() && input.number.is_none() && is_read(&input.commands)
+        // A read that finds a key expired rules out the contents that still have it.
+        !self.has_short_ttls && input.after.is_none() && input.number.is_none() && is_read(&input.commands)
     }
 }
 
-fn list<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Reply {
-    Reply::List(items.into_iter().map(Reply::text).collect())
+fn add(contents: &mut Vec<Content>, content: Content) {
+    if !contents.contains(&content) {
+        contents.push(content);
+    }
 }
 
-fn int(count: usize) -> Reply {
-    Reply::Int(count as i64)
+fn words(command: &Command) -> Vec<&str> {
+    command.iter().map(String::as_str).collect()
 }
 
-fn number(text: Option<&String>) -> i64 {
-    text.and_then(|text| text.parse().ok()).unwrap_or(0)
-}
+impl Content {
+    /// Returns the results of each expiry that may happen next.
+    fn after_one_expiry(&self) -> Vec<Content> {
+        let changed = |command: &[&str]| {
+            let mut content = self.clone();
+            content.execute(command);
+            content
+        };
+        let short_leases = self.leases.iter().filter(|id| lease_ttl(**id) < LONG_TTL);
+        let mut contents: Vec<Content> = short_leases.map(|id| changed(&["REVOKE", &id.to_string()])).collect();
+        for (key, value) in &self.keys {
+            contents.extend((value.expiry == Expiry::Soon).then(|| changed(&["DEL", key])));
+            contents.extend((value.field_expiry == Expiry::Soon).then(|| changed(&["HDEL", key, "f0"])));
+        }
+        contents
+    }
 
-impl State {
+    /// Executes a transaction. Returns whether it can have these replies.
+    fn run(&mut self, transaction: &Transaction, replies: Option<&Vec<Reply>>) -> bool {
+        if transaction.watched.as_ref().is_some_and(|(read, reply)| self.execute(&words(read)) != *reply) {
+            return false;
+        }
+        let mut executed = 0;
+        for command in &transaction.commands {
+            let reply = self.execute(&words(command));
+            if replies.is_some_and(|replies| replies.get(executed) != Some(&reply)) {
+                return false;
+            }
+            executed += 1;
+            if command[0] == "IF" && reply == Reply::Int(0) {
+                break;
+            }
+        }
+        replies.is_none_or(|replies| replies.len() == executed)
+    }
+
+    fn range(&self, prefix: &str) -> impl Iterator<Item = (&Arc<str>, &Arc<Value>)> {
+        self.keys.iter().filter(move |(key, _)| key.starts_with(prefix))
+    }
+
+    fn expiry(&self, key: &str) -> Option<Expiry> {
+        self.keys.get(key).map(|value| value.expiry)
+    }
+
+    fn set(&mut self, key: &str, text: &str, expiry: Expiry) -> Reply {
+        self.keys.insert(key.into(), Arc::new(Value::string(text, expiry)));
+        ok()
+    }
+
+    /// Returns whether the key exists.
+    fn set_expiry(&mut self, key: &str, expiry: Expiry) -> bool {
+        self.keys.get_mut(key).map(|value| Arc::make_mut(value).expiry = expiry).is_some()
+    }
+
+    /// Returns whether the source exists. A copy has the deadline of the source's lease, but not the lease.
+    fn copy(&mut self, from: &str, to: &str) -> bool {
+        let Some(value) = self.keys.get(from).cloned() else { return false };
+        let expiry = if let Expiry::Lease(id) = value.expiry { Expiry::after(lease_ttl(id)) } else { value.expiry };
+        self.keys.insert(to.into(), value);
+        self.set_expiry(to, expiry)
+    }
+
     fn execute(&mut self, command: &[&str]) -> Reply {
+        let number = |word: &str| word.parse::<u64>().expect("a number");
         match *command {
-            ["KEYS", _] => list(self.keys.keys()),
+            ["KEYS", _] => list(self.keys.keys().map(|key| key.as_bytes())),
+            ["RANGE", prefix] => list(self.range(prefix).flat_map(|(key, value)| [&**key, value.text()])),
+            ["COUNT", prefix] => int(self.range(prefix).count()),
+            ["CLEAR", prefix] => {
+                let count = self.range(prefix).count();
+                self.keys.retain(|key, _| !key.starts_with(prefix));
+                int(count)
+            }
             ["EXISTS", key] => int(self.keys.contains_key(key).into()),
             ["DEL", key] => int(self.keys.remove(key).iter().count()),
-            ["LMOVE", from, to, "LEFT", "RIGHT"] => {
-                let moved = self.execute(&["LPOP", from]);
-                if let Reply::Text(item) = &moved {
-                    self.execute(&["RPUSH", to, item]);
-                }
-                moved
+            ["COPY", from, to, "REPLACE"] => int(self.copy(from, to).into()),
+            ["RENAME", from, to] if self.copy(from, to) => (self.keys.remove(from), ok()).1,
+            ["RENAME", ..] => error("ERR no such key"),
+            ["PTTL", key] => Reply::Int(self.expiry(key).map_or(-2, |expiry| -i64::from(expiry == Expiry::Never))),
+            ["PEXPIRE", key, ttl] => int(self.set_expiry(key, Expiry::after(number(ttl))).into()),
+            ["PERSIST", key] if self.expiry(key) == Some(Expiry::Never) => int(0),
+            ["PERSIST", key] => int(self.set_expiry(key, Expiry::Never).into()),
+            ["SET", key, _, option @ ("NX" | "XX")] if self.keys.contains_key(key) == (option == "NX") => Reply::Nil,
+            ["SET", key, text, "KEEPTTL"] => self.set(key, text, self.expiry(key).unwrap_or_default()),
+            ["SET", key, text, ..] => self.set(key, text, Expiry::Never),
+            ["PSETEX", key, ttl, text] => self.set(key, text, Expiry::after(number(ttl))),
+            ["MSET", ref pairs @ ..] => pairs.chunks(2).fold(ok(), |_, pair| self.set(pair[0], pair[1], Expiry::Never)),
+            ["GETSET", key, text] => (self.execute(&["GET", key]), self.set(key, text, Expiry::Never)).0,
+            ["GETDEL", key] => (self.execute(&["GET", key]), self.keys.remove(key)).0,
+            ["GRANT", id] => int(self.leases.insert(number(id)).into()),
+            ["ATTACH" | "LEASED", .., id] if !self.leases.contains(&number(id)) => Reply::Nil,
+            ["ATTACH", key, text, id] => self.set(key, text, Expiry::Lease(number(id))),
+            ["LEASED", id] => {
+                let leased = self.keys.iter().filter(|(_, value)| value.expiry == Expiry::Lease(number(id)));
+                list(leased.map(|(key, _)| key.as_bytes()))
             }
-            ["XGROUP", _, key, ..] | ["XREADGROUP", .., key, _] | [_, key, ..] => {
-                let mut value = self.keys.remove(key).unwrap_or_default();
-                let reply = value.read(command).unwrap_or_else(|| Arc::make_mut(&mut value).write(command));
-                if *value != Value::default() {
-                    self.keys.insert(key.to_owned(), value);
-                }
-                reply
+            ["REVOKE", id] => {
+                self.keys.retain(|_, value| value.expiry != Expiry::Lease(number(id)));
+                self.leases.remove(&number(id));
+                ok()
             }
+            ["LMOVE", from, to, "LEFT", "RIGHT"] => self.move_element(from, to),
+            ["SUNIONSTORE", to, one, other] => self.store_union(to, [one, other]),
+            ["XGROUP", _, key, ..] | ["XREADGROUP", .., key, _] | [_, key, ..] => self.execute_on(key, command),
             _ => panic!("the model lacks {command:?}"),
         }
     }
-}
 
-impl Value {
-    fn ranking(&self) -> Vec<&String> {
-        let mut ranking: Vec<_> = self.members.iter().collect();
-        ranking.sort_by_key(|(_, score)| number(Some(score)));
-        ranking.into_iter().flat_map(|(member, score)| [member, score]).collect()
-    }
-
-    fn entry(&self, at: usize) -> Reply {
-        Reply::List(vec![Reply::text(format!("0-{}", at + 1)), list(["v", &self.items[at]])])
-    }
-
-    fn read(&self, command: &[&str]) -> Option<Reply> {
-        Some(match *command {
-            ["IF", _, value] => int((self.items == [value]).into()),
-            ["GET", _] => Reply::optional(self.items.first()),
-            ["HGET", _, field] => Reply::optional(self.members.get(field)),
-            ["HLEN", _] => int(self.members.len()),
-            ["HKEYS" | "SMEMBERS", _] => list(self.members.keys()),
-            ["LRANGE", _, "0", "-1"] => list(&self.items),
-            ["LLEN" | "XLEN", _] => int(self.items.len()),
-            ["ZRANGE", _, "0", "-1", "WITHSCORES"] => list(self.ranking()),
-            ["XRANGE", _, "-", "+"] => Reply::List((0..self.items.len()).map(|at| self.entry(at)).collect()),
-            _ => return None,
-        })
-    }
-
-    fn write(&mut self, command: &[&str]) -> Reply {
-        let Value { items, members, delivered } = self;
-        let mut add = |(member, value): (&str, &str)| members.insert(member.to_owned(), value.to_owned()).is_none();
-        match *command {
-            ["SET", _, value] => (*items = vec![value.to_owned()], Reply::text("OK")).1,
-            ["GETSET", _, value] => Reply::optional(std::mem::replace(items, vec![value.to_owned()]).pop()),
-            ["INCR", _] => {
-                *items = vec![(number(items.first()) + 1).to_string()];
-                Reply::Int(number(items.first()))
-            }
-            ["HSET", _, ref pairs @ ..] => int(pairs.chunks(2).filter(|pair| add((pair[0], pair[1]))).count()),
-            ["SADD", _, member] => int(add((member, "")).into()),
-            ["ZADD", _, score, member] => int(add((member, score)).into()),
-            ["HDEL" | "SREM" | "ZREM", _, member] => int(members.remove(member).iter().count()),
-            [name @ "HINCRBY", _, member, "1"] | [name @ "ZINCRBY", _, "1", member] => {
-                let sum = number(members.get(member)) + 1;
-                members.insert(member.to_owned(), sum.to_string());
-                if name == "HINCRBY" { Reply::Int(sum) } else { Reply::text(sum.to_string()) }
-            }
-            ["ZPOPMIN", _] => {
-                let first: Vec<String> = self.ranking().into_iter().take(2).cloned().collect();
-                first.first().map(|member| self.members.remove(member));
-                list(first)
-            }
-            ["RPUSH", _, item] => (items.push(item.to_owned()), int(items.len())).1,
-            ["LPUSH", _, item] => (items.insert(0, item.to_owned()), int(items.len())).1,
-            ["LPOP", _] => Reply::optional((!items.is_empty()).then(|| items.remove(0))),
-            ["RPOP", _] => Reply::optional(items.pop()),
-            ["XADD", _, "0-*", "v", item] => (items.push(item.to_owned()), Reply::text(format!("0-{}", items.len()))).1,
-            ["XGROUP", ..] if delivered.is_some() => Reply::Error("BUSYGROUP".to_owned()),
-            ["XGROUP", ..] => (*delivered = Some(0), Reply::text("OK")).1,
-            ["XREADGROUP", .., key, ">"] => match *delivered {
-                None => Reply::Error("NOGROUP".to_owned()),
-                Some(next) if next == items.len() => Reply::Nil,
-                Some(next) => {
-                    *delivered = Some(next + 1);
-                    Reply::List(vec![Reply::List(vec![Reply::text(key), Reply::List(vec![self.entry(next)])])])
-                }
-            },
-            _ => panic!("the model lacks {command:?}"),
+    fn execute_on(&mut self, key: &str, command: &[&str]) -> Reply {
+        let kind = Kind::of(command[0]);
+        let (key, mut value) = self.keys.remove_entry(key).unwrap_or_else(|| (key.into(), Value::new(kind).into()));
+        let reply = match value.kind == kind {
+            true => value.read(command).unwrap_or_else(|| Arc::make_mut(&mut value).write(command)),
+            false => error("WRONGTYPE"),
+        };
+        if value.exists() {
+            self.keys.insert(key, value);
         }
+        reply
+    }
+
+    fn move_element(&mut self, from: &str, to: &str) -> Reply {
+        if self.keys.contains_key(from) && self.keys.get(to).is_some_and(|value| value.kind != Kind::List) {
+            return error("WRONGTYPE");
+        }
+        let moved = self.execute(&["LPOP", from]);
+        if let Reply::Text(item) = &moved {
+            self.execute(&["RPUSH", to, item]);
+        }
+        moved
+    }
+
+    fn store_union(&mut self, to: &str, sources: [&str; 2]) -> Reply {
+        let mut union = Value::new(Kind::Set);
+        for source in sources.into_iter().filter_map(|key| self.keys.get(key)) {
+            if source.kind != Kind::Set {
+                return error("WRONGTYPE");
+            }
+            union.members.extend(source.members.clone());
+        }
+        let len = union.members.len();
+        self.keys.remove(to);
+        self.keys.extend(union.exists().then(|| (to.into(), union.into())));
+        int(len)
     }
 }
