@@ -1,8 +1,13 @@
 //! A lock or an election has one holder at a time, in the native API and in etcd's.
 //!
 //! Each holder writes twice on the condition that it still holds. No other holder's write may come between the two.
+//! An etcd holder sometimes revokes a waiter's lease first, and that waiter must not win.
 
-use std::{collections::BTreeMap, thread::sleep, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    thread::sleep,
+    time::Duration,
+};
 
 use coracle::level::{Condition, Election, Level, Lock, Result, WriteBatch};
 use coracle_etcd::pb::{self, compare, request_op::Request};
@@ -12,6 +17,7 @@ use tokio::time::timeout;
 use super::{Client, Workload};
 use crate::{
     clients::{Etcd, Failure, Outcome, eventually},
+    os,
     shape::{millis, up_to},
     trace::{count, violation},
 };
@@ -39,11 +45,18 @@ struct Turn {
     holder: u64,
     ttl: Duration,
     pause: Duration,
+    evicts: bool,
 }
 
-/// The holder of each guarded write, by its revision.
 #[derive(Default)]
-pub(super) struct Locks(Mutex<BTreeMap<(Kind, u64), u64>>);
+pub(super) struct Locks {
+    /// The holder of each guarded write, by its revision.
+    writes: Mutex<BTreeMap<(Kind, u64), u64>>,
+    /// The leases of the etcd contenders that are waiting, that have won, and that were revoked while another held.
+    waiting: Mutex<BTreeMap<i64, Kind>>,
+    winners: Mutex<BTreeSet<i64>>,
+    evicted: Mutex<BTreeSet<i64>>,
+}
 
 impl Workload for Locks {
     fn clients(&self) -> usize {
@@ -52,7 +65,9 @@ impl Workload for Locks {
 
     fn run(&self, client: &mut Client) {
         while client.think(2) {
-            let kind = KINDS[client.rng.usize(..if client.shape().has_etcd { 4 } else { 2 })];
+            // The clients take up the kinds together, so that they queue behind each other.
+            let phase = os::now().as_secs() as usize / 2 + usize::from(client.rng.u8(..4) == 0);
+            let kind = KINDS[phase % if client.shape().has_etcd { 4 } else { 2 }];
             self.take_turn(client, kind, TTL).ok();
         }
     }
@@ -61,7 +76,10 @@ impl Workload for Locks {
         for kind in KINDS.into_iter().take(if client.shape().has_etcd { 4 } else { 2 }) {
             eventually("a lock is free again", || Ok(self.take_turn(client, kind, TTL * 10)?));
         }
-        let mut turns: Vec<_> = self.0.lock().iter().map(|((kind, _), holder)| (*kind, *holder)).collect();
+        if let Some(lease) = self.evicted.lock().intersection(&self.winners.lock()).next() {
+            violation(format_args!("a contender has won although its lease {lease} was revoked while it waited"));
+        }
+        let mut turns: Vec<_> = self.writes.lock().iter().map(|((kind, _), holder)| (*kind, *holder)).collect();
         turns.dedup();
         turns.sort_unstable();
         if let Some(pair) = turns.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -72,7 +90,8 @@ impl Workload for Locks {
 
 impl Locks {
     fn take_turn(&self, client: &mut Client, kind: Kind, ttl: Duration) -> Outcome<()> {
-        let turn = Turn { kind, ttl, holder: client.rng.u64(..), pause: up_to(&mut client.rng, millis(600)) };
+        let pause = up_to(&mut client.rng, millis(600));
+        let turn = Turn { kind, ttl, holder: client.rng.u64(..), pause, evicts: client.rng.u8(..3) == 0 };
         if kind >= Kind::EtcdLock {
             return client.etcd(|etcd| self.etcd(etcd, turn));
         }
@@ -83,7 +102,7 @@ impl Locks {
 
     fn note_write(&self, turn: Turn, revision: u64) {
         count("writes under a lock");
-        self.0.lock().insert((turn.kind, revision), turn.holder);
+        self.writes.lock().insert((turn.kind, revision), turn.holder);
     }
 
     async fn native(&self, db: &Level, turn: Turn) -> Result<()> {
@@ -115,17 +134,31 @@ impl Locks {
         Ok(())
     }
 
+    fn contend<T>(&self, turn: Turn, lease: i64, call: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
+        self.waiting.lock().insert(lease, turn.kind);
+        let outcome = call();
+        self.waiting.lock().remove(&lease);
+        outcome.inspect(|_| _ = self.winners.lock().insert(lease))
+    }
+
+    /// Revokes a waiter's lease, and returns it.
+    fn evict(&self, etcd: &Etcd, turn: Turn) -> Option<i64> {
+        let id = *self.waiting.lock().iter().find(|(_, kind)| **kind == turn.kind)?.0;
+        etcd.call("lease/revoke", pb::LeaseRevokeRequest { id }).ok().map(|pb::LeaseRevokeResponse { .. }| id)
+    }
+
     fn etcd(&self, etcd: &Etcd, turn: Turn) -> Outcome<()> {
         let lease = etcd.grant(turn.ttl.as_secs() as i64)?;
         if turn.kind == Kind::EtcdLock {
             let request = pb::LockRequest { name: "locks/etcd-lock".into(), lease };
-            let pb::LockResponse { key, .. } = etcd.call("lock/lock", request)?;
+            let pb::LockResponse { key, .. } = self.contend(turn, lease, || etcd.call("lock/lock", request))?;
             self.write_twice_in_etcd(etcd, turn, &key)?;
             let pb::UnlockResponse { .. } = etcd.call("lock/unlock", pb::UnlockRequest { key })?;
         } else {
             let name = || "locks/etcd-election".into();
             let request = pb::CampaignRequest { name: name(), lease, value: "candidate".into() };
-            let pb::CampaignResponse { leader, .. } = etcd.call("election/campaign", request)?;
+            let pb::CampaignResponse { leader, .. } =
+                self.contend(turn, lease, || etcd.call("election/campaign", request))?;
             let request = pb::ProclaimRequest { leader: leader.clone(), value: "leader".into() };
             let pb::ProclaimResponse { .. } = etcd.call("election/proclaim", request)?;
             let request = pb::LeaderRequest { name: name() };
@@ -159,8 +192,10 @@ impl Locks {
         let txn =
             pb::TxnRequest { compare: vec![exists], success: vec![pb::RequestOp { request }], failure: Vec::new() };
         for pause in [turn.pause, Duration::ZERO] {
+            let evicted = turn.evicts.then(|| self.evict(etcd, turn)).flatten();
             if let pb::TxnResponse { succeeded: true, header: Some(header), .. } = etcd.txn(txn.clone())? {
                 self.note_write(turn, header.revision as u64);
+                self.evicted.lock().extend(evicted);
             }
             sleep(pause);
         }

@@ -1,8 +1,8 @@
 //! A blocked worker receives the next job, and one that has disconnected takes none.
 //!
-//! Under faults, a node may learn of a disconnection arbitrarily late. This is therefore checked only after them.
+//! Under faults, a node may learn of a disconnection arbitrarily late. The latter is therefore checked only after them.
 
-use std::thread::sleep;
+use std::{thread::sleep, time::Duration};
 
 use anyhow::Result;
 
@@ -10,8 +10,8 @@ use super::{Client, Workload};
 use crate::{
     clients::{APPLICATION, RECOVERY_TIMEOUT, Redis, Reply, eventually},
     os::{self, Slowdown},
-    shape::{Profile, millis, pick},
-    trace::violation,
+    shape::{Profile, millis, pick, up_to},
+    trace::{count, violation},
 };
 
 /// Each blocking command, and one that wakes it. `@` stands for the key.
@@ -32,14 +32,23 @@ pub(super) struct Queue;
 
 impl Workload for Queue {
     fn clients(&self) -> usize {
-        0
+        1
     }
 
-    fn run(&self, _: &mut Client) {}
+    /// Sends each job while its worker is about to block, when a wake-up is most easily lost.
+    fn run(&self, client: &mut Client) {
+        while client.think(4) {
+            let (wait, wake) = pick(&mut client.rng, &WAITS);
+            let delay = up_to(&mut client.rng, client.clients.shape.link_delay_max * 6 + millis(20));
+            // A late `XREAD $` would miss the entry.
+            wait_and_wake(client, &wait.replace('$', "0"), wake, delay).ok();
+        }
+    }
 
     fn check(&self, client: &mut Client) {
+        let delay = millis(100) + (client.shape().link_delay_max + client.shape().sync_time_max) * 8;
         for (wait, wake) in WAITS {
-            eventually(&format!("{wait} is woken"), || wait_and_wake(client, wait, wake));
+            eventually(&format!("{wait} is woken"), || wait_and_wake(client, wait, wake, delay));
         }
         let key = eventually("a job is queued", || {
             let key = format!("queue/{}", client.rng.u32(..));
@@ -66,7 +75,7 @@ impl Workload for Queue {
     }
 }
 
-fn wait_and_wake(client: &mut Client, wait: &str, wake: &str) -> Result<()> {
+fn wait_and_wake(client: &mut Client, wait: &str, wake: &str, delay: Duration) -> Result<()> {
     let (key, host) = (format!("queue/{}", client.rng.u32(..)), client.redis_host());
     let words = |pattern: &str| pattern.split(' ').map(|word| word.replace('@', &key)).collect::<Vec<_>>();
     let mut worker = Redis::connect(&client.clients, APPLICATION, host)?;
@@ -74,13 +83,19 @@ fn wait_and_wake(client: &mut Client, wait: &str, wake: &str) -> Result<()> {
         worker.call(&words("XGROUP CREATE @ g 0 MKSTREAM"))?;
     }
     worker.send(&[words(wait)]);
-    sleep(millis(100) + (client.shape().link_delay_max + client.shape().sync_time_max) * 8);
+    sleep(delay);
     if let Reply::Error(error) = client.redis(|redis| redis.call(&words(wake)))? {
         violation(format_args!("{wake}: {error}"));
     }
     // A late `XREAD $` misses the entry, so leave time to retry.
-    worker.set_timeout(if wait.ends_with('$') { RECOVERY_TIMEOUT / 4 } else { RECOVERY_TIMEOUT });
-    let reply = worker.receive()?;
+    let may_miss = wait.ends_with('$');
+    worker.set_timeout(if may_miss { RECOVERY_TIMEOUT / 4 } else { RECOVERY_TIMEOUT * 2 });
+    let reply = worker.receive();
+    if worker.has_timed_out() && !may_miss {
+        violation(format_args!("{wait} is still blocked after {wake}"));
+    }
+    let reply = reply?;
+    count("workers woken");
     if !format!("{reply:?}").contains("\"job\"") {
         violation(format_args!("{wait} has returned {reply:?} after {wake}"));
     }

@@ -83,10 +83,24 @@ async fn round(db: &Level, pause_max: Duration, rng: &mut Rng) -> Result<()> {
     states.dedup();
     let watched = timeout(RECOVERY_TIMEOUT * 2, replay(&mut watch)).await;
     expect("a watch", watched.unwrap_or_else(|_| violation("a watch has missed the last write"))?, states);
+    clear_beside_put(&table, up_to(rng, pause_max / 8), rng.u8(..KEYS)).await?;
+    let rows = plain.scan(..).collect_all().await?;
+    expect("the copy after a concurrent clear", &copy.scan(..).collect_all().await?, &rows);
     for table in [plain, copy] {
-        expect("clear", table.clear(..).await?, rows.len() as u64 + 1);
+        expect("clear", table.clear(..).await?, rows.len() as u64);
     }
     Ok(())
+}
+
+/// Clears a table while a put is in flight. The hook must run for every key that the clear deletes.
+async fn clear_beside_put(table: &Table, delay: Duration, key: u8) -> Result<()> {
+    let writer = table.clone();
+    let put = tokio::spawn(async move {
+        sleep(delay).await;
+        writer.put(key, "late").await
+    });
+    let cleared = table.clear(..).await;
+    put.await.expect("no panic").and(cleared).map(drop)
 }
 
 async fn write(db: &Level, table: &Table, rows: &mut Rows, value: String, rng: &mut Rng) -> Result<()> {

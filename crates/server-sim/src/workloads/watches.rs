@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use coracle::level::{Change, Error, KeyRange, Level, Revision, WriteBatch};
+use coracle::level::{Change, Error, Level, Revision, WriteBatch};
 use coracle_etcd::pb;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -23,6 +23,8 @@ const PREFIX: &str = "watched/";
 /// The writers change this key after the end.
 const LAST: &str = "watched/last";
 const WRITERS: usize = 2;
+/// The clients that catch up with the past again and again. They use one node, which shares pages between them.
+const LATECOMERS: usize = 2;
 
 /// The value of each key that a revision has changed, or `None` for a deletion.
 type Changes = BTreeMap<String, Option<String>>;
@@ -30,15 +32,16 @@ type Changes = BTreeMap<String, Option<String>>;
 type Content = BTreeMap<String, (String, u64)>;
 
 /// One watcher's events since `after`, across reconnections.
-#[derive(Default)]
 struct Stream {
+    /// The start of its range, which ends with the prefix.
+    first_key: &'static str,
     after: u64,
     /// The last revision up to which the watch has claimed to be complete.
     progress: u64,
     events: BTreeMap<u64, Changes>,
 }
 
-/// The clients after the writers watch: one at each node, so that one is there when a node installs a snapshot.
+/// Each node has a watcher of its own, so that one is there when the node installs a snapshot.
 #[derive(Default)]
 pub(super) struct Watches {
     nodes: usize,
@@ -50,6 +53,10 @@ pub(super) struct Watches {
 }
 
 impl Stream {
+    fn new(first_key: &'static str, after: u64) -> Stream {
+        Stream { first_key, after, progress: 0, events: BTreeMap::new() }
+    }
+
     fn position(&self) -> u64 {
         self.events.last_key_value().map_or(self.after, |(revision, _)| *revision).max(self.progress)
     }
@@ -72,6 +79,9 @@ impl Stream {
     /// Returns whether these are the last changes.
     fn add(&mut self, revision: u64, changes: Changes) -> bool {
         count("watch events");
+        if changes.keys().any(|key| **key < *self.first_key) {
+            violation(format_args!("a watch from {} has sent {changes:?}", self.first_key));
+        }
         if revision <= self.position() {
             violation(format_args!("a watch has sent revision {revision} after {}", self.position()));
         }
@@ -81,33 +91,14 @@ impl Stream {
 
 impl Workload for Watches {
     fn clients(&self) -> usize {
-        WRITERS + self.nodes
+        WRITERS + self.nodes + LATECOMERS
     }
 
     fn run(&self, client: &mut Client) {
-        let mut serial = 0;
-        let mut stream = None;
-        while client.think(3) {
-            serial += 1;
-            if client.number < WRITERS {
-                self.write_or_read(client, &format!("{}.{serial}", client.number)).ok();
-                continue;
-            }
-            let Some(mut current) = stream.take().or_else(|| self.new_stream(client)) else { continue };
-            // Another node sometimes continues the stream.
-            let host = (client.rng.u8(..4) > 0).then_some((client.number - WRITERS + 1) as Host);
-            client.move_to(host);
-            let is_etcd = client.shape().has_etcd && client.rng.u8(..3) > 0;
-            let time = Some(up_to(&mut client.rng, millis(16_000))).filter(|time| os::now() + *time < client.pace.end);
-            if self.listeners.listen(|| follow(client, &mut current, is_etcd, time)) == Ok(End::Compacted) {
-                self.streams.lock().push(current)
-            } else {
-                stream = Some(current)
-            }
-        }
-        self.streams.lock().extend(stream);
-        if client.number == 0 {
-            self.listeners.dismiss(|| drop(self.put(client, LAST, "")));
+        match client.number.checked_sub(WRITERS) {
+            None => self.write(client),
+            Some(node) if node < self.nodes => self.watch(client, node as Host + 1),
+            Some(_) => self.catch_up(client),
         }
     }
 
@@ -115,7 +106,7 @@ impl Workload for Watches {
         for (host, is_etcd) in (1..=client.shape().nodes).zip([client.shape().has_etcd, false].into_iter().cycle()) {
             client.move_to(Some(host));
             eventually("a watch reports a write", || {
-                let mut stream = Stream { after: self.put(client, LAST, "")? - 1, ..Stream::default() };
+                let mut stream = Stream::new(PREFIX, self.put(client, LAST, "")? - 1);
                 ensure!(follow(client, &mut stream, is_etcd, None)? == End::Last, "the watch has ended");
                 Ok(())
             });
@@ -131,10 +122,51 @@ impl Watches {
         Watches { nodes: shape.nodes.into(), ..Watches::default() }
     }
 
-    /// Starts at the present revision, or at a recent one.
-    fn new_stream(&self, client: &mut Client) -> Option<Stream> {
+    fn write(&self, client: &mut Client) {
+        let mut serial = 0;
+        while client.think(3) {
+            serial += 1;
+            self.write_or_read(client, &format!("{}.{serial}", client.number)).ok();
+        }
+        if client.number == 0 {
+            self.listeners.dismiss(|| drop(self.put(client, LAST, "")));
+        }
+    }
+
+    fn watch(&self, client: &mut Client, host: Host) {
+        let mut stream = None;
+        while client.think(3) {
+            let Some(mut current) = stream.take().or_else(|| self.new_stream(client, &[0, 20])) else { continue };
+            // Another node sometimes continues the stream.
+            let host = (client.rng.u8(..4) > 0).then_some(host);
+            client.move_to(host);
+            let is_etcd = client.shape().has_etcd && client.rng.u8(..3) > 0;
+            let time = Some(up_to(&mut client.rng, millis(16_000))).filter(|time| os::now() + *time < client.pace.end);
+            if self.listeners.listen(|| follow(client, &mut current, is_etcd, time)) == Ok(End::Compacted) {
+                self.streams.lock().push(current)
+            } else {
+                stream = Some(current)
+            }
+        }
+        self.streams.lock().extend(stream);
+    }
+
+    fn catch_up(&self, client: &mut Client) {
+        while client.think(8) {
+            let Some(mut stream) = self.new_stream(client, &[10, 30, 100]) else { continue };
+            client.move_to(Some(1));
+            let is_etcd = client.shape().has_etcd && client.rng.bool();
+            let time = millis(50) + client.shape().link_delay_max * 8 + up_to(&mut client.rng, millis(1000));
+            follow(client, &mut stream, is_etcd, Some(time)).ok();
+            self.streams.lock().push(stream);
+        }
+    }
+
+    /// Starts one of `lags` revisions before the present.
+    fn new_stream(&self, client: &mut Client, lags: &[u64]) -> Option<Stream> {
         let latest = self.changes.lock().last_key_value().map(|((revision, _), _)| *revision)?;
-        Some(Stream { after: latest.saturating_sub(pick(&mut client.rng, &[0, 20])), ..Stream::default() })
+        let first_key = pick(&mut client.rng, &[PREFIX, PREFIX, "watched/2", "watched/4"]);
+        Some(Stream::new(first_key, latest.saturating_sub(pick(&mut client.rng, lags))))
     }
 
     fn note_change(&self, revision: u64, key: &str, value: Option<&str>) {
@@ -214,7 +246,7 @@ impl Watches {
         let covers = |revision: u64| (stream.after + 1..=stream.position()).contains(&revision);
         let change = |revision, key: &str| stream.events.get(&revision).and_then(|changes| changes.get(key).cloned());
         for ((revision, key), value) in self.changes.lock().iter().filter(|((revision, _), _)| covers(*revision)) {
-            if change(*revision, key).as_ref() != Some(value) {
+            if **key >= *stream.first_key && change(*revision, key).as_ref() != Some(value) {
                 violation(format_args!(
                     "a watch after {} lacks {key} = {value:?} at revision {revision}",
                     stream.after
@@ -227,7 +259,10 @@ impl Watches {
             violation(format_args!("a watch reports {put:?} at two revisions"));
         }
         for (revision, changes) in others.iter().flat_map(|other| &other.events).filter(|(it, _)| covers(**it)) {
-            if stream.events.get(revision) != Some(changes) {
+            let is_missing = |(key, value): (&String, _)| {
+                **key >= *stream.first_key && change(*revision, key).as_ref() != Some(value)
+            };
+            if changes.iter().any(is_missing) {
                 let own = stream.events.get(revision);
                 violation(format_args!("two watches report {own:?} and {changes:?} at revision {revision}"));
             }
@@ -274,7 +309,8 @@ fn follow(client: &mut Client, stream: &mut Stream, is_etcd: bool, time: Option<
 }
 
 async fn follow_native(db: &Level, stream: &mut Stream) -> Result<End, Error> {
-    let mut watch = db.watch_after(KeyRange::prefix(PREFIX), Revision(stream.position())).await?.with_progress();
+    let range = stream.first_key.to_owned()..prefix_end(PREFIX);
+    let mut watch = db.watch_after(range, Revision(stream.position())).await?.with_progress();
     while let Some(next) = watch.next().await.transpose()? {
         if next.changes.is_empty() {
             stream.add_progress(next.revision.0);
@@ -292,7 +328,9 @@ async fn follow_native(db: &Level, stream: &mut Stream) -> Result<End, Error> {
 }
 
 fn follow_etcd(etcd: &Etcd, stream: &mut Stream, until: Duration) -> Outcome<End> {
-    let (key, range_end, start_revision) = (PREFIX.into(), prefix_end(PREFIX).into(), stream.position() as i64 + 1);
+    let key = stream.first_key.into();
+    let range_end = prefix_end(PREFIX).into();
+    let start_revision = stream.position() as i64 + 1;
     let prev_kv = start_revision % 2 == 0;
     let mut responses =
         etcd.watch(pb::WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() })?;

@@ -11,7 +11,7 @@
 
 use fastrand::Rng;
 
-use super::model::{Command, LONG_TTL, lease_id};
+use super::model::{Command, LONG_TTL, is_read, lease_id};
 use crate::shape::{Shape, pick};
 
 /// The patterns for one type. Frequent ones are listed more than once.
@@ -233,6 +233,9 @@ impl Generator {
             }
             2 => "SET K $; PTTL K; DEL K".to_owned(),
             3..=9 => pick(&mut self.rng, alone).to_owned(),
+            // These bypass the executor, and must still see one state.
+            10..=14 => format!("{read}, GET @number, {}", read.replace(" K", " L")),
+            15 | 16 => format!("KEYS @*, {read}, KEYS @*"),
             _ => return (0..pick(&mut self.rng, &[1, 1, 1, 2, 3])).map(|_| self.redis()).collect(),
         };
         pattern.split(';').map(|transaction| self.transaction(transaction)).collect()
@@ -262,10 +265,15 @@ impl Generator {
                 pattern => self.command(pattern),
             }];
         }
+        if self.has_strings() && self.rng.u8(..8) == 0 {
+            // An optimistic transaction depends on the whole range.
+            return self.transaction("RANGE P, SET K $");
+        }
         let patterns: &[&str] = if self.has_strings() { &STORE_STRINGS } else { &STORE_COLLECTIONS };
         let len = pick(&mut self.rng, &[1, 1, 2, 3]);
         let mut commands: Vec<Command> = Vec::new();
-        while commands.len() < len {
+        // A read of a range or of a revision may include keys that have expired but are not deleted yet.
+        while commands.len() < len || self.family.has_short_ttls && is_read(&commands) {
             let pattern = pick(&mut self.rng, patterns);
             let command = self.command(pattern);
             self.key = self.rng.u8(..2);

@@ -184,7 +184,7 @@ impl Transactions {
     /// Records the transactions of one pipeline, except those that certainly have had no effect.
     fn record(&self, shape: &Shape, family: Family, mut finished: Vec<Finished>) {
         for Finished { commands, watched, outcome, began, ended } in &finished {
-            let commands: Vec<String> = commands.iter().map(|command| command.join(" ")).collect();
+            let commands: Vec<String> = commands.iter().map(|command| command.join(" ").replace('\0', "\\0")).collect();
             let watched = watched.as_ref().map(|watched| format!(" while {watched:?}")).unwrap_or_default();
             note(format_args!("{began:.6?} to {ended:.6?}: {}{watched}: {outcome:?}", commands.join(", ")));
         }

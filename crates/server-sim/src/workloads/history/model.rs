@@ -100,7 +100,7 @@ impl Model for Store {
         }
         let mut contents = Vec::new();
         for mut content in before {
-            if content.run(input, output) {
+            if content.run(input, output, self.has_short_ttls) {
                 add(&mut contents, content);
             }
         }
@@ -141,14 +141,16 @@ impl Content {
     }
 
     /// Executes a transaction. Returns whether it can have these replies.
-    fn run(&mut self, transaction: &Transaction, replies: Option<&Vec<Reply>>) -> bool {
+    fn run(&mut self, transaction: &Transaction, replies: Option<&Vec<Reply>>, has_short_ttls: bool) -> bool {
         if transaction.watched.as_ref().is_some_and(|(read, reply)| self.execute(&words(read)) != *reply) {
             return false;
         }
         let mut executed = 0;
         for command in &transaction.commands {
             let reply = self.execute(&words(command));
-            if replies.is_some_and(|replies| replies.get(executed) != Some(&reply)) {
+            // A range delete also counts the keys that have expired but are not deleted yet.
+            let is_exact = !has_short_ttls || command[0] != "CLEAR";
+            if is_exact && replies.is_some_and(|replies| replies.get(executed) != Some(&reply)) {
                 return false;
             }
             executed += 1;
