@@ -56,6 +56,9 @@ impl SnapshotWorker {
 
     /// Lets the worker read from the state and write to it directly. The replica must
     /// [have the same handle](crate::Replica::set_streams).
+    ///
+    /// A driver that runs this worker and the state worker on different threads must call this, because the handle
+    /// also keeps the state worker from deleting a snapshot that has just arrived.
     #[must_use]
     pub fn with_streams(self, streams: SnapshotStreams) -> SnapshotWorker {
         SnapshotWorker { streams, ..self }
@@ -152,6 +155,7 @@ impl SnapshotWorker {
             return Ok((stored, false));
         }
         probes::SNAPSHOT_RECEIVED.widen();
+        let _no_cleanup = self.streams.store_lock.lock();
         match writer.commit(&meta) {
             Ok(()) => Ok((meta.size, true)),
             // The checksum of the received bytes is wrong. They are deleted, and the sender may start again.

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use bytes::{Buf, Bytes};
-use coracle_core::{EntryBatch, EntryKind, SnapshotMeta};
+use coracle_core::{EntryBatch, EntryKind, Index, SnapshotMeta};
 use coracle_storage::{Applied, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError};
 
 use crate::{
@@ -45,8 +45,7 @@ pub(crate) struct SnapshotWrite {
     hasher: crc32fast::Hasher,
     meta: SnapshotMeta,
     shared: StateTime,
-    /// Whether a snapshot without a file can replace the state meanwhile.
-    may_be_replaced: bool,
+    streams: SnapshotStreams,
 }
 
 impl StateWorker {
@@ -177,7 +176,7 @@ impl StateWorker {
             probes::SNAPSHOT_FILE_INSTALLED.reach();
         }
         self.time.update(&*self.machine);
-        self.delete_older_snapshots()?;
+        delete_older_snapshots(&*self.snapshots, &self.streams, self.machine.applied().applied)?;
         Ok(Completion::SnapshotInstalled { applied: self.machine.applied() })
     }
 
@@ -189,7 +188,7 @@ impl StateWorker {
                 "a snapshot was requested at index {expected}, but the state is at index {applied}"
             )));
         }
-        self.delete_older_snapshots()?;
+        delete_older_snapshots(&*self.snapshots, &self.streams, applied)?;
         let mut source = self.machine.snapshot()?;
         if meta.content == STREAMED {
             source = match Measuring::new(&self.streams, &meta, source) {
@@ -205,23 +204,26 @@ impl StateWorker {
             hasher: crc32fast::Hasher::new(),
             meta,
             shared: self.time.clone(),
-            may_be_replaced: self.streams.can_receive(),
+            streams: self.streams.clone(),
         }))
     }
 }
 
-impl StateWorker {
-    /// Deletes all complete snapshots except the newest. Called before a snapshot is taken and after one was installed,
-    /// so that only two are kept for long. Deletes nothing if the newest snapshot is ahead of the state, because it is
-    /// yet to be installed.
-    fn delete_older_snapshots(&self) -> Result<(), StorageError> {
-        match self.snapshots.latest()? {
-            Some(latest) if latest.last_included_index <= self.machine.applied().applied => {
-                probes::SNAPSHOT_CLEANUP.widen();
-                self.snapshots.keep_only(latest.content)
-            }
-            _ => Ok(()),
+/// Deletes all complete snapshots except the newest, so that only two are kept for long. Deletes nothing if the newest
+/// snapshot is ahead of `applied`, because it is yet to be installed.
+fn delete_older_snapshots(
+    store: &dyn SnapshotStore,
+    streams: &SnapshotStreams,
+    applied: Index,
+) -> Result<(), StorageError> {
+    // A commit deletes older snapshots itself, and waiting for its syncs could stall the event loop.
+    let Some(_no_commit) = streams.store_lock.try_lock() else { return Ok(()) };
+    match store.latest()? {
+        Some(latest) if latest.last_included_index <= applied => {
+            probes::SNAPSHOT_CLEANUP.widen();
+            store.keep_only(latest.content)
         }
+        _ => Ok(()),
     }
 }
 
@@ -246,7 +248,10 @@ impl SnapshotWrite {
                 Some(Completion::SnapshotNotTaken { what: format!("the snapshot: {error}") })
             }
             Err(StorageError::SnapshotRefused(what)) => Some(Completion::SnapshotNotTaken { what }),
-            Err(StorageError::Stopped(what)) if self.may_be_replaced => Some(Completion::SnapshotNotTaken { what }),
+            // A snapshot without a file may have replaced the state.
+            Err(StorageError::Stopped(what)) if self.streams.can_receive() => {
+                Some(Completion::SnapshotNotTaken { what })
+            }
             Err(error) => Some(failed("the snapshot", &error)),
         }
     }
@@ -295,7 +300,7 @@ impl SnapshotWrite {
                 // The previous snapshot normally stays for transfers in progress, but they would now be faster with the
                 // new one.
                 if latest.is_some_and(|latest| latest.size > OVERSIZED_BYTES && latest.size / 2 > self.meta.size) {
-                    self.store.keep_only(self.meta.content)?;
+                    delete_older_snapshots(&*self.store, &self.streams, self.meta.last_included_index)?;
                 }
             }
         }
@@ -423,10 +428,18 @@ pub(crate) fn failed(what: &str, error: &StorageError) -> Completion {
 
 #[cfg(test)]
 mod tests {
-    use coracle_core::{Entry, Index, Membership, NodeId, Term};
+    use std::{
+        sync::{Barrier, Once},
+        thread,
+    };
+
+    use coracle_core::{Entry, InstallSnapshot, Membership, NodeId, Term};
 
     use super::*;
-    use crate::testing::{List, MemorySnapshots};
+    use crate::{
+        SnapshotWorker,
+        testing::{List, MemorySnapshots},
+    };
 
     fn meta(index: u64) -> SnapshotMeta {
         SnapshotMeta {
@@ -464,8 +477,8 @@ mod tests {
     fn job(store: &Arc<MemorySnapshots>, index: u64) -> SnapshotJob {
         let hasher = crc32fast::Hasher::new();
         let (source, store, shared) = (Box::new(Replaced), store.clone(), StateTime::default());
-        let (meta, may_be_replaced) = (meta(index), false);
-        SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta, shared, may_be_replaced })
+        let streams = SnapshotStreams::default();
+        SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta: meta(index), shared, streams })
     }
 
     #[test]
@@ -530,5 +543,80 @@ mod tests {
         worker.run(StateEffect::InstallSnapshot { meta: meta(9).into() });
         assert_eq!(store.latest().unwrap().map(|meta| meta.content), Some(9));
         assert_eq!(store.count(), 1);
+    }
+
+    /// Snapshot store that delays a received snapshot's commit until older snapshots are about to be deleted.
+    #[derive(Clone)]
+    struct LateCommit {
+        inner: Arc<MemorySnapshots>,
+        /// Passed when the commit begins, when it may continue, and when it has ended.
+        stages: Arc<Barrier>,
+        is_released: Arc<Once>,
+    }
+
+    impl LateCommit {
+        fn finish_commit(&self) {
+            self.is_released.call_once(|| {
+                self.stages.wait();
+                self.stages.wait();
+            });
+        }
+    }
+
+    impl SnapshotStore for LateCommit {
+        fn latest(&self) -> Result<Option<SnapshotMeta>, StorageError> {
+            self.inner.latest()
+        }
+        fn begin(&self) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+            self.inner.begin()
+        }
+        fn resume(&self, _: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+            Ok(Box::new(self.clone()))
+        }
+        fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>, StorageError> {
+            self.inner.read(content, offset, len)
+        }
+        fn keep_only(&self, content: u64) -> Result<(), StorageError> {
+            self.finish_commit();
+            self.inner.keep_only(content)
+        }
+        fn discard(&self, content: u64) -> Result<(), StorageError> {
+            self.inner.discard(content)
+        }
+    }
+
+    impl SnapshotWriter for LateCommit {
+        fn offset(&self) -> u64 {
+            0
+        }
+        fn write(&mut self, _: &[u8]) -> Result<(), StorageError> {
+            unreachable!("the snapshot is empty")
+        }
+        fn commit(self: Box<Self>, meta: &SnapshotMeta) -> Result<(), StorageError> {
+            self.stages.wait();
+            self.stages.wait();
+            let committed = self.inner.begin().and_then(|writer| writer.commit(meta));
+            self.stages.wait();
+            committed
+        }
+    }
+
+    #[test]
+    fn cleanup_keeps_a_snapshot_that_arrives_meanwhile() {
+        let stages = Arc::new(Barrier::new(2));
+        let store = Arc::new(LateCommit { inner: Arc::default(), stages, is_released: Arc::new(Once::new()) });
+        let mut worker = StateWorker::new(Box::new(List::new(None)), store.clone());
+        let mut receiver = SnapshotWorker::new(store.clone()).with_streams(worker.streams());
+        apply(&mut worker, 1);
+        take(&mut worker, 1).run();
+
+        let piece = InstallSnapshot { meta: meta(9), offset: 0, data: Bytes::new() };
+        let receiving = thread::spawn(move || receiver.store(NodeId(2), Term(1), piece));
+        store.stages.wait();
+        take(&mut worker, 1);
+        store.finish_commit();
+
+        assert!(matches!(receiving.join().unwrap(), Completion::SnapshotStored { whole: true, .. }));
+        assert_eq!(store.latest().unwrap(), Some(meta(9)), "the acknowledged snapshot was deleted");
     }
 }
