@@ -26,8 +26,9 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
     let Probe::Bug(bug) = bug else { return shape.held_gaps_percent > 0 };
     let runs = |name| shape.workloads.contains(&name);
     let has = |fault| shape.faults.contains(&fault);
-    let loses_writes = has(Fault::PowerCut) && has(Fault::PowerCutAll);
-    let reopens_values = shape.has_small_limits && shape.ends_with_restarts && runs(Name::Values);
+    let has_files = shape.other_stores.is_empty();
+    let loses_writes = has_files && has(Fault::PowerCut) && has(Fault::PowerCutAll);
+    let reopens_values = has_files && shape.has_small_limits && shape.ends_with_restarts && runs(Name::Values);
     let has_remote_leader = shape.without_redis.is_some() && shape.prefers_leader_without_redis;
     match bug {
         redis::ROWS_RETIRED_ON_ANSWER => has_remote_leader && runs(Name::Counters),

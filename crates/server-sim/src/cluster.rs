@@ -2,14 +2,17 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, thread::sleep, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
+use coracle::client::pb::Member;
 use fastrand::Rng;
 
 use crate::{
     clients::{ADMIN, Clients, eventually},
-    node::{self, Arguments, Control, StartMode, grpc_address},
+    node::{self, Arguments, Control, DATA, StartMode, grpc_address},
     os::{self, Disk, Host, ProcessId},
-    shape::{Shape, millis},
+    restore,
+    shape::{IN_APPLICATION, Shape, Store, millis, pick},
     trace::{count, note},
 };
 
@@ -24,6 +27,8 @@ pub(crate) struct Machine {
     mode: StartMode,
     /// The number of times that the node has changed its peer port.
     moves: u16,
+    /// Whether the node has ended with its data in memory, so that it has to be replaced.
+    has_lost_data: bool,
     /// Whether the disk may have returned an error since the last start.
     pub(crate) may_fail: bool,
 }
@@ -34,6 +39,10 @@ pub(crate) struct Cluster {
     folder: PathBuf,
     clients: Clients,
     rng: Rng,
+}
+
+fn is_on(member: &Member, host: Host) -> bool {
+    member.addresses.iter().any(|address| address.starts_with(&format!("/ip4/10.0.0.{host}/")))
 }
 
 impl Cluster {
@@ -69,12 +78,14 @@ impl Cluster {
             Disk::new(self.disk_path(host), self.shape.disk_bytes(), self.shape.sync_time_max, self.rng.fork())?,
         );
         self.machine(host).mode = mode;
+        self.machine(host).has_lost_data = false;
         Ok(())
     }
 
     pub(crate) fn kill(&mut self, host: Host) {
         if let Some((process, _)) = self.machine(host).process.take() {
             os::kill(process);
+            self.machine(host).has_lost_data = self.shape.store(host) == Store::Memory;
         }
     }
 
@@ -104,19 +115,53 @@ impl Cluster {
     /// Removes a member, and gives its machine an empty disk with which it joins again.
     pub(crate) fn replace(&mut self, host: Host) -> Result<()> {
         self.kill(host);
-        let mode = if self.rng.u8(..3) == 0 { StartMode::Standby } else { StartMode::Join };
+        let mode = self.joining_mode();
         self.install(host, mode)?;
-        let (clients, address) = (self.clients.clone(), grpc_address(host).to_string());
+        let clients = self.clients.clone();
         eventually(&format!("n{host} is removed"), || {
             self.supervise_all_but(Some(host))?;
-            let admin = clients.native(ADMIN, None);
+            let other = (host + self.rng.u8(..self.shape.nodes - 1)) % self.shape.nodes + 1;
+            let admin = clients.native(ADMIN, Some(other));
             clients.block_on(async {
-                let members = admin.members().await?.members;
-                let Some(member) = members.iter().find(|it| it.client_address == address) else { return Ok(()) };
-                Ok(admin.leave(member.node_id).await?)
+                // A node that lags may not know of a member that has joined recently.
+                admin.check_reads(&grpc_address(other).to_string()).await?;
+                for member in admin.members().await?.members.iter().filter(|member| is_on(member, host)) {
+                    admin.leave(member.node_id).await?;
+                }
+                Ok(())
             })
         });
         self.add_if_standby(host);
+        Ok(())
+    }
+
+    fn joining_mode(&mut self) -> StartMode {
+        if self.rng.u8(..3) == 0 { StartMode::Standby } else { StartMode::Join }
+    }
+
+    /// Destroys all disks, restores a backup on one machine, and lets the others join. No application runs afterwards.
+    pub(crate) fn restore(&mut self, backup: &Bytes) -> Result<()> {
+        let hosts = 1..=self.shape.nodes;
+        self.shape.workloads.retain(|name| !IN_APPLICATION.contains(name));
+        for host in hosts.clone() {
+            self.kill(host);
+            let mode = self.joining_mode();
+            self.install(host, mode)?;
+        }
+        let durable: Vec<Host> = hosts.clone().filter(|host| self.shape.store(*host) != Store::Memory).collect();
+        let first = pick(&mut self.rng, &durable);
+        while !restore::run(&self.shape, first, &self.disk_path(first).join(DATA), backup, &mut self.rng)? {
+            self.install(first, StartMode::Bootstrap)?;
+        }
+        self.machine(first).mode = StartMode::Bootstrap;
+        hosts.clone().for_each(|host| self.add_if_standby(host));
+        for host in hosts {
+            eventually("all nodes have joined the restored cluster", || {
+                self.supervise()?;
+                ensure!(self.is_voter(host), "n{host} is not a voter");
+                Ok(())
+            });
+        }
         Ok(())
     }
 
@@ -125,7 +170,7 @@ impl Cluster {
         self.kill(host);
         self.machine(host).moves += 1;
         // Until it has received the log, such a node knows no member to announce itself to.
-        if self.machine(host).mode == StartMode::Standby && !self.is_voter(host) {
+        if self.machine(host).mode == StartMode::Standby && !self.machine(host).has_lost_data && !self.is_voter(host) {
             self.add_if_standby(host);
         }
     }
@@ -155,6 +200,10 @@ impl Cluster {
     fn supervise_all_but(&mut self, excluded: Option<Host>) -> Result<()> {
         for host in (1..=self.shape.nodes).filter(|host| Some(*host) != excluded) {
             self.reap(host)?;
+            if self.machine(host).has_lost_data {
+                count("nodes replaced because their data was in memory");
+                self.replace(host)?;
+            }
             if self.process(host).is_none() {
                 self.launch(host)?;
             }
@@ -182,6 +231,11 @@ impl Cluster {
             count("nodes stopped by a disk error");
             return Ok(());
         }
+        // Its predecessor's request to join may have succeeded after the operator has looked for that member.
+        if self.machine(host).mode == StartMode::Join && reason.contains("the data directory is new") {
+            count("nodes replaced again");
+            return self.replace(host);
+        }
         if !(os::with_disk(host, |disk| disk.is_damaged) && reason.contains("damaged")) {
             crate::trace::violation(format_args!("n{host} exited unexpectedly: {reason}"));
         }
@@ -193,6 +247,7 @@ impl Cluster {
         let (shape, disk, is_embedded) = (self.shape.clone(), self.disk_path(host), self.rng.u8(..4) == 0);
         let clock_percent = self.rng.u32(shape.clock_percents.0..=shape.clock_percents.1);
         note(format_args!("start n{host}: clock at {clock_percent} %, embedded: {is_embedded}"));
+        count(&format!("starts with storage: {:?}", shape.store(host)));
         self.machine(host).may_fail = os::with_disk(host, |disk| disk.failure_after.is_some());
         let addresses = (1..=shape.nodes).map(|host| (host, self.peer_address(host))).collect();
         let arguments = Arguments { host, shape, disk, mode: self.machine(host).mode, addresses, is_embedded };

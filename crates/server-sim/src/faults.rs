@@ -61,7 +61,7 @@ const FAULTS: [Fault; 29] = [
 pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
     let is_chosen = |fault: &Fault| match fault {
         FillDisk => shape.profile == Profile::FullDisks,
-        // No operator replaces the application's members.
+        // No operator replaces a ledger's members.
         Replace | FlipBit if shape.workloads.contains(&Name::Ledgers) => false,
         ClockJump => !shape.has_exact_clocks() && rng.bool(),
         _ => rng.bool(),
@@ -82,8 +82,7 @@ impl Faults<'_> {
     /// Injects faults until `end`, and waits until they are over.
     pub(crate) fn inject_until(&mut self, end: Duration) -> Result<()> {
         let shape = self.cluster.shape.clone();
-        // Only one node loses data. On two, that could destroy every copy of an entry.
-        let (fragile, mut over_at) = (self.rng.u8(1..=shape.nodes), end);
+        let mut over_at = end;
         while os::now() < end {
             sleep(up_to(&mut self.rng, shape.duration / 4));
             self.pace.burst();
@@ -92,7 +91,7 @@ impl Faults<'_> {
                 continue;
             }
             let (fault, outage) = (pick(&mut self.rng, &shape.faults), up_to(&mut self.rng, shape.outage_max));
-            let host = if [FlipBit, Replace].contains(&fault) { fragile } else { self.rng.u8(1..=shape.nodes) };
+            let host = if [FlipBit, Replace].contains(&fault) { shape.fragile } else { self.rng.u8(1..=shape.nodes) };
             note(format_args!("fault: {fault:?} at n{host} for {outage:.3?}"));
             count(&format!("faults: {fault:?}"));
             over_at = over_at.max(os::now() + outage);

@@ -16,6 +16,7 @@ cfg_if::cfg_if! {
         mod os;
         mod options;
         mod probes;
+        mod restore;
         mod run;
         mod shape;
         mod trace;

@@ -15,7 +15,10 @@ use tokio::{
     sync::{Notify, watch},
 };
 
-use crate::{application, faults::Fault, os::Host, shape::Shape, workloads::Name};
+use crate::{application, faults::Fault, os::Host, shape::Shape};
+
+/// The data directory on each disk.
+pub(crate) const DATA: &str = "data";
 
 pub(crate) fn grpc_address(host: Host) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9590)
@@ -66,8 +69,8 @@ pub(crate) fn main(arguments: &Arguments, control: &Arc<Control>) {
 }
 
 async fn run(arguments: &Arguments, control: &Control) -> Result<()> {
-    let (server, has_application) = (serve(arguments, control), arguments.shape.workloads.contains(&Name::Ledgers));
-    if has_application { application::run_beside(arguments, server).await } else { server.await }
+    let server = serve(arguments, control);
+    if arguments.shape.has_application() { application::run_beside(arguments, server).await } else { server.await }
 }
 
 async fn serve(arguments: &Arguments, control: &Control) -> Result<()> {
@@ -100,7 +103,7 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded }: &Argum
         .address(&addresses[host])
         // Procedures take a longer way if the leader has no Redis port.
         .leader_priority((shape.prefers_leader_without_redis && shape.without_redis == Some(*host)).into())
-        .storage(format!("file:{}/data", disk.display()))
+        .storage(shape.store(*host).url(&disk.join(DATA)))
         .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
         .options(|options| {
             options.replica.format_max = shape.first_format.unwrap_or(options.replica.format_max);

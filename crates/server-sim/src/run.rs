@@ -3,7 +3,10 @@
 use std::{
     path::PathBuf,
     process::ExitCode,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread::{self, sleep},
     time::Duration,
 };
@@ -25,7 +28,7 @@ use crate::{
     probes::Probes,
     shape::{Profile, Shape},
     trace::{self, note, violation},
-    workloads::{self, Client, Name, Pace, collections},
+    workloads::{self, Client, Name, Pace, collections, restores},
 };
 
 /// Virtual time after which a seed counts as stuck.
@@ -59,6 +62,9 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         cluster.upgrade()?;
     }
     set_up(&clients);
+    if shape.starts_restored {
+        restores::restore(&mut cluster, &clients)?;
+    }
     let workloads = shape.workloads.iter().map(|name| workloads::set_up(*name, &clients, &mut rng));
     let workloads = workloads.collect::<Result<Vec<_>>>()?;
     let first_term = shape.is_steady.then(|| efficiency::term(&clients));
@@ -90,14 +96,7 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
     if shape.ends_with_restarts {
         faults.restart_all()?;
     }
-    thread::scope(|scope| {
-        // Damage may still be found, and end a node.
-        scope.spawn(|| {
-            loop {
-                or_violation(cluster.supervise());
-                sleep(SUPERVISION_INTERVAL);
-            }
-        });
+    supervised(&mut cluster, || {
         let mut client = Client::new(clients.clone(), 0, rng.fork(), pace);
         for (name, workload) in shape.workloads.iter().zip(&workloads) {
             trace::in_workload(*name, || workload.check(&mut client));
@@ -111,8 +110,27 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         check_replicas(&clients);
         drop((client, workloads));
         check_memory(&clients);
-        trace::finish(0)
-    })
+    });
+    if shape.workloads.contains(&Name::Restores) {
+        restores::restore(&mut cluster, &clients)?;
+        supervised(&mut cluster, || check_replicas(&clients));
+    }
+    trace::finish(0)
+}
+
+/// Runs `checks` while nodes are restarted, because damage may still be found, and end a node.
+fn supervised(cluster: &mut Cluster, checks: impl FnOnce()) {
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                or_violation(cluster.supervise());
+                sleep(SUPERVISION_INTERVAL);
+            }
+        });
+        checks();
+        is_done.store(true, Ordering::Relaxed);
+    });
 }
 
 /// Ends the seed after an error, without waiting for other threads.

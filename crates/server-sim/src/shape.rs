@@ -1,14 +1,18 @@
 //! The settings that a seed chooses before it starts.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use clap::ValueEnum;
 use fastrand::Rng;
 
 use crate::{
     faults::{self, Fault},
+    os::Host,
     workloads::{self, Name},
 };
+
+/// The workloads that use the embedded application.
+pub(crate) const IN_APPLICATION: [Name; 2] = [Name::Ledgers, Name::Journal];
 
 /// Conditions beyond the usual faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -26,6 +30,26 @@ pub(crate) enum Profile {
     TinyDisks,
     /// No faults, but bulk writes that one follower cannot apply fast enough
     SlowState,
+}
+
+/// A node's storage engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Store {
+    File,
+    /// The log is on disk, and the state is rebuilt at each start.
+    MemoryState,
+    /// The node loses everything when it ends, and returns as a new member.
+    Memory,
+}
+
+impl Store {
+    pub(crate) fn url(self, directory: &Path) -> String {
+        match self {
+            Store::File => format!("file:{}", directory.display()),
+            Store::MemoryState => format!("file:{}?state=memory", directory.display()),
+            Store::Memory => "memory:".to_owned(),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -71,6 +95,14 @@ pub(crate) struct Shape {
     pub(crate) sync_time_max: Duration,
     /// The cluster format until the first data is written, if it is an older one.
     pub(crate) first_format: Option<u32>,
+    /// The only node that may lose data. On two, that could destroy every copy of an entry.
+    pub(crate) fragile: Host,
+    /// The nodes that do not use plain `file:` storage.
+    pub(crate) other_stores: BTreeMap<Host, Store>,
+    /// Whether the workloads run on a cluster that was restored from a backup.
+    pub(crate) starts_restored: bool,
+    /// Whether the application migrates its typed state without waiting for a new command.
+    pub(crate) migrates_early: bool,
     pub(crate) faults: Vec<Fault>,
     pub(crate) workloads: Vec<Name>,
 }
@@ -122,6 +154,10 @@ impl Shape {
             ends_with_restarts: rng.bool(),
             is_steady: false,
             first_format: None,
+            fragile: rng.u8(1..=nodes),
+            other_stores: BTreeMap::new(),
+            starts_restored: false,
+            migrates_early: rng.bool(),
             faults: Vec::new(),
             workloads: Vec::new(),
         };
@@ -134,7 +170,23 @@ impl Shape {
         let faults = faults::choose(&shape, rng);
         let may_upgrade = shape.workloads.contains(&Name::Collections);
         let first_format = may_upgrade.then(|| pick(rng, &[None, Some(3), Some(3), Some(9)])).flatten();
-        Shape { first_format, faults, ..shape }
+        let starts_restored = profile == Profile::Usual && !shape.has_application() && rng.u8(..8) == 0;
+        let shape = Shape { first_format, faults, starts_restored, ..shape };
+        Shape { other_stores: shape.choose_stores(rng), ..shape }
+    }
+
+    /// Leaves most seeds with `file:` storage only, which is the default and has the most code.
+    fn choose_stores(&self, rng: &mut Rng) -> BTreeMap<Host, Store> {
+        if self.has_scarce_disks() || rng.u8(..3) > 0 {
+            return BTreeMap::new();
+        }
+        let mut stores: BTreeMap<_, _> =
+            (1..=self.nodes).filter(|_| rng.bool()).map(|host| (host, Store::MemoryState)).collect();
+        // A format upgrade may kill a node during the bootstrap, and no operator replaces a ledger's members.
+        if self.first_format.is_none() && !self.workloads.contains(&Name::Ledgers) && rng.bool() {
+            stores.insert(self.fragile, Store::Memory);
+        }
+        stores
     }
 
     /// Removes everything that causes elections or snapshots without a fault.
@@ -178,9 +230,27 @@ impl Shape {
         }
     }
 
+    pub(crate) fn store(&self, host: Host) -> Store {
+        self.other_stores.get(&host).copied().unwrap_or(Store::File)
+    }
+
+    pub(crate) fn may_replace_node(&self) -> bool {
+        self.store(self.fragile) == Store::Memory
+            || self.faults.iter().any(|fault| matches!(fault, Fault::Replace | Fault::FlipBit))
+    }
+
+    /// Returns whether each node's process also runs an application with embedded groups.
+    pub(crate) fn has_application(&self) -> bool {
+        self.workloads.iter().any(|name| IN_APPLICATION.contains(name))
+    }
+
+    pub(crate) fn has_scarce_disks(&self) -> bool {
+        matches!(self.profile, Profile::FullDisks | Profile::TinyDisks)
+    }
+
     /// Returns whether a write may be refused for lack of space.
     pub(crate) fn may_be_full(&self) -> bool {
-        self.quota_bytes.is_some() || matches!(self.profile, Profile::FullDisks | Profile::TinyDisks)
+        self.quota_bytes.is_some() || self.has_scarce_disks()
     }
 
     pub(crate) fn has_exact_clocks(&self) -> bool {

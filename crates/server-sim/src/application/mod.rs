@@ -1,7 +1,8 @@
-//! An application that embeds several groups of ledgers, as the guide to groups describes.
+//! An application that embeds several groups of ledgers and a typed journal, as the guide to groups describes.
 //!
 //! It runs in a node's process, and answers one JSON request per connection.
 
+pub(crate) mod journal;
 mod ledger;
 mod requests;
 
@@ -10,20 +11,29 @@ use std::{
     net::{Ipv4Addr, SocketAddrV4},
     path::PathBuf,
     sync::Arc,
+    time::Duration,
 };
 
 use anyhow::{Error, Result, anyhow};
-use coracle::{GroupBuilder, GroupState, Groups, Node, StopReason};
+use coracle::{BuildError, GroupBuilder, GroupState, Groups, Node, StopReason};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
     runtime::Handle,
     sync::{Mutex, mpsc},
+    time::timeout,
 };
 
 use self::ledger::Ledger;
 pub(crate) use self::requests::Request;
-use crate::{node::Arguments, os::Host, shape::millis};
+use crate::{
+    clients::{Clients, Failure, Outcome},
+    node::{Arguments, StartMode},
+    os::Host,
+    shape::{Shape, millis},
+    workloads::Name,
+};
 
 /// A group whose members never change.
 pub(crate) const STEADY: u64 = 1;
@@ -33,7 +43,17 @@ pub(crate) const REJOINED: u64 = 2;
 pub(crate) const DELETED: u64 = 3;
 pub(crate) const GROUPS: [u64; 3] = [STEADY, REJOINED, DELETED];
 
-pub(crate) fn address(host: Host) -> SocketAddrV4 {
+/// Time that the application waits for its peers. It is below the clients' timeouts.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request, and the group that it is for.
+#[derive(Deserialize, Serialize)]
+pub(crate) enum Call {
+    Ledger(u64, Request),
+    Journal(journal::Request),
+}
+
+fn address(host: Host) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9790)
 }
 
@@ -41,11 +61,30 @@ fn peer_address(host: Host) -> String {
     format!("/ip4/10.0.0.{host}/tcp/9890")
 }
 
+/// Sends a client's request to the application on `host`.
+pub(crate) fn send<T: DeserializeOwned>(clients: &Clients, host: Host, request: &Call) -> Outcome<T> {
+    let response = clients.block_on(async { timeout(clients.shape.client_timeout, call(host, request)).await });
+    response.unwrap_or_else(|error| Err(Failure::Unknown(error.to_string())))
+}
+
+async fn call<T: DeserializeOwned>(host: Host, request: &Call) -> Outcome<T> {
+    let exchange = async {
+        let mut stream = TcpStream::connect(address(host)).await?;
+        stream.write_all(format!("{}\n", serde_json::to_string(request)?).as_bytes()).await?;
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        anyhow::Ok(serde_json::from_slice(&response)?)
+    };
+    exchange.await.unwrap_or_else(|error| Err(Failure::Unknown(error.to_string())))
+}
+
 struct Application {
     groups: Groups,
+    host: Host,
+    shape: Shape,
     disk: PathBuf,
-    /// The peer addresses of all other hosts.
-    others: Vec<String>,
+    /// Whether the machine has lost its data since the cluster was bootstrapped.
+    is_replacement: bool,
     /// Held for a group while its replica is started or deleted.
     placement: BTreeMap<u64, Mutex<()>>,
     /// Receives the errors that end the process.
@@ -54,15 +93,23 @@ struct Application {
 
 /// Runs the application until `server` ends.
 pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output = Result<()>>) -> Result<()> {
-    let Arguments { host, shape, disk, is_embedded, .. } = arguments;
-    let storage = format!("file:{}/groups", disk.display());
+    let Arguments { host, shape, disk, mode, is_embedded, .. } = arguments;
+    let storage = shape.store(*host).url(&disk.join("groups"));
     let builder = Groups::builder().address(peer_address(*host)).storage(storage).balance_leaders(true);
     let groups = if *is_embedded { builder } else { builder.runtime(Handle::current()) }.open().await?;
-    let others = (1..=shape.nodes).filter(|other| other != host).map(peer_address).collect();
     let (failures, mut failed) = mpsc::unbounded_channel();
-    let placement = GROUPS.map(|group| (group, Mutex::new(()))).into();
-    let application = Arc::new(Application { groups, disk: disk.clone(), others, placement, failures });
-    for group in GROUPS {
+    let ledgers = GROUPS.into_iter().filter(|_| shape.workloads.contains(&Name::Ledgers));
+    let journal = shape.workloads.contains(&Name::Journal).then_some(journal::GROUP);
+    let application = Arc::new(Application {
+        groups,
+        host: *host,
+        shape: shape.clone(),
+        disk: disk.clone(),
+        is_replacement: *mode != StartMode::Bootstrap,
+        placement: ledgers.chain(journal).map(|group| (group, Mutex::new(()))).collect(),
+        failures,
+    });
+    for group in application.placement.keys().copied() {
         tokio::spawn(application.clone().resume(group));
     }
     let result = tokio::select! {
@@ -85,9 +132,32 @@ impl Application {
     async fn respond(self: Arc<Self>, mut stream: TcpStream) -> Result<()> {
         let mut line = String::new();
         BufReader::new(&mut stream).read_line(&mut line).await?;
-        let (group, request) = serde_json::from_str(&line)?;
-        let response = serde_json::to_vec(&self.execute(group, request).await)?;
+        let response = match serde_json::from_str(&line)? {
+            Call::Ledger(group, request) => serde_json::to_vec(&self.execute(group, request).await)?,
+            Call::Journal(request) => serde_json::to_vec(&self.execute_on_journal(request).await)?,
+        };
         Ok(stream.write_all(&response).await?)
+    }
+
+    /// Converts an error into a response. A disk error also ends the process.
+    fn failure(&self, error: Error) -> Failure {
+        let text = format!("{error:#}");
+        if text.contains("Input/output error") {
+            self.failures.send(error).ok();
+        }
+        Failure::Unknown(text)
+    }
+
+    fn others(&self) -> impl Iterator<Item = Host> {
+        (1..=self.shape.nodes).filter(|other| *other != self.host)
+    }
+
+    fn peers(&self) -> Vec<String> {
+        self.others().map(peer_address).collect()
+    }
+
+    fn node(&self, group: u64) -> Outcome<Node> {
+        self.groups.get(group).ok_or_else(|| Failure::Rejected(format!("group {group} is not running")))
     }
 
     fn state(&self, group: u64) -> Option<GroupState> {
@@ -102,8 +172,9 @@ impl Application {
     async fn resume(self: Arc<Self>, group: u64) {
         let _placement = self.placement[&group].lock().await;
         let started = match self.state(group) {
-            None => self.start(group, |builder| builder.peers(&self.others)).await,
-            Some(GroupState::Stopped) => self.start(group, |builder| builder).await,
+            _ if group == journal::GROUP => self.start_journal().await,
+            None => self.start_ledger(group, |builder| builder.peers(self.peers())).await.map(drop),
+            Some(GroupState::Stopped) => self.start_ledger(group, |builder| builder).await.map(drop),
             Some(_) => return,
         };
         if let Err(error) = started {
@@ -111,12 +182,17 @@ impl Application {
         }
     }
 
-    async fn start(&self, group: u64, configure: impl FnOnce(GroupBuilder) -> GroupBuilder) -> Result<Node> {
+    async fn start_ledger(&self, group: u64, configure: impl FnOnce(GroupBuilder) -> GroupBuilder) -> Result<Node> {
         let builder = self.groups.group(group).state_machine(Ledger::open(group, self.ledger_path(group))?);
+        Ok(self.start(group, configure(builder)).await?)
+    }
+
+    /// Starts a replica with a short log. The process ends if the replica fails.
+    async fn start(&self, group: u64, builder: GroupBuilder) -> Result<Node, BuildError> {
         let builder = builder.keep_running().hibernate_after(Some(millis(300))).options(|options| {
             (options.replica.log_entries_max, options.replica.log_entries_kept) = (12, 6);
         });
-        let node = configure(builder).start().await?;
+        let node = builder.start().await?;
         let (watched, failures) = (node.clone(), self.failures.clone());
         tokio::spawn(async move {
             let reason = watched.stopped().await;

@@ -1,6 +1,4 @@
-//! The requests that the application executes on one of its groups.
-
-use std::time::Duration;
+//! The requests that the application executes on one of its ledgers.
 
 use anyhow::Result;
 use coracle::{
@@ -9,15 +7,12 @@ use coracle::{
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::Application;
+use super::{Application, PEER_TIMEOUT};
 use crate::{
     clients::{Failure, Outcome},
     shape::millis,
     trace::{count, violation},
 };
-
-/// Time that the application waits for its peers. It is below the clients' timeouts.
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request. The response is a list of entries, or empty.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -66,7 +61,7 @@ fn entries(reply: &Reply) -> Vec<String> {
 
 impl Application {
     pub(super) async fn execute(&self, group: u64, request: Request) -> Outcome<Vec<String>> {
-        let node = || self.groups.get(group).ok_or_else(|| Failure::Rejected(format!("group {group} is not running")));
+        let node = || self.node(group);
         if node().is_ok_and(|node| node.is_hibernating()) {
             count("requests to hibernating groups");
         }
@@ -85,12 +80,7 @@ impl Application {
             Request::Join => self.join(group).await,
             Request::Delete => self.delete(group).await,
         };
-        let Err(error) = done else { return Ok(Vec::new()) };
-        let text = format!("{error:#}");
-        if text.contains("Input/output error") {
-            self.failures.send(error).ok();
-        }
-        Err(Failure::Unknown(text))
+        done.map(|()| Vec::new()).map_err(|error| self.failure(error))
     }
 
     async fn leave(&self, group: u64) -> Result<()> {
@@ -110,7 +100,7 @@ impl Application {
         }
         let node = match self.groups.get(group) {
             Some(node) => node,
-            None => self.start(group, |builder| builder.join(&self.others)).await?,
+            None => self.start_ledger(group, |builder| builder.join(self.peers())).await?,
         };
         Ok(node.wait_until_voter(node.id(), PEER_TIMEOUT).await.map(drop)?)
     }

@@ -8,15 +8,10 @@ use std::{
 
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
 
 use super::{Client, Workload};
 use crate::{
-    application::{self, DELETED, GROUPS, REJOINED, Request, STEADY},
+    application::{self, Call, DELETED, GROUPS, REJOINED, Request, STEADY},
     clients::{Clients, Failure, Outcome, eventually},
     os::{self, Host},
     shape::{pick, up_to},
@@ -191,14 +186,7 @@ fn wait_for(clients: &Clients, host: Host, group: u64, request: &Request, expect
 }
 
 fn call(clients: &Clients, host: Host, group: u64, request: &Request) -> Outcome<Vec<String>> {
-    let exchange = async {
-        let (mut stream, mut response) = (TcpStream::connect(application::address(host)).await?, Vec::new());
-        stream.write_all(format!("{}\n", serde_json::to_string(&(group, request))?).as_bytes()).await?;
-        stream.read_to_end(&mut response).await?;
-        anyhow::Ok(serde_json::from_slice(&response)?)
-    };
-    let response = clients.block_on(async { timeout(clients.shape.client_timeout, exchange).await? });
-    let response: Outcome<Vec<String>> = response.unwrap_or_else(|error| Err(Failure::Unknown(error.to_string())));
+    let response: Outcome<Vec<String>> = application::send(clients, host, &Call::Ledger(group, request.clone()));
     note(format_args!("group {group} at n{host}: {request:?}: {:?}", response.as_ref().map(Vec::len)));
     response
 }

@@ -8,6 +8,7 @@ mod commands;
 mod counters;
 mod expiry;
 mod history;
+mod journal;
 mod ledgers;
 mod locks;
 mod messages;
@@ -15,6 +16,7 @@ mod monitor;
 mod queue;
 mod ranges;
 mod reads;
+pub(crate) mod restores;
 mod revocation;
 mod space;
 mod tables;
@@ -80,6 +82,8 @@ pub(crate) enum Name {
     Reads,
     Revocation,
     Collections,
+    Journal,
+    Restores,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -89,15 +93,17 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     let is_chosen = |name: &Name| match name {
         Access | Revocation if !shape.has_users => false,
         // Their data would fill the store for good, or their checks need room.
-        Commands | Tables | Ranges | Reads | Collections if shape.may_be_full() => false,
+        Commands | Tables | Ranges | Reads | Collections | Restores if shape.may_be_full() => false,
         Collections if !shape.has_small_limits => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
-        Ledgers if !shape.has_small_limits || matches!(shape.profile, Profile::FullDisks | Profile::TinyDisks) => false,
+        Ledgers | Journal if !shape.has_small_limits || shape.has_scarce_disks() => false,
         Expiry if shape.profile == Profile::TinyDisks => false,
         Ballast => shape.profile == Profile::TinyDisks,
         // It excludes two faults, so it runs less often.
         Ledgers => rng.u8(..200) < percent,
+        // They start more nodes.
+        Journal | Restores => rng.u8(..150) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         // These notice races, which need many seeds.
         History => rng.u8(..100) < 70 || main == History,
@@ -128,6 +134,8 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Reads => Box::new(reads::Reads),
         Name::Revocation => Box::new(revocation::Revocation),
         Name::Collections => Box::<collections::Collections>::default(),
+        Name::Journal => Box::new(journal::Journal::open(clients)),
+        Name::Restores => Box::new(restores::Restores),
         Name::Space => Box::new(space::Space),
     })
 }

@@ -1,0 +1,181 @@
+//! A typed state machine applies each command once and in one order, through a rolling upgrade, a rollback, replaced
+//! members and restores. A new command takes effect only once every host has the new release.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    thread::sleep,
+};
+
+use anyhow::{Result, ensure};
+use parking_lot::Mutex;
+
+use super::{Client, Workload};
+use crate::{
+    application::{
+        self, Call,
+        journal::{Command, GROUP, Line, Request, UPGRADED},
+    },
+    clients::{Clients, Failure, Outcome, eventually},
+    os::{self, Host},
+    shape::up_to,
+    trace::{count, note, violation},
+};
+
+/// Starts the text of each command that needs the second release.
+const NEW: &str = "new";
+
+/// Everything that clients have seen.
+#[derive(Default)]
+struct Seen {
+    texts: BTreeMap<usize, String>,
+    positions: BTreeMap<String, usize>,
+    acknowledged: BTreeSet<String>,
+    rejected: BTreeSet<String>,
+}
+
+pub(super) struct Journal(Mutex<Seen>);
+
+impl Workload for Journal {
+    fn clients(&self) -> usize {
+        5
+    }
+
+    fn run(&self, client: &mut Client) {
+        match client.number {
+            0 => self.upgrade(client),
+            1 => {
+                while client.think(12) {
+                    let request = if client.rng.bool() { Request::Verify } else { restore() };
+                    let host = client.any_host();
+                    self.send(&client.clients, host, &request).ok();
+                }
+            }
+            _ => self.use_journal(client),
+        }
+    }
+
+    fn check(&self, client: &mut Client) {
+        let host = client.any_host();
+        let clients = &client.clients;
+        for host in 1..=clients.shape.nodes {
+            eventually("the journal is written and read", || self.write_and_read(clients, host));
+        }
+        eventually("the journal's replicas are compared", || Ok(self.send(clients, host, &Request::Verify)?));
+        eventually("the journal is restored", || Ok(self.send(clients, host, &restore())?));
+        let seen = self.0.lock();
+        if let Some(text) = seen.rejected.iter().find(|text| seen.positions.contains_key(*text)) {
+            violation(format_args!("{text} was rejected, but has been applied"));
+        }
+    }
+}
+
+/// Returns a request to restore the journal into a group that has never existed.
+fn restore() -> Request {
+    Request::Restore(GROUP + os::now().as_micros() as u64)
+}
+
+impl Journal {
+    /// Waits until every replica has started, because a new group does not survive the loss of a member.
+    pub(super) fn open(clients: &Clients) -> Journal {
+        let journal = Journal(Mutex::default());
+        for host in 1..=clients.shape.nodes {
+            eventually("the journal has started", || Ok(journal.send(clients, host, &Request::Read)?));
+        }
+        journal
+    }
+
+    /// Upgrades the hosts one at a time, and may roll the first one back in between.
+    fn upgrade(&self, client: &mut Client) {
+        let mut steps: Vec<(Host, bool)> = (1..=client.shape().nodes).map(|host| (host, true)).collect();
+        client.rng.shuffle(&mut steps);
+        // A replaced member could complete the upgrade before the rollback.
+        if !client.shape().may_replace_node() && client.rng.bool() {
+            steps.splice(..0, [steps[0], (steps[0].0, false)]);
+        }
+        let pause_max = client.shape().duration * 2 / steps.len() as u32;
+        for (host, is_upgrade) in steps {
+            sleep(up_to(&mut client.rng, pause_max));
+            client.pace.burst();
+            if is_upgrade {
+                UPGRADED.lock().insert(host);
+            } else {
+                UPGRADED.lock().remove(&host);
+            }
+            eventually("a release is deployed", || Ok(self.send(&client.clients, host, &Request::Deploy)?));
+            count(if is_upgrade { "journal replicas upgraded" } else { "journal replicas rolled back" });
+        }
+    }
+
+    fn use_journal(&self, client: &mut Client) {
+        let mut serial = 0;
+        while client.think(1) {
+            serial += 1;
+            let text = format!("{}/{serial}", client.number);
+            let command = match client.rng.u8(..8) {
+                0 => Command::AppendLater(text),
+                1 | 2 => Command::AppendCounted(format!("{NEW}/{text}")),
+                _ => Command::Append(text),
+            };
+            let request = match client.rng.u8(..14) {
+                0..=2 => Request::Read,
+                3 => Request::ReadStale,
+                4 => Request::Changes,
+                5 => Request::ProposeAtMostOnce(command),
+                _ => Request::Propose(command),
+            };
+            let host = client.any_host();
+            self.send(&client.clients, host, &request).ok();
+        }
+    }
+
+    /// Sends a new command, which the change feed must show. The replica must have all acknowledged entries.
+    fn write_and_read(&self, clients: &Clients, host: Host) -> Result<()> {
+        let command = Command::AppendCounted(format!("{NEW}/last/{:?}", os::now()));
+        let reply = self.send(clients, host, &Request::Propose(command))?;
+        ensure!(self.send(clients, host, &Request::Changes)?.contains(&reply[0]), "the change feed lacks {reply:?}");
+        let texts: BTreeSet<_> = self.send(clients, host, &Request::Read)?.into_iter().map(|(_, text)| text).collect();
+        let seen = self.0.lock();
+        ensure!(seen.acknowledged.is_subset(&texts), "it lacks {:?}", seen.acknowledged.difference(&texts).next());
+        Ok(())
+    }
+
+    /// Sends a request, and compares its response with all earlier ones.
+    fn send(&self, clients: &Clients, host: Host, request: &Request) -> Outcome<Vec<Line>> {
+        let len_before = self.0.lock().texts.last_key_value().map_or(0, |(position, _)| position + 1);
+        let response: Outcome<Vec<Line>> = application::send(clients, host, &Call::Journal(request.clone()));
+        note(format_args!("journal at n{host}: {request:?}: {:?}", response.as_ref().map(|lines| lines.last())));
+        let seen = &mut *self.0.lock();
+        let is_possible = match (request, &response) {
+            (Request::Propose(command) | Request::ProposeAtMostOnce(command), Ok(lines)) => {
+                seen.acknowledged.insert(command.text().clone());
+                let is_own = |(position, text): &Line| *position >= len_before && text == command.text();
+                matches!(command, Command::AppendLater(_)) || lines.first().is_some_and(is_own)
+            }
+            (Request::Propose(command) | Request::ProposeAtMostOnce(command), Err(Failure::Rejected(_))) => {
+                seen.rejected.insert(command.text().clone())
+            }
+            (Request::Read | Request::Restore(_), Ok(lines)) => lines.len() >= len_before,
+            _ => true,
+        };
+        if !is_possible {
+            violation(format_args!("{request:?} after {len_before} entries has returned {response:?}"));
+        }
+        let is_upgraded = UPGRADED.lock().len() == usize::from(clients.shape.nodes);
+        response.iter().flatten().for_each(|line| seen.add(line, is_upgraded));
+        response.inspect(|_| count("journal responses checked"))
+    }
+}
+
+impl Seen {
+    fn add(&mut self, (position, text): &Line, is_upgraded: bool) {
+        if let Some(other) = self.texts.insert(*position, text.clone()).filter(|other| other != text) {
+            violation(format_args!("both {other} and {text} are at position {position}"));
+        }
+        if let Some(other) = self.positions.insert(text.clone(), *position).filter(|other| other != position) {
+            violation(format_args!("{text} was applied twice, at positions {other} and {position}"));
+        }
+        if text.starts_with(NEW) && !is_upgraded {
+            violation(format_args!("{text} was applied before all hosts were upgraded"));
+        }
+    }
+}
