@@ -8,6 +8,8 @@ coracle_kv::internal::simulator::declare_probes! {
 
     /// The executor has pinned a revision for a procedure that scans, and has not run it.
     PROCEDURE_PINNED: Gap;
+    /// A user may no longer read what its pinned procedure without writes has read.
+    PINNED_READS_DENIED: Recheck;
     /// The executor has run a procedure, and has not proposed its entry.
     PROCEDURE_RUN: Gap;
     /// Some rows of a new collection are staged, and the entry with its head is not proposed.
@@ -36,6 +38,8 @@ coracle_kv::internal::simulator::declare_probes! {
 
     /// A read-only procedure has the roles of a limited user, and has not run.
     QUERY_AUTHORIZED: Gap;
+    /// A user's roles have changed while its read-only procedure waited or ran.
+    QUERY_ROLES_CHANGED: Recheck;
     /// A read-only procedure has validated one of several reads, and not yet the rest.
     QUERY_VALIDATING: Gap;
     /// A key has changed since a read-only procedure read it.

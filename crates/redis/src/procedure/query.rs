@@ -39,11 +39,25 @@ pub(super) async fn run(
     at: ReadAt,
     mut invocation: Invocation,
 ) -> Result<Outcome> {
-    // The roles must be at least as new as the state.
-    invocation.roles = caller.access.limited_user()?.map(|user| user.roles.clone());
-    if invocation.roles.is_some() {
+    let user = caller.access.limited_user()?;
+    if user.is_some() {
         probes::QUERY_AUTHORIZED.widen();
     }
+    invocation.roles = user.as_ref().map(|user| user.roles.clone());
+    let outcome = run_with_roles(caller, state, at, invocation).await?;
+    // The store publishes user changes before later key changes, so this check must follow the reads.
+    if probes::QUERY_ROLES_CHANGED.finds(caller.access.limited_user()? != user) {
+        return Err(Error::Unavailable("permissions changed during the request; retry it".to_owned()));
+    }
+    Ok(outcome)
+}
+
+async fn run_with_roles(
+    caller: &Arc<Caller>,
+    state: &Arc<dyn StateReader>,
+    at: ReadAt,
+    invocation: Invocation,
+) -> Result<Outcome> {
     let has_scripts = has_command(&invocation, |spec| spec.has(Flags::SCRIPTING));
     // A pin needs a leader, and a stale read must work without one.
     let is_stale = matches!(at, ReadAt::Stale | ReadAt::Bounded(_));

@@ -12,7 +12,7 @@ use std::{
 
 use coracle_kv::{
     Error, Level, ReadAt, Result, Revision,
-    procedure::{LocalReplica, Margin, StateReader},
+    procedure::{LocalReplica, Margin, StateReader, is_client_key},
     store::Kv,
 };
 use coracle_listener::Purpose;
@@ -93,6 +93,17 @@ impl Runner {
     pub(super) fn holds_watches(&self, job: &Job) -> Result<bool> {
         let watches = job.invocation.watches(Layout::Versioned);
         if watches.is_empty() { Ok(true) } else { self.runtime.block_on(portable::hold(&self.db, watches)) }
+    }
+
+    /// Checks a procedure's reads against its user's current roles, which may be narrower than when it was queued. The
+    /// store does this only for the reads that an entry depends on.
+    pub(super) fn check_reads(&self, job: &Job, changes: &Changes) -> Result<()> {
+        let table = self.kv().users().map(|users| users.table()).unwrap_or_default();
+        // The store rejects a removed user's entry.
+        let Some(user) = table.values().find(|user| user.id == job.author) else { return Ok(()) };
+        let mut keys = changes.expected.iter().map(|expected| &expected.key).filter(|key| is_client_key(key));
+        keys.try_for_each(|key| user.check_key(key, false))?;
+        changes.scanned.iter().try_for_each(|range| user.check_range(range))
     }
 
     /// Runs a procedure on the newest state, with the executor's uncommitted writes. It cannot scan keys.

@@ -134,8 +134,12 @@ impl Hub {
     }
 
     fn stop_if_unused(&self, source: Source) {
-        let serves_catch_alls = source == Source::Events && self.serves_catch_alls();
+        // Polling the mirror takes its lock, which comes first.
+        self.mirror.poll_watch();
         let mut state = self.state.lock();
+        // Decide under the lock, because a subscriber or a new setting may have just found the feed running.
+        let has_channels = self.mirror.known_setting().is_some_and(Classes::has_channels);
+        let serves_catch_alls = source == Source::Events && has_channels && !state.catch_alls.is_empty();
         if state.feed(source).connections.is_empty() && !serves_catch_alls {
             state.feed(source).stop();
         }

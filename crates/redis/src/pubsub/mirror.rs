@@ -86,6 +86,11 @@ impl Mirror {
     /// Returns `notify-keyspace-events`, if it has been set. This takes no lock unless the watch has been woken.
     pub(super) fn setting(&self) -> Option<Classes> {
         self.poll_watch();
+        self.known_setting()
+    }
+
+    /// Like [`Mirror::setting`], but never takes a lock, and so misses changes that are still in the watch.
+    pub(super) fn known_setting(&self) -> Option<Classes> {
         Some(Classes(self.setting.load(Ordering::Acquire))).filter(|classes| classes.0 != UNSET)
     }
 
@@ -108,7 +113,7 @@ impl Mirror {
     }
 
     /// Takes the changes that the watch has ready.
-    fn poll_watch(&self) {
+    pub(super) fn poll_watch(&self) {
         let wakeups = || self.wakeups.count.load(Ordering::Acquire);
         if wakeups() == self.handled.load(Ordering::Acquire) {
             return;
@@ -217,5 +222,44 @@ impl Hub {
             let _ = state.topics.update(&topic, |audience| audience.remote -= count);
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use coracle_level::MemoryKv;
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::{
+        Options,
+        access::Access,
+        node::Node,
+        pubsub::{Mailbox, Topic},
+    };
+
+    #[tokio::test]
+    async fn stale_decision_does_not_stop_the_events_of_a_catch_all_subscriber() {
+        let hub = Node::new(Arc::new(MemoryKv::new()), Options::default()).services.hub.clone();
+        let enable = || hub.mirror.store_setting(Some(&Bytes::from("KEA")), Revision(1));
+        enable();
+        let mut mailbox = Mailbox::new(hub.clone(), 1);
+        mailbox.subscribe(&Access::default(), Topic::Pattern("*".into())).await.unwrap();
+        for round in 1..=100 {
+            hub.mirror.store_setting(None, Revision(1));
+            hub.mirror.wakeups.clone().wake();
+            thread::scope(|scope| {
+                let _state = hub.state.lock();
+                scope.spawn(|| hub.update_catch_alls().now_or_never());
+                while hub.mirror.handled.load(Ordering::Acquire) < round {
+                    thread::yield_now();
+                }
+                // The other thread has seen the events disabled, and waits for the lock.
+                enable();
+            });
+            assert!(hub.state.lock().events.is_running());
+        }
     }
 }

@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    Error, MemoryKv, Result,
-    auth::{User, UserChange, UserCommand, UserRole, Users},
-    store::Kv,
+    Error, Level, MemoryKv, Result,
+    auth::{User, UserChange, UserCommand, UserId, UserRole, UserTable, Users},
+    procedure::LocalReplica,
+    store::{self, Answer, Call, ChangeStream, Kv, WatchSpec},
 };
 use coracle_redis::{Credentials, Gate, Login, Options, Rights, Server, Stream, serve};
 use tokio::net::{TcpListener, TcpStream};
@@ -300,7 +301,7 @@ async fn sentinel_port_needs_a_login_but_no_role() {
 #[tokio::test]
 async fn head_under_a_former_key_gives_no_access_to_a_renamed_collection() {
     let kv = Arc::new(MemoryKv::new());
-    let db = coracle_level::Level::new(kv.clone());
+    let db = Level::new(kv.clone());
     let mut admin = Client::connect(crate::hashes::start_follower(kv.clone()).await).await;
     admin.ask_long("HSET a:old", (0..1200).map(|number| number.to_string())).await;
     let head = db.get("a:old").await.unwrap().unwrap();
@@ -320,5 +321,90 @@ async fn head_under_a_former_key_gives_no_access_to_a_renamed_collection() {
     for request in ["HGET a:old 0", "HSET a:old 0 changed", "COPY a:old a:copy"] {
         let reply = app.ask(request).await;
         assert!(reply.starts_with("-NOPERM"), "{request}: {reply}");
+    }
+}
+
+/// A view of a store. Before it pins a revision, the user `app` loses its role, and then a secret is written.
+struct Revoking {
+    view: Arc<dyn Kv>,
+    root: Arc<dyn Kv>,
+}
+
+impl store::Backend for Revoking {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        if matches!(call, Call::Snapshot { .. }) {
+            set(&self.root.users().unwrap(), "app", UserRole::Write(Bytes::from("b:"))).await;
+            Level::new(self.root.clone()).put("a:1", "secret").await?;
+        }
+        self.view.call(call).await
+    }
+
+    fn watch(&self, spec: WatchSpec) -> ChangeStream {
+        self.view.watch(spec)
+    }
+
+    fn users(&self) -> Option<Arc<dyn Users>> {
+        self.root.users()
+    }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        self.view.replica()
+    }
+}
+
+/// A store's users, whose views are [`Revoking`].
+struct RevokedUsers(Arc<dyn Kv>);
+
+#[async_trait]
+impl Users for RevokedUsers {
+    fn table(&self) -> Arc<UserTable> {
+        self.0.users().unwrap().table()
+    }
+
+    fn version(&self) -> u64 {
+        self.0.users().unwrap().version()
+    }
+
+    async fn changed(&self, version: u64) {
+        self.0.users().unwrap().changed(version).await;
+    }
+
+    async fn administer(&self, command: UserCommand) -> Result<()> {
+        self.0.users().unwrap().administer(command).await
+    }
+
+    fn store_of(&self, user: UserId) -> Arc<dyn Kv> {
+        Arc::new(Revoking { view: self.0.users().unwrap().store_of(user), root: self.0.clone() })
+    }
+}
+
+/// Returns the reply to a script whose user loses its role while the script waits for a pinned revision.
+async fn run_during_revocation(command: &str, script: &str) -> String {
+    let root: Arc<dyn Kv> = Arc::new(MemoryKv::new());
+    let users: Arc<dyn Users> = Arc::new(RevokedUsers(root.clone()));
+    set(&users, "admin", UserRole::Admin).await;
+    set(&users, "app", UserRole::Write(Bytes::from("a:"))).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = Client::connect(listener.local_addr().unwrap()).await;
+    let options = Options { gate: Some(Arc::new(Names(users))), ..Options::default() };
+    tokio::spawn(serve(listener, Arc::new(Revoking { view: root.clone(), root }), options, std::future::pending()));
+    assert_eq!(client.ask("AUTH app app").await, "+OK");
+    // Otherwise `EVAL` would store the script, which is a write.
+    client.ask(&format!("SCRIPT LOAD \"{script}\"")).await;
+    client.ask(&format!("{command} \"{script}\" 0")).await
+}
+
+#[tokio::test]
+async fn read_only_script_returns_nothing_that_was_written_after_its_role_was_revoked() {
+    let script = "for n = 1, 5000 do redis.call('exists', 'a:' .. n) end return redis.call('get', 'a:1')";
+    let reply = run_during_revocation("EVAL_RO", script).await;
+    assert!(reply.contains("permissions changed during the request"), "{reply}");
+}
+
+#[tokio::test]
+async fn queued_script_that_scans_and_writes_nothing_needs_the_current_roles() {
+    for script in ["redis.call('keys', 'a:*') return redis.call('get', 'a:1')", "return redis.call('keys', 'a:*')"] {
+        let reply = run_during_revocation("EVAL", script).await;
+        assert!(reply.starts_with("-NOPERM "), "{script}: {reply}");
     }
 }

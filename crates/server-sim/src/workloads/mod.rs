@@ -132,7 +132,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Access => Box::new(access::Access),
         Name::Queue => Box::new(queue::Queue),
         Name::Reads => Box::new(reads::Reads),
-        Name::Revocation => Box::new(revocation::Revocation),
+        Name::Revocation => Box::new(revocation::Revocation::new(clients)),
         Name::Collections => Box::<collections::Collections>::default(),
         Name::Journal => Box::new(journal::Journal::open(clients)),
         Name::Restores => Box::new(restores::Restores),

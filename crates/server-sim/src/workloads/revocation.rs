@@ -1,17 +1,29 @@
-//! A user who loses a right also loses it on connections that are already open.
+//! A user who loses a right also loses it on open connections, and in requests that are already in flight.
+//!
+//! Suspects read their keys in every way that the APIs offer. One after another loses access, and a secret is written
+//! once that is acknowledged. No read may return it. All rights are granted before the faults begin, because a delayed
+//! retry could otherwise restore one.
 
-use std::{thread::sleep, time::Duration};
+use std::{
+    fmt::Debug,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    thread::sleep,
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
-use coracle::level::{Error, KeyRange};
-use coracle_etcd::pb;
+use coracle::{
+    client::pb::{SetUserRequest, UserRole, UserRoles},
+    level::{Error, KeyRange, Level, ReadAt, Step, Transaction},
+};
+use coracle_etcd::pb::{self, request_op::Request};
 use tokio::time::timeout;
 
 use super::{Client, Workload};
 use crate::{
-    clients::{ADMIN, Clients, Etcd, Failure, Outcome, RECOVERY_TIMEOUT, Redis, User, eventually},
+    clients::{ADMIN, Clients, Etcd, Failure, Outcome, RECOVERY_TIMEOUT, Redis, User, eventually, prefix_end},
     shape::{millis, pick},
-    trace::violation,
+    trace::{count, violation},
 };
 
 const GUEST: User = User("guest");
@@ -19,21 +31,110 @@ const KEY: &str = "revoked";
 /// Time for which one port of a node may lag behind another.
 const GRACE: Duration = millis(1000);
 
-#[derive(Clone, Copy, Debug)]
+/// The users who lose access while they read, in order.
+const SUSPECTS: [(User, Loss); 6] = [
+    (User("suspect0"), Loss::Role),
+    (User("suspect1"), Loss::Role),
+    (User("suspect2"), Loss::Secret),
+    (User("suspect3"), Loss::Role),
+    (User("suspect4"), Loss::Role),
+    (User("suspect5"), Loss::Role),
+];
+/// Number of reads after which a suspect moves to another node.
+const READS_PER_CONNECTION: usize = 10;
+
+/// Time for which a suspect watches its keys.
+const WATCH_TIME: Duration = millis(700);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
     Role,
     Secret,
     User,
 }
 
-pub(super) struct Revocation;
+/// The first client revokes rights and writes the secrets. The others read.
+#[derive(Default)]
+pub(super) struct Revocation {
+    /// The position of the suspect that loses access next.
+    round: AtomicUsize,
+}
+
+impl Revocation {
+    pub(super) fn new(clients: &Clients) -> Revocation {
+        for (user, _) in SUSPECTS {
+            let request = SetUserRequest {
+                password: clients.shape.has_passwords.then(|| user.secret()),
+                token: (!clients.shape.has_passwords).then(|| user.secret()),
+                ..with_roles(user, &[("write", &prefix(user)), ("backup", "")])
+            };
+            eventually("a user is added", || {
+                Ok(clients.block_on(clients.native(ADMIN, None).set_user(request.clone()))?)
+            });
+        }
+        Revocation::default()
+    }
+
+    fn revoke_each(&self, client: &mut Client) {
+        let clients = client.clients.clone();
+        let admin = clients.native(ADMIN, None);
+        // A thread that is held in a gap ends the pause, so the revocation tends to fall into that gap.
+        while client.think(16)
+            && let Some(&(user, loss)) = SUSPECTS.get(self.round.load(Relaxed))
+        {
+            let revoked = match loss {
+                Loss::Secret => clients.set_user(user, ("write", &prefix(user)), User("lost").secret()).is_ok(),
+                _ => clients.block_on(admin.set_user(with_roles(user, &[("write", "other/")]))).is_ok(),
+            };
+            if revoked && client.native(async |db| db.put(key(user), secret(user)).await).is_ok() {
+                count("secrets written");
+                self.round.fetch_add(1, Relaxed);
+            }
+        }
+    }
+}
 
 impl Workload for Revocation {
     fn clients(&self) -> usize {
-        0
+        4
     }
 
-    fn run(&self, _: &mut Client) {}
+    fn run(&self, client: &mut Client) {
+        if client.number == 0 {
+            return self.revoke_each(client);
+        }
+        while let Some(&(user, loss)) = SUSPECTS.get(self.round.load(Relaxed)) {
+            let clients = client.clients.clone();
+            let host = client.redis_host();
+            let mut read: Box<dyn FnMut(u8) -> String> = match client.number {
+                1 => {
+                    let db = clients.level(user, Some(host));
+                    Box::new(move |choice| read_native(&clients, &db, user, loss, choice))
+                }
+                2 if client.shape().has_etcd => match Etcd::connect(&clients, user, host) {
+                    Ok(etcd) => Box::new(move |choice| read_etcd(&etcd, user, choice)),
+                    Err(failure) => Box::new(move |_| failure.to_string()),
+                },
+                _ => match Redis::connect(&clients, user, host) {
+                    Ok(mut redis) => Box::new(move |choice| read_redis(&mut redis, user, loss, choice)),
+                    Err(failure) => Box::new(move |_| failure.to_string()),
+                },
+            };
+            for _ in 0..READS_PER_CONNECTION {
+                if !client.think(1) {
+                    return;
+                }
+                let choice = client.rng.u8(..);
+                let response = read(choice);
+                if response.contains(&secret(user)) {
+                    violation(format_args!("n{host} has shown {user:?} a secret ({loss:?}): {response:.300}"));
+                }
+                if SUSPECTS.get(self.round.load(Relaxed)).is_none_or(|(next, _)| *next != user) {
+                    break;
+                }
+            }
+        }
+    }
 
     fn check(&self, client: &mut Client) {
         let (clients, host) = (client.clients.clone(), client.redis_host());
@@ -75,4 +176,89 @@ fn revoke(clients: &Clients, loss: Loss) -> Result<()> {
             Ok(clients.block_on(clients.native(ADMIN, None).remove_user(GUEST.0))?)
         }
     }
+}
+
+fn prefix(user: User) -> String {
+    format!("{}/", user.0)
+}
+
+/// Returns the value that is written once a user has lost access.
+fn secret(user: User) -> String {
+    format!("hidden-from-{}", user.0)
+}
+
+fn key(user: User) -> String {
+    format!("{}/key", user.0)
+}
+
+/// Returns a request that replaces a user's roles, each a right and a prefix, and keeps its credentials.
+fn with_roles(user: User, roles: &[(&str, &str)]) -> SetUserRequest {
+    let role = |&(right, prefix): &(&str, &str)| UserRole { right: right.into(), prefix: prefix.to_owned().into() };
+    let roles = Some(UserRoles { roles: roles.iter().map(role).collect() });
+    SetUserRequest { name: user.0.to_owned(), roles, ..Default::default() }
+}
+
+fn shown(response: impl Debug) -> String {
+    format!("{response:?}")
+}
+
+/// Reads through the log only if a role is lost, because a log entry is not checked against the credentials.
+fn read_native(clients: &Clients, db: &Level, user: User, loss: Loss, choice: u8) -> String {
+    let key = key(user);
+    let watch = async { db.watch(KeyRange::key(&key)).await?.next().await.transpose() };
+    let backup = async {
+        let mut backup = clients.native(user, None).backup().await.ok()?;
+        while let Some(piece) = backup.next().await.ok()? {
+            if String::from_utf8_lossy(&piece).contains(&secret(user)) {
+                return Some(secret(user));
+            }
+        }
+        None
+    };
+    clients.block_on(async {
+        match choice % 8 {
+            0 => shown(db.get_with(ReadAt::Stale, &key).await),
+            1 => shown(db.prefix(prefix(user)).collect_all().await),
+            2 => shown(timeout(WATCH_TIME, watch).await),
+            3 if loss == Loss::Role => {
+                shown(db.transact(Transaction { then: vec![Step::get(&key)], ..Transaction::default() }).await)
+            }
+            // A backup keeps old values on the disk.
+            4 if !clients.shape.may_be_full() => shown(backup.await),
+            _ => shown(db.get(&key).await),
+        }
+    })
+}
+
+fn read_etcd(etcd: &Etcd, user: User, choice: u8) -> String {
+    let key = prefix(user).into();
+    let range_end = prefix_end(&prefix(user)).into();
+    let range = pb::RangeRequest { key, range_end, serializable: choice >= 128, ..Default::default() };
+    match choice % 3 {
+        0 => shown(etcd.range(range)),
+        1 => {
+            let success = vec![pb::RequestOp { request: Some(Request::RequestRange(range)) }];
+            shown(etcd.txn(pb::TxnRequest { success, ..Default::default() }))
+        }
+        _ => {
+            let request = pb::WatchCreateRequest { key: range.key, range_end: range.range_end, ..Default::default() };
+            let responses =
+                etcd.watch(request).map(|mut stream| [(); 2].map(|()| etcd.receive(&mut stream, WATCH_TIME)));
+            shown(responses)
+        }
+    }
+}
+
+/// Reads directly, in read-only procedures and, if a role is lost, on the executor.
+fn read_redis(redis: &mut Redis, user: User, loss: Loss, choice: u8) -> String {
+    let key = key(user);
+    let get = "return redis.call('GET', KEYS[1])";
+    let scan = format!("redis.call('KEYS', '{}*') {get}", prefix(user));
+    shown(match choice % 5 {
+        0 => redis.call(&["GET", &key]),
+        1 => redis.call(&["EVAL_RO", get, "1", &key]),
+        2 if loss == Loss::Role => redis.call(&["EVAL", get, "1", &key]),
+        3 if loss == Loss::Role => redis.call(&["EVAL", &scan, "1", &key]),
+        _ => redis.call(&["GETRANGE", &key, "0", "-1"]),
+    })
 }

@@ -20,7 +20,7 @@ use super::{
     kv::{RpcResult, to_status},
     quota::{WatchQuota, stopped},
 };
-use crate::{admin::to_status as operator_status, auth::AccessControl};
+use crate::{admin::to_status as operator_status, auth::AccessControl, internal::probes};
 
 /// Maximum number of concurrent backups. Each one retains the values at its revision.
 const BACKUPS_MAX: usize = 4;
@@ -56,7 +56,14 @@ impl MaintenanceService {
         let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
         let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(busy)?;
         let mut quota = WatchQuota::open(request.extensions()).map_err(to_status)?;
+        probes::BACKUP_AUTHORIZED.widen();
         let source = source.await.map_err(to_status)?;
+        // The snapshot may be newer than the gate's check. The role may have been revoked since, or a new node, which
+        // admits everyone, may have received its state.
+        let checked = caller.check_role(&UserRole::Backup);
+        if probes::BACKUP_ROLE_LOST.finds(checked.is_err()) {
+            checked.map_err(to_status)?;
+        }
         let is_stale = recorder.is_none();
         caller.audit().backup_started(is_stale);
         let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
@@ -74,13 +81,7 @@ impl StaleBackup for MaintenanceService {
     type BackupStream = BoxStream<pb::BackupResponse>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> RpcResult<Self::BackupStream> {
-        let caller = super::gate::caller(&request)?;
-        let source = async {
-            let source = self.node.stale_backup().await?;
-            // A new node admits everyone until its state arrives, which may have happened since the gate's check.
-            caller.check_role(&UserRole::Backup).map(|()| source)
-        };
-        self.stream(request, source, None).await
+        self.stream(request, self.node.stale_backup(), None).await
     }
 }
 
@@ -171,8 +172,9 @@ mod tests {
         client::{Client, ClientOptions},
         level::{
             MemoryKv,
+            auth::{UserChange, UserCommand, Users},
             machine::read_backup,
-            store::Kv,
+            store::{self, Answer, Call, Kv},
             wire::{Op, Txn},
         },
     };
@@ -203,6 +205,34 @@ mod tests {
             Ok(())
         });
         assert_eq!((summary.unwrap().keys, lengths), (3, vec![PIECE_BYTES; 3]));
+    }
+
+    /// A store that gets its first user just before a backup, so that clients without credentials lose access.
+    struct Revoking(MemoryKv);
+
+    impl store::Backend for Revoking {
+        async fn call(&self, call: Call) -> Result<Answer, Error> {
+            Kv::call(&self.0, call).await
+        }
+
+        async fn backup(&self) -> Result<Box<dyn SnapshotSource>, Error> {
+            let roles = Some(vec![UserRole::Admin]);
+            let change = UserChange { roles, has_certificate: Some(true), ..UserChange::default() };
+            Kv::users(&self.0).unwrap().administer(UserCommand::Set { name: "ada".to_owned(), change }).await?;
+            Kv::backup(&self.0).await
+        }
+
+        fn users(&self) -> Option<Arc<dyn Users>> {
+            Kv::users(&self.0)
+        }
+    }
+
+    #[tokio::test]
+    async fn backup_is_refused_if_access_is_lost_before_its_snapshot() {
+        let served = start_with(Arc::new(Revoking(MemoryKv::new())), ApiLimits::default()).await;
+        let client = Client::connect([&served.address], ClientOptions::default()).await.unwrap();
+        let refused = client.backup().await.map(drop).unwrap_err();
+        assert!(refused.to_string().contains("no credentials provided"), "{refused}");
     }
 
     #[tokio::test]

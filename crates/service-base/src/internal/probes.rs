@@ -11,6 +11,10 @@ coracle::storage::internal::simulator::declare_probes! {
     READ_ROLES_CHANGED: Recheck;
     /// A user has lost access to a native watch's range since it was last checked.
     WATCH_ROLES_CHANGED: Recheck;
+    /// A backup is authorized, and its snapshot is not taken yet.
+    BACKUP_AUTHORIZED: Gap;
+    /// A user has lost the backup role before its snapshot was taken.
+    BACKUP_ROLE_LOST: Recheck;
 
     /// A read's answer has exceeded its reservation, and the read has not run again.
     READ_EXCEEDS_CAP: Gap;
