@@ -43,8 +43,6 @@ coracle_storage::internal::simulator::declare_probes! {
     /// A snapshot or a rebuild has replaced the state during a snapshot, backup or hash.
     SNAPSHOT_STATE_REPLACED: Recheck;
 
-    /// A procedure's patch does not fit the value that it finds.
-    PATCH_DOES_NOT_FIT: Mark;
     /// A write replaces a row that a large delete has hidden.
     HIDDEN_ROW_OVERWRITTEN: Mark;
     /// Reclamation passes a row that was written after its range was hidden.

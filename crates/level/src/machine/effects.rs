@@ -67,7 +67,6 @@ impl LevelMachine {
             let patched =
                 transaction.get(&patch.key)?.and_then(|old| Some((patch.apply(&old.value)?, old.head.expiry)));
             let Some((value, expiry)) = patched else {
-                probes::PATCH_DOES_NOT_FIT.reach();
                 transaction.discard();
                 return Ok(Some(patch.key.clone()));
             };

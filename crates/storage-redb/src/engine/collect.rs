@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_storage::Result;
+use coracle_storage::{Result, internal::simulator::limit};
 
 use super::{Shared, deferral::Deferral, rewrite::MARGIN_BYTES};
 use crate::{
@@ -75,12 +75,12 @@ impl Shared {
         let references = &writer.usage.references;
         let garbage = values.bytes().saturating_sub(references.totals().values().sum());
         let is_routine = pass == Pass::Automatic && available.saturating_sub(reserve) >= garbage.max(reserve);
-        if garbage < self.pacing.garbage_bytes || (is_routine && garbage < values.bytes() / 2) {
+        if garbage < self.pacing.garbage_bytes || (is_routine && garbage < values.bytes() / limit(2, 16)) {
             return Ok(None);
         }
         let (percent_max, number_max) = match pass {
             Pass::Requested(number_max) => (REQUESTED_LIVE_PERCENT, number_max),
-            Pass::Automatic if is_routine => (ROUTINE_LIVE_PERCENT, u32::MAX),
+            Pass::Automatic if is_routine => (limit(ROUTINE_LIVE_PERCENT, LOW_SPACE_LIVE_PERCENT), u32::MAX),
             Pass::Automatic => (LOW_SPACE_LIVE_PERCENT, u32::MAX),
         };
         let (unsettled, mut sparse) = (references.unsettled(), Vec::new());
@@ -109,7 +109,7 @@ impl Shared {
         }
         let tables = references.tables_using(&victims);
         let walked: u64 = tables.iter().map(|name| writer.usage.table_bytes(name)).sum();
-        let gain_min = if is_routine { walked / WALK_DIVISOR } else { 0 };
+        let gain_min = if is_routine { limit(walked / WALK_DIVISOR, 0) } else { 0 };
         if gain < gain_min.max(self.pacing.garbage_bytes) {
             return Ok(None);
         }
