@@ -45,7 +45,7 @@ impl Workload for Journal {
             0 => self.upgrade(client),
             1 => {
                 while client.think(12) {
-                    let request = if client.rng.bool() { Request::Verify } else { restore() };
+                    let request = if client.rng.u8(..4) == 0 { restore() } else { Request::Verify };
                     let host = client.any_host();
                     self.send(&client.clients, host, &request).ok();
                 }
