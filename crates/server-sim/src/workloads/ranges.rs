@@ -35,8 +35,9 @@ impl Workload for Ranges {
 
     fn run(&self, client: &mut Client) {
         let mut model = Model::new(client.rng.fork());
-        while client.think(3) {
-            if let Err(Failure::Unknown(_)) = client.etcd(|etcd| model.step(etcd)) {
+        while client.think(2) {
+            let is_burst = client.is_in_burst;
+            if let Err(Failure::Unknown(_)) = client.etcd(|etcd| model.step(etcd, is_burst)) {
                 // The keys are no longer known.
                 model = Model::new(client.rng.fork());
             }
@@ -66,16 +67,19 @@ impl Model {
         Model { prefix: format!("ranges/{}/", rng.u64(..)), keys: BTreeMap::new(), rng }
     }
 
-    fn step(&mut self, etcd: &Etcd) -> Outcome<()> {
-        match self.rng.u8(..10) {
-            0..=3 if !self.keys.is_empty() => self.delete(etcd),
-            0..=5 => self.put(etcd),
+    /// A burst precedes each fault. It mostly deletes, because a delete only looks safe to repeat.
+    fn step(&mut self, etcd: &Etcd, is_burst: bool) -> Outcome<()> {
+        let delete_percent = if is_burst { 70 } else { 10 };
+        match self.rng.u8(..100) {
+            choice if choice < delete_percent && !self.keys.is_empty() => self.delete(etcd),
+            choice if choice % 2 == 0 => self.put(etcd),
             _ => self.put_or_delete(etcd),
         }?;
         count("ranges checked");
         match self.rng.u8(..12) {
+            _ if is_burst => Ok(()),
             0 => self.read_json(etcd),
-            1..=4 => self.read_sorted(etcd),
+            1..=5 => self.read_sorted(etcd),
             _ => Ok(()),
         }
     }

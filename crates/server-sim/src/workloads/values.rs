@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::{Range, RangeInclusive},
+    thread,
     time::Duration,
 };
 
@@ -18,13 +19,17 @@ use tokio::time::sleep;
 
 use super::{Client, Workload, label, padded};
 use crate::{
-    clients::{Failure, Outcome, eventually},
+    clients::{ADMIN, Failure, Outcome, eventually},
+    node::grpc_address,
+    os,
     shape::{Shape, pick, up_to},
     trace::{count, note, violation},
 };
 
 const PREFIX: &str = "values/";
 const WRITERS: usize = 2;
+/// The first keys are overwritten most often.
+const HOT_KEYS: usize = 8;
 /// Most are large enough for the value log.
 const SIZES: [usize; 12] = [0, 0, 0, 200, 950, 1100, 1100, 1100, 2000, 2000, 4000, 9000];
 
@@ -71,10 +76,13 @@ fn key(number: usize) -> String {
 
 impl Workload for Values {
     fn clients(&self) -> usize {
-        WRITERS + 1
+        WRITERS + 2
     }
 
     fn run(&self, client: &mut Client) {
+        if client.number > WRITERS {
+            return defragment(client);
+        }
         while client.think(3) {
             // A value that the collector is moving may belong to any key, so a burst overwrites many.
             let len = pick(&mut client.rng, if client.is_in_burst { &[15, 30] } else { &[1, 1, 5, 15, 30] });
@@ -85,9 +93,11 @@ impl Workload for Values {
                     let method = pick(&mut client.rng, &[Method::Scan, Method::Snapshot, Method::Pin, Method::History]);
                     self.read(client, keys, method)
                 }
-                0 | 1 => self.delete(client, keys),
-                2 if client.shape().has_etcd => self.compact(client),
-                _ => self.put(client, keys),
+                0 => self.delete(client, keys),
+                1 | 2 if client.shape().has_etcd && !client.is_in_burst => self.compact(client),
+                // One lasting value among short-lived ones leaves a segment that is worth collecting.
+                3..=7 if !client.is_in_burst => self.put(client, (0..HOT_KEYS).chain([first.max(HOT_KEYS)])),
+                step => self.put(client, keys.step_by(1 + usize::from(step % 2))),
             };
             if outcome.is_err_and(|failure| failure.to_string().contains("quota")) {
                 count("writes beyond the quota");
@@ -119,6 +129,20 @@ impl Workload for Values {
     }
 }
 
+/// Makes a node collect its value log and copy its file now and then, which it rarely does by itself within a seed.
+fn defragment(client: &mut Client) {
+    loop {
+        thread::sleep(up_to(&mut client.rng, client.clients.shape.duration / 2));
+        if client.shape().is_steady || os::now() >= client.pace.end {
+            return;
+        }
+        let host = client.any_host();
+        let admin = client.clients.native(ADMIN, Some(host));
+        let outcome = client.clients.block_on(admin.defragment(&grpc_address(host).to_string()));
+        note(format_args!("defragmented n{host}: {outcome:?}"));
+    }
+}
+
 impl Writes {
     /// Returns whether the key may have had a label at one of the revisions.
     fn explain(&self, label: &Option<String>, revisions: &RangeInclusive<u64>) -> bool {
@@ -136,12 +160,12 @@ impl Values {
         Values { keys, record: Mutex::default() }
     }
 
-    /// Writes some of the keys in one batch. The others keep their value log segments partly alive.
-    fn put(&self, client: &mut Client, keys: Range<usize>) -> Outcome<()> {
+    /// Writes the keys in one batch.
+    fn put(&self, client: &mut Client, keys: impl Iterator<Item = usize>) -> Outcome<()> {
         let serial = client.rng.u32(..);
         let mut batch = WriteBatch::new();
         let mut labels = Vec::new();
-        for number in keys.step_by(client.rng.usize(1..4)) {
+        for number in keys {
             let label = format!("{number}.{serial}");
             batch.put(key(number), padded(&label, pick(&mut client.rng, &SIZES)));
             labels.push((number, Some(label)));
