@@ -417,8 +417,8 @@ pub(crate) fn pin_to_core(number: usize) {
     unsafe {
         let (mut allowed, mut chosen): (libc::cpu_set_t, libc::cpu_set_t) = std::mem::zeroed();
         libc::sched_getaffinity(0, size_of_val(&allowed), &raw mut allowed);
-        let cores = (0..libc::CPU_SETSIZE as usize).filter(|core| libc::CPU_ISSET(*core, &allowed));
-        if let Some(core) = cores.cycle().nth(number) {
+        let mut cores = (0..libc::CPU_SETSIZE as usize).filter(|core| libc::CPU_ISSET(*core, &allowed));
+        if let Some(core) = cores.nth(number % libc::CPU_COUNT(&allowed).max(1) as usize) {
             libc::CPU_SET(core, &mut chosen);
             libc::sched_setaffinity(0, size_of_val(&chosen), &raw const chosen);
         }
