@@ -53,9 +53,9 @@ enum Stage {
     Rounds,
     /// The model checker, for a tenth of the time
     Model,
-    /// The server simulator, for a tenth of the time
+    /// The server simulator, for a tenth of the time and until it has reached every probe
     ServerSim,
-    /// The Raft simulator, for the remaining time
+    /// The Raft simulator, for the remaining time, and for at least 5,000 seeds per hour of --minutes
     Sim,
     /// The core's deliberate bugs (not timed)
     CoreBugs,
@@ -144,6 +144,11 @@ const SCOPE_SECONDS_MIN: u64 = 40;
 const FIRST_SEEDS: u64 = 50;
 /// Maximum number of seeds in a call, so that there is a sign of progress every minute.
 const SEEDS_MAX: u64 = 200;
+/// Minimum number of Raft simulator seeds per hour of `--minutes`, however slow the machine is. They almost certainly
+/// find a bug that fails one seed in 700.
+const SEEDS_PER_HOUR_MIN: u64 = 5000;
+/// Number of server simulator seeds that must together reach every probe.
+const PROBE_SEEDS_MAX: &str = "3000";
 
 /// Name of a test binary in the list of suites, and the package and target with which cargo runs it.
 type Binary = (&'static str, &'static str);
@@ -419,20 +424,22 @@ impl Soak {
         Ok(format!("{} of {} model scopes: {}", checked.len(), scopes.len(), checked.join(", ")))
     }
 
-    /// Runs the server simulator with new seeds.
+    /// Runs the server simulator with new seeds in all profiles.
     fn simulate_servers(&mut self) -> Result<String> {
         let simulator = self.untimed(|| build_binary("coracle-server-sim", "coracle-server-sim", "server-sim"))?;
         let minutes = (self.whole / 10).as_secs() / 60;
         let arguments = ["--minutes", &minutes.to_string(), "--from", &(now().as_secs() * 1000).to_string()];
-        step("server simulator", builder(simulator).args(arguments))?;
-        Ok(format!("{minutes} minutes of simulated servers"))
+        let coverage = ["--all-profiles", "--reach-probes-within", PROBE_SEEDS_MAX];
+        step("server simulator", builder(simulator).args(arguments).args(coverage))?;
+        Ok(format!("at least {minutes} minutes of simulated servers, which reached every probe"))
     }
 
     /// Runs the simulator until the end, with seeds that no earlier call has used.
     fn simulate(&self) -> Result<String> {
         let jobs = thread::available_parallelism().map_or(2, NonZero::get).min(256).to_string();
         let first = now().as_secs() * 1000;
-        let (mut next, mut seeds) = (first, FIRST_SEEDS);
+        let mut next = first;
+        let mut seeds = FIRST_SEEDS;
         while seeds > 0 {
             self.announce(&format!("{seeds} simulated clusters from seed {next}"));
             let begin = Instant::now();
@@ -445,10 +452,17 @@ impl Soak {
             }
             next += seeds;
             let left = self.whole.saturating_sub(self.start.elapsed()).as_secs_f64();
-            seeds = ((left * seeds as f64 / begin.elapsed().as_secs_f64()) as u64).min(SEEDS_MAX);
+            let fitting = (left * seeds as f64 / begin.elapsed().as_secs_f64()) as u64;
+            seeds = next_seeds(self.whole, next - first, fitting);
         }
         Ok(format!("{} simulated clusters", next - first))
     }
+}
+
+/// Returns the number of seeds for the Raft simulator's next call, if `fitting` more would use up the time.
+fn next_seeds(whole: Duration, done: u64, fitting: u64) -> u64 {
+    let required = SEEDS_PER_HOUR_MIN * whole.as_secs() / 3600;
+    fitting.max(required.saturating_sub(done)).min(SEEDS_MAX)
 }
 
 fn has_history() -> bool {
@@ -507,6 +521,15 @@ mod tests {
     #[test]
     fn selected_stages_run_in_their_usual_order() {
         assert_eq!(attempt(&[Stage::Sim, Stage::Model], &[Stage::Kills]), (vec![Stage::Model, Stage::Sim], None));
+    }
+
+    #[test]
+    fn default_soak_runs_5000_seeds_even_without_time() {
+        let hour = Duration::from_secs(3600);
+        assert_eq!(next_seeds(hour, FIRST_SEEDS, 0), SEEDS_MAX);
+        assert_eq!(next_seeds(hour, 4990, 0), 10);
+        assert_eq!(next_seeds(hour, 5000, 0), 0);
+        assert_eq!(next_seeds(hour, 5000, 70), 70);
     }
 
     #[test]
