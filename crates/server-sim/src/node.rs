@@ -60,7 +60,11 @@ pub(crate) struct Control {
 }
 
 pub(crate) fn main(arguments: &Arguments, control: &Arc<Control>) {
-    let runtime = runtime::Builder::new_multi_thread().worker_threads(2).thread_name("runtime").enable_all().build();
+    let runtime = runtime::Builder::new_multi_thread()
+        .worker_threads(arguments.shape.worker_threads)
+        .thread_name("runtime")
+        .enable_all()
+        .build();
     let served = runtime
         .as_ref()
         .map_err(ToString::to_string)
@@ -103,6 +107,7 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded }: &Argum
         .address(&addresses[host])
         // Procedures take a longer way if the leader has no Redis port.
         .leader_priority((shape.prefers_leader_without_redis && shape.without_redis == Some(*host)).into())
+        .heartbeat_interval(shape.heartbeat_interval)
         .storage(shape.store(*host).url(&disk.join(DATA)))
         .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
         .options(|options| {

@@ -62,6 +62,9 @@ pub(crate) struct Shape {
     pub(crate) think_time: Duration,
     /// The longest time for which a fault lasts, or a node is down.
     pub(crate) outage_max: Duration,
+    pub(crate) heartbeat_interval: Duration,
+    /// The size of each process's tokio runtime.
+    pub(crate) worker_threads: usize,
     /// The share of the product's gaps in which threads are held.
     pub(crate) held_gaps_percent: u8,
     /// The longest time for which a thread is held in a gap, beyond a few round trips.
@@ -124,14 +127,17 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 impl Shape {
     pub(crate) fn new(rng: &mut Rng, profile: Profile) -> Shape {
         let (nodes, has_slow_links) = (pick(rng, &[3, 3, 3, 4, 5]), profile == Profile::SlowLinks);
-        let (think_time, has_small_limits) =
-            (millis(pick(rng, &[100, 300, 600])), rng.u8(..5) > 0 || profile == Profile::TinyDisks);
+        let think_time = millis(pick(rng, &[100, 100, 300]));
+        let has_small_limits = rng.u8(..5) > 0 || profile == Profile::TinyDisks;
         let shape = Shape {
             profile,
             nodes,
             duration: Duration::from_secs(5) + think_time * 20,
             think_time,
-            outage_max: Duration::from_secs(pick(rng, &[1, 4, 4, 4, 30])),
+            outage_max: Duration::from_secs(pick(rng, &[1, 1, 1, 4, 4, 4, 4, 30])),
+            // Heartbeats and idle workers cause most thread switches, so the cheap choices are the usual ones.
+            heartbeat_interval: millis(pick(rng, &[100, 200, 200, 200])),
+            worker_threads: pick(rng, &[1, 1, 1, 2]),
             held_gaps_percent: pick(rng, &[0, 20, 50, 100]),
             hold_max: millis(pick(rng, &[50, 500, 500, 3000])),
             client_timeout: Duration::from_secs(pick(rng, &[5, 45])),
@@ -196,6 +202,7 @@ impl Shape {
         Shape {
             is_steady,
             held_gaps_percent: 0,
+            heartbeat_interval: millis(100),
             ends_with_restarts,
             prefers_leader_without_redis,
             quota_bytes,
