@@ -94,6 +94,7 @@ impl SnapshotWorker {
     /// Deletes the stored snapshots, unless there is a newer one than `content`.
     fn prune(&mut self, content: u64) -> Completion {
         let is_outdated = |latest: Option<SnapshotMeta>| latest.is_some_and(|latest| latest.content == content);
+        let _no_commit = self.streams.store_lock.lock();
         match self.store.latest().and_then(|latest| if is_outdated(latest) { self.store.keep_only(0) } else { Ok(()) })
         {
             Ok(()) => Completion::SnapshotRead { peer: PRUNE_PEER, content, offset: 0, data: None },

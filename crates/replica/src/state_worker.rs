@@ -216,7 +216,7 @@ fn delete_older_snapshots(
     streams: &SnapshotStreams,
     applied: Index,
 ) -> Result<(), StorageError> {
-    // A commit deletes older snapshots itself, and waiting for its syncs could stall the event loop.
+    // Waiting for a commit's syncs could stall the event loop, and the next cleanup makes up for this one.
     let Some(_no_commit) = streams.store_lock.try_lock() else { return Ok(()) };
     match store.latest()? {
         Some(latest) if latest.last_included_index <= applied => {
@@ -296,7 +296,9 @@ impl SnapshotWrite {
                 self.meta = latest;
             }
             latest => {
+                let no_cleanup = self.streams.store_lock.lock();
                 writer.commit(&self.meta)?;
+                drop(no_cleanup);
                 // The previous snapshot normally stays for transfers in progress, but they would now be faster with the
                 // new one.
                 if latest.is_some_and(|latest| latest.size > OVERSIZED_BYTES && latest.size / 2 > self.meta.size) {

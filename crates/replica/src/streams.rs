@@ -41,7 +41,7 @@ pub struct SnapshotStreams {
     /// Content ID of the last snapshot that was taken without a file, even if it is no longer pinned.
     measured: Arc<Mutex<Option<u64>>>,
     receiver: Option<Arc<dyn SnapshotReceiver>>,
-    /// Locked while a received snapshot is committed, and while older ones are deleted. A store can only delete all
+    /// Locked while a snapshot is committed, and while older ones are deleted. A store can only delete all
     /// snapshots but one, which would include a snapshot that has arrived since that one was chosen.
     pub(crate) store_lock: Arc<Mutex<()>>,
 }
