@@ -11,6 +11,7 @@ use coracle_kv::{
     store::{ChangeStream, WatchSpec},
 };
 use futures_util::StreamExt;
+use parking_lot::MutexGuard;
 use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},
@@ -133,27 +134,29 @@ impl Hub {
         self.stop_if_unused(source);
     }
 
-    fn stop_if_unused(&self, source: Source) {
-        // Polling the mirror takes its lock, which comes first.
-        self.mirror.poll_watch();
-        let mut state = self.state.lock();
-        // Decide under the lock, because a subscriber or a new setting may have just found the feed running.
-        let has_channels = self.mirror.known_setting().is_some_and(Classes::has_channels);
-        let serves_catch_alls = source == Source::Events && has_channels && !state.catch_alls.is_empty();
+    pub(super) fn stop_if_unused(&self, source: Source) {
+        let (mut state, serves_catch_alls) = self.lock_feed(source);
         if state.feed(source).connections.is_empty() && !serves_catch_alls {
             state.feed(source).stop();
         }
     }
 
-    /// Returns whether patterns such as `*` must receive events. That is the case only once events have been
-    /// configured, because Redis sends none by default.
-    fn serves_catch_alls(&self) -> bool {
-        self.mirror.setting().is_some_and(Classes::has_channels) && !self.state.lock().catch_alls.is_empty()
+    /// Locks the state, and returns whether patterns such as `*` depend on a feed. They do only once events have been
+    /// configured, because Redis sends none by default. The answer holds only under the lock, because a new subscriber
+    /// or setting relies on a feed that it finds running.
+    fn lock_feed(&self, source: Source) -> (MutexGuard<'_, State>, bool) {
+        // Polling the mirror takes its lock, which comes first.
+        self.mirror.poll_watch();
+        let state = self.state.lock();
+        let has_channels = self.mirror.known_setting().is_some_and(Classes::has_channels);
+        let serves_catch_alls = source == Source::Events && has_channels && !state.catch_alls.is_empty();
+        (state, serves_catch_alls)
     }
 
     /// Starts or stops the events for patterns such as `*`.
     pub(super) async fn update_catch_alls(self: &Arc<Hub>) -> Result<(), Error> {
-        if self.serves_catch_alls() {
+        let (_, serves_catch_alls) = self.lock_feed(Source::Events);
+        if serves_catch_alls {
             self.start(Source::Events, |_| {}).await?;
         }
         self.stop_if_unused(Source::Events);
@@ -191,8 +194,7 @@ impl Hub {
             }
             probes::FEED_BROKEN.reach();
             let Some(hub) = hub.upgrade().filter(|_| !probes::BROKEN_FEED_KEPT.is_on()) else { return };
-            let closes_catch_alls = source == Source::Events && hub.serves_catch_alls();
-            let mut state = hub.state.lock();
+            let (mut state, closes_catch_alls) = hub.lock_feed(source);
             state.feed(source).stop();
             if closes_catch_alls {
                 state.catch_alls.values().for_each(Sender::close);

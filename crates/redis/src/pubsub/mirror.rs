@@ -143,7 +143,8 @@ impl Mirror {
 impl Hub {
     /// Keeps the mirror current until the store closes.
     pub(super) async fn follow(self: Arc<Hub>) {
-        let (mut backoff, mut setting) = (Backoff::new(PAUSES.0, PAUSES.1), None);
+        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+        let mut setting_changes = self.mirror.setting_revision.subscribe();
         loop {
             match self.load_mirror().await {
                 Ok(()) | Err(Error::Compacted { .. }) => backoff = Backoff::new(PAUSES.0, PAUSES.1),
@@ -156,8 +157,8 @@ impl Hub {
                 while self.apply_next_row() {
                     cpu::spend(ROW_COST).await;
                 }
-                if setting != self.mirror.setting() {
-                    setting = self.mirror.setting();
+                // Comparing values would miss a change that another thread has acted on, and that was then undone.
+                if setting_changes.borrow_and_update().has_changed() {
                     self.apply_setting().await;
                 }
             }
@@ -230,14 +231,13 @@ mod tests {
     use std::thread;
 
     use coracle_level::MemoryKv;
-    use futures_util::FutureExt;
 
     use super::*;
     use crate::{
         Options,
         access::Access,
         node::Node,
-        pubsub::{Mailbox, Topic},
+        pubsub::{Mailbox, Topic, feed::Source},
     };
 
     #[tokio::test]
@@ -252,7 +252,7 @@ mod tests {
             hub.mirror.wakeups.clone().wake();
             thread::scope(|scope| {
                 let _state = hub.state.lock();
-                scope.spawn(|| hub.update_catch_alls().now_or_never());
+                scope.spawn(|| hub.stop_if_unused(Source::Events));
                 while hub.mirror.handled.load(Ordering::Acquire) < round {
                     thread::yield_now();
                 }
@@ -261,5 +261,27 @@ mod tests {
             });
             assert!(hub.state.lock().events.is_running());
         }
+    }
+
+    #[tokio::test]
+    async fn events_resume_after_the_setting_is_cleared_and_restored_at_once() {
+        let hub = Node::new(Arc::new(MemoryKv::new()), Options::default()).services.hub.clone();
+        tokio::spawn(hub.clone().run());
+        let events_run = async || {
+            while !hub.state.lock().events.is_running() {
+                tokio::task::yield_now().await;
+            }
+        };
+        let mut mailbox = Mailbox::new(hub.clone(), 1);
+        mailbox.subscribe(&Access::default(), Topic::Pattern("*".into())).await.unwrap();
+        hub.db.put(rows::SETTING, "KEA").await.unwrap();
+        timeout(Duration::from_secs(60), events_run()).await.unwrap();
+
+        hub.mirror.store_setting(None, Revision(100));
+        hub.stop_if_unused(Source::Events);
+        assert!(!hub.state.lock().events.is_running());
+        hub.mirror.store_setting(Some(&Bytes::from("KEA")), Revision(101));
+        hub.mirror.wakeups.clone().wake();
+        timeout(Duration::from_secs(60), events_run()).await.unwrap();
     }
 }
