@@ -38,7 +38,7 @@ coracle_kv::internal::simulator::declare_probes! {
 
     /// A read-only procedure has the roles of a limited user, and has not run.
     QUERY_AUTHORIZED: Gap;
-    /// A user's roles have changed while its read-only procedure waited or ran.
+    /// A user has lost a role while its read-only procedure waited or ran.
     QUERY_ROLES_CHANGED: Recheck;
     /// A read-only procedure has validated one of several reads, and not yet the rest.
     QUERY_VALIDATING: Gap;

@@ -369,9 +369,10 @@ impl Executor {
             (_, None) => Vec::new(),
             // A procedure without writes is serialized at the revision that it read.
             (_, Some(_)) if changes.writes.is_empty() => {
-                let checked = self.runner.check_reads(job, &changes);
-                if probes::PINNED_READS_DENIED.finds(checked.is_err()) {
-                    return Ok(Draft::without_effects(checked.and(outcome)));
+                if let Err(denied) = self.runner.authorize_reads(job, &changes)
+                    && probes::PINNED_READS_DENIED.finds(true)
+                {
+                    return Ok(Draft::without_effects(Err(denied)));
                 }
                 changes.expected.clear();
                 Vec::new()

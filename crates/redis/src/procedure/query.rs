@@ -46,8 +46,12 @@ pub(super) async fn run(
     invocation.roles = user.as_ref().map(|user| user.roles.clone());
     let outcome = run_with_roles(caller, state, at, invocation).await?;
     // The store publishes user changes before later key changes, so this check must follow the reads.
-    if probes::QUERY_ROLES_CHANGED.finds(caller.access.limited_user()? != user) {
-        return Err(Error::Unavailable("permissions changed during the request; retry it".to_owned()));
+    let has_lost_roles = caller
+        .access
+        .limited_user()?
+        .is_some_and(|now| user.is_none_or(|before| !before.roles.iter().all(|role| now.roles.contains(role))));
+    if probes::QUERY_ROLES_CHANGED.finds(has_lost_roles) {
+        return Err(Error::Conflict);
     }
     Ok(outcome)
 }

@@ -97,7 +97,7 @@ impl Runner {
 
     /// Checks a procedure's reads against its user's current roles, which may be narrower than when it was queued. The
     /// store does this only for the reads that an entry depends on.
-    pub(super) fn check_reads(&self, job: &Job, changes: &Changes) -> Result<()> {
+    pub(super) fn authorize_reads(&self, job: &Job, changes: &Changes) -> Result<()> {
         let table = self.kv().users().map(|users| users.table()).unwrap_or_default();
         // The store rejects a removed user's entry.
         let Some(user) = table.values().find(|user| user.id == job.author) else { return Ok(()) };

@@ -398,7 +398,7 @@ async fn run_during_revocation(command: &str, script: &str) -> String {
 async fn read_only_script_returns_nothing_that_was_written_after_its_role_was_revoked() {
     let script = "for n = 1, 5000 do redis.call('exists', 'a:' .. n) end return redis.call('get', 'a:1')";
     let reply = run_during_revocation("EVAL_RO", script).await;
-    assert!(reply.contains("permissions changed during the request"), "{reply}");
+    assert!(reply.starts_with("-TRYAGAIN "), "{reply}");
 }
 
 #[tokio::test]

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use crate::internal::probes;
 use coracle::{
     Node, NodeRole,
     core::Index,
@@ -16,6 +15,8 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
 };
+
+use crate::internal::probes;
 
 /// Time after startup for which a node looks for a leader before it relies on its own log.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
