@@ -34,7 +34,8 @@ pub(crate) fn fetch(package: &str) -> Result<PathBuf> {
 /// Returns an error if this system has no apt or no Debian keyring, or if the package cannot be downloaded.
 pub(crate) fn fetch_from(release: &str, package: &str) -> Result<PathBuf> {
     cached(&format!("{package}-{release}"), |folder| {
-        let (state, archives) = (folder.join("apt"), folder.join("archives"));
+        let state = folder.join("apt");
+        let archives = folder.join("archives");
         let mut options = separate_lists(&state)?;
         let sources = state.join("sources.list");
         fs::write(&sources, format!("deb [signed-by={KEYRING}] {MIRROR} {release} main\n"))?;
@@ -247,7 +248,8 @@ mod tests {
     #[test]
     fn link_to_a_program_of_an_installed_package_is_found() {
         let base = env::temp_dir().join(format!("coracle-linked-{}", std::process::id()));
-        let (folder, system) = (base.join("package"), base.join("system"));
+        let folder = base.join("package");
+        let system = base.join("system");
         for (root, files) in [(&folder, &["both"][..]), (&system, &["both", "installed"])] {
             fs::create_dir_all(root.join("usr/bin")).unwrap();
             for file in files {

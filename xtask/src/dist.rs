@@ -50,7 +50,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let version = printed.trim().strip_prefix("coracle ");
     let version = version.with_context(|| format!("{} is not a coracle binary", binary.display()))?;
 
-    let (output, staging) = (root().join("target/artifacts"), root().join("target/artifacts-staging"));
+    let output = root().join("target/artifacts");
+    let staging = root().join("target/artifacts-staging");
     for folder in [&output, &staging] {
         remove_dir(folder)?;
         fs::create_dir_all(folder)?;

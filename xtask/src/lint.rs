@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn type_errors_in_imported_files_are_ignored() {
-        let (new, general) = ("new.js(1,2): error TS2322: wrong", "error TS5023: Unknown compiler option");
+        let new = "new.js(1,2): error TS2322: wrong";
+        let general = "error TS5023: Unknown compiler option";
         let report = format!("old.js(3,4): error TS2339: missing\n  details\n{new}\n{general}\n");
         assert_eq!(tsc_errors(&report, &["new.js"]), [new, general]);
     }

@@ -206,7 +206,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 
 /// Runs the selected stages and prints a summary. A failure does not stop the run, which is usually unattended.
 fn run_stages(options: &Options, mut run: impl FnMut(Stage) -> Result<String>) -> Result<()> {
-    let (mut summary, mut failures) = (Vec::new(), Vec::new());
+    let mut summary = Vec::new();
+    let mut failures = Vec::new();
     let is_selected = |stage: &Stage| options.only.is_empty() || options.only.contains(stage);
     for stage in Stage::value_variants().iter().copied().filter(is_selected) {
         let start = Instant::now();
@@ -308,7 +309,8 @@ impl Soak {
     /// Kills random nodes of one cluster after the other. Other work on the machine would make their pauses longer.
     fn kill_nodes(&mut self) -> Result<String> {
         let seconds = (self.whole / 6 / KILLED_CLUSTERS).as_secs();
-        let (filter, numbers) = (format!("{KILLS}::"), [("CORACLE_RESILIENCE_SECONDS", seconds)]);
+        let filter = format!("{KILLS}::");
+        let numbers = [("CORACLE_RESILIENCE_SECONDS", seconds)];
         let tests = self.run_tests(PROCESSES, &filter, &numbers, &["--test-threads=1"])?;
         Ok(format!("{tests} clusters under random kills, for {seconds} s each"))
     }

@@ -72,7 +72,8 @@ impl Client {
                     Ok(()) => return Ok(()),
                     Err(DiscoveryError { permanent: Some(error), .. }) => return Err(error),
                     Err(DiscoveryError { endpoint, failure: Failure::Error(error), .. }) if is_denied(&error) => {
-                        let (endpoint, reason) = (endpoint.address.clone(), error.to_string());
+                        let endpoint = endpoint.address.clone();
+                        let reason = error.to_string();
                         return Err(ConnectError::Denied { endpoint, reason });
                     }
                     Err(_) => time::sleep(backoff.next_pause()).await,

@@ -53,7 +53,9 @@ impl store::Backend for Client {
 impl Client {
     /// Sends a call to a node that can serve it, with retries.
     async fn send(&self, call: Call) -> Result<Answer> {
-        let (kind, at, hold) = (request_kind(&call), call.read_at(), call.hold());
+        let kind = request_kind(&call);
+        let at = call.read_at();
+        let hold = call.hold();
         if hold.is_some() {
             self.inner.leases.lock().check_room(Instant::now())?;
         }
@@ -125,7 +127,8 @@ impl Client {
         let node = self.inner.leases.lock().renew(revision, Instant::now());
         // Not one of this client's snapshots, so it can only be a pin, which every node has.
         let Some(node) = node else { return self.inner.call(kind, Target::Leader, attempt).await };
-        let (begun, mut backoff) = (Instant::now(), backoff());
+        let begun = Instant::now();
+        let mut backoff = backoff();
         for _ in 0..SNAPSHOT_ATTEMPTS {
             let left = self.inner.options.deadline.saturating_sub(begun.elapsed());
             if left.is_zero() {

@@ -147,7 +147,9 @@ async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch
     // A node only has the changes since it started, and others may have been running longer.
     let compacted = Mutex::new(Vec::new());
     let opened = client.call(RequestKind::Read, Target::Any, |node| {
-        let (client, request, compacted) = (&client, request.clone(), &compacted);
+        let client = &client;
+        let request = request.clone();
+        let compacted = &compacted;
         async move {
             let messages = node.watch(request).await?;
             let mut watch = OpenWatch { messages, node, entries: Vec::new().into_iter(), partial: Vec::new() };

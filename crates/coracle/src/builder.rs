@@ -105,7 +105,9 @@ impl Builder {
             None => runtime.enter(async { open_transport(binds, &process.transport_options) }).await?,
         };
         let kv = settings.kv.resolve(settings.start.command_timeout);
-        let (group, limits, mut start) = (options.group, kv.limits.clone(), settings.start);
+        let group = options.group;
+        let limits = kv.limits.clone();
+        let mut start = settings.start;
         let mode = options.founding.clone();
         let (store, machine, new_store, start) = blocking(move || {
             let (store, new_store) = match process.store {

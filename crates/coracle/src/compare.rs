@@ -33,10 +33,12 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Drives a node's part in replica comparisons until the node stops.
 pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
-    let (started, mut changes) = (Instant::now(), feed.subscribe());
+    let started = Instant::now();
+    let mut changes = feed.subscribe();
     let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
     let mut room = RoomRequest::new(feed.clone());
-    let (mut changed_at, mut has_warned) = (started, false);
+    let mut changed_at = started;
+    let mut has_warned = false;
     // An alarm raised before startup is logged again.
     let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
     loop {
@@ -103,7 +105,8 @@ async fn hash_piece(feed: ComparisonFeed, pace: Pace) {
 
 /// Logs a verdict. A difference in order is normal for many state machines, so it causes only one warning.
 fn log(comparison: &Comparison, has_warned: &mut bool) {
-    let (revision, verdict) = (comparison.revision.0, comparison.verdict.name());
+    let revision = comparison.revision.0;
+    let verdict = comparison.verdict.name();
     let suspects: Vec<String> = comparison.suspects.iter().map(|id| NodeId(*id).to_string()).collect();
     if !suspects.is_empty() {
         let nodes = suspects.join(",");

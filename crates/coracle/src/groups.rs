@@ -307,9 +307,14 @@ impl GroupBuilder {
         problems.finish()?;
         let kv = settings.kv.resolve(settings.start.command_timeout);
         let _reservation = process.groups.reserve(options.group)?;
-        let (store, group, limits) = (process.groups.store()?, options.group, kv.limits.clone());
-        let (id, custom, mut start) = (process.id(), settings.machine, settings.start);
-        let (mode, volume) = (options.founding.clone(), process.volume.clone());
+        let store = process.groups.store()?;
+        let group = options.group;
+        let limits = kv.limits.clone();
+        let id = process.id();
+        let custom = settings.machine;
+        let mut start = settings.start;
+        let mode = options.founding.clone();
+        let volume = process.volume.clone();
         let turn = process.opening.acquire().await;
         let (Machine { machine, changes, .. }, space, start) = blocking(move || {
             let machine = Machine::open(custom, &*store, group, limits, &mode, &mut start)?.on_node(id);

@@ -85,7 +85,10 @@ impl LocalKv {
     pub fn new(node: Node, limits: Limits, session_limits: SessionLimits) -> LocalKv {
         let pinned = Arc::new(PinnedRevisions::new(node.clone()));
         let has_updates = Arc::default();
-        let (changes, backups, users, user) = (None, None, None, UserId::PROGRAM);
+        let changes = None;
+        let backups = None;
+        let users = None;
+        let user = UserId::PROGRAM;
         let awaited_since = Arc::default();
         LocalKv {
             compatible_key_bytes_max: compatible_key_bytes_max(&node.status().engine),
@@ -347,7 +350,8 @@ impl Backend for LocalKv {
                 "watches are disabled; enable them with LocalKv::with_changes".to_owned(),
             ));
         };
-        let (node, kv) = (self.node.clone(), Arc::new(self.clone()));
+        let node = self.node.clone();
+        let kv = Arc::new(self.clone());
         let open = move |spec| {
             let node = node.clone();
             changes.watch_with_leader(spec, move || node.raft_status().leader.is_some())

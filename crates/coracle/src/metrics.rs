@@ -54,7 +54,9 @@ impl Metric {
 impl Node {
     /// Returns the node's metrics. Latency measurement starts with the first call.
     pub fn metrics(&self) -> Metrics {
-        let (status, measured, peers) = (self.status(), self.measurements(), self.peers());
+        let status = self.status();
+        let measured = self.measurements();
+        let peers = self.peers();
         let mut metrics = vec![info(&status), members(&status), certificate(self.certificate_expiry())];
         metrics.extend(state(&status));
         metrics.extend(self.space_metrics());

@@ -100,14 +100,17 @@ impl Node {
         transport: TransportOptions,
     ) -> Node {
         let KvOptions { limits, session_limits, handle, comparer, .. } = options;
-        let (mut local, mut typed, comparisons) = (None, None, changes.comparisons().cloned());
+        let mut local = None;
+        let mut typed = None;
+        let comparisons = changes.comparisons().cloned();
         if let Some(feed) = &comparisons {
             node.runtime().spawn(compare::run(node.downgrade(), feed.clone(), comparer));
         }
         match changes {
             MachineChanges::KeyValue(feeds) => {
                 if space.directory.is_some() {
-                    let (room, bytes) = (node.watch_majority_room(), feeds.history_bytes.clone());
+                    let room = node.watch_majority_room();
+                    let bytes = feeds.history_bytes.clone();
                     node.runtime().spawn(crate::shrink_history::run(node.downgrade(), room, space.clone(), bytes));
                 }
                 let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(feeds.procedures.clone());

@@ -218,7 +218,8 @@ impl TransportOptions {
         let fits = |address: &Address| address.host().is_none_or(|host| names_fit(tls.certificate(), &[host]));
         match addresses.iter().find(|address| address.is_tls() && !fits(address)) {
             Some(address) => {
-                let (address, names) = (address.to_string(), tls.certificate().names());
+                let address = address.to_string();
+                let names = tls.certificate().names();
                 Err(BuildError::CertificateForOthers { address, names })
             }
             None => Ok(()),

@@ -114,8 +114,10 @@ fn merge(
     let changed = changes.range((range.from.clone(), range.to.clone()));
     let changed: Box<dyn Iterator<Item = (&Bytes, &Option<Bytes>)>> =
         if range.reverse { Box::new(changed.rev()) } else { Box::new(changed) };
-    let (mut page, mut changed) = (page.into_iter().peekable(), changed.peekable());
-    let (mut rows, mut bytes) = (Page::new(), 0);
+    let mut page = page.into_iter().peekable();
+    let mut changed = changed.peekable();
+    let mut rows = Page::new();
+    let mut bytes = 0;
     while rows.len() < count_max && (rows.is_empty() || bytes < bytes_max) {
         let order = match (page.peek(), changed.peek()) {
             (Some((row, _)), Some((key, _))) if range.reverse => (*key).cmp(row),
@@ -170,7 +172,8 @@ mod tests {
 
     #[test]
     fn overlay_reads_like_a_store_with_the_same_batches_and_keeps_the_base() {
-        let (base, expected) = (MemoryStore::new(), MemoryStore::new());
+        let base = MemoryStore::new();
+        let expected = MemoryStore::new();
         let [base, expected] = [base, expected].map(|store| store.kv(GroupId(1)).unwrap());
         let first: KvBatch = (0..40).map(|number| put(number, "base")).collect();
         for kv in [&base, &expected] {

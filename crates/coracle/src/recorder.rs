@@ -187,7 +187,8 @@ mod tests {
 
     #[test]
     fn gauge_that_no_longer_applies_is_reset_once() {
-        let (calls, mut recorded) = (Calls::default(), Recorded::default());
+        let calls = Calls::default();
+        let mut recorded = Recorded::default();
         let gauges = ["coracle_peer_lag_entries", "coracle_quota_bytes"].map(|name| Metric::gauge(name, "", 7.0));
         ::metrics::with_local_recorder(&calls, || {
             for metrics in [gauges.into(), Vec::new(), Vec::new()] {
@@ -199,7 +200,8 @@ mod tests {
 
     #[test]
     fn each_duration_is_recorded_once() {
-        let (calls, mut recorded) = (Calls::default(), Recorded::default());
+        let calls = Calls::default();
+        let mut recorded = Recorded::default();
         let metrics = |counts: [u64; 2]| {
             let histogram = LatencyHistogram::from_counts(counts, Duration::ZERO);
             let samples = Samples::Histogram(vec![(vec![("kind", "write".to_owned())], histogram)]);

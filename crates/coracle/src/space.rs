@@ -74,7 +74,8 @@ impl Volume {
         let mut latest = self.latest.lock();
         if latest.is_none_or(|(last, _)| last != round) {
             // Read before the free space: a flush in between then counts twice, instead of not at all.
-            let (unflushed, reusable) = (store.unflushed_bytes(), store.reusable_bytes());
+            let unflushed = store.unflushed_bytes();
+            let reusable = store.reusable_bytes();
             // Some network and user-space file systems report no size.
             let disk = files::disk_space(store.directory()?).ok().filter(|disk| disk.size_bytes > 0)?;
             *latest = Some((round, Reading { unflushed, reusable, state: store.state_bytes(), disk }));
@@ -274,7 +275,8 @@ impl Node {
 
     /// Returns the gauges for the data size and the disk reserve, as far as they apply to this node.
     pub(crate) fn space_metrics(&self) -> impl Iterator<Item = Metric> {
-        let (data, disk) = (self.data_size(), self.disk_usage());
+        let data = self.data_size();
+        let disk = self.disk_usage();
         [
             ("coracle_data_bytes", "Total size of all keys and values.", data.map(|data| data.bytes)),
             ("coracle_keys", "Number of keys.", data.and_then(|data| data.keys)),
@@ -314,7 +316,8 @@ mod tests {
     fn c30_groups_share_one_measurement_per_round() {
         let dir = tempfile::tempdir().unwrap();
         let store = crate::open_store(&format!("file:{}", dir.path().display()).parse().unwrap()).unwrap();
-        let (volume, kv) = (Volume::default(), store.kv(GroupId(1)).unwrap());
+        let volume = Volume::default();
+        let kv = store.kv(GroupId(1)).unwrap();
         let unflushed = |round| volume.read(round, &*store).unwrap().unflushed;
         let before = unflushed(0);
         kv.write(vec![coracle_storage::KvOp::Put("a".into(), "b".into())], coracle_core::Index(1)).unwrap();

@@ -165,7 +165,8 @@ impl KvEngine for DirectoryState {
 }
 
 fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
-    let (old, new) = (path.join(OLD), path.join(NEW));
+    let old = path.join(OLD);
+    let new = path.join(NEW);
     if Layout::of(path)? == Some(Layout::Store) {
         #[cfg(feature = "sled")]
         if is_sled(&old)?

@@ -94,7 +94,8 @@ fn from_snapshot(snapshots: &dyn SnapshotStore) -> Result<Option<MachineKind>> {
 }
 
 fn is_intact(snapshots: &dyn SnapshotStore, meta: &SnapshotMeta) -> Result<bool> {
-    let (mut hasher, mut offset) = (crc32fast::Hasher::new(), 0);
+    let mut hasher = crc32fast::Hasher::new();
+    let mut offset = 0;
     while offset < meta.size {
         let piece = snapshots.read(meta.content, offset, PIECE_BYTES)?;
         let Some(piece) = piece.filter(|piece| !piece.is_empty()) else { return Ok(false) };
@@ -107,7 +108,8 @@ fn is_intact(snapshots: &dyn SnapshotStore, meta: &SnapshotMeta) -> Result<bool>
 /// Returns the oldest command's kind, unless most commands are of another kind. A log may contain both: any node
 /// accepts any bytes as a command, and older versions let the wrong state machine start.
 fn from_commands(log: &dyn LogStore, group: GroupId, recovered: &RecoveredLog) -> Result<Option<MachineKind>> {
-    let (mut kinds, mut next) = (Vec::new(), recovered.base.index.next());
+    let mut kinds = Vec::new();
+    let mut next = recovered.base.index.next();
     while next <= recovered.last_index && kinds.len() < COMMANDS_MAX {
         match log.read(group, next, recovered.last_index, PIECE_BYTES)? {
             LogRead::Entries(runs) => {

@@ -128,7 +128,8 @@ impl EntryBatch {
         let all = entries.as_slice();
         assert!(!all.is_empty(), "a run has at least one entry");
         assert!(all.len() <= u32::MAX as usize, "a run has no more entries than can be encoded");
-        let (count, size) = (all.len() as u32, size_of(all));
+        let count = all.len() as u32;
+        let size = size_of(all);
         let has_membership = all.iter().any(|entry| entry.kind == EntryKind::Membership);
         let sealed = Sealed { first, term, size, count, has_membership, entries };
         EntryBatch { sealed: Arc::new(sealed), part: Part::new(0, count) }
@@ -207,7 +208,8 @@ impl EntryBatch {
     /// Returns the range from `from` to `to` within the shared entries.
     #[inline]
     fn part(&self, from: Index, to: Index) -> Option<Part> {
-        let (from, to) = (from.max(self.first()), to.min(self.last()));
+        let from = from.max(self.first());
+        let to = to.min(self.last());
         let place = |index: Index| (index.0 - self.sealed.first.0) as u32;
         (from <= to).then(|| Part::new(place(from), place(to) + 1))
     }
@@ -379,7 +381,8 @@ pub fn salvage_run(mut bytes: Bytes) -> Vec<EntryBatch> {
         return Vec::new();
     }
     bytes.advance(BLOCK_HEADER);
-    let (first, term) = (Index(bytes.get_u64_le()), Term(bytes.get_u64_le()));
+    let first = Index(bytes.get_u64_le());
+    let term = Term(bytes.get_u64_le());
     let count = (bytes.get_u32_le() as usize).min(bytes.len() / ENTRY_HEADER);
     if first == Index::ZERO || first > Index::MAX || term.0 == 0 || term > Term::MAX {
         return Vec::new();

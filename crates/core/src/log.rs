@@ -257,7 +257,8 @@ impl Log {
 
     /// Moves the start of the log to `base`, whose entry the log holds. Later entries stay.
     pub(crate) fn move_base(&mut self, base: Base) {
-        let (index, term) = (base.index, base.term);
+        let index = base.index;
+        let term = base.term;
         debug_assert_eq!(self.term_at(index), Some(term), "the log holds the base's entry");
         self.base = base;
         self.memberships.retain(|(at, _)| *at > index);
@@ -361,13 +362,15 @@ impl Log {
             return None;
         }
         let mut rest = self.tail.range(self.position(from)..);
-        let (mut bytes, mut is_full) = (0, false);
+        let mut bytes = 0;
+        let mut is_full = false;
         let next = || {
             if is_full {
                 return None;
             }
             let part = rest.next()?.slice(from, to)?;
-            let (size, room) = (part.size(), bytes_max - bytes);
+            let size = part.size();
+            let room = bytes_max - bytes;
             is_full = size > room;
             let (part, size) = if is_full { fitting(&part, room, bytes == 0)? } else { (part, size) };
             bytes += size;

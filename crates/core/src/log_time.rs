@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn operators_saturate() {
-        let (mut time, second) = (LogTime::from_millis(500), Duration::from_secs(1));
+        let mut time = LogTime::from_millis(500);
+        let second = Duration::from_secs(1);
         assert_eq!((time + second - time, time - (time + second)), (second, Duration::ZERO));
         assert_eq!(time - second, LogTime::ZERO);
         time += second;

@@ -81,7 +81,9 @@ impl Quorum {
 fn majority_reached<T: Ord + Copy + Default>(voters: &[NodeId], value_of: &impl Fn(NodeId) -> T) -> T {
     // With three voters, the usual number, the median needs no sorting.
     if let [a, b, c] = *voters {
-        let (a, b, c) = (value_of(a), value_of(b), value_of(c));
+        let a = value_of(a);
+        let b = value_of(b);
+        let c = value_of(c);
         return a.min(b).max(a.max(b).min(c));
     }
     sorted_majority_reached(voters, value_of)

@@ -158,7 +158,8 @@ mod tests {
     fn lists_are_equal_whichever_way_they_are_built() {
         let hasher = RandomState::new();
         for count in 0..7 {
-            let (expected, collected) = (runs(count), runs(count).into_iter().collect::<EntryBatches>());
+            let expected = runs(count);
+            let collected = runs(count).into_iter().collect::<EntryBatches>();
             assert_eq!(collected, expected);
             assert_eq!(collected, EntryBatches::from(expected.clone()));
             assert_eq!(hasher.hash_one(&collected), hasher.hash_one(EntryBatches::from(expected.clone())));

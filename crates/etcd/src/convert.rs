@@ -76,7 +76,8 @@ pub(crate) fn range_response(
     page: RangePage,
     header: Option<pb::ResponseHeader>,
 ) -> pb::RangeResponse {
-    let (kvs, more) = (page.records.into_iter().map(key_value).collect(), page.more && !request.count_only);
+    let kvs = page.records.into_iter().map(key_value).collect();
+    let more = page.more && !request.count_only;
     pb::RangeResponse { header, kvs, more, count: signed(page.count) }
 }
 
@@ -114,7 +115,9 @@ pub(crate) fn condition(compare: &pb::Compare) -> Result<Condition> {
 
 pub(crate) fn key_value(Record { key, value, lease }: Record) -> pb::KeyValue {
     let Value { value, created, modified, version } = value;
-    let (create_revision, mod_revision, version) = (signed(created.0), signed(modified.0), signed(version));
+    let create_revision = signed(created.0);
+    let mod_revision = signed(modified.0);
+    let version = signed(version);
     pb::KeyValue { key, value, create_revision, mod_revision, version, lease: lease.map_or(0, |id| id.0.cast_signed()) }
 }
 
@@ -122,7 +125,8 @@ pub(crate) fn event(Event { revision, change, lease, previous }: Event) -> pb::E
     let (kind, kv) = match change {
         Change::Put { key, value } => (pb::event::EventType::Put, key_value(Record { key, value, lease })),
         removal => {
-            let (key, mod_revision) = (removal.key().clone(), signed(revision.0));
+            let key = removal.key().clone();
+            let mod_revision = signed(revision.0);
             (pb::event::EventType::Delete, pb::KeyValue { key, mod_revision, ..pb::KeyValue::default() })
         }
     };

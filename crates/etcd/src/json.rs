@@ -48,12 +48,14 @@ pub(crate) async fn requests(method: Method, body: Body, bytes_max: usize) -> Re
         Ok(status) => error::of_request(*status),
         Err(_) => error::too_large(),
     })?;
-    let (body, input) = (body.to_bytes(), descriptor(method)?.input());
+    let body = body.to_bytes();
+    let input = descriptor(method)?.input();
     if body.iter().filter(|byte| matches!(byte, b'{' | b',')).count() > ITEMS_MAX {
         return Err(error::too_many_operations());
     }
     let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let (mut json, mut requests) = (serde_json::Deserializer::from_slice(&body), Vec::new());
+    let mut json = serde_json::Deserializer::from_slice(&body);
+    let mut requests = Vec::new();
     while json.end().is_err() {
         let request = DynamicMessage::deserialize_with_options(input.clone(), &mut json, &options);
         let request = request.map_err(|error| Status::invalid_argument(format!("invalid JSON request: {error}")))?;
@@ -81,8 +83,8 @@ pub(crate) async fn respond(method: Method, mut responses: Messages, account: Ac
     let output = descriptor(method)?.output();
     let first = responses.next().await.transpose()?;
     if !method.is_stream() {
-        let (message, mut text) =
-            (first.and_then(|mut first| take_message(&mut first)).ok_or_else(error::unexpected)?, Vec::new());
+        let message = first.and_then(|mut first| take_message(&mut first)).ok_or_else(error::unexpected)?;
+        let mut text = Vec::new();
         spend(&account, message.len()).await;
         encode(output, message, &mut text)?;
         return Ok(response(StatusCode::OK, text));
@@ -115,7 +117,8 @@ async fn lines(output: MessageDescriptor, messages: Result<Bytes>, account: Acco
     });
     cpu::settle();
     let Err(status) = encoded else { return lines.into() };
-    let (code, http_code) = (status.code() as i32, http_status(status.code()).as_u16());
+    let code = status.code() as i32;
+    let http_code = http_status(status.code()).as_u16();
     let error = json!({ "grpc_code": code, "code": code, "http_code": http_code, "message": status.message() });
     format!("{}\n", json!({ "error": error })).into()
 }
@@ -124,7 +127,8 @@ async fn lines(output: MessageDescriptor, messages: Result<Bytes>, account: Acco
 pub(crate) fn respond_in_pages(pages: Pages) -> Result<Response<Body>> {
     let output = descriptor(Method::Range)?.output();
     let pieces = pages.parts().enumerate().map(move |(number, part)| -> Result<_> {
-        let (part, mut text) = (part?, Vec::new());
+        let part = part?;
+        let mut text = Vec::new();
         encode(output.clone(), part.encode_to_vec().into(), &mut text)?;
         if number > 0 {
             cpu::settle();

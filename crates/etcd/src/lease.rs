@@ -70,7 +70,8 @@ pub(crate) async fn time_to_live(
     store: &Store,
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse> {
-    let (id, at) = (lease_id(request.id), ReadAt::Linearizable);
+    let id = lease_id(request.id);
+    let at = ReadAt::Linearizable;
     let lease = match request.keys {
         true => store.read(at, ReadRequest::Lease(id)).await.map_err(status)?,
         false => find(store, at, id).await?,
@@ -82,7 +83,8 @@ pub(crate) async fn time_to_live(
 }
 
 pub(crate) async fn leases(store: &Store, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse> {
-    let (mut leases, mut next) = (Vec::new(), Some(0));
+    let mut leases = Vec::new();
+    let mut next = Some(0);
     while let Some(from) = next {
         let page = list(store, ReadAt::Linearizable, LeaseId(from), u32::MAX).await?;
         next = page.last().and_then(|(last, _)| last.0.checked_add(1));

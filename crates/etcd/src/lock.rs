@@ -48,7 +48,8 @@ struct Withdrawal(Option<(Store, Bytes, Revision)>);
 impl Drop for Withdrawal {
     fn drop(&mut self) {
         if let (Some((store, key, joined)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
-            let (conditions, then) = (vec![Condition::RevisionIs(key.clone(), joined)], vec![Step::Delete(key)]);
+            let conditions = vec![Condition::RevisionIs(key.clone(), joined)];
+            let then = vec![Step::Delete(key)];
             let withdraw = WriteRequest::Transaction(Transaction { conditions, then, otherwise: Vec::new() });
             probes::CONTENDER_WITHDRAWN.reach();
             runtime.spawn(async move { store.write::<Outcome>(withdraw).await });

@@ -45,7 +45,8 @@ impl Origin {
     }
 
     async fn read<T: TryFrom<ReadResponse>>(&self, request: ReadRequest) -> Option<T> {
-        let (options, attempt) = (HandleOptions::default(), || self.kv.lookup(ReadAt::Stale, request.clone()));
+        let options = HandleOptions::default();
+        let attempt = || self.kv.lookup(ReadAt::Stale, request.clone());
         Sessions::retry(&options, attempt).await.ok()?.value.try_into().ok()
     }
 }

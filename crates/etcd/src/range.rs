@@ -85,7 +85,8 @@ pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<Li
             Ok(Listing::Paged(Box::new(Pages::open(store, at, query).await.map_err(status)?)))
         }
         Err(Error::LimitExceeded { .. }) if query.sort_by != SortBy::Key => {
-            let (mut collector, mut restarts) = (Collector::new(store), 0);
+            let mut collector = Collector::new(store);
+            let mut restarts = 0;
             loop {
                 let revision = query.revision.or(Some(store.probe(&query.range).await.map_err(status)?));
                 match collector.read(&RangeQuery { revision, ..query.clone() }).await {
@@ -145,7 +146,8 @@ impl Pages {
             _ => take_snapshot.await,
         };
         // The permissions are checked once, when the revision is known.
-        let (latest, pinned) = (store.probe(&query.range).await?, snapshot.as_ref().map(Snapshot::revision));
+        let latest = store.probe(&query.range).await?;
+        let pinned = snapshot.as_ref().map(Snapshot::revision);
         query.revision = query.revision.or(pinned.is_none().then_some(latest));
         let (store, header) = (store.unmetered(), store.header(pinned.map_or(latest, |pinned| pinned.min(latest))));
         let mut cursor = Cursor::new(pinned.map_or(ReadAt::Stale, ReadAt::Revision), query);
@@ -171,7 +173,8 @@ impl Pages {
     pub(crate) async fn into_message(self) -> Result<Messages> {
         let Pages { store, header, count, first, mut cursor, snapshot, mut memory } = self;
         let mut kept = VecDeque::from([Bytes::from(pb::RangeResponse { header, ..part(first) }.encode_to_vec())]);
-        let (mut len, mut unkept) = (kept[0].len(), None);
+        let mut len = kept[0].len();
+        let mut unkept = None;
         memory.resize(len + PAGE_BYTES);
         loop {
             let before = cursor.clone();
@@ -307,7 +310,8 @@ impl Collector {
     }
 
     async fn read_pages(&mut self, query: RangeQuery) -> coracle_kv::Result<RangePage> {
-        let (mut cursor, mut all) = (Cursor::new(ReadAt::Stale, query), None);
+        let mut cursor = Cursor::new(ReadAt::Stale, query);
+        let mut all = None;
         while let Some(page) = cursor.next(&self.store).await? {
             self.count(&page)?;
             match &mut all {

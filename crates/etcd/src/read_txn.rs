@@ -47,8 +47,8 @@ pub(crate) async fn evaluate(
     let at =
         if operations().next().is_some() && operations().all(is_stale) { ReadAt::Stale } else { ReadAt::Linearizable };
     for _ in 0..=RESTARTS_MAX {
-        let (revision, mut collector) =
-            (store.range(at, latest_query()).await.map_err(status)?.latest, Collector::new(store));
+        let revision = store.range(at, latest_query()).await.map_err(status)?.latest;
+        let mut collector = Collector::new(store);
         // As in etcd, the client needs permission for both branches.
         let checks = stream::iter(ranges.clone()).map(|range| async move { store.probe(&range).await.map(drop) });
         checks.buffer_unordered(PROBES_MAX).try_collect::<()>().await.map_err(status)?;
@@ -96,7 +96,8 @@ impl<'a> Plan<'a> {
         revision: Revision,
     ) -> BoxFuture<'b, coracle_kv::Result<pb::TxnResponse>> {
         async move {
-            let (succeeded, header) = (self.holds(collector, revision).await?, store.header(revision));
+            let succeeded = self.holds(collector, revision).await?;
+            let header = store.header(revision);
             let mut responses = Vec::new();
             for operation in &self.branches[usize::from(succeeded)] {
                 let response = match operation {

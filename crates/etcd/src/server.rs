@@ -154,8 +154,9 @@ impl Server {
     }
 
     fn create(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>, budget: &Budget, is_local: bool) -> Server {
-        let (leader, sessions, account) =
-            (cluster.leader_status(), Sessions::new(kv.clone()), budget.account("etcd", None));
+        let leader = cluster.leader_status();
+        let sessions = Sessions::new(kv.clone());
+        let account = budget.account("etcd", None);
         let origin = Arc::new(Origin::new(kv.clone()));
         let root = Store { root: Some(kv.clone()), kv, account, sessions, cluster, origin };
         Server {
@@ -373,7 +374,8 @@ impl Server {
         responses: impl Stream<Item = Result<T>> + Send + 'static,
         requires_leader: bool,
     ) -> BoxStream<'static, Result<T>> {
-        let (mut is_stopped, mut leader) = (self.is_stopped.subscribe(), self.leader.clone());
+        let mut is_stopped = self.is_stopped.subscribe();
+        let mut leader = self.leader.clone();
         let interrupted = async move {
             let is_lost = async { leader.wait_for(|status| *status == LeaderStatus::Lost).await.is_ok() };
             tokio::select! {

@@ -114,7 +114,8 @@ impl Store {
 
     /// Applies an idempotent request. It needs no session, which a read-only user could not open.
     pub(crate) async fn retry<T: TryFrom<WriteResponse, Error = Error>>(&self, request: WriteRequest) -> Result<T> {
-        let (options, attempt) = (HandleOptions::default(), || self.kv.update(request.clone(), None));
+        let options = HandleOptions::default();
+        let attempt = || self.kv.update(request.clone(), None);
         Sessions::retry(&options, attempt).await.and_then(T::try_from).map_err(status)
     }
 }

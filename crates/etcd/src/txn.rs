@@ -90,7 +90,8 @@ fn exceeds_limit(error: &Status) -> bool {
 /// Returns conditions that fail while a range read by the transaction contains an expired but undeleted key. The
 /// transaction would omit that key, although it still exists at that revision. Each failure deletes some of these keys.
 fn no_due_keys(transaction: &Transaction) -> Vec<Condition> {
-    let (mut conditions, mut ranges) = (Vec::from_iter(&transaction.conditions), Vec::new());
+    let mut conditions = Vec::from_iter(&transaction.conditions);
+    let mut ranges = Vec::new();
     for step in transaction.then.iter().chain(&transaction.otherwise) {
         match step {
             Step::Range(query) if query.revision.is_none() => ranges.push(&query.range),
@@ -137,7 +138,8 @@ impl Writes {
 fn translate(request: &pb::TxnRequest, writes: &mut Writes) -> Result<Transaction> {
     let conditions = request.compare.iter().map(convert::condition).collect::<Result<_>>()?;
     let mut branch = |operations: &[pb::RequestOp]| {
-        let (mut steps, mut earlier) = (Vec::with_capacity(operations.len() + 1), Writes::default());
+        let mut steps = Vec::with_capacity(operations.len() + 1);
+        let mut earlier = Writes::default();
         for operation in operations {
             let own = add_steps(operation.request.as_ref().ok_or_else(|| invalid("key not found"))?, &mut steps)?;
             if earlier.conflicts_with(&own) {
@@ -152,7 +154,8 @@ fn translate(request: &pb::TxnRequest, writes: &mut Writes) -> Result<Transactio
 }
 
 fn add_steps(request: &Request, steps: &mut Vec<Step>) -> Result<Writes> {
-    let (mut writes, read) = (Writes::default(), |range| Step::Range(Box::new(RangeQuery::new(range))));
+    let mut writes = Writes::default();
+    let read = |range| Step::Range(Box::new(RangeQuery::new(range)));
     match request {
         Request::RequestRange(range) => steps.push(Step::Range(Box::new(convert::query(range)?))),
         Request::RequestPut(put) => {
@@ -182,7 +185,8 @@ fn put_step(put: &pb::PutRequest) -> Result<Step> {
         (false, 0) => Expiry::Never,
         (false, id) => Expiry::Lease(convert::lease_id(id)),
     };
-    let (key, value) = (put.key.clone(), put.value.clone());
+    let key = put.key.clone();
+    let value = put.value.clone();
     Ok(match put.ignore_value || put.ignore_lease {
         true => Step::Rewrite { key, value: (!put.ignore_value).then_some(value), expiry },
         false => Step::Put { key, value, expiry },

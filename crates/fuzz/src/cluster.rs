@@ -112,13 +112,15 @@ impl Walk<'_> {
     }
 
     fn pass_time(&mut self) {
-        let (n, pass) = (self.node(), u64::from(self.source.byte()));
+        let n = self.node();
+        let pass = u64::from(self.source.byte());
         self.cluster.now = self.cluster.now.plus(Duration::from_millis(pass));
         self.cluster.handle(n, Input::Time);
     }
 
     fn read(&mut self) {
-        let (n, is_lease) = (self.node(), self.source.byte() & 1 == 1);
+        let n = self.node();
+        let is_lease = self.source.byte() & 1 == 1;
         let begun = self.ghost.acknowledged;
         let read = self.cluster.read_by(n, is_lease);
         self.ghost.reads.insert(read, begun);
@@ -137,7 +139,8 @@ impl Walk<'_> {
     }
 
     fn compact(&mut self) {
-        let (n, back) = (self.node(), u64::from(self.source.byte()));
+        let n = self.node();
+        let back = u64::from(self.source.byte());
         let applied = self.cluster.raft(n).status().applied_index;
         self.cluster.node(n).disk.flushed = applied;
         self.cluster.handle(n, Input::Applied { applied, flushed: applied });
@@ -146,7 +149,8 @@ impl Walk<'_> {
 
     /// Sends the snapshots that the core has requested, in one piece each, or reports a failure.
     fn send_snapshots(&mut self) {
-        let (n, fails) = (self.node(), self.source.byte() & 7 == 0);
+        let n = self.node();
+        let fails = self.source.byte() & 7 == 0;
         let wanted = std::mem::take(&mut self.cluster.node(n).snapshots_wanted);
         let is_leader = self.cluster.raft(n).is_leader();
         for peer in wanted.into_iter().filter(|_| is_leader) {
@@ -164,7 +168,8 @@ impl Walk<'_> {
     }
 
     fn cut_or_heal(&mut self) {
-        let (from, to) = (self.node(), self.node());
+        let from = self.node();
+        let to = self.node();
         if from == to {
             self.cluster.heal();
         } else {
@@ -174,7 +179,8 @@ impl Walk<'_> {
     }
 
     fn hand_over(&mut self) {
-        let (n, how) = (self.node(), self.source.byte());
+        let n = self.node();
+        let how = self.source.byte();
         let to = (how & 8 == 0).then(|| NodeId(1 + u64::from(how & 3)));
         let duration = Duration::from_millis(u64::from(how) * 8);
         let input = if how & 4 == 0 { Input::Transfer { to } } else { Input::Weaken { duration } };
@@ -279,7 +285,9 @@ fn some_message(source: &mut Source<'_>) -> Message {
 fn some_body(source: &mut Source<'_>) -> Body {
     let kind = source.below(20);
     let mut index = || Index(number(source));
-    let (a, b, c) = (index(), index(), index());
+    let a = index();
+    let b = index();
+    let c = index();
     let flag = source.byte() & 1 == 1;
     match kind {
         0 => Body::PreVote { next_term: Term(a.0), last_log_index: b, last_log_term: Term(c.0) },
@@ -315,7 +323,9 @@ fn some_body(source: &mut Source<'_>) -> Body {
 fn some_runs(source: &mut Source<'_>) -> Vec<EntryBatch> {
     let mut runs: Vec<EntryBatch> = Vec::new();
     for _ in 0..source.below(4) {
-        let (first, term, kind) = (Index(number(source)), Term(number(source)), source.byte());
+        let first = Index(number(source));
+        let term = Term(number(source));
+        let kind = source.byte();
         if first == Index::ZERO || first > Index::MAX || term == Term(0) || term > Term::MAX {
             continue;
         }

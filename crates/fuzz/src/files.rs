@@ -77,7 +77,8 @@ impl Log<'_> {
         self.disk.watch();
         let written = self.log.write(&batches);
         assert!(written.is_ok(), "a valid write of {batches:?} fails: {written:?}");
-        let (call, bits) = (usize::from(self.source.byte()), self.source.byte());
+        let call = usize::from(self.source.byte());
+        let bits = self.source.byte();
         self.disk = self.disk.cut(call, |sector| bits >> (sector % 8) & 1 == 1);
         let Some(log) = self.opened() else { return false };
         if self.oracle.check(&*log).is_err() {
@@ -144,7 +145,9 @@ pub(crate) fn recovery(data: &[u8]) {
     let Ok(store) = open(dir.path()) else { panic!("an empty directory cannot be opened") };
     let mut expected = Expected { identity: some_identity("file"), snapshots: Vec::new(), logs: Oracle::new() };
     assert!(store.set_identity(&expected.identity).is_ok());
-    let (mut source, mut store, mut damaged) = (Source::new(data), store, Vec::new());
+    let mut source = Source::new(data);
+    let mut store = store;
+    let mut damaged = Vec::new();
     for _ in 0..STORE_STEPS_MAX {
         if source.is_empty() {
             break;

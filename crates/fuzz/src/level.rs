@@ -50,7 +50,8 @@ pub(crate) fn messages(data: &[u8]) {
         }
         _ => {
             // Commands about users and comparisons, and commands and queries of users.
-            let (mut machine, message) = (machine(usize::MAX), source.rest());
+            let mut machine = machine(usize::MAX);
+            let message = source.rest();
             let command = || Entry::command(message.to_vec());
             apply_all(&mut machine, &[switch(3), command(), switch(8), command(), switch(9), command()]);
             coracle_level::wire::may_grow(message);
@@ -117,7 +118,8 @@ pub(crate) fn messages_seeds() -> Vec<Vec<u8>> {
 fn update_seeds() -> Vec<Vec<u8>> {
     let once = Some(IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 });
     let updates = some_updates().into_iter().map(|update| of(4, &encode_update(&update, once)));
-    let (all, scan) = (KeyRange::all(), scan());
+    let all = KeyRange::all();
+    let scan = scan();
     let hold = Duration::from_secs(1);
     let lookups = [
         ReadRequest::Count(all),
@@ -171,7 +173,8 @@ fn some_commands() -> Vec<Command> {
 /// Returns an update of each kind. The lease and the pin are those of [`some_entries`].
 fn some_updates() -> Vec<WriteRequest> {
     let put = |name: &'static [u8], expiry| Step::Put { key: Bytes::from_static(name), value: key(), expiry };
-    let (ttl, range) = (Duration::from_secs(1), KeyRange::prefix("a"));
+    let ttl = Duration::from_secs(1);
+    let range = KeyRange::prefix("a");
     let transaction = Transaction {
         conditions: vec![Condition::Absent(key()), Condition::Unchanged(range.clone(), Revision(3))],
         then: vec![
@@ -296,7 +299,8 @@ fn install(data: &[u8]) {
     let updates = some_updates().into_iter().map(|update| Entry::command(encode_update(&update, None)));
     let times = [LogTime::from_millis(1000), LogTime::from_millis(u64::MAX)].map(Entry::time);
     for entry in commands.chain(updates).chain(times) {
-        let (one, other) = (apply(&mut first, &entry), apply(&mut second, &entry));
+        let one = apply(&mut first, &entry);
+        let other = apply(&mut second, &entry);
         assert_eq!(one, other, "replicas differ after {entry:?}");
     }
     assert_eq!(first.state_hash(), second.state_hash());

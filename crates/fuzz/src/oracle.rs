@@ -36,8 +36,11 @@ impl Oracle {
 
     fn batch(&self, group: GroupId, source: &mut Source<'_>) -> LogBatch {
         let log = self.group(group);
-        let (base, last, term) = (log.base.index.0, log.last_index.0, log.hard_state.term.0 + 1);
-        let (act, amount) = (source.byte(), u64::from(source.byte()));
+        let base = log.base.index.0;
+        let last = log.last_index.0;
+        let term = log.hard_state.term.0 + 1;
+        let act = source.byte();
+        let amount = u64::from(source.byte());
         let nothing = LogBatch::append(group, Vec::new());
         let hard_state = Some(hard_state(term, base));
         match act % 8 {

@@ -80,7 +80,8 @@ pub(crate) fn some_frame(body: Body) -> Frame {
 /// Returns a message of each kind.
 pub(crate) fn some_bodies() -> Vec<Body> {
     let entries = || vec![EntryBatch::new(Index(4), Term(2), ["a", "b"].map(Entry::command))];
-    let (nonce, sequence) = (7, 8);
+    let nonce = 7;
+    let sequence = 8;
     let mut bodies = vec![
         Body::AppendEntries {
             prev_log_index: Index(3),

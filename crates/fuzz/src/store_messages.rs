@@ -178,7 +178,8 @@ fn some_results() -> Vec<WriteResponse> {
 }
 
 fn some_lookups() -> Vec<ReadRequest> {
-    let (from, to) = (Bound::Included(key()), Bound::Unbounded);
+    let from = Bound::Included(key());
+    let to = Bound::Unbounded;
     let scan = ScanSpec { from, to, reverse: true, limit: 7, values: true };
     vec![
         ReadRequest::Count(KeyRange::all()),

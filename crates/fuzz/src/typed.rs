@@ -60,7 +60,9 @@ impl TypedMachine for Register {
 /// The first byte selects the decoder.
 pub(crate) fn typed(data: &[u8]) {
     let mut source = Source::new(data);
-    let (which, data, mut machine) = (source.below(5), source.rest(), started());
+    let which = source.below(5);
+    let data = source.rest();
+    let mut machine = started();
     let before = dump(&mut machine);
     match which {
         0 => return value(data),

@@ -174,7 +174,8 @@ impl Scheduler {
     async fn offload(&self, mut task: Task) -> Option<Task> {
         let woken = Arc::new(Woken::default());
         loop {
-            let (thread, waker) = (self.threads.clone().acquire_owned(), Waker::from(woken.clone()));
+            let thread = self.threads.clone().acquire_owned();
+            let waker = Waker::from(woken.clone());
             let permit = match task.account.clone() {
                 Some(account) => account.in_turn(thread).await.ok()?,
                 None => thread.await.ok()?,
@@ -209,7 +210,8 @@ fn take_turn(task: &mut Task, cx: &mut Context<'_>, is_heavy: bool) -> (Poll<()>
     }
 
     TURN.set(Some(Turn { spent: 0, is_heavy, is_offloaded: is_heavy }));
-    let (_end, began) = (End, Instant::now());
+    let _end = End;
+    let began = Instant::now();
     let poll = task.work.as_mut().poll(cx);
     let nanos = began.elapsed().as_nanos() as u64;
     task.account.iter().for_each(|account| account.record_cpu(nanos));
@@ -258,7 +260,8 @@ mod tests {
 
     #[tokio::test]
     async fn other_tasks_run_after_each_time_slice() {
-        let (scheduler, done) = (Arc::new(Scheduler::default()), Arc::new(AtomicUsize::new(0)));
+        let scheduler = Arc::new(Scheduler::default());
+        let done = Arc::new(AtomicUsize::new(0));
         let mut tasks = JoinSet::new();
         for _ in 0..4 {
             let done = done.clone();

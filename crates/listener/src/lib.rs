@@ -79,7 +79,8 @@ pub async fn serve<C, R>(
     R: Future<Output = ()> + Send + 'static,
 {
     let [accept_log, limit_log] = [(); 2].map(|()| LogLimit::new(1, LOG_INTERVAL));
-    let (mut connections, mut rejections) = (JoinSet::new(), JoinSet::new());
+    let mut connections = JoinSet::new();
+    let mut rejections = JoinSet::new();
     let mut stop = pin!(stop);
     loop {
         let (stream, from) = tokio::select! {
@@ -94,7 +95,8 @@ pub async fn serve<C, R>(
             continue;
         }
         if let Some(suppressed) = limit_log.permit() {
-            let (port, connections_max) = (slots.port, slots.connections_max);
+            let port = slots.port;
+            let connections_max = slots.connections_max;
             tracing::warn!(port, %from, connections_max, suppressed, "rejected a client: too many connections");
         }
         if reap(&mut rejections) < SURPLUS_MAX - EVICTED_MAX {
@@ -112,7 +114,8 @@ pub async fn reject_all<R>(listener: &TcpListener, mut reject: impl FnMut(TcpStr
 where
     R: Future<Output = ()> + Send + 'static,
 {
-    let (log, mut rejections) = (LogLimit::new(1, LOG_INTERVAL), JoinSet::new());
+    let log = LogLimit::new(1, LOG_INTERVAL);
+    let mut rejections = JoinSet::new();
     loop {
         let (stream, _) = accept(listener, &log).await;
         if reap(&mut rejections) < SURPLUS_MAX {

@@ -57,7 +57,8 @@ fn is_evicted(fake: &Arc<Fake>) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_longest_idle_connection_is_closed_for_a_new_one() {
-    let (slots, mut tasks) = (Slots::new("test", 3, IDLE_TIME_MIN), JoinSet::new());
+    let slots = Slots::new("test", 3, IDLE_TIME_MIN);
+    let mut tasks = JoinSet::new();
     let [busy, longest] = [false, true].map(|is_idle| open(&slots, &mut tasks, is_idle, 0));
     assert!(slots.make_room());
     advance(IDLE_TIME_MIN / 2).await;
@@ -76,7 +77,8 @@ async fn only_the_longest_idle_connection_is_closed_for_a_new_one() {
 #[expect(deprecated, reason = "released programs call it")]
 #[tokio::test(start_paused = true)]
 async fn idle_connection_with_the_largest_buffers_gives_way() {
-    let (slots, mut tasks) = (Slots::new("test", 10, IDLE_TIME_MIN), JoinSet::new());
+    let slots = Slots::new("test", 10, IDLE_TIME_MIN);
+    let mut tasks = JoinSet::new();
     let connections = [(true, 10), (true, 100), (true, 200), (false, 1000)];
     let connections = connections.map(|(is_idle, bytes)| open(&slots, &mut tasks, is_idle, bytes));
     assert!(!slots.evict_largest(50), "no connection has been idle long enough");
@@ -89,7 +91,9 @@ async fn idle_connection_with_the_largest_buffers_gives_way() {
 
 #[tokio::test]
 async fn c34_last_slots_are_kept_from_a_user_with_most_connections() {
-    let (slots, budget, mut tasks) = (Slots::new("test", 32, IDLE_TIME_MIN), Budget::default(), JoinSet::new());
+    let slots = Slots::new("test", 32, IDLE_TIME_MIN);
+    let budget = Budget::default();
+    let mut tasks = JoinSet::new();
     let mut connect = |user: u64| {
         let account = budget.account("test", None);
         slots.spawn(&mut tasks, Arc::new(Fake { account: Some(account.clone()), ..Fake::default() }), pending());
@@ -104,7 +108,8 @@ async fn c34_last_slots_are_kept_from_a_user_with_most_connections() {
 
 #[tokio::test]
 async fn evicted_connections_that_linger_are_aborted() {
-    let (slots, mut tasks) = (Slots::new("test", 1, Duration::ZERO), JoinSet::new());
+    let slots = Slots::new("test", 1, Duration::ZERO);
+    let mut tasks = JoinSet::new();
     for _ in 0..1 + EVICTED_MAX + 3 {
         assert!(slots.make_room());
         open(&slots, &mut tasks, true, 0);
@@ -117,7 +122,8 @@ async fn evicted_connections_that_linger_are_aborted() {
 
 #[tokio::test]
 async fn closed_connection_frees_its_slot() {
-    let (slots, mut tasks) = (Slots::new("test", 1, IDLE_TIME_MIN), JoinSet::new());
+    let slots = Slots::new("test", 1, IDLE_TIME_MIN);
+    let mut tasks = JoinSet::new();
     slots.spawn(&mut tasks, Arc::new(Fake::default()), async {});
     assert!(!slots.make_room());
     tasks.join_next().await.unwrap().unwrap();

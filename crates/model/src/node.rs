@@ -189,7 +189,8 @@ impl Node {
     }
 
     fn report_applied(&mut self) {
-        let (applied, flushed) = (self.machine.applied, self.disk.flushed.applied);
+        let applied = self.machine.applied;
+        let flushed = self.disk.flushed.applied;
         self.handle(Input::Applied { applied, flushed });
     }
 

@@ -44,7 +44,8 @@ impl Clock {
 
 /// Returns whether the current runtime's clock is paused.
 pub(crate) fn is_paused() -> bool {
-    let (tokio_start, start) = (Instant::now(), std::time::Instant::now());
+    let tokio_start = Instant::now();
+    let start = std::time::Instant::now();
     while start.elapsed().is_zero() {}
     tokio_start.elapsed().is_zero()
 }

@@ -150,7 +150,8 @@ impl Groups {
     /// Fails if the group has no quorum. If the call fails or is cancelled after the others were removed, the group
     /// lives on in this process alone; start it if it has stopped, and call this again.
     pub async fn delete_group(&self, group: GroupId) -> Result<(), DeleteError> {
-        let (process, own) = (&self.process, self.id());
+        let process = &self.process;
+        let own = self.id();
         check_support(process)?;
         let (Some(node), Some(hosted)) = (process.host.node(group), process.host.hosted(group)) else {
             return match process.host.is_group_deleted(group) {
@@ -242,7 +243,8 @@ impl View {
 
     /// Returns the latest standing that this replica or any member knows.
     async fn consult(&self, process: &Process, group: GroupId) -> Option<Standing> {
-        let (node, cluster) = (process.identity.node, self.members.cluster);
+        let node = process.identity.node;
+        let cluster = self.members.cluster;
         let answers =
             ask_members(&process.transport, &self.members, node, RemovalMessage::Ask { group, cluster, node });
         Standing::latest(answers.await.into_iter().chain(self.standing.clone()))
@@ -279,7 +281,8 @@ impl Stopped {
         let resources = process.resources()?;
         let reservation = process.host.clone().reserve(group).map_err(StartError::from)?;
         let cluster = resources.identity.cluster(group).ok_or(DeleteError::NotFound { group })?;
-        let (node, incarnation) = (process.identity.node, process.identity.incarnation);
+        let node = process.identity.node;
+        let incarnation = process.identity.incarnation;
         let reading = resources.blocking(move |resources| {
             let log = resources.store.log();
             if let Some((deletion, true)) = tombstone::read(&*log, group)? {
@@ -315,7 +318,8 @@ impl Stopped {
     async fn delete(self, process: &Process, tombstone: Tombstone, is_group_deleted: bool) -> Result<(), DeleteError> {
         let Stopped { group, reservation, .. } = self;
         let deletion = Deletion { tombstone, is_group_deleted, is_finished: false };
-        let (host, resources) = (process.host.clone(), process.resources()?);
+        let host = process.host.clone();
+        let resources = process.resources()?;
         let deleting = resources.blocking(move |resources| {
             let _reservation = reservation;
             tombstone::begin(resources, group, deletion)?;
@@ -332,7 +336,8 @@ impl Stopped {
 /// Deletes running replicas whose group another process has deleted. Checks groups that were reported as deleted, and
 /// groups that stay leaderless, since this process may have missed the report.
 pub(crate) async fn delete_orphans(process: Weak<Process>, host: Arc<GroupHost>) {
-    let (mut leaderless, mut due) = (BTreeSet::new(), Instant::now() + ORPHAN_INTERVAL);
+    let mut leaderless = BTreeSet::new();
+    let mut due = Instant::now() + ORPHAN_INTERVAL;
     loop {
         let suspects = match timeout_at(due, host.suspects()).await {
             Ok(reported) => reported,

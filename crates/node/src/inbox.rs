@@ -433,8 +433,10 @@ mod tests {
 
     #[test]
     fn the_loop_is_woken_once_for_many_items_and_misses_none() {
-        let (inbox, counter) = (inbox(), Arc::new(WakeCounter::default()));
-        let (waker, count) = (Waker::from(counter.clone()), || counter.0.load(Ordering::SeqCst));
+        let inbox = inbox();
+        let counter = Arc::new(WakeCounter::default());
+        let waker = Waker::from(counter.clone());
+        let count = || counter.0.load(Ordering::SeqCst);
         let mut context = Context::from_waker(&waker);
         let take = || inbox.take(&mut Vec::new());
         take();

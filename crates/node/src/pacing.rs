@@ -80,7 +80,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pauses_grow_with_the_number_of_starting_groups() {
         for (groups, expected) in [(1, 200), (POLLS_MAX, 200), (100 * POLLS_MAX, 2180)] {
-            let (pacer, began) = (Arc::new(Pacer::new()), Instant::now());
+            let pacer = Arc::new(Pacer::new());
+            let began = Instant::now();
             let pause = |pacer: Arc<Pacer>| async move { pacer.pause(Duration::from_millis(200)).await };
             (0..groups).map(|_| pause(pacer.clone())).collect::<JoinSet<()>>().join_all().await;
             assert_eq!(began.elapsed().as_millis(), expected);
@@ -91,7 +92,8 @@ mod tests {
     fn retries_leave_room_for_first_campaigns() {
         let pacer = Pacer::new();
         let take_all = |is_retry| std::iter::from_fn(|| pacer.try_campaign(is_retry)).collect::<Vec<_>>();
-        let (retries, first) = (take_all(true), take_all(false));
+        let retries = take_all(true);
+        let first = take_all(false);
         assert_eq!((retries.len(), first.len()), (RETRIES_MAX, CAMPAIGNS_MAX - RETRIES_MAX));
     }
 }

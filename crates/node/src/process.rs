@@ -120,7 +120,8 @@ impl Process {
         let disk_watch = self.disk_watch.clone();
         self.spawn(async move { disk_watch.run().await });
         if let Some(neighbors) = self.host.neighbors.clone() {
-            let (transport, store) = (self.transport.clone(), self.store.clone());
+            let transport = self.transport.clone();
+            let store = self.store.clone();
             let owns_store = move || store.store().is_some_and(|store| store.may_answer());
             self.spawn(async move { neighbors.run(&*transport, owns_store).await });
         }
@@ -212,7 +213,8 @@ pub async fn identify(
     new_id: Option<IdGenerator>,
 ) -> Result<NodeId, StartError> {
     let mut guard = CloseOnDrop { store: Some(store.clone()), transport: None, runtime: None };
-    let (store, cluster_name) = (store.clone(), cluster_name.to_owned());
+    let store = store.clone();
+    let cluster_name = cluster_name.to_owned();
     let identity = blocking(move || identity::establish(&*store, &cluster_name, group, new_id)).await?;
     guard.store = None;
     Ok(identity.node)

@@ -135,7 +135,8 @@ pub(crate) async fn start_group(
 ) -> Result<Node, StartError> {
     check(&options, &start)?;
     let resources = process.resources()?;
-    let (group, supported) = (options.group, options.replica.format_max);
+    let group = options.group;
+    let supported = options.replica.format_max;
     let format = resources.identity.format();
     if format > supported {
         return Err(Configuration::from(ConfigError::Format { format, supported }).into());
@@ -210,14 +211,17 @@ impl Starting {
         let Starting { options, process, resources, state, inbox, .. } = self;
         // A group can restart in a running process, and numbers its requests from 0 again. With the process's nonce,
         // peers would mistake them for retries (C24), and one process would campaign first in all groups.
-        let (clock, boot_nonce) = (process.clock, identity::random()?);
+        let clock = process.clock;
+        let boot_nonce = identity::random()?;
         options.replica.boot_nonce = boot_nonce;
         options.replica.raft.id = process.identity.node;
         options.replica.raft.seed = boot_nonce;
-        let (engine, incarnation) = (process.store.engine, process.identity.incarnation);
+        let engine = process.store.engine;
+        let incarnation = process.identity.incarnation;
         tracing::info!(seed = boot_nonce, boot_nonce, %incarnation, engine, "starting the replica");
         let mut replica = Replica::new(options.replica.clone(), recovered, clock.now()).map_err(Configuration::from)?;
-        let (format, supported) = (replica.raft().format_at(Index::MAX), options.replica.format_max);
+        let format = replica.raft().format_at(Index::MAX);
+        let supported = options.replica.format_max;
         if format < supported && ClusterFormat::of(format).is_none() {
             return Err(Configuration::from(ConfigError::Format { format, supported }).into());
         }
@@ -255,7 +259,8 @@ impl Starting {
     fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start) -> Result<Node, StartError> {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
-        let (transport, state_time) = (process.transport.clone(), storage.state_time.clone());
+        let transport = process.transport.clone();
+        let state_time = storage.state_time.clone();
         // The other resources are dropped when this function returns. Only the process may hold the threads, so that
         // they exit when it closes.
         let event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
@@ -341,7 +346,8 @@ async fn supervise(running: JoinHandle<Finished>, end: End) {
 
 /// Removes a group's peers from the transport, which other groups still use.
 fn remove_peers(process: &Process, state: &SharedNodeState) {
-    let (transport, group) = (&*process.transport, state.group());
+    let transport = &*process.transport;
+    let group = state.group();
     for id in state.peer_ids() {
         transport.remove_peer(group, id);
         if let Some(neighbors) = &process.host.neighbors {
@@ -386,7 +392,8 @@ async fn recover_replica(
     resources: &Resources,
     mut machine: Box<dyn StateMachine>,
 ) -> Result<(Box<dyn StateMachine>, Start), StartError> {
-    let (group, tail_bytes_max) = (options.group, options.replica.raft.tail_bytes_max);
+    let group = options.group;
+    let tail_bytes_max = options.replica.raft.tail_bytes_max;
     let recovering = resources.blocking(move |resources| {
         let snapshots = resources.store.snapshots(group)?;
         let log = identity::format_log(&resources.store, &resources.identity);
@@ -412,7 +419,8 @@ pub(crate) async fn run_on(
 ) -> Result<Node, StartError> {
     let node = runtime.enter(starting).await?;
     if runtime.is_dedicated() {
-        let (end, mut stopped) = (ShutDownOnDrop(node.shared.inbox.clone()), node.shared.stopped.clone());
+        let end = ShutDownOnDrop(node.shared.inbox.clone());
+        let mut stopped = node.shared.stopped.clone();
         tokio::spawn(async move {
             let _ = stopped.wait_for(Option::is_some).await;
             drop(end);

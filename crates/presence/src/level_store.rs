@@ -153,7 +153,8 @@ impl LevelSession {
 
     /// Reads all keys, and watches them from then on.
     async fn load(&mut self) -> Result<()> {
-        let (db, prefix) = (&self.db, self.keys.prefix());
+        let db = &self.db;
+        let prefix = self.keys.prefix();
         let load = async {
             let snapshot = db.snapshot().await?;
             let entries = snapshot.prefix(prefix).collect_all().await?;
@@ -161,7 +162,8 @@ impl LevelSession {
             Ok::<_, coracle_kv::Error>((entries, watch))
         };
         // Loading takes several requests, which could delay the next heartbeat for too long.
-        let (lease, interval) = (&self.lease, self.timeout / 4);
+        let lease = &self.lease;
+        let interval = self.timeout / 4;
         let keep_alive = async {
             loop {
                 sleep(interval).await;
@@ -202,7 +204,8 @@ impl LevelSession {
                 transact(&self.db, vec![], keys.iter().map(Step::del).collect(), vec![]).await?;
             }
             Request::Leave(node) => {
-                let (key, alive) = (self.keys.node(&node.id), self.keys.alive(&node.id));
+                let key = self.keys.node(&node.id);
+                let alive = self.keys.alive(&node.id);
                 let conditions = vec![Condition::value_is(&key, &self.value)];
                 transact(&self.db, conditions, vec![Step::del(&key), Step::del(alive)], vec![]).await?;
                 if let Some(lease) = self.lease.take() {
@@ -228,7 +231,8 @@ impl LevelSession {
         self.renew().await?;
         let lease = self.lease().await?;
         self.value = node_value(node.incarnation, self.timeout, is_back);
-        let (key, alive) = (self.keys.node(&node.id), self.keys.alive(&node.id));
+        let key = self.keys.node(&node.id);
+        let alive = self.keys.alive(&node.id);
         let then = vec![Step::put(&key, &self.value), Step::put_with(&alive, lease.to_string(), lease)];
         let otherwise = vec![Step::get(&key), Step::get(&alive)];
         let conditions = vec![Condition::absent(&key), Condition::absent(self.keys.death(node.incarnation))];
@@ -291,7 +295,8 @@ impl LevelSession {
         let is_due = |at: &Instant| *at <= now && self.quiet_until <= now;
         let silent = self.view.silent.iter().filter(|(_, at)| is_due(at)).take(BATCH_MAX);
         let due: Vec<String> = silent.map(|(id, _)| id.clone()).collect();
-        let (mut conditions, mut then) = (Vec::new(), Vec::new());
+        let mut conditions = Vec::new();
+        let mut then = Vec::new();
         for id in &due {
             let Some(node) = self.view.nodes.get(id) else { continue };
             let key = self.keys.node(id);
@@ -322,7 +327,9 @@ impl LevelSession {
         let next = || self.view.unclaimed().min_by_key(|death| death.0 ^ self.salt);
         let Some(death) = repeated.or_else(next) else { return Ok(Outcome::Done) };
         self.last_claim = Some((claim.clone(), death));
-        let (own, record, key) = (self.keys.node(&node.id), self.keys.death(death), self.keys.claim(death));
+        let own = self.keys.node(&node.id);
+        let record = self.keys.death(death);
+        let key = self.keys.claim(death);
         let is_free = match self.view.claims.get(&death) {
             // The node that made this claim is no longer registered.
             Some(ended) if !self.view.has_claimer(ended) => Condition::value_is(&key, ended),

@@ -53,7 +53,8 @@ struct RedisSession {
 #[async_trait]
 impl Session for RedisSession {
     async fn call(&mut self, request: &Request) -> Result<Reply> {
-        let (server, connection) = (self.server.clone(), self.connection.take());
+        let server = self.server.clone();
+        let connection = self.connection.take();
         let seen = self.version.map(|version| version.to_string()).unwrap_or_default();
         let arguments: Vec<String> = [seen].into_iter().chain(arguments(request)).collect();
         // The connection blocks its thread, for at most a few request timeouts.
@@ -165,7 +166,10 @@ fn parse_outcome(outcome: &[String]) -> Option<Outcome> {
 /// Parses a change: its name, the incarnation, the time without a heartbeat in ms, and the ID.
 fn parse_change(line: &str) -> Option<Event> {
     let mut words = line.splitn(4, ' ');
-    let (change, incarnation, silence, id) = (words.next()?, words.next()?, words.next()?, words.next()?);
+    let change = words.next()?;
+    let incarnation = words.next()?;
+    let silence = words.next()?;
+    let id = words.next()?;
     let node = node(id, incarnation)?;
     match change {
         "up" => Some(Event::Up(node)),

@@ -66,10 +66,12 @@ async fn expect_no_death(presence: &Presence) {
 #[tokio::test(start_paused = true)]
 async fn crash_is_reported_to_one_process_in_time() {
     for store in stores() {
-        let (first, second) = (join(&store, "a").await, join(&store, "b").await);
+        let first = join(&store, "a").await;
+        let second = join(&store, "b").await;
         for delay in (0..1000).step_by(90) {
             let crashing = join(&store, "c").await;
-            let (dead, mut events) = (crashing.node(), first.events());
+            let dead = crashing.node();
+            let mut events = first.events();
             sleep(Duration::from_millis(delay)).await;
             drop(crashing);
             let crashed = Instant::now();
@@ -104,7 +106,8 @@ async fn clean_leave_is_no_death() {
         let stays = join(&store, "a").await;
         let mut events = stays.events();
         let leaves = join(&store, "b").await;
-        let (node, mut own_events) = (leaves.node(), leaves.events());
+        let node = leaves.node();
+        let mut own_events = leaves.events();
         leaves.leave().await.unwrap();
         assert_eq!(leaves.leave().await, Err(Error::Closed));
         assert!(leaves.next_death().await.is_none() && own_events.next().await.is_none());
@@ -148,7 +151,8 @@ async fn restarted_process_receives_the_death_of_its_predecessor() {
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_death_is_delivered_again() {
     for store in stores() {
-        let (first, second) = (join(&store, "a").await, join(&store, "b").await);
+        let first = join(&store, "a").await;
+        let second = join(&store, "b").await;
         drop(join(&store, "c").await);
         let death = next_death(&first).await;
         let id = death.id();
@@ -159,7 +163,8 @@ async fn unconfirmed_death_is_delivered_again() {
         // The process crashes while it handles the death.
         let crashed = first.node().incarnation;
         drop(first);
-        let (one, other) = (next_death(&second).await, next_death(&second).await);
+        let one = next_death(&second).await;
+        let other = next_death(&second).await;
         let mut ids = [one.id(), other.id()];
         ids.sort();
         let mut expected = [id, crashed];
@@ -175,9 +180,12 @@ async fn unconfirmed_death_is_delivered_again() {
 #[tokio::test(start_paused = true)]
 async fn process_that_was_declared_dead_learns_of_it_and_returns() {
     for store in stores() {
-        let (other, link) = (join(&store, "a").await, Link::new(&store));
+        let other = join(&store, "a").await;
+        let link = Link::new(&store);
         let cut = join(&link.store(), "b").await;
-        let (mut events, mut own_events, before) = (other.events(), cut.events(), cut.node());
+        let mut events = other.events();
+        let mut own_events = cut.events();
+        let before = cut.node();
         link.cut(true);
         next_death(&other).await.confirm().await.unwrap();
         link.cut(false);
@@ -197,7 +205,8 @@ async fn process_whose_id_was_taken_after_its_death_ends() {
     for store in stores() {
         let link = Link::new(&store);
         let cut = join(&link.store(), "a").await;
-        let (mut events, before) = (cut.events(), cut.node());
+        let mut events = cut.events();
+        let before = cut.node();
         link.cut(true);
         let successor = join(&store, "a").await;
         assert_eq!(next_death(&successor).await.node(), &before);
@@ -220,7 +229,8 @@ async fn unavailable_store_causes_no_deaths() {
                 sleep(Duration::from_millis(70)).await;
             }
             let crashing = processes.pop().unwrap();
-            let (dead, mut events) = (crashing.node(), processes[0].events());
+            let dead = crashing.node();
+            let mut events = processes[0].events();
             link.cut(true);
             sleep(Duration::from_millis(outage)).await;
             drop(crashing);
@@ -281,7 +291,8 @@ async fn observer_with_a_longer_timeout_declares_the_last_process_dead() {
         let last = join(&store, "a").await;
         let options = Options { timeout: Duration::from_secs(60), ..Options::default() };
         let observer = Observer::start(&store, options).await.unwrap();
-        let (mut events, dead) = (observer.events(), last.node());
+        let mut events = observer.events();
+        let dead = last.node();
         drop(last);
         assert_eq!(event(&mut events, |_| true).await, Event::Down(dead));
     }

@@ -158,7 +158,8 @@ impl<R: Read> Reader<R> {
     }
 
     fn finish(&mut self) -> Result<()> {
-        let (expected, stored) = (self.input.digest.clone().finalize(), u64::from_le_bytes(self.input.array()?));
+        let expected = self.input.digest.clone().finalize();
+        let stored = u64::from_le_bytes(self.input.array()?);
         // With `rdbchecksum no`, Redis writes zero.
         if stored == expected || stored == 0 { Ok(()) } else { Err(Error::Checksum) }
     }

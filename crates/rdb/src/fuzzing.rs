@@ -62,7 +62,8 @@ pub(crate) fn records(data: &[u8]) -> (Vec<(Part, Option<Value>)>, Result<()>) {
 }
 
 pub(crate) fn read(payload: Payload<'_>) -> Result<Option<Value>> {
-    let (kind, mut items) = (payload.kind(), Vec::new());
+    let kind = payload.kind();
+    let mut items = Vec::new();
     payload.read(|item| keep(&mut items, item)).map(|()| join(kind, items))
 }
 
@@ -72,7 +73,10 @@ fn keep(items: &mut Vec<Item>, item: Item) -> Result<(), Error> {
 }
 
 fn join(kind: Kind, items: Vec<Item>) -> Option<Value> {
-    let (mut elements, mut members, mut fields, mut entries) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut elements = Vec::new();
+    let mut members = Vec::new();
+    let mut fields = Vec::new();
+    let mut entries = Vec::new();
     for item in items {
         match item {
             Item::Element(element) => elements.push(element),

@@ -105,7 +105,8 @@ impl<R: Read> Input<R> {
     }
 
     fn compressed(&mut self) -> Result<Bytes> {
-        let (stored_len, len) = (self.length()?, self.length()?);
+        let stored_len = self.length()?;
+        let len = self.length()?;
         if len > stored_len.saturating_mul(EXPANSION_MAX) {
             return Err(Error::Invalid("compressed string"));
         }
@@ -119,9 +120,11 @@ impl<R: Read> Input<R> {
 
     /// Reads `len` bytes, or skips them if `size` exceeds the limit.
     pub(crate) fn stored(&mut self, mut len: u64, size: u64) -> Result<Option<Vec<u8>>> {
-        let (mut bytes, fits) = (Vec::new(), size <= self.limits.string_bytes_max as u64);
+        let mut bytes = Vec::new();
+        let fits = size <= self.limits.string_bytes_max as u64;
         while len > 0 {
-            let (start, step) = (if fits { bytes.len() } else { 0 }, len.min(STEP_BYTES as u64));
+            let start = if fits { bytes.len() } else { 0 };
+            let step = len.min(STEP_BYTES as u64);
             bytes.resize(start + step as usize, 0);
             self.fill(&mut bytes[start..])?;
             len -= step;

@@ -28,7 +28,8 @@ pub(crate) struct Packed {
 
 impl Packed {
     pub(crate) fn open(format: Format, mut bytes: Bytes) -> Result<Packed> {
-        let (size, invalid) = (bytes.len(), || Error::Invalid("packed header"));
+        let size = bytes.len();
+        let invalid = || Error::Invalid("packed header");
         let first = bytes.try_get_u32_le().map_err(|_| invalid())? as usize;
         let rest = match format {
             Format::Intset => {
@@ -74,7 +75,8 @@ impl Packed {
     }
 
     fn next_in_listpack(&mut self) -> Option<Element> {
-        let (before, tag) = (self.rest.len(), self.byte()?);
+        let before = self.rest.len();
+        let tag = self.byte()?;
         let element = match tag {
             ..0x80 => Element::Integer(tag.into()),
             0x80..0xc0 => self.bytes(usize::from(tag & 0x3f))?,
@@ -176,7 +178,8 @@ impl Listpack {
     }
 
     pub(crate) fn finish(self) -> Vec<u8> {
-        let (size, count) = (self.body.len() as u32 + 7, u16::try_from(self.count).unwrap_or(u16::MAX));
+        let size = self.body.len() as u32 + 7;
+        let count = u16::try_from(self.count).unwrap_or(u16::MAX);
         [&size.to_le_bytes()[..], &count.to_le_bytes(), &self.body, &[END]].concat()
     }
 }

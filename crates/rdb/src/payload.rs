@@ -25,7 +25,8 @@ impl<'a> Payload<'a> {
         let mut input = open(payload, limits)?;
         // Deleted entries reach no sink, so a caller cannot limit the time that they take.
         input.stream_bytes_max = (limits.string_bytes_max.max(payload.len()) as u64).saturating_mul(8);
-        let (version, tag) = (value::check_version(input.version)?, input.byte()?);
+        let version = value::check_version(input.version)?;
+        let tag = input.byte()?;
         Ok(Payload { kind: value::kind(tag, version)?, input, tag })
     }
 

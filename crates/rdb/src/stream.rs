@@ -32,9 +32,12 @@ struct Seen {
 
 impl<R: Read> Input<R> {
     pub(crate) fn stream<E: From<Error>>(&mut self, tag: u8, sink: Sink<'_, E>) -> Result<(), E> {
-        let (mut seen, mut node_bytes, max) = (Seen::default(), 0, self.stream_bytes_max);
+        let mut seen = Seen::default();
+        let mut node_bytes = 0;
+        let max = self.stream_bytes_max;
         for _ in 0..self.length()? {
-            let (base, node) = (self.string()?, self.string()?);
+            let base = self.string()?;
+            let node = self.string()?;
             node_bytes += node.len() as u64;
             if node_bytes > max {
                 return Err(Error::TooLarge(format!("stream too large: maximum {max} bytes")).into());
@@ -44,7 +47,8 @@ impl<R: Read> Input<R> {
                 read_node(raw_id(base), Packed::open(Format::Listpack, node)?, &mut seen, sink)?;
             }
         }
-        let (len, mut state) = (self.length()?, StreamState { last_id: self.id()?, ..StreamState::default() });
+        let len = self.length()?;
+        let mut state = StreamState { last_id: self.id()?, ..StreamState::default() };
         if tag != STREAM {
             let _first_id = self.id()?;
             (state.max_deleted_id, state.entries_added) = (self.id()?, self.length()?);
@@ -87,7 +91,9 @@ impl<R: Read> Input<R> {
         }
         for _ in 0..self.length()? {
             keep(size_of::<Pending>())?;
-            let (id, delivered_at, deliveries) = (raw_id(self.array()?), self.time()?, self.length()?);
+            let id = raw_id(self.array()?);
+            let delivered_at = self.time()?;
+            let deliveries = self.length()?;
             group.pending.push(Pending { id, consumer: UNOWNED, delivered_at, deliveries });
         }
         group.pending.sort_by_key(|pending| pending.id);
@@ -159,11 +165,13 @@ fn field_count(node: &mut Packed) -> Result<i64> {
 }
 
 fn read_node<E: From<Error>>(base: Id, mut node: Packed, seen: &mut Seen, sink: Sink<'_, E>) -> Result<(), E> {
-    let (_live, _deleted) = (node.integer()?, node.integer()?);
+    let _live = node.integer()?;
+    let _deleted = node.integer()?;
     let shared = (0..field_count(&mut node)?).map(|_| node.string()).collect::<Result<Vec<Bytes>>>()?;
     let _terminator = node.integer()?;
     while !node.is_empty() {
-        let (flags, mut words) = (node.integer()?, Vec::new());
+        let flags = node.integer()?;
+        let mut words = Vec::new();
         let id = Id(base.0.wrapping_add_signed(node.integer()?), base.1.wrapping_add_signed(node.integer()?));
         if flags & SHARES_FIELDS != 0 {
             for field in &shared {

@@ -106,9 +106,12 @@ impl Output {
     }
 
     fn stream(&mut self, entries: &[Entry], state: &StreamState) {
-        let (first_id, mut assumed) = (entries.first().map_or(Id::default(), |entry| entry.id), state.clone());
+        let first_id = entries.first().map_or(Id::default(), |entry| entry.id);
+        let mut assumed = state.clone();
         assumed.assume_counters(entries.len() as u64, first_id);
-        let (has_counters, mut len, mut bytes) = (assumed != *state, 0, 0);
+        let has_counters = assumed != *state;
+        let mut len = 0;
+        let mut bytes = 0;
         let ends_node = |entry: &Entry| {
             (len, bytes) = (len + 1, bytes + entry.words.iter().map(Bytes::len).sum::<usize>());
             let is_full = len >= NODE_MAX.0 || bytes >= NODE_MAX.1;
@@ -170,13 +173,15 @@ fn raw_id(id: Id) -> [u8; 16] {
 
 /// Encodes a [stream node](crate::stream), based on its first entry.
 fn node(entries: &[Entry]) -> Vec<u8> {
-    let (mut node, base) = (Listpack::default(), &entries[0]);
+    let mut node = Listpack::default();
+    let base = &entries[0];
     let shared = || base.words.iter().step_by(2);
     [entries.len(), 0, shared().len()].into_iter().for_each(|count| node.integer(count as i64));
     shared().for_each(|field| node.string(field));
     node.integer(0);
     for Entry { id, words } in entries {
-        let (shares_fields, pairs) = (words.iter().step_by(2).eq(shared()), words.len() as i64 / 2);
+        let shares_fields = words.iter().step_by(2).eq(shared());
+        let pairs = words.len() as i64 / 2;
         node.integer(if shares_fields { SHARES_FIELDS } else { 0 });
         node.integer(id.0.wrapping_sub(base.id.0).cast_signed());
         node.integer(id.1.wrapping_sub(base.id.1).cast_signed());

@@ -62,7 +62,8 @@ struct Generations {
 impl Cursors {
     pub(crate) fn add(&self, scope: u64, cursor: Cursor, name: &[u8]) {
         // A slice would keep the whole page in memory.
-        let (name, mut generations) = (Bytes::copy_from_slice(name), self.0.lock());
+        let name = Bytes::copy_from_slice(name);
+        let mut generations = self.0.lock();
         if generations.bytes >= GENERATION_BYTES {
             *generations = Generations { names: [HashMap::new(), mem::take(&mut generations.names[0])], bytes: 0 };
         }
@@ -84,7 +85,8 @@ mod tests {
 
     #[test]
     fn unknown_cursor_leads_to_the_latest_name_of_its_scan() {
-        let (cursors, first) = (Cursors::default(), Cursor::new(None, b"a"));
+        let cursors = Cursors::default();
+        let first = Cursor::new(None, b"a");
         let [second, third] = [b"b", b"c"].map(|name| Cursor::new(Some(first), name));
         cursors.add(1, first, b"a");
         cursors.add(1, second, b"b");
@@ -94,7 +96,8 @@ mod tests {
 
     #[test]
     fn old_cursors_are_forgotten() {
-        let (cursors, name) = (Cursors::default(), vec![0; GENERATION_BYTES / 2]);
+        let cursors = Cursors::default();
+        let name = vec![0; GENERATION_BYTES / 2];
         let cursor = Cursor::new(None, &name);
         (0..5).for_each(|scope| cursors.add(scope, cursor, &name));
         assert_eq!([1, 2].map(|scope| cursors.nearest(scope, cursor).is_some()), [false, true]);

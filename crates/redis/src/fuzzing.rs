@@ -170,7 +170,8 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
     let services = Services { clock: Clock::default(), cursors: Cursors::default(), hub, scripts, show_script_call };
     let settings = Settings::new(&Empty, &services.clock, Layout::Versioned);
     let settings = Settings { budget: 5 * cpu::BUDGET, has_events: true, ..settings };
-    let (mut db, mut replies) = (Db::new(settings, 0), Vec::new());
+    let mut db = Db::new(settings, 0);
+    let mut replies = Vec::new();
     for request in requests {
         let outcome = command::find(request).map_err(Failure::Command).and_then(|spec| {
             assert!(spec.keys.positions(request).unwrap_or_default().iter().all(|at| *at < request.len()));
@@ -218,7 +219,9 @@ impl Source for Empty {
 
 /// Returns the requests before the first error.
 fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<Request> {
-    let (mut decoder, mut input, mut requests) = (Decoder::new(LIMITS), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::new(LIMITS);
+    let mut input = BytesMut::new();
+    let mut requests = Vec::new();
     for piece in pieces {
         input.extend_from_slice(piece);
         loop {

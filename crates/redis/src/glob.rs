@@ -48,7 +48,8 @@ impl Pattern {
 
     /// Returns the prefix that all matches share.
     pub(crate) fn prefix(&self) -> Vec<u8> {
-        let (mut prefix, mut rest) = (Vec::new(), &self.text[..]);
+        let mut prefix = Vec::new();
+        let mut rest = &self.text[..];
         loop {
             match rest {
                 [] | [b'*' | b'?' | b'[', ..] => return prefix,

@@ -109,7 +109,9 @@ impl Node {
         let setup = setup.into();
         let hub = Arc::new(Hub::new(Level::new(kv.clone()), setup.budget.scheduler().clone()));
         let discovery = Arc::new(Discovery::new(&setup, &hub));
-        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(setup.has_scripting));
+        let clock = Clock::default();
+        let cursors = Cursors::default();
+        let scripts = Scripts::new(setup.has_scripting);
         let monitors = Arc::<Feed>::default();
         let feed = monitors.clone();
         let show_script_call = Box::new(move |database, request: &[Bytes]| {
@@ -124,7 +126,8 @@ impl Node {
 
     /// Returns the node for the Sentinel port, which has its own clients and statistics.
     pub(crate) fn for_sentinel(&self, setup: &Setup) -> Node {
-        let (services, procedures) = (self.services.clone(), self.procedures.clone());
+        let services = self.services.clone();
+        let procedures = self.procedures.clone();
         Node::of_port(
             self.kv.clone(),
             setup,

@@ -76,7 +76,8 @@ fn units(text: &[u8]) -> Option<i128> {
 
 fn format_units(units: i128) -> String {
     let sign = if units < 0 { "-" } else { "" };
-    let (whole, decimals) = (units.unsigned_abs() / UNITS.unsigned_abs(), units.unsigned_abs() % UNITS.unsigned_abs());
+    let whole = units.unsigned_abs() / UNITS.unsigned_abs();
+    let decimals = units.unsigned_abs() % UNITS.unsigned_abs();
     trimmed(format!("{sign}{whole}.{decimals:0DECIMALS$}"))
 }
 

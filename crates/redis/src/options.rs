@@ -114,7 +114,8 @@ impl Setup {
 
 impl From<Options> for Setup {
     fn from(options: Options) -> Setup {
-        let (master_name, resources) = ("mymaster".to_owned(), Arc::new(Resources::default));
+        let master_name = "mymaster".to_owned();
+        let resources = Arc::new(Resources::default);
         Setup {
             options,
             has_scripting: true,

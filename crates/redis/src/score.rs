@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn bounds_exclude_their_scores_after_a_parenthesis() {
-        let (one, end) = (Score::new(1.0), Score::new(f64::INFINITY));
+        let one = Score::new(1.0);
+        let end = Score::new(f64::INFINITY);
         assert_eq!(bounds(b"(1", b"+inf"), Ok((Bound::Excluded(one), Bound::Included(end))));
         assert_eq!(bounds(b"", b"( 1"), Ok((Bound::Included(Score::new(0.0)), Bound::Excluded(one))));
         for word in [&b" "[..], b"((1", b"x", b"nan", b"1 "] {

@@ -163,7 +163,8 @@ async fn serve_port(listener: TcpListener, node: &Node, stop: impl Future<Output
         (stream, Some(login))
     };
     let admit = |stream: TcpStream| -> (Arc<dyn Activity>, _) {
-        let (address, local_address) = (stream.peer_addr().ok(), stream.local_addr().ok());
+        let address = stream.peer_addr().ok();
+        let local_address = stream.local_addr().ok();
         let (stream, login) = secure(stream);
         let connection = Connection::new(stream, login, node);
         *connection.client.details.lock() = Details { address, local_address, ..Details::default() };

@@ -150,7 +150,8 @@ mod tests {
             for seed in 0..seeds {
                 let mut fleet = Fleet::new(seed, processes, groups);
                 let moved: usize = (0..100).map(|_| fleet.round()).sum();
-                let (counts, even) = (fleet.counts(), (groups / processes) as usize);
+                let counts = fleet.counts();
+                let even = (groups / processes) as usize;
                 let case = format!("{groups} groups, seed {seed}: {counts:?} after {moved} transfers");
                 assert!(counts.iter().all(|count| count.abs_diff(even) <= even / 10), "{case}");
                 assert!(moved <= groups as usize * 3 / 2, "{case}");

@@ -89,7 +89,8 @@ mod tests {
     fn raised_by(batches: &[LogBatch]) -> Vec<(u32, Index)> {
         let log = Arc::new(MemoryLog::founded(&membership(1)));
         let raised = Arc::new(Mutex::new(Vec::new()));
-        let (seen, below) = (raised.clone(), log.clone());
+        let seen = raised.clone();
+        let below = log.clone();
         let guarded = FormatLog::new(log, move |format| {
             seen.lock().push((format, below.recover(GROUP, 0)?.last_index));
             Ok(())

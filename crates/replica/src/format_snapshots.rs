@@ -126,7 +126,8 @@ mod tests {
     fn c26_store_is_raised_before_a_snapshot_is_committed() {
         let snapshots = Arc::new(MemorySnapshots::default());
         let raised = Arc::new(Mutex::new(Vec::new()));
-        let (seen, below) = (raised.clone(), snapshots.clone());
+        let seen = raised.clone();
+        let below = snapshots.clone();
         let guarded = Arc::new(FormatSnapshots::new(snapshots, move |format| {
             seen.lock().push((format, below.latest()?.map(|meta| meta.content)));
             Ok(())

@@ -240,7 +240,8 @@ mod tests {
 
     /// Sends replies, each with its sequence number and size. Returns each message's first number and outcome count.
     fn messages(replies: [(u64, usize); 4], bytes_max: usize) -> Vec<(u64, usize)> {
-        let (mut effects, mut answers) = (Effects::new(NodeId(1)), ForwardResponses::default());
+        let mut effects = Effects::new(NodeId(1));
+        let mut answers = ForwardResponses::default();
         for (sequence, bytes) in replies {
             let outcome = Forwarded::Applied { index: Index(sequence), reply: vec![0; bytes].into() };
             answers.push(forwarded(1, sequence), outcome);

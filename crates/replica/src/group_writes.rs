@@ -88,7 +88,8 @@ impl GroupWrites {
     fn write_each(&mut self, log: &dyn LogStore) -> Written {
         let mut written = Written::default();
         while !self.batches.is_empty() {
-            let (group, ticket) = (self.batches[0].group, self.tickets[0]);
+            let group = self.batches[0].group;
+            let ticket = self.tickets[0];
             let completion = match &written.failure {
                 Some(what) => Completion::Failed { what: what.clone(), is_log: true, is_damage: false },
                 None => match log.write(slice::from_ref(&self.batches[0])) {
@@ -175,7 +176,8 @@ mod tests {
 
     #[test]
     fn writes_of_all_groups_are_one_call() {
-        let (log, mut writes) = (Counting::default(), writes(1..=3));
+        let log = Counting::default();
+        let mut writes = writes(1..=3);
         let done = writes.write(&log).completions;
         assert!(done.len() == 3 && done.iter().all(is_written), "{done:?}");
         assert!(writes.is_empty() && log.calls.load(Ordering::Relaxed) == 1);

@@ -286,7 +286,8 @@ impl Invite {
     /// Returns the reason why the node cannot accept.
     pub fn consider(&self, own: &Founder, bond: Bond) -> Result<Membership, JoinRefusal> {
         if self.cluster_name != own.cluster_name {
-            let (node, cluster) = (own.cluster_name.clone(), self.cluster_name.clone());
+            let node = own.cluster_name.clone();
+            let cluster = self.cluster_name.clone();
             return Err(JoinRefusal::ClusterName { node, cluster });
         }
         if self.expected.is_some_and(|expected| expected != (own.id, own.incarnation)) {
@@ -345,7 +346,8 @@ impl JoinRequest {
     pub fn consider(&self, asked: Asked<'_>) -> Verdict {
         let Asked { id, cluster_name, membership, index, leader } = asked;
         if self.cluster_name != cluster_name {
-            let (node, cluster) = (self.cluster_name.clone(), cluster_name.to_owned());
+            let node = self.cluster_name.clone();
+            let cluster = cluster_name.to_owned();
             return Verdict::Answer(JoinAnswer::Refused(JoinRefusal::ClusterName { node, cluster }));
         }
         if leader != Some(id) {

@@ -77,11 +77,13 @@ impl Replica {
     /// Fails unless this node is the leader of the state's cluster, the position is committed, and the log continues
     /// from there.
     pub fn confirm_state(&self, position: &StatePosition) -> Result<(Index, &Membership), StateRefusal> {
-        let (raft, index) = (self.raft(), position.index);
+        let raft = self.raft();
+        let index = position.index;
         if !raft.is_leader() || raft.is_standing_in() {
             return Err(StateRefusal::NotLeader);
         }
-        let (expected, found) = (raft.membership_at(Index::MAX).1.cluster, position.cluster);
+        let expected = raft.membership_at(Index::MAX).1.cluster;
+        let found = position.cluster;
         if found != expected {
             return Err(StateRefusal::OtherCluster { expected, found });
         }

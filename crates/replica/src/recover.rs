@@ -96,7 +96,8 @@ fn recover_stores(
         let none = || StorageError::damaged("the state", what);
         return Err(damaged.into_iter().next().unwrap_or_else(none));
     }
-    let (is_durable, damaged_snapshots) = (machine.is_durable(), damaged.iter().map(StorageError::to_string).collect());
+    let is_durable = machine.is_durable();
+    let damaged_snapshots = damaged.iter().map(StorageError::to_string).collect();
     let recovered = recovered(found, applied.applied);
     Ok(Some(Start { recovered, applied, snapshot, is_durable, damaged_snapshots }))
 }

@@ -353,7 +353,8 @@ impl<'a> VerifyingReader<'a> {
     }
 
     fn open(store: &'a dyn SnapshotStore, meta: &'a SnapshotMeta) -> VerifyingReader<'a> {
-        let (hasher, buffered) = (crc32fast::Hasher::new(), Bytes::new());
+        let hasher = crc32fast::Hasher::new();
+        let buffered = Bytes::new();
         VerifyingReader { store, offset: 0, meta, buffered, hasher, is_damaged: false }
     }
 
@@ -478,7 +479,9 @@ mod tests {
 
     fn job(store: &Arc<MemorySnapshots>, index: u64) -> SnapshotJob {
         let hasher = crc32fast::Hasher::new();
-        let (source, store, shared) = (Box::new(Replaced), store.clone(), StateTime::default());
+        let source = Box::new(Replaced);
+        let store = store.clone();
+        let shared = StateTime::default();
         let streams = SnapshotStreams::default();
         SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta: meta(index), shared, streams })
     }

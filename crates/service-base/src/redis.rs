@@ -90,7 +90,8 @@ async fn serve(
     };
     // The listeners were dropped before a node was served.
     let Ok((local, access)) = node else { return };
-    let (node, budget) = (local.node.clone(), security.budget.clone());
+    let node = local.node.clone();
+    let budget = security.budget.clone();
     let gate = Gate { security, access, local: local.clone() };
     *local.sentinel.lock() = sentinel.as_ref().and_then(|sentinel| {
         let bound = sentinel.local_addr().ok()?;
@@ -122,9 +123,12 @@ async fn serve(
 
 /// Returns a function that measures the node for `INFO`.
 fn resources(local: &LocalNode) -> impl Fn() -> Resources + use<> {
-    let (node, monitor, system_memory) = (local.node.clone(), local.resources.clone(), coracle::machine_memory());
+    let node = local.node.clone();
+    let monitor = local.resources.clone();
+    let system_memory = coracle::machine_memory();
     move || {
-        let (latest, mut resources) = (monitor.latest(), Resources::default());
+        let latest = monitor.latest();
+        let mut resources = Resources::default();
         let seconds = |seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default();
         resources.memory_bytes = latest.memory_bytes;
         resources.user_time = seconds(latest.cpu_seconds - latest.system_seconds);
@@ -177,7 +181,8 @@ impl Topology for Members {
 
     async fn members(&self) -> Vec<Member> {
         let describe = async |status: coracle::MemberStatus| {
-            let (description, mut member) = (self.0.describe_member(status.id).await, Member::default());
+            let description = self.0.describe_member(status.id).await;
+            let mut member = Member::default();
             (member.id, member.is_self, member.is_reachable) = (status.id.0, status.is_self, description.is_some());
             member.is_voter = !matches!(status.role(), Some(MemberRole::Learner | MemberRole::Promotable));
             if let Some(description) = description {

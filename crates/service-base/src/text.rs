@@ -148,7 +148,8 @@ mod tests {
     fn hidden_characters_are_escaped_and_round_trip() {
         for hidden in "\x1b\x7f\u{9b}\u{61c}\u{200b}\u{2028}\u{202e}\u{2066}\u{3164}\u{feff}\u{e0041}".chars() {
             let original = format!("a\\{hidden}b");
-            let (line, json) = (line(original.as_bytes()), printable(serde_json::json!(json(original.as_bytes()))));
+            let line = line(original.as_bytes());
+            let json = printable(serde_json::json!(json(original.as_bytes())));
             for shown in [&line, &json, &printable_field(&original)] {
                 assert!(!shown.contains(hidden), "{shown:?}");
             }

@@ -93,7 +93,9 @@ mod tests {
 
     #[test]
     fn clock_never_goes_back() {
-        let (mut rng, mut clock, mut last) = (Rng::new(2), Clock::new(Time(5), Time(100), Rate::EVEN), Time(100));
+        let mut rng = Rng::new(2);
+        let mut clock = Clock::new(Time(5), Time(100), Rate::EVEN);
+        let mut last = Time(100);
         for now in (10..1000).step_by(7).map(Time) {
             match rng.below(3) {
                 0 => clock.set_rate(now, Rate::draw(&mut rng)),

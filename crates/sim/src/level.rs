@@ -148,8 +148,8 @@ impl LevelWorkload {
         let count = options.clients_max.map_or(drawn, |max| drawn.min(max.max(1)));
         let window = 1 + rng.below(4) as usize;
         let seed = rng.next_u64();
-        let (watchers, history) =
-            (Watchers::new(Rng::new(seed), options.bug), History::new(Rng::new(!seed), options.bug));
+        let watchers = Watchers::new(Rng::new(seed), options.bug);
+        let history = History::new(Rng::new(!seed), options.bug);
         LevelWorkload {
             bug: options.bug,
             clients: (0..count).map(|_| Client { window, ..Client::default() }).collect(),
@@ -441,7 +441,8 @@ impl Workload for LevelWorkload {
 
     fn answered(&mut self, operation: Operation, reply: &Reply) -> Result<Progress, Violation> {
         let what = &self.operations[operation.0 as usize].what;
-        let (is_command, is_pinned) = (what.is_command(), matches!(what, What::GetPinned(_)));
+        let is_command = what.is_command();
+        let is_pinned = matches!(what, What::GetPinned(_));
         let mut is_repeated = false;
         if is_command {
             let executed = self.audit.lock().check_client(reply);

@@ -34,7 +34,8 @@ pub(crate) fn check(views: &[View<'_>]) -> Result<(), Violation> {
     for (at, one) in quorums.iter().enumerate() {
         for other in &quorums[at + 1..] {
             if one.membership != other.membership && can_be_disjoint(one, other, views) {
-                let (a, b) = (one.node, other.node);
+                let a = one.node;
+                let b = other.node;
                 let what = format!("n{a} by {} and n{b} by {}", Brief(one.membership), Brief(other.membership));
                 let what = format!("two disjoint quorums exist: {what}");
                 return Err(Violation::new(Invariant::ConfigOverlap, what));
@@ -104,13 +105,15 @@ mod tests {
 
     fn view(id: u64, membership: &Membership, last: u64) -> View<'_> {
         let last = (Term(1), Index(last));
-        let (node, id) = (id as usize, NodeId(id));
+        let node = id as usize;
+        let id = NodeId(id);
         View { node, id, membership, last, durable: last, term: Term(1), is_leader: false }
     }
 
     #[test]
     fn disjoint_majorities_that_can_both_decide_are_found() {
-        let (old, new) = (voters(&[1, 2, 3]), voters(&[3, 4, 5]));
+        let old = voters(&[1, 2, 3]);
+        let new = voters(&[3, 4, 5]);
         // No old member has the new entry.
         let parted = [view(1, &old, 5), view(2, &old, 5), view(3, &new, 6), view(4, &new, 6), view(5, &new, 6)];
         assert_eq!(check(&parted).unwrap_err().invariant, Invariant::ConfigOverlap);

@@ -294,7 +294,9 @@ impl Plan {
 fn read_fault(text: &str) -> Result<Fault, String> {
     let mut words = text.split_whitespace();
     let mut word = |what: &str| words.next().ok_or_else(|| format!("expected {what} after \"fault {text}\""));
-    let (at, kind, seed) = (word("a time")?, word("a kind")?, word("a number")?);
+    let at = word("a time")?;
+    let kind = word("a kind")?;
+    let seed = word("a number")?;
     let at = Duration::read(at).ok_or_else(|| format!("expected seconds, got \"{at}\""))?;
     let known = FaultKind::ALL.into_iter().find(|known| known.name() == kind);
     let names = || FaultKind::ALL.map(FaultKind::name).join(", ");

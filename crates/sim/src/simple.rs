@@ -191,7 +191,9 @@ impl Workload for SimpleWorkload {
                 format!("the answer to {request:?} has the state at {}, but {floor} was seen before", reply.index);
             return Err(Violation::new(Invariant::ReadFreshness, what));
         }
-        let (client, request, is_command) = (*client, request.clone(), *is_command);
+        let client = *client;
+        let request = request.clone();
+        let is_command = *is_command;
         self.seen = self.seen.max(reply.index);
         self.answers.push(Answer { client, request, is_command, reply: reply.data.clone(), index: reply.index });
         self.end(operation);

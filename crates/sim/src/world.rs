@@ -190,7 +190,8 @@ enum Done {
 impl World {
     /// Creates a bootstrapped group that has not started, with its clients and faults.
     pub(crate) fn new(plan: &Plan, workload: Box<dyn Workload>, trace: Trace) -> World {
-        let (count, all) = (plan.members, plan.nodes());
+        let count = plan.members;
+        let all = plan.nodes();
         let format = format::first_format(&plan.shape);
         let first_members = Membership::of_voters((1..=count as u64).map(NodeId)).with_format(format);
         let founded = Recovered::founded(first_members.clone());

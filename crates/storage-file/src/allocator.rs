@@ -44,7 +44,8 @@ impl SegmentAllocator {
         let mut allocator = SegmentAllocator { disk, spare, removals: Removals::default(), worker: None };
         if has_thread {
             let (jobs, queue) = mpsc::channel();
-            let (disk, spare) = (allocator.disk.clone(), allocator.spare.clone());
+            let disk = allocator.disk.clone();
+            let spare = allocator.spare.clone();
             let thread =
                 thread::Builder::new().name("coracle-segments".into()).spawn(move || run(&*disk, &spare, &queue))?;
             allocator.worker = Some((jobs, thread));

@@ -213,7 +213,8 @@ mod tests {
     #[test]
     fn paced_zeros_are_synced_in_parts() {
         for (zeros, expected) in [(ZeroFill::Written, 0), (ZeroFill::Paced, 2)] {
-            let (disk, bytes) = (SimDisk::default(), 5 * ZERO_SYNC_BYTES / 2);
+            let disk = SimDisk::default();
+            let bytes = 5 * ZERO_SYNC_BYTES / 2;
             let file = disk.allocate("file", bytes, ZeroFill::Reserved).unwrap();
             let before = disk.lock().syncs;
             write_zeros(&*file, bytes, zeros).unwrap();

@@ -71,11 +71,14 @@ fn fuzz_segment(data: &[u8]) {
 
 /// Writes a segment whose blocks come from length-prefixed chunks of `data`. Returns the groups in it.
 fn write_segment(disk: &SimDisk, mut data: &[u8]) -> Option<Vec<GroupId>> {
-    let (mut bytes, mut groups, mut sequence) = (Vec::new(), Vec::new(), 1);
+    let mut bytes = Vec::new();
+    let mut groups = Vec::new();
+    let mut sequence = 1;
     while let Some((len, rest)) = data.split_first_chunk::<2>() {
         let len = u16::from_le_bytes(*len);
         // The highest bit selects whether the headers of its entries are valid.
-        let (is_whole, len) = (len >> 15 == 0, usize::from(len & 0x7fff));
+        let is_whole = len >> 15 == 0;
+        let len = usize::from(len & 0x7fff);
         let (body, rest) = rest.split_at(len.min(rest.len()));
         data = rest;
         let records = record::fuzzing::records(body)?;
@@ -83,7 +86,8 @@ fn write_segment(disk: &SimDisk, mut data: &[u8]) -> Option<Vec<GroupId>> {
         if sizes.is_none_or(|bytes| bytes > DATA_BYTES_MAX) {
             return None;
         }
-        let (mut again, mut content) = (Vec::new(), Vec::new());
+        let mut again = Vec::new();
+        let mut content = Vec::new();
         record::fuzzing::encode(&records, &mut again);
         records.iter().for_each(|record| record::fuzzing::put_data(record, is_whole, &mut content));
         bytes.extend_from_slice(&block::fuzzing::forge(SALT, sequence, &again, &content));
@@ -137,7 +141,8 @@ fn is_reported_damaged(log: &FileLog, group: GroupId, index: Index) -> bool {
 /// Appends an entry, then compacts the log up to it.
 fn continue_log(log: &FileLog, group: GroupId, found: &RecoveredLog) {
     let term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
-    let (next, term) = (found.last_index.next(), Term(term.0.max(1)));
+    let next = found.last_index.next();
+    let term = Term(term.0.max(1));
     let run = coracle_core::EntryBatch::new(next, term, [Entry::command("next")]);
     let written = log.write(&[LogBatch::append(group, vec![run])]);
     assert!(written.is_ok(), "cannot append to {found:?}: {written:?}");

@@ -93,7 +93,8 @@ impl Extent {
     /// Keeps the first `count` entries and returns the others. Neither part may be empty.
     fn split(&mut self, count: usize) -> Extent {
         let (kept, rest) = self.sizes.as_slice().split_at(count);
-        let (kept, sizes) = (Sizes::new(kept), Sizes::new(rest));
+        let kept = Sizes::new(kept);
+        let sizes = Sizes::new(rest);
         self.sizes = kept;
         let offset = self.offset + self.bytes();
         let live = self.live.split(sizes.iter().map(|size| u64::from(*size)).sum());
@@ -229,7 +230,8 @@ impl GroupLog {
     /// Returns the next extent's entry sizes, individually and in total. Also records its membership entries.
     fn next_sizes(&mut self, first: Index, entries: &mut impl ExactSizeIterator<Item = EntryMeta>) -> (Sizes, u64) {
         let mut sizes = [0; EXTENT_ENTRIES_MAX];
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while count < EXTENT_ENTRIES_MAX
             && bytes < EXTENT_BYTES
             && let Some(entry) = entries.next()
@@ -262,7 +264,8 @@ impl GroupLog {
 
     /// Checks a read's range. Returns the last index to read, or the final result if the entries are compacted.
     pub(crate) fn check_read(&self, from: Index, to: Index) -> Result<std::result::Result<Index, LogRead>> {
-        let (base, last) = (self.shape.base(), self.shape.last_index());
+        let base = self.shape.base();
+        let last = self.shape.last_index();
         if from <= base {
             return Ok(Err(LogRead::Compacted));
         }

@@ -54,7 +54,8 @@ pub fn has_durability_mark(path: &Path) -> bool {
 /// Fails if a file cannot be read for a reason other than damage.
 pub fn damaged_files(path: &Path) -> Result<Vec<StorageError>> {
     let mut damaged = verify(path, &mut |_| true)?;
-    let (directory, mark) = (path.join("log"), path.join("log").join(mark::NAME));
+    let directory = path.join("log");
+    let mark = path.join("log").join(mark::NAME);
     if directory.is_dir() && !files::read(&mark).is_ok_and(|bytes| bytes.is_some_and(|it| mark::is_intact(&it))) {
         damaged.push(StorageError::damaged(mark.display().to_string(), "the durability mark is damaged or missing"));
     }
@@ -134,7 +135,8 @@ fn verify_segment(
     if let Some(lost) = expected.filter(|expected| *expected != header.first_sequence) {
         return Err(damaged(format!("block {lost}, which precedes this segment, is damaged or missing")));
     }
-    let (mut position, mut sequence) = (BLOCKS, header.first_sequence);
+    let mut position = BLOCKS;
+    let mut sequence = header.first_sequence;
     while let Some(found) = block::find(&bytes, position, header.salt, sequence) {
         let is_unfinished = is_last && sequence > durable && found.is_torn();
         if found.damaged + found.unwritten > found.invalid.len() && !is_unfinished {
@@ -151,14 +153,17 @@ fn verify_segment(
 }
 
 fn verify_snapshot(meta: &Path, pace: &mut Pace<'_>) -> Result<()> {
-    let (expected, path) = (files::read_snapshot_meta(meta)?, meta.with_extension("snapshot"));
+    let expected = files::read_snapshot_meta(meta)?;
+    let path = meta.with_extension("snapshot");
     let damaged = |what: &str| StorageError::damaged(path.display().to_string(), what);
     let mut file = match File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(damaged("the file is missing")),
         file => file.map_err(files::io("open", &path))?,
     };
     file.evict(0, expected.size);
-    let (mut hasher, mut size, mut piece) = (crc32fast::Hasher::new(), 0, vec![0; PIECE_BYTES]);
+    let mut hasher = crc32fast::Hasher::new();
+    let mut size = 0;
+    let mut piece = vec![0; PIECE_BYTES];
     loop {
         let len = match file.read(&mut piece) {
             Err(error) if files::is_unreadable(&error) => return Err(damaged("the data cannot be read")),

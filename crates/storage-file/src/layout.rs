@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn new_directories_have_the_latest_version_and_old_ones_keep_theirs() {
-        let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let new = tempfile::tempdir().unwrap();
+        let old = tempfile::tempdir().unwrap();
         identity::write(old.path(), &identity("file")).unwrap();
         for path in [new.path(), old.path()] {
             let file = IdentityFile::new(path.to_owned());
@@ -192,7 +193,8 @@ mod tests {
     #[test]
     fn log_version_is_kept_through_later_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, file) = (dir.path(), IdentityFile::new(dir.path().to_owned()));
+        let path = dir.path();
+        let file = IdentityFile::new(dir.path().to_owned());
         let stored = || (identity::read(path).unwrap().unwrap().engine, Layout::of(path).unwrap().unwrap());
         identity::write(path, &identity("file")).unwrap();
         assert!(allow_deletions(&file).unwrap());

@@ -71,7 +71,8 @@ impl Scanner<'_> {
         let (header, file) = self.read(number, &place)?;
         let is_first = self.scanned.segments.is_empty();
         if !is_first && header.first_sequence != self.scanned.sequence {
-            let (found, expected) = (header.first_sequence, self.scanned.sequence);
+            let found = header.first_sequence;
+            let expected = self.scanned.sequence;
             return vote_lost(&place, format!("the segment begins with block {found}, expected block {expected}"));
         }
         self.scanned.sequence = header.first_sequence;
@@ -242,7 +243,8 @@ impl SegmentReader<'_, '_> {
         let appended = record.runs.iter().filter(|run| !run.replaces);
         let spans = appended.map(|run| (run.first, run.last(), run.term));
         group.shape.replay(record.truncate_from, spans, record.base.as_ref()).map_err(|error| {
-            let (group, sequence) = (record.group, self.scan.scanned.sequence);
+            let group = record.group;
+            let sequence = self.scan.scanned.sequence;
             StorageError::damaged(self.place, format!("block {sequence}, group {group}: {error}"))
         })?;
         group.replay(record, self.segment, offset as u64);
@@ -271,7 +273,8 @@ impl SegmentReader<'_, '_> {
 fn mark_damaged(group: &mut GroupLog, record: &Record, bytes: &[u8], mut offset: usize, invalid: &[Range<usize>]) {
     for run in &record.runs {
         for (at, entry) in run.entries.iter().enumerate() {
-            let (index, range) = (run.first.plus(at as u64), offset..offset + entry.size());
+            let index = run.first.plus(at as u64);
+            let range = offset..offset + entry.size();
             offset = range.end;
             let is_hit = invalid.iter().any(|sector| sector.start < range.end && range.start < sector.end);
             let is_whole = || record::check_entry(record.group, index, run.term, &bytes[range]).is_some();

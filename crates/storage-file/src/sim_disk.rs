@@ -287,7 +287,8 @@ impl DiskFile for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.lock();
         let file = state.file(self.file);
-        let (begin, end) = (offset as usize, offset as usize + buffer.len());
+        let begin = offset as usize;
+        let end = offset as usize + buffer.len();
         file.check_readable(begin / PAGE_BYTES..end.div_ceil(PAGE_BYTES))?;
         let visible = if file.cached.is_empty() && !file.has_dropped() {
             Cow::Borrowed(&file.durable)
@@ -305,7 +306,8 @@ impl DiskFile for SimFile {
         );
         let mut state = self.disk.lock();
         state.writes += 1;
-        let (begin, end) = (offset as usize, offset as usize + bytes.len());
+        let begin = offset as usize;
+        let end = offset as usize + bytes.len();
         let file = state.file(self.file);
         let is_end = end == file.durable.len();
         // A partial page write is a read-modify-write.

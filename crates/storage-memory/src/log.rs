@@ -108,7 +108,8 @@ impl GroupLog {
 
     /// Replaces the entries at the indexes of `repaired`.
     fn repair(&mut self, repaired: &EntryBatch) {
-        let (first, last) = (repaired.first(), repaired.last());
+        let first = repaired.first();
+        let last = repaired.last();
         let start = self.runs.partition_point(|run| run.last() < first);
         let end = self.runs.partition_point(|run| run.first() <= last);
         let before = self.runs.get(start).and_then(|run| run.slice(Index::ZERO, first.prev()));

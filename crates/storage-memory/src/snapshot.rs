@@ -79,7 +79,8 @@ impl SnapshotWriter for Writer {
     fn commit(mut self: Box<Self>, meta: &SnapshotMeta) -> Result<()> {
         self.content = None;
         let data = Bytes::from(std::mem::take(&mut self.data));
-        let (size, checksum) = (data.len() as u64, crc32fast::hash(&data));
+        let size = data.len() as u64;
+        let checksum = crc32fast::hash(&data);
         if (size, checksum) != (meta.size, meta.checksum) {
             let what = format!(
                 "found {size} bytes with checksum {checksum:08x}, expected {} bytes with checksum {:08x}",

@@ -195,7 +195,8 @@ impl KvStore for Handle {
     fn begin_flush(&self) -> Result<Option<FlushJob>> {
         let attached = self.read();
         let Some(job) = attached.kv.begin_flush()? else { return Ok(None) };
-        let (generation, attached) = (attached.generation, self.attached.clone());
+        let generation = attached.generation;
+        let attached = self.attached.clone();
         let engines = self.engines.clone();
         Ok(Some(Box::new(move || {
             let flushed = job();

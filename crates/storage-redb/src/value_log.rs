@@ -95,7 +95,8 @@ pub(crate) fn directory(database: &Path) -> PathBuf {
 ///
 /// The value log is renamed first. After a crash in between, the database is found damaged and set aside.
 pub(crate) fn rename_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
-    let (old, new) = (directory(from), directory(to));
+    let old = directory(from);
+    let new = directory(to);
     if disk.list(&old)?.is_empty() {
         return disk.rename(from, to);
     }
@@ -124,7 +125,8 @@ impl ValueLog {
 
     /// Opens the referenced segments. With `deletes_others`, deletes those that a crash has left behind.
     pub(crate) fn open(&self, referenced: &Counts, deletes_others: bool) -> Result<()> {
-        let (mut segments, mut others) = (Vec::new(), Vec::new());
+        let mut segments = Vec::new();
+        let mut others = Vec::new();
         for path in self.disk.list(&self.directory)? {
             let number = path.file_stem().and_then(|stem| u32::from_str_radix(stem.to_str()?, 16).ok());
             let Some(number) = number.filter(|number| self.path(*number) == path) else { continue };
@@ -318,9 +320,11 @@ fn is_file_limit(error: &io::Error) -> bool {
 
 fn write(segment: &Segment, place: Range<u64>, rows: &[(&[u8], &[u8])]) -> io::Result<Vec<Pointer>> {
     let mut buffer = Vec::with_capacity((place.end - place.start).min(2 * WRITE_BYTES as u64) as usize);
-    let (mut pointers, mut written) = (Vec::with_capacity(rows.len()), place.start);
+    let mut pointers = Vec::with_capacity(rows.len());
+    let mut written = place.start;
     for (key, value) in rows {
-        let (offset, len) = (written + buffer.len() as u64, u32::try_from(value.len()).map_err(io::Error::other)?);
+        let offset = written + buffer.len() as u64;
+        let len = u32::try_from(value.len()).map_err(io::Error::other)?;
         pointers.push(Pointer { segment: segment.number, offset, len, checksum: crc32(key, value) });
         buffer.extend_from_slice(value);
         if buffer.len() >= WRITE_BYTES || pointers.len() == rows.len() {

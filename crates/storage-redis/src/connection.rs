@@ -148,7 +148,8 @@ impl Server {
     /// store is then refused.
     pub(crate) fn record_loss(&self, error: &StorageError) {
         let (StorageError::Lost { what, .. }, Some(epoch)) = (error, self.epoch()) else { return };
-        let (keys, args) = (vec![self.owner_key()], vec![epoch.into(), what.as_bytes().to_vec()]);
+        let keys = vec![self.owner_key()];
+        let args = vec![epoch.into(), what.as_bytes().to_vec()];
         let call = Call { script: Script::RecordLoss, keys, args };
         if let Err(error) = Connection::new(self).and_then(|mut connection| connection.call(&call)) {
             tracing::warn!(

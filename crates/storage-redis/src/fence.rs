@@ -217,7 +217,8 @@ impl Server {
 
     /// Returns a unique renewal.
     fn next_renewal(&self) -> Vec<u8> {
-        let (takeover, number) = (self.takeover.as_millis(), self.renewals.fetch_add(1, Ordering::Relaxed));
+        let takeover = self.takeover.as_millis();
+        let number = self.renewals.fetch_add(1, Ordering::Relaxed);
         let machine = self.open_mark.as_ref().map_or("", |mark| mark.machine.as_str());
         format!("{} {takeover} {number} {machine}", self.token).into_bytes()
     }
@@ -226,7 +227,8 @@ impl Server {
     pub(crate) fn renew(&self, connection: &mut Connection) -> RequestResult<()> {
         let Some(epoch) = self.epoch() else { return Ok(()) };
         let sent = Instant::now();
-        let (keys, args) = (vec![self.owner_key()], vec![epoch.into(), self.next_renewal()]);
+        let keys = vec![self.owner_key()];
+        let args = vec![epoch.into(), self.next_renewal()];
         self.check_reply(connection.call(&Call { script: Script::Renew, keys, args })?)?;
         self.extend_hold(sent);
         Ok(())
@@ -235,7 +237,8 @@ impl Server {
     /// Releases the fence after this store has stopped. If that fails, the next store waits for the takeover timeout.
     pub(crate) fn release(&self, mut connection: Connection) {
         let Some(epoch) = self.epoch() else { return };
-        let (keys, args) = (vec![self.owner_key()], vec![epoch.into(), self.token.clone().into()]);
+        let keys = vec![self.owner_key()];
+        let args = vec![epoch.into(), self.token.clone().into()];
         let call = Call { script: Script::Release, keys, args };
         if let Err(error) = connection.set_timeout(RELEASE_TIMEOUT).and_then(|()| connection.call(&call)) {
             tracing::debug!(place = self.place, %error, "failed to release the namespace lock");

@@ -52,7 +52,8 @@ impl Guarantees {
         let is_known = self.restart == Restart::Loads && !self.run_id.is_empty() && self.run_id == info.run_id();
         let restart = if is_known { Restart::Loads } else { info.restart() };
         let (durability, reason) = info.limit(by_settings, restart);
-        let (is_eviction_unknown, run_id) = (settings.is_eviction_unknown(), info.run_id().to_owned());
+        let is_eviction_unknown = settings.is_eviction_unknown();
+        let run_id = info.run_id().to_owned();
         (Guarantees { durability, by_settings, is_eviction_unknown, restart, run_id }, reason)
     }
 }

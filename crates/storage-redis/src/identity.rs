@@ -30,7 +30,8 @@ pub(crate) struct RedisIdentity {
 
 impl RedisIdentity {
     pub(crate) fn new(server: Arc<Server>) -> RedisIdentity {
-        let (key, clusters_key) = (server.key("identity"), server.key("clusters"));
+        let key = server.key("identity");
+        let clusters_key = server.key("clusters");
         RedisIdentity { server, key, clusters_key, lane: Lane::new("identity"), has_many_groups: Mutex::new(false) }
     }
 
@@ -67,7 +68,8 @@ impl RedisIdentity {
             identity.clusters.insert(group, cluster);
             return self.replace(&identity, &mut has_many_groups);
         }
-        let (field, mut commands) = (group.to_string(), Commands::default());
+        let field = group.to_string();
+        let mut commands = Commands::default();
         commands.set(&self.clusters_key, &field, codec::seal(&field, &cluster)?);
         self.server.write(&self.lane, commands)
     }

@@ -64,7 +64,8 @@ impl Info {
         // count `CONFIG` as a whole.
         let counts_subcommands = self.0.keys().any(|name| name.starts_with("cmdstat_config|"));
         let is_complete = counts_subcommands && self.succeeded("config|resetstat") == 0;
-        let (set, saved) = (self.succeeded("config|set"), self.succeeded("config|rewrite"));
+        let set = self.succeeded("config|set");
+        let saved = self.succeeded("config|rewrite");
         if is_complete && set == 0 {
             return Restart::Loads;
         }

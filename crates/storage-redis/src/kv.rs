@@ -82,7 +82,9 @@ impl RedisKv {
 
     /// Adds the commands that set or delete keys. A value of `None` deletes the key.
     fn change(&self, commands: &mut Commands, rows: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
-        let (mut order, mut values, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut order = Vec::new();
+        let mut values = Vec::new();
+        let mut deleted = Vec::new();
         for (key, value) in rows {
             match value {
                 Some(value) => {
@@ -237,7 +239,8 @@ impl KvStore for RedisKv {
         state.check_replacing(true)?;
         let mut rows = page.into_iter().peekable();
         while rows.peek().is_some() {
-            let (mut portion, mut bytes) = (Vec::new(), 0);
+            let mut portion = Vec::new();
+            let mut bytes = 0;
             while let Some((key, value)) = rows.next_if(|_| bytes < PAGE_BYTES && portion.len() < PAGE_ROWS) {
                 bytes += key.len() + value.len();
                 portion.push((key, Some(value)));
@@ -266,7 +269,8 @@ impl KvStore for RedisKv {
 
     fn set_aside(&self, reason: &str) -> Result<bool> {
         let mut state = self.state.lock();
-        let (kept, mut commands) = (self.aside_prefix()?, Commands::default());
+        let kept = self.aside_prefix()?;
+        let mut commands = Commands::default();
         for (suffix, kind) in self.existing(&self.meta_key)? {
             commands.rename(&format!("{}:{suffix}", self.meta_key), &format!("{kept}:{suffix}"), kind);
         }

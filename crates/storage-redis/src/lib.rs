@@ -152,7 +152,8 @@ pub struct RedisTls {
 
 impl fmt::Debug for RedisTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (authority, identity) = (self.authority.is_some(), self.identity.is_some());
+        let authority = self.authority.is_some();
+        let identity = self.identity.is_some();
         f.debug_struct("RedisTls").field("authority", &authority).field("identity", &identity).finish()
     }
 }

@@ -191,7 +191,8 @@ impl LogMeta {
 
 /// Adds the commands that change the rows. Returns the index up to which all rows are deleted.
 fn push_rows(commands: &mut Commands, keys: &Keys, before: &LogMeta, after: &LogMeta, batch: &LogBatch) -> Index {
-    let (old, new) = (&before.shape, &after.shape);
+    let old = &before.shape;
+    let new = &after.shape;
     let is_truncated = batch.truncate_from.is_some_and(|from| from <= old.base().next());
     let is_empty = is_truncated || new.base() >= old.last_index();
     if is_empty {

@@ -387,7 +387,8 @@ impl SnapshotWriter for Writer {
             self.store(&mut commands, &buffer);
             self.add_stored(&buffer);
         }
-        let (size, checksum) = (self.stored, self.hasher.clone().finalize());
+        let size = self.stored;
+        let checksum = self.hasher.clone().finalize();
         let pieces_id = self.pieces_id;
         if (size, checksum) != (meta.size, meta.checksum) {
             self.store.change(vec![pieces_id], Commands::default(), |catalog| catalog.forget(pieces_id))?;

@@ -127,10 +127,12 @@ impl RedisUrl {
             other => return invalid(format!("unsupported client address {other}")),
         };
         let settings = info.redis_settings();
-        let (user, password) = (settings.username().map(str::to_owned), settings.password().map(str::to_owned));
+        let user = settings.username().map(str::to_owned);
+        let password = settings.password().map(str::to_owned);
         let db = parse_db(&settings.db().to_string())?;
         let login = Login { user, password, password_file: None, db };
-        let (namespace, certificates) = (namespace.to_owned(), Certificates::default());
+        let namespace = namespace.to_owned();
+        let certificates = Certificates::default();
         Ok(RedisUrl { address, login, namespace, certificates })
     }
 
@@ -228,7 +230,9 @@ fn certificates(options: &mut Options) -> Result<Certificates, RedisUrlError> {
         Some(path) if path.is_empty() => invalid(format!("the {name} option is empty")),
         path => Ok(path.map(PathBuf::from)),
     };
-    let (authority, cert, key) = (path("ca")?, path("cert")?, path("key")?);
+    let authority = path("ca")?;
+    let cert = path("cert")?;
+    let key = path("key")?;
     let identity = match (cert, key) {
         (Some(cert), Some(key)) => Some((cert, key)),
         (None, None) => None,
@@ -254,7 +258,8 @@ fn parse_server(place: &str, is_tls: bool, options: &mut Options) -> Result<Redi
         Some(Host::Ipv6(ip)) => ip.to_string(),
     };
     let credential = |text| percent_decode(text).map(|text| Some(text).filter(|text| !text.is_empty()));
-    let (user, password) = (credential(url.username())?, credential(url.password().unwrap_or(""))?);
+    let user = credential(url.username())?;
+    let password = credential(url.password().unwrap_or(""))?;
     let db = match (db, options.take("db")?) {
         ("", None) => 0,
         ("", Some(db)) => parse_db(&db)?,
@@ -275,7 +280,8 @@ fn parse_socket(place: &str, options: &mut Options) -> Result<RedisUrl, RedisUrl
         return invalid("the socket path must be an absolute path to a file");
     }
     let db = options.take("db")?.map_or(Ok(0), |db| parse_db(&db))?;
-    let (user, password) = (options.take("user")?, options.take("password")?);
+    let user = options.take("user")?;
+    let password = options.take("password")?;
     let address = Address::Unix(path.into());
     let login = Login { user, password, password_file: None, db };
     Ok(RedisUrl { address, login, namespace: String::new(), certificates: Certificates::default() })
@@ -404,7 +410,8 @@ mod tests {
     }
 
     fn url(address: Address, user: Option<&str>, password: Option<&str>, db: u32) -> RedisUrl {
-        let (user, password) = (user.map(str::to_owned), password.map(str::to_owned));
+        let user = user.map(str::to_owned);
+        let password = password.map(str::to_owned);
         let login = Login { user, password, password_file: None, db };
         RedisUrl { address, login, namespace: "n1".into(), certificates: Certificates::default() }
     }

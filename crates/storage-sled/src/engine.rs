@@ -61,7 +61,8 @@ impl Engine {
         // sled never syncs this file. It accepts an empty one, but not the zeros that a power loss can leave.
         let conf = path.join("conf");
         files::open_for_sync(&conf).and_then(|file| file.sync_all()).map_err(files::io("sync", &conf))?;
-        let (syncing, stopped) = (Mutex::new(()), OnceLock::new());
+        let syncing = Mutex::new(());
+        let stopped = OnceLock::new();
         let engine = Engine { place, db, sync_file, syncing, stopped, lock: Arc::new(lock) };
         engine.sync()?;
         files::sync_dir(path)?;
@@ -254,7 +255,8 @@ pub(crate) mod tests {
     impl FaultyEngine {
         pub(crate) fn new() -> FaultyEngine {
             let dir = tempfile::tempdir().unwrap();
-            let (fails, syncs) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+            let fails = Arc::new(AtomicBool::new(false));
+            let syncs = Arc::new(AtomicUsize::new(0));
             let engine = open_faulty(dir.path(), fails.clone(), syncs.clone());
             syncs.store(0, Ordering::Relaxed);
             FaultyEngine { engine: Arc::new(engine), fails, syncs, _dir: dir }

@@ -263,7 +263,8 @@ impl KvStore for SledKv {
         let memory = self.memory.read();
         let mut stored = self.rows(range).peekable();
         let mut changed = memory.pending.range(range).peekable();
-        let (mut page, mut bytes) = (Page::new(), 0);
+        let mut page = Page::new();
+        let mut bytes = 0;
         loop {
             // Take the row or change with the next key. If both have that key, the change replaces the row.
             let order = match (stored.peek(), changed.peek()) {

@@ -313,7 +313,8 @@ impl GroupLog {
         if from > last || from > to {
             return Err(StorageError::Invalid(format!("cannot read from {from} to {to}: the log ends at {last}")));
         }
-        let (to, mut next) = (to.min(last), from);
+        let to = to.min(last);
+        let mut next = from;
         let mut bounded = Bounded::new(bytes_max);
         let first = rows::block_start(engine, &self.tree, from)?.unwrap_or(from);
         let mut blocks = rows::Blocks::new(engine, &self.tree, first);

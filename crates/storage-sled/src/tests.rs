@@ -78,7 +78,8 @@ fn deletion_leaves_no_tree_of_the_group() {
     let dir = tempfile::tempdir().unwrap();
     let store = SledStore::open(dir.path(), SledOptions::default()).unwrap();
     let trees = || store.shared.engine.tree_names().count();
-    let (before, group) = (trees(), coracle_core::GroupId(1));
+    let before = trees();
+    let group = coracle_core::GroupId(1);
     store.log().recover(group, 0).unwrap();
     assert!(store.kv(group).unwrap().set_aside("a test").unwrap());
     assert_eq!(trees(), before + 3);

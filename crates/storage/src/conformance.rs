@@ -288,7 +288,8 @@ fn check_eq<T: Debug + PartialEq>(what: impl Display, found: T, expected: T) {
 fn check_list<T: PartialEq>(call: impl Display, found: &[T], expected: &[T], describe: impl Fn(&T) -> String) {
     let same = found.iter().zip(expected).take_while(|(found, expected)| found == expected).count();
     let item = |list: &[T]| list.get(same).map_or("nothing".to_owned(), &describe);
-    let (found_item, expected_item) = (item(found), item(expected));
+    let found_item = item(found);
+    let expected_item = item(expected);
     let is_equal = found.len() == same && expected.len() == same;
     assert!(is_equal, "{call} returned {found_item} at position {}, expected {expected_item}", same + 1);
 }

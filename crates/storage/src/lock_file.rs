@@ -39,7 +39,8 @@ impl Holder {
     pub(crate) fn read(dir: &Path) -> Option<Holder> {
         let text = fs::read_to_string(path(dir)).ok()?;
         let mut fields = text.trim_end().splitn(3, ' ');
-        let (pid, start) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let pid = fields.next()?.parse().ok()?;
+        let start = fields.next()?.parse().ok()?;
         Some(Holder { pid, start, name: fields.next()?.to_owned() })
     }
 

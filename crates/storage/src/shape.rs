@@ -185,7 +185,9 @@ impl LogShape {
             |run: &EntryBatch| [run.first(), run.last()].iter().all(|index| self.term_at(*index) == Some(run.term()));
         match repaired.iter().find(|run| !is_held(run)) {
             Some(batch) => {
-                let (first, last, term) = (batch.first(), batch.last(), batch.term());
+                let first = batch.first();
+                let last = batch.last();
+                let term = batch.term();
                 Err(invalid(format!(
                     "cannot repair entries {first} to {last}: the log does not have them in term {term}"
                 )))
@@ -342,7 +344,8 @@ mod tests {
     fn append_equals_general_update() {
         let before = LogShape::default().after(&batch(vec![run(1, 3, 2)])).unwrap();
         for entries in [vec![], vec![run(3, 3, 1)], vec![run(3, 3, 2), run(5, 4, 1), run(6, 4, 1)]] {
-            let (mut shape, batch) = (before.clone(), batch(entries));
+            let mut shape = before.clone();
+            let batch = batch(entries);
             assert!(shape.append(&batch).unwrap());
             assert_eq!(shape, before.after(&batch).unwrap());
         }

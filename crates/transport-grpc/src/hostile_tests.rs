@@ -92,7 +92,8 @@ struct Node {
 
 impl Node {
     async fn start(options: GrpcOptions) -> Node {
-        let (transport, host) = (GrpcTransport::new(options), Arc::new(TestHost::default()));
+        let transport = GrpcTransport::new(options);
+        let host = Arc::new(TestHost::default());
         let bind = "/ip4/127.0.0.1/tcp/0/http".parse().unwrap();
         let address = transport.listen(&bind, host.clone()).await.unwrap();
         Node { transport, host, address }
@@ -221,7 +222,8 @@ async fn c20_faults_close_the_stream_and_are_counted() {
 async fn frames_for_an_absent_node_are_dropped_and_answered_once() {
     let node = Node::start(GrpcOptions::default()).await;
     let mut client = Client::introduced(&node).await;
-    let (good, misdirected) = (frame(2, 1, 5), frame(2, 7, 5));
+    let good = frame(2, 1, 5);
+    let misdirected = frame(2, 7, 5);
     client.send(frames(&[good.clone(), misdirected.clone(), misdirected, good.clone()])).await;
     assert_eq!(client.receive().await, greeting(Greeting::Hello(hello(1).into())));
     let Client { sender, mut answers, dialed: _dialed } = client;
@@ -303,7 +305,8 @@ async fn an_oversized_question_is_rejected_before_it_has_arrived() {
 
 /// Sends `bytes`. Returns the answer when the other side has closed the connection.
 async fn answer(node: &Node, bytes: &[u8]) -> Vec<u8> {
-    let (mut stream, mut answer) = (node.raw().await, Vec::new());
+    let mut stream = node.raw().await;
+    let mut answer = Vec::new();
     stream.write_all(bytes).await.unwrap();
     // Fails if the other side resets the connection, which also closes it.
     let _ = stream.read_to_end(&mut answer).await;
@@ -349,7 +352,8 @@ async fn silent_connections_are_closed() {
 #[tokio::test]
 async fn unfinished_handshakes_are_limited() {
     let node = Node::start(GrpcOptions { handshakes_max: 2, ..GrpcOptions::default() }).await;
-    let (_first, mut second) = (node.raw().await, node.raw().await);
+    let _first = node.raw().await;
+    let mut second = node.raw().await;
     assert!(answer(&node, b"").await.is_empty(), "the third connection is closed at once");
     node.counts(Fault::Overload).await;
     second.write_all(b"?").await.unwrap();

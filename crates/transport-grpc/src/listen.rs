@@ -38,7 +38,9 @@ pub(crate) async fn serve(grpc: Arc<Grpc>, (listeners, address): (TcpListeners, 
     let accepting = async {
         let accept = || async { listeners.accept().await.map(|(stream, from)| (stream, from.to_string())) };
         while let Some((stream, visitor)) = server.accept(accept).await {
-            let (grpc, address, opened) = (grpc.clone(), address.clone(), opened.clone());
+            let grpc = grpc.clone();
+            let address = address.clone();
+            let opened = opened.clone();
             server.spawn(visitor.from.clone(), open(grpc, server.clone(), address, stream, visitor, opened));
         }
     };

@@ -48,7 +48,8 @@ impl pb::peer_server::Peer for PeerService {
         };
         let (answers, stream) = mpsc::channel(ANSWERS_MAX);
         let envelopes = EnvelopeStream::incoming(permit, answers.clone(), request.into_inner(), &self.grpc.options);
-        let (server, host) = (self.server.clone(), connection.host.clone());
+        let server = self.server.clone();
+        let host = connection.host.clone();
         let handshake_timeout = self.grpc.options.handshake_timeout;
         self.server.spawn(connection.from.clone(), async move {
             let session = async {

@@ -102,7 +102,8 @@ impl Adapter for GrpcAdapter {
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, SessionError> {
         check_len("the question", question.len(), self.grpc.options.question_bytes_max)?;
-        let (grpc, to) = (self.grpc.clone(), address.clone());
+        let grpc = self.grpc.clone();
+        let to = address.clone();
         self.questions.ask(address, question, move || Asking::dial(grpc.clone(), to.clone())).await
     }
 }

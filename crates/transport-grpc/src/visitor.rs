@@ -115,7 +115,8 @@ impl LimitedIo {
         options: &GrpcOptions,
     ) -> LimitedIo {
         // Twice the handshake timeout, so that a stream with a slow handshake fails first, with that reason.
-        let (limit, shutdown_timeout) = (options.handshake_timeout * 2, options.shutdown_timeout);
+        let limit = options.handshake_timeout * 2;
+        let shutdown_timeout = options.shutdown_timeout;
         let watched = connection.clone();
         let end = async move {
             tokio::select! {

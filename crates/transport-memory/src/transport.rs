@@ -65,9 +65,12 @@ struct Connection {
 impl Connection {
     /// Performs the handshake for a peer's group. Returns `None` if one side refuses the other.
     fn open(host: &Arc<dyn Host>, address: u64, listener: Listener, peer: &Peer) -> Option<Arc<Connection>> {
-        let (near, far, group) = (host.as_ref(), listener.host.as_ref(), peer.group);
+        let near = host.as_ref();
+        let far = listener.host.as_ref();
+        let group = peer.group;
         // Read before the hellos, so that a restart in between is noticed with the next frame.
-        let (ours, theirs) = (near.replica(group), far.replica(group));
+        let ours = near.replica(group);
+        let theirs = far.replica(group);
         let introduce =
             |host: &dyn Host| Introduction { hello: host.hello_for(&[group]), addresses: host.advertised() };
         let admitted = check_introduction(far, &introduce(near));
@@ -75,7 +78,8 @@ impl Connection {
         let answer = introduce(far);
         check_introduction(near, &answer).ok()?;
         Hosted::of(&answer.hello).expect(group, peer.id, peer.incarnation).ok()?;
-        let (host, term) = (host.clone(), AtomicU64::new(0));
+        let host = host.clone();
+        let term = AtomicU64::new(0);
         Some(Arc::new(Connection { address, listener, host, ours: ours?, theirs: theirs?, term }))
     }
 

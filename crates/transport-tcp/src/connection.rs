@@ -81,7 +81,8 @@ impl TcpConnection {
     fn decode(&self, body: &[u8]) -> Result<Frame, SessionError> {
         // The buffer also accepts greetings, whose limit may be higher.
         if body.len() > self.frame_bytes_max {
-            let (len, max) = (body.len(), self.frame_bytes_max);
+            let len = body.len();
+            let max = self.frame_bytes_max;
             return Err(SessionError::Oversized(format!("frame too large: {len} bytes, maximum {max}")));
         }
         decode_frame(body)

@@ -247,7 +247,8 @@ async fn c20_faults_close_the_connection_and_are_counted() {
 
 #[tokio::test]
 async fn frames_for_an_absent_node_are_dropped_and_answered_once() {
-    let (good, misdirected) = (frame(2, 1, 5), frame(2, 7, 5));
+    let good = frame(2, 1, 5);
+    let misdirected = frame(2, 7, 5);
     let frames = [good.clone(), misdirected.clone(), misdirected, good.clone()];
     let client = Client::start(TcpOptions::default(), 4096).await;
     let (answer, faults, received) = client.sends(&introduction_and(&frames)).await;

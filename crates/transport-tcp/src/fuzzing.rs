@@ -53,7 +53,8 @@ fn read_all(mut stream: Pieces<'_>) -> (Option<Purpose>, Vec<(Kind, Bytes)>, Str
         Ok(purpose) => purpose,
         Err(error) => return (None, Vec::new(), error.to_string()),
     };
-    let (mut buffer, mut packets) = (PacketBuffer::default(), Vec::new());
+    let mut buffer = PacketBuffer::default();
+    let mut packets = Vec::new();
     loop {
         match now(buffer.read(&mut stream, BYTES_MAX)) {
             Ok((kind, body)) => {

@@ -76,7 +76,8 @@ impl Answering {
     ) -> Result<Option<Answering>, SessionError> {
         /// The other process closes the connection as soon as it has the answer.
         const TIMEOUT: Duration = Duration::from_secs(1);
-        let (mut packets, bytes_max) = (PacketBuffer::default(), tcp.options.question_bytes_max);
+        let mut packets = PacketBuffer::default();
+        let bytes_max = tcp.options.question_bytes_max;
         let question = expect_raw(packets.read(&mut stream, bytes_max).await?)?;
         let mut out = preamble(Purpose::Question).to_vec();
         put_raw(&mut out, &host.answer(question), bytes_max)?;

@@ -120,11 +120,13 @@ impl Adapter for TcpAdapter {
     }
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, SessionError> {
-        let (len, max) = (question.len(), self.tcp.options.question_bytes_max);
+        let len = question.len();
+        let max = self.tcp.options.question_bytes_max;
         if len > max {
             return Err(SessionError::Oversized(format!("the question is too large: {len} bytes, maximum {max}")));
         }
-        let (tcp, to) = (self.tcp.clone(), address.clone());
+        let tcp = self.tcp.clone();
+        let to = address.clone();
         self.questions.ask(address, question, move || Asking::dial(tcp.clone(), to.clone())).await
     }
 }

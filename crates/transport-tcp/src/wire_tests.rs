@@ -29,7 +29,9 @@ fn meta() -> SnapshotMeta {
 /// Returns a message of each kind with its encoded body. Changing these bytes requires a new protocol version.
 fn golden() -> Vec<(Body, &'static str)> {
     let run = EntryBatch::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
-    let (index, nonce, sequence) = (Index(5), 300, 4);
+    let index = Index(5);
+    let nonce = 300;
+    let sequence = 4;
     vec![
         (
             Body::PreVote { next_term: Term(4), last_log_index: index, last_log_term: Term(3) },

@@ -230,7 +230,8 @@ impl Address {
 
     /// Rebuilds the canonical text from the other fields.
     fn canonical(self) -> Address {
-        let (family, tls) = (self.family, if self.tls { "/tls" } else { "" });
+        let family = self.family;
+        let tls = if self.tls { "/tls" } else { "" };
         let text = match &self.route {
             Route::Memory { id } => format!("/memory/{id}"),
             Route::Custom { text } => format!("custom:{text}"),

@@ -270,7 +270,8 @@ impl Inbound {
     /// Returns why the frame must not be delivered. Count the fault, then drop the frame or close the connection,
     /// depending on [`FrameError::is_fatal`].
     pub fn check(&mut self, frame: &Frame) -> Result<(), FrameError> {
-        let (group, message) = (frame.group, &frame.message);
+        let group = frame.group;
+        let message = &frame.message;
         let Some(sender) = self.senders.get_mut(&(group, message.from)) else {
             return Err(FrameError::Sender { group, node: message.from });
         };

@@ -206,7 +206,8 @@ mod tests {
             let mut out = Vec::new();
             let sizes: Vec<usize> =
                 packets.iter().map(|packet| encode_packet(packet, usize::MAX, &mut out).unwrap()).collect();
-            let (mut decoder, mut restored) = (PacketDecoder::default(), Vec::new());
+            let mut decoder = PacketDecoder::default();
+            let mut restored = Vec::new();
             for piece in out.chunks(piece_len) {
                 decoder.push(piece);
                 while let Some(packet) = decoder.next(10_000).unwrap() {

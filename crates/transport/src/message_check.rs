@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn c20_messages_that_no_replica_sends_are_refused() {
-        let (term, index) = (Term(u64::MAX), Index(u64::MAX));
+        let term = Term(u64::MAX);
+        let index = Index(u64::MAX);
         let append = |prev_log_term, entries| Body::AppendEntries {
             prev_log_index: Index(1),
             prev_log_term: Term(prev_log_term),

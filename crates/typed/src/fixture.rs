@@ -52,7 +52,8 @@ impl Fixture {
     /// # Errors
     /// Describes the first entry that cannot be applied, or the first difference.
     pub fn replay<M: TypedMachine>(&self, mut open: impl FnMut() -> Typed<M>) -> Result<M, String> {
-        let (mut replayed, mut loaded) = (open(), open());
+        let mut replayed = open();
+        let mut loaded = open();
         replayed.apply(&self.entries, &mut Vec::new()).map_err(|error| error.to_string())?;
         replayed.ledger.check_snapshot().map_err(|error| error.to_string())?;
         loaded.install(replayed.applied().applied, &mut &self.snapshot[..]).map_err(|error| error.to_string())?;

@@ -51,7 +51,9 @@ pub(crate) struct Staged {
 impl Staged {
     #[inline]
     pub(crate) fn push(&mut self, context: &ApplyContext, cause: Cause, command: &[u8], response: &[u8]) {
-        let (index, time, version) = (context.index(), context.time(), context.version());
+        let index = context.index();
+        let time = context.time();
+        let version = context.version();
         self.records.push(Record {
             index,
             time,
@@ -118,7 +120,8 @@ impl History {
         if from < self.known_from {
             return Err(self.known_from);
         }
-        let (mut changes, mut size) = (Vec::<RawChange>::new(), 0);
+        let mut changes = Vec::<RawChange>::new();
+        let mut size = 0;
         let first = self.records.partition_point(|(_, record)| record.index < from);
         for &(offset, record) in self.records.range(first..).take_while(|(_, record)| record.index < below) {
             let is_full = changes.len() >= READ_CHANGES_MAX || size >= READ_BYTES_MAX;
@@ -144,8 +147,11 @@ mod tests {
 
     #[test]
     fn eviction_keeps_as_many_changes_as_fit_and_the_whole_latest_batch() {
-        let (mut rng, mut history, mut staged) = (fastrand::Rng::with_seed(1), History::default(), Staged::default());
-        let (mut expected, mut index) = (VecDeque::<(Index, Vec<u8>)>::new(), Index::ZERO);
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut history = History::default();
+        let mut staged = Staged::default();
+        let mut expected = VecDeque::<(Index, Vec<u8>)>::new();
+        let mut index = Index::ZERO;
         for _ in 0..500 {
             let bytes_max = rng.usize(..8000);
             while expected.iter().map(|(_, it)| it.len() + size_of::<(u64, Record)>()).sum::<usize>() > bytes_max {

@@ -71,7 +71,8 @@ impl<M: TypedMachine> Typed<M> {
 
     fn with(storage: Box<dyn StateStorage<M>>, machine: M) -> Typed<M> {
         const { assert!(M::VERSION >= 1, "versions start at 1") };
-        let (ledger, sample) = (Ledger::new(Link::new::<M>(M::VERSION), false), Sample::default());
+        let ledger = Ledger::new(Link::new::<M>(M::VERSION), false);
+        let sample = Sample::default();
         Typed { machine, ledger, storage, sample, applied: Applied::default(), is_inline: false, rehearsed: (0, 0) }
     }
 
@@ -216,7 +217,9 @@ impl<M: TypedMachine> Typed<M> {
     }
 
     fn reload(&mut self) -> std::result::Result<(), String> {
-        let (before, form, mut state) = (self.dump()?, self.form(), Vec::new());
+        let before = self.dump()?;
+        let form = self.form();
+        let mut state = Vec::new();
         self.storage.save(&self.machine, form, &mut state).map_err(|error| error.to_string())?;
         self.rehearsed = (0, state.len());
         self.storage
@@ -283,7 +286,8 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
         // The application only gets a shared reference, so a panic leaves its state unchanged.
         Ok(catch_unwind(AssertUnwindSafe(|| self.answer(query))).unwrap_or_else(|payload| {
-            let (index, message) = (self.applied.applied, panic_message(&*payload));
+            let index = self.applied.applied;
+            let message = panic_message(&*payload);
             Response::Panicked(&format!("{} panicked in a query at index {index}: {message}", type_name::<M>()))
                 .encode()
         }))

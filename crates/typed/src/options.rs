@@ -23,7 +23,8 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Options {
-        let (skips, accepted) = (BTreeSet::new(), Index::ZERO);
+        let skips = BTreeSet::new();
+        let accepted = Index::ZERO;
         Options {
             skips,
             accepted,

@@ -141,7 +141,8 @@ fn c27_each_deadline_wakes_the_machine_once() {
 #[test]
 fn c20_old_and_new_code_reject_a_version_until_all_members_support_it() {
     let entries = [announce(2, 3), command(1, 3, 0), announce(1, 3), command(1, 3, 0), command(2, 1, 0)];
-    let (mut old, mut new) = (started::<1>(), started::<3>());
+    let mut old = started::<1>();
+    let mut new = started::<3>();
     let replies = apply(&mut new, entries.clone()).unwrap();
     assert_eq!(apply(&mut old, entries).unwrap(), replies);
     let rejection = Response::Unsupported { node: NodeId(1), supported: 1 }.encode();
@@ -264,8 +265,10 @@ fn c20_field_from_a_newer_member_holds_the_log_or_stops_an_external_state() {
 
 #[test]
 fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
-    let (mut skipping, mut other) = (started::<1>().skip_entry(Index(3)), started::<1>());
-    let (entries, unconfirmed) = ([command(1, 1, 7), command(2, 1, 0)], Response::Unconfirmed.encode());
+    let mut skipping = started::<1>().skip_entry(Index(3));
+    let mut other = started::<1>();
+    let entries = [command(1, 1, 7), command(2, 1, 0)];
+    let unconfirmed = Response::Unconfirmed.encode();
     assert_eq!(apply(&mut skipping, entries.clone()).unwrap(), [unconfirmed.clone(), unconfirmed.clone()]);
     assert_eq!(skipping.query(&Query::Ask(b"\xc0").encode()).unwrap(), unconfirmed);
     let link = Link::of(&skipping).unwrap();
@@ -283,7 +286,8 @@ fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
 #[test]
 fn c20_stored_ledger_holds_the_log_until_the_loss_is_accepted() {
     let load = |rows| Ledger::load(Link::new::<Diary<1>>(1), rows, true).unwrap();
-    let (mut ledger, mut rows) = (load(Rows::new()), Rows::new());
+    let mut ledger = load(Rows::new());
+    let mut rows = Rows::new();
     let entries = prelude().into_iter().chain([1, 2].map(|sequence| command_in(Legacy, sequence, 1, "text")));
     for (index, entry) in (1..).zip(entries) {
         ledger.step::<u64>(Index(index), &entry).unwrap();
@@ -380,7 +384,9 @@ proptest! {
     #[test]
     fn c22_changed_rows_add_up_to_the_ledger(batches in prop::collection::vec(prop::collection::vec(any_entry(), 1..9), 1..9)) {
         let load = |rows| Ledger::load(Link::new::<Diary<2>>(2), rows, true).unwrap();
-        let (mut ledger, mut stored, mut index) = (load(Rows::new()), Rows::new(), Index::ZERO);
+        let mut ledger = load(Rows::new());
+        let mut stored = Rows::new();
+        let mut index = Index::ZERO;
         for batch in [prelude().to_vec()].into_iter().chain(batches) {
             for entry in batch {
                 index = index.next();

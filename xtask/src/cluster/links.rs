@@ -68,7 +68,8 @@ impl Links {
 
     /// Forwards the connections on `port` to a node, which listens on `target`.
     pub(super) fn open(&self, number: usize, port: u16, target: u16) -> io::Result<()> {
-        let (links, listener) = (self.clone(), TcpListener::bind(("127.0.0.1", port))?);
+        let links = self.clone();
+        let listener = TcpListener::bind(("127.0.0.1", port))?;
         thread::spawn(move || {
             while let Ok((from, _)) = listener.accept() {
                 let links = links.clone();
@@ -86,7 +87,8 @@ impl Links {
         }
         let port = from.peer_addr()?.port();
         let connection = Arc::new(Connection { port, sender: OnceLock::new(), receiver: number });
-        let (links, responses) = (self.clone(), (to.try_clone()?, from.try_clone()?));
+        let links = self.clone();
+        let responses = (to.try_clone()?, from.try_clone()?);
         let link = connection.clone();
         thread::spawn(move || links.forward(responses.0, responses.1, &link, true));
         self.forward(from, to, &connection, false);
@@ -105,7 +107,8 @@ impl Links {
 
     /// Forwards messages in one direction until the connection ends.
     fn forward(&self, mut from: TcpStream, mut to: TcpStream, connection: &Connection, is_response: bool) {
-        let (mut buffer, mut has_gap) = (vec![0; 64 << 10], false);
+        let mut buffer = vec![0; 64 << 10];
+        let mut has_gap = false;
         while let Ok(read @ 1..) = from.read(&mut buffer) {
             if self.is_cut(connection, is_response) {
                 has_gap = true;

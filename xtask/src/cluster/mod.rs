@@ -148,8 +148,12 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         board.set_busy(None);
         print_introduction(&binary, &nodes, &view);
         operate::read_input(events.clone());
-        let (storage, next_number) = (&options.storage, nodes.len() + 1);
-        let (settings, board, view, events) = (&settings, &board, &view, &events);
+        let storage = &options.storage;
+        let next_number = nodes.len() + 1;
+        let settings = &settings;
+        let board = &board;
+        let view = &view;
+        let events = &events;
         let mut operator = Operator { settings, faults, storage, board, view, events, nodes: &mut nodes, next_number };
         operator.run(&received, !is_interactive);
     }

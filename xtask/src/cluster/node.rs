@@ -145,7 +145,8 @@ impl Node {
         settings: &ClusterSettings<'_>,
     ) -> Node {
         let ClusterSettings { transport, folder, binary, faults } = settings;
-        let (address, endpoint) = (ports.peer_address(transport), ports.endpoint());
+        let address = ports.peer_address(transport);
+        let endpoint = ports.endpoint();
         let arguments = ["serve", &address, "--storage", storage, "--api", &endpoint, "--exit-with-stdin"];
         let mut arguments = arguments.map(str::to_owned).to_vec();
         arguments.extend(["--name".to_owned(), format!("node-{number}")]);

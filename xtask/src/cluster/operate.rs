@@ -98,7 +98,9 @@ impl Operator<'_> {
 
     /// Requests the states of the nodes in a thread of its own, because a node that does not respond delays them.
     fn watch_states(&self) {
-        let (binary, board, events) = (self.settings.binary.to_owned(), self.board.clone(), self.events.clone());
+        let binary = self.settings.binary.to_owned();
+        let board = self.board.clone();
+        let events = self.events.clone();
         thread::spawn(move || {
             loop {
                 if let Ok(states) = state::query(&binary, &board.endpoints())
@@ -115,7 +117,8 @@ impl Operator<'_> {
     fn report_ended(&mut self) {
         for node in self.nodes.iter_mut() {
             if let Some(status) = node.exit_status() {
-                let (number, log) = (node.number, node.log().display());
+                let number = node.number;
+                let log = node.log().display();
                 self.view.print(&format!("node {number} exited ({status}), see {log}; press Enter to restart it"));
             }
         }
@@ -162,7 +165,8 @@ impl Operator<'_> {
     /// Runs a subcommand of `coracle` in a thread of its own: without a majority it waits, and the other buttons can
     /// restore one.
     fn execute(&self, name: &'static str, id: String, command: Command) {
-        let (binary, endpoints) = (self.settings.binary.to_owned(), state::endpoints(self.nodes));
+        let binary = self.settings.binary.to_owned();
+        let endpoints = state::endpoints(self.nodes);
         let events = self.events.clone();
         thread::spawn(move || {
             let output = run_command(&binary, &endpoints, &[name, &id]);
@@ -291,9 +295,11 @@ mod tests {
 
     #[test]
     fn node_that_never_joined_is_removed_without_the_cluster() {
-        let (transport, faults) = (PeerTransport::plain(Transport::Tcp), Faults { links: None, disks: None });
+        let transport = PeerTransport::plain(Transport::Tcp);
+        let faults = Faults { links: None, disks: None };
         // Commands on the cluster would fail without the binary.
-        let (folder, binary) = (Path::new("no/such/folder"), Path::new("no/such/binary"));
+        let folder = Path::new("no/such/folder");
+        let binary = Path::new("no/such/binary");
         let settings = ClusterSettings { transport: &transport, folder, binary, faults: Some(&faults) };
         let ports = Ports::free(1).unwrap().remove(0);
         let mut nodes = vec![Node::new(1, ports, Vec::new(), "memory:", &settings)];

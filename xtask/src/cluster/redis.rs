@@ -40,7 +40,8 @@ impl Servers {
         fs::create_dir_all(&servers.sockets)
             .with_context(|| format!("could not create {}", servers.sockets.display()))?;
         for number in 1..=nodes {
-            let (data, log) = (folder.join(format!("redis{number}")), folder.join(format!("redis{number}.log")));
+            let data = folder.join(format!("redis{number}"));
+            let log = folder.join(format!("redis{number}.log"));
             fs::create_dir_all(&data).with_context(|| format!("could not create {}", data.display()))?;
             let mut command = Command::new("/bin/sh");
             command.args(["-c", UNTIL_STDIN_CLOSES]).arg(&binary).args(["--port", "0", "--save", ""]);

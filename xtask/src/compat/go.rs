@@ -22,7 +22,8 @@ const LIBRARIES: [(&str, &str); 3] = [
 pub(super) fn build(file: &Path) -> Result<Command> {
     // Without modules, Go resolves an import such as `go-redis/v9` only in a package on its path with a `go.mod`.
     let folder = root().join("target/applications/go");
-    let (package, program) = (folder.join("src/application"), folder.join("application"));
+    let package = folder.join("src/application");
+    let program = folder.join("application");
     fs::create_dir_all(&package)?;
     fs::write(package.join("go.mod"), "module application\n")?;
     fs::copy(file, package.join("main.go"))?;

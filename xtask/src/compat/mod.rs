@@ -150,7 +150,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     };
     let mut failed = Vec::new();
     for (Application { name, .. }, command) in applications.iter().zip(commands) {
-        let (folder, started) = (root().join("target/compat").join(name), Instant::now());
+        let folder = root().join("target/compat").join(name);
+        let started = Instant::now();
         let mode = if name.contains("cluster") { Mode::Cluster } else { Mode::Sentinel };
         let mode = if is_etcd || options.combined { Mode::Combined } else { mode };
         let result = run_application(command, &binary, &folder, mode, options);
@@ -237,14 +238,17 @@ fn run_application(
     } else {
         Servers::coracle(binary, folder, options.protocol, mode)?
     };
-    let (output, errors) = (folder.join("stdout.log"), folder.join("stderr.log"));
+    let output = folder.join("stdout.log");
+    let errors = folder.join("stderr.log");
     command.current_dir(folder).envs(servers.variables()).env("JOBS", options.jobs.to_string()).env("CORACLE", binary);
     command.stdin(Stdio::piped()).stdout(File::create(&output)?).stderr(File::create(&errors)?);
     let mut application = Process(command.spawn().context("could not start the interpreter")?);
     let mut input = application.0.stdin.take().context("the application has no standard input")?;
 
     let deadline = Instant::now() + TIMEOUT.0 + TIMEOUT.1 * options.jobs;
-    let (mut disruption, mut rounds, mut last_round) = (None, 0, None::<Instant>);
+    let mut disruption = None;
+    let mut rounds = 0;
+    let mut last_round = None::<Instant>;
     let status = loop {
         if let Some(status) = application.0.try_wait()? {
             break status;

@@ -41,7 +41,8 @@ impl Server {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
         stream.write_all(format!("{command}\r\n").as_bytes()).ok()?;
-        let (mut reader, mut reply) = (BufReader::new(stream), String::new());
+        let mut reader = BufReader::new(stream);
+        let mut reply = String::new();
         reader.read_line(&mut reply).ok()?;
         if let Some(Ok(len)) = reply.strip_prefix('$').map(|len| len.trim_end().parse()) {
             reader.take(len).read_to_string(&mut reply).ok()?;

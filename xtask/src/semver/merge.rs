@@ -17,7 +17,8 @@ pub(super) fn merge(mut crates: Vec<Value>) -> Value {
         let own = paths(krate).filter(|(_, summary)| summary["crate_id"] == 0);
         defined.extend(own.map(|(id, summary)| (name(summary), id + offset)));
     }
-    let (mut index, mut summaries) = (Map::new(), Map::new());
+    let mut index = Map::new();
+    let mut summaries = Map::new();
     for (krate, offset) in crates.iter_mut().zip((0..).map(|n| n * ID_STEP)) {
         let foreign = paths(krate).filter(|(_, summary)| summary["crate_id"] != 0);
         let moved: BTreeMap<u64, u64> = foreign.filter_map(|(id, it)| Some((id, *defined.get(&name(it))?))).collect();

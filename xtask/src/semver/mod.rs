@@ -136,7 +136,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 /// Returns each lint and item in a report from cargo-semver-checks.
 fn findings(report: &str) -> Vec<(&str, &str)> {
     let sections = report.split("--- failure ").skip(1).filter_map(|section| {
-        let (lint, items) = (section.split_once(':')?.0, section.split_once("Failed in:\n")?.1);
+        let lint = section.split_once(':')?.0;
+        let items = section.split_once("Failed in:\n")?.1;
         Some(items.lines().take_while(|line| !line.is_empty()).map(move |item| (lint, item.trim())))
     });
     sections.flatten().collect()

@@ -100,7 +100,8 @@ pub(super) mod tests {
 
     #[test]
     fn each_failed_test_is_judged_by_its_own_output() {
-        let (late, wrong) = (|test| (test, panic(test, LATE)), |test| (test, panic(test, WRONG)));
+        let late = |test| (test, panic(test, LATE));
+        let wrong = |test| (test, panic(test, WRONG));
         assert_eq!(late_tests(&output(&[late("a"), late("b")])), Some(vec!["a".to_owned(), "b".to_owned()]));
         assert_eq!(late_tests(&output(&[late("a"), wrong("b")])), None);
         assert_eq!(late_tests(&output(&[("a", String::new()), ("b", panic("main", LATE))])), None);

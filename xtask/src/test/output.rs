@@ -18,7 +18,8 @@ impl Counts {
         for line in output.lines().filter_map(|line| line.strip_prefix("test result: ")) {
             for part in line.split([';', '.']) {
                 let mut words = part.split_whitespace();
-                let (number, kind) = (words.next().and_then(|word| word.parse::<u64>().ok()), words.next());
+                let number = words.next().and_then(|word| word.parse::<u64>().ok());
+                let kind = words.next();
                 match (number, kind) {
                     (Some(number), Some("passed")) => counts.passed += number,
                     (Some(number), Some("failed")) => counts.failed += number,

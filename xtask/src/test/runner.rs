@@ -145,7 +145,8 @@ fn run(suite: &Suite, only: &[String], variables: &Variables, progress: &Progres
 /// Prints one line for a suite that succeeded, and the whole output of one that failed.
 fn report(suite: &Suite, outcome: &Outcome) -> Counts {
     let counts = Counts::read(&outcome.output);
-    let (seconds, name) = (outcome.duration.as_secs_f64(), &suite.name);
+    let seconds = outcome.duration.as_secs_f64();
+    let name = &suite.name;
     if outcome.succeeded {
         let skipped = skips(&outcome.output);
         println!("{seconds:7.1} s  {name}: {}", summary(counts, skipped.iter().map(|skip| (name.as_str(), skip))));

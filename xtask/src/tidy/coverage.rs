@@ -18,7 +18,8 @@ const EXCEPTIONS: [(&str, &str); 4] = [
 ];
 
 pub(super) fn check(findings: &mut Findings) -> Result<()> {
-    let (mut defined, mut tested) = (BTreeSet::new(), BTreeSet::new());
+    let mut defined = BTreeSet::new();
+    let mut tested = BTreeSet::new();
     for page in tracked(&["docs/*.md"])? {
         defined.extend(definitions(&read(&page)?));
     }
@@ -85,7 +86,8 @@ mod tests {
     #[test]
     fn untested_codes_and_obsolete_exceptions_are_reported() {
         let set = |codes: &[&str]| codes.iter().map(|code| (*code).to_owned()).collect();
-        let (defined, tested) = (set(&["C1", "H7", "P2"]), set(&["C1"]));
+        let defined = set(&["C1", "H7", "P2"]);
+        let tested = set(&["C1"]);
         assert_eq!(faults(&defined, &tested, &[("P2", "")]), ["H7 has no test; start a test's name with h07_"]);
         let found = faults(&defined, &tested, &[("P2", ""), ("H7", ""), ("C1", "")]);
         assert!(found.len() == 1 && found[0].ends_with("obsolete exception for C1"), "{found:?}");

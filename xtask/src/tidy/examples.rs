@@ -125,7 +125,8 @@ mod tests {
     #[test]
     fn all_code_in_the_tutorial_comes_from_its_crate() {
         let read = |name: &str| fs::read_to_string(root().join(name)).ok();
-        let (page, mut findings) = (read("docs/guides/tutorial.md").unwrap(), Findings::default());
+        let page = read("docs/guides/tutorial.md").unwrap();
+        let mut findings = Findings::default();
         assert_eq!(page.matches("```rust").count(), page.matches("<!-- examples/tutorial/").count());
         assert!(filled("the tutorial", &page, read, &mut findings) == page, "run `cargo xtask tidy --write`");
         assert_eq!(findings.faults, Vec::<String>::new());

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn wide_comment_is_reported_unless_it_cannot_be_wrapped() {
-        let (words, url) = ("word ".repeat(30), format!("https://example.com/{}", "x".repeat(120)));
+        let words = "word ".repeat(30);
+        let url = format!("https://example.com/{}", "x".repeat(120));
         let fits = format!("// {} b", "é".repeat(115));
         let lines = [
             fits.clone(),

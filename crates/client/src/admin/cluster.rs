@@ -155,7 +155,8 @@ impl Client {
         // Error to return if the change is still in progress at the deadline.
         let in_progress = Mutex::new(None);
         let response = self.inner.call(kind, target, |node| {
-            let (request, in_progress) = (attempt(node), &in_progress);
+            let request = attempt(node);
+            let in_progress = &in_progress;
             async move {
                 match split_refusal(request.await)? {
                     Err(refusal) if refusal.kind == RefusalKind::ChangeInProgress => {

@@ -94,7 +94,9 @@ impl Pipeline {
         let stream = Arc::new(CallStream::default());
         *current = Some(Arc::clone(&stream));
         drop(current);
-        let (service, rejection, reader) = (self.service.clone(), self.rejection.clone(), Arc::clone(&stream));
+        let service = self.service.clone();
+        let rejection = self.rejection.clone();
+        let reader = Arc::clone(&stream);
         let requests = Requests {
             stream: Arc::clone(&stream),
             bytes_max: MESSAGE_BYTES.min(self.message_bytes_max),
@@ -358,7 +360,8 @@ impl Stream for Requests {
 
 /// Dequeues the calls for the next message. Returns `None` if the queue is empty.
 fn take_message(calls: &mut Calls, bytes_max: usize) -> Option<pb::PipelineRequest> {
-    let (mut bytes, mut count) = (0, 0);
+    let mut bytes = 0;
+    let mut count = 0;
     for next in calls.queue.iter().take(CALLS_MAX) {
         if bytes + next.len > bytes_max {
             break;

@@ -83,7 +83,8 @@ impl SharedWatches {
         }
         let stream = Arc::new(WatchSet::default());
         *current = Some(Arc::clone(&stream));
-        let (stub, reader) = (self.stub.clone(), Reader(Arc::clone(&stream)));
+        let stub = self.stub.clone();
+        let reader = Reader(Arc::clone(&stream));
         task::spawn(async move {
             let end = reader.run(stub).await;
             reader.0.finish(&end);
@@ -252,7 +253,8 @@ impl Watches {
         };
         let closed = self.to_close.iter().take_while(|_| fits(0)).count();
         let opened = self.to_open.iter().take_while(|watch| fits(watch.encoded_len())).count();
-        let (open, close) = (self.to_open.drain(..opened).collect(), self.to_close.drain(..closed).collect());
+        let open = self.to_open.drain(..opened).collect();
+        let close = self.to_close.drain(..closed).collect();
         (opened + closed > 0).then_some(pb::WatchManyRequest { open, close })
     }
 }

@@ -95,7 +95,8 @@ impl Inner {
         for endpoint in &endpoints {
             requests.spawn(node_status(Arc::clone(endpoint), self.options.status));
         }
-        let (count, majority) = (requests.len(), requests.len() / 2 + 1);
+        let count = requests.len();
+        let majority = requests.len() / 2 + 1;
         let mut nodes: Vec<NodeStatus> = Vec::new();
         let mut failures: Vec<StatusFailure> = Vec::new();
         while let Ok(Some(response)) = time::timeout_at(until, requests.join_next()).await {

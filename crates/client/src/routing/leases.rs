@@ -86,7 +86,8 @@ mod tests {
 
     #[tokio::test]
     async fn revision_pinned_on_two_nodes_is_released_on_both() {
-        let (mut leases, now) = (SnapshotLeases::default(), Instant::now());
+        let mut leases = SnapshotLeases::default();
+        let now = Instant::now();
         leases.add(Revision(5), endpoint(1), Duration::from_secs(1), now);
         leases.add(Revision(5), endpoint(2), Duration::from_secs(1), now);
         assert_eq!(leases.renew(Revision(5), now).unwrap().address, "127.0.0.1:2");
@@ -98,8 +99,10 @@ mod tests {
 
     #[tokio::test]
     async fn number_of_snapshots_is_limited_without_expired_ones() {
-        let (mut leases, now) = (SnapshotLeases::default(), Instant::now());
-        let (endpoint, duration) = (endpoint(1), Duration::from_secs(1));
+        let mut leases = SnapshotLeases::default();
+        let now = Instant::now();
+        let endpoint = endpoint(1);
+        let duration = Duration::from_secs(1);
         for revision in 0..LEASES_MAX as u64 {
             leases.check_room(now).unwrap();
             leases.add(Revision(revision), Arc::clone(&endpoint), duration, now);

@@ -117,7 +117,8 @@ impl Inner {
 
     /// Returns endpoints for the advertised addresses that the client does not use yet.
     fn candidates(&self) -> Vec<Arc<Endpoint>> {
-        let (known, list) = (self.known(), self.members.list.lock().clone());
+        let known = self.known();
+        let list = self.members.list.lock().clone();
         let room = (self.given.len() + DISCOVERED_MAX).saturating_sub(known.len());
         let new = list.iter().filter(|(_, address)| known.iter().all(|known| known.address != *address));
         let endpoints = new.filter_map(|(_, address)| Endpoint::new(address, &self.options, &self.cluster).ok());
@@ -160,7 +161,9 @@ impl Drop for Task {
 async fn run(task: Task, failed: Arc<Notify>, interval: Duration) {
     let new_backoff = || Backoff::new(interval, interval * RETRY_INTERVALS_MAX);
     // The member list from the last refresh, and when to retry its unreachable addresses.
-    let (mut list, mut retry_at, mut backoff) = (MemberList::new(), None, new_backoff());
+    let mut list = MemberList::new();
+    let mut retry_at = None;
+    let mut backoff = new_backoff();
     let pause = PAUSE_MIN.min(interval);
     loop {
         sleep(pause).await;

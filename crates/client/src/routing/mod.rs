@@ -122,7 +122,8 @@ impl Inner {
             return;
         }
         let moved = |at: usize| all.iter().position(|endpoint| Arc::ptr_eq(endpoint, &nodes.all[at]));
-        let (preferred, reader) = (moved(nodes.preferred), moved(nodes.reader));
+        let preferred = moved(nodes.preferred);
+        let reader = moved(nodes.reader);
         let random = getrandom::u32().unwrap_or(0) as usize % all.len();
         nodes.is_leader &= preferred.is_some();
         (nodes.preferred, nodes.reader, nodes.all) = (preferred.unwrap_or(random), reader.unwrap_or(random), all);
@@ -308,7 +309,8 @@ impl Inner {
             }
         };
         // Boxed, so that the probe's state does not enlarge the future of every read.
-        let (mut request, mut watchdog) = (pin!(request), Box::pin(watchdog));
+        let mut request = pin!(request);
+        let mut watchdog = Box::pin(watchdog);
         poll_fn(|cx| match request.as_mut().poll(cx) {
             Poll::Pending => watchdog.as_mut().poll(cx).map(Err),
             response => response,
@@ -331,8 +333,9 @@ impl Inner {
         let text = match &failure {
             _ if timed_out => {
                 let earlier = no_space.as_ref().map(|no_space| format!("; earlier error {no_space}"));
-                let (waited, address, reason) =
-                    (self.options.deadline.as_millis(), &endpoint.address, failure.reason());
+                let waited = self.options.deadline.as_millis();
+                let address = &endpoint.address;
+                let reason = failure.reason();
                 format!("gave up after {waited} ms; last error from {address}: {reason}{}", earlier.unwrap_or_default())
             }
             Failure::Error(Error::Unknown(reason)) => reason.clone(),

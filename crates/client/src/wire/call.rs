@@ -139,7 +139,8 @@ pub fn request_from_wire(request: Request) -> Result<Call> {
         }
         Request::RevokeLease(revoke) => write(WriteRequest::Revoke(LeaseId(revoke.lease)), revoke.idempotency_key),
         Request::PinRevision(pin) => {
-            let (hold, revision) = (Duration::from_millis(pin.ttl_ms), pin.revision.map(Revision));
+            let hold = Duration::from_millis(pin.ttl_ms);
+            let revision = pin.revision.map(Revision);
             write(WriteRequest::Pin { hold, revision }, pin.idempotency_key)
         }
         Request::UnpinRevision(unpin) => write(WriteRequest::Unpin(Revision(unpin.revision)), unpin.idempotency_key),
@@ -192,7 +193,8 @@ pub fn response_to_wire(answer: Answer) -> Result<Response> {
             }
             ReadResponse::Deadlines { now, mut keys } => {
                 keys.iter_mut().flatten().flatten().for_each(|deadline| *deadline = deadline.saturating_sub(now));
-                let (ttls, log_time_ms) = (ttls_to_wire(keys), Some(whole_ms(now)));
+                let ttls = ttls_to_wire(keys);
+                let log_time_ms = Some(whole_ms(now));
                 Response::GetTtl(pb::GetTtlResponse { ttls, revision, log_time_ms })
             }
             ReadResponse::Lease(lease) => {
@@ -255,7 +257,8 @@ pub fn response_from_wire(request: &Request, response: Response) -> Result<Answe
         }
         Response::Count(counted) => found(ReadResponse::Count(counted.count), counted.revision),
         Response::GetTtl(pb::GetTtlResponse { ttls, revision, log_time_ms: Some(now) }) => {
-            let (now, mut keys) = (Duration::from_millis(now), ttls_from_wire(ttls));
+            let now = Duration::from_millis(now);
+            let mut keys = ttls_from_wire(ttls);
             keys.iter_mut().flatten().flatten().for_each(|ttl| *ttl = now.saturating_add(*ttl));
             found(ReadResponse::Deadlines { now, keys }, revision)
         }

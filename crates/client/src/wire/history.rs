@@ -160,12 +160,14 @@ fn position_from_wire(position: Option<pb::Position>) -> Position {
 }
 
 pub(super) fn event_query_to_wire(at: Option<pb::ReadAt>, query: EventQuery) -> pb::ListEventsRequest {
-    let (range, from) = (Some(range_to_wire(query.range)), Some(position_to_wire(query.from)));
+    let range = Some(range_to_wire(query.range));
+    let from = Some(position_to_wire(query.from));
     pb::ListEventsRequest { at, range, from, keys_only: !query.values, previous: query.previous }
 }
 
 pub(super) fn event_query_from_wire(request: pb::ListEventsRequest) -> EventQuery {
-    let (range, from) = (range_from_wire(request.range), position_from_wire(request.from));
+    let range = range_from_wire(request.range);
+    let from = position_from_wire(request.from);
     EventQuery { range, from, values: !request.keys_only, previous: request.previous }
 }
 
@@ -176,15 +178,18 @@ pub(super) fn events_to_wire(page: EventPage, revision: u64) -> pb::ListEventsRe
         lease: lease.map(|lease| lease.0),
         previous: previous.map(record_to_wire),
     };
-    let (events, next) = (page.events.into_iter().map(event).collect(), Some(position_to_wire(page.next)));
+    let events = page.events.into_iter().map(event).collect();
+    let next = Some(position_to_wire(page.next));
     pb::ListEventsResponse { events, next, more: page.more, latest: page.latest.0, revision }
 }
 
 pub(super) fn events_from_wire(page: pb::ListEventsResponse) -> Result<EventPage> {
     let event = |pb::PastEvent { revision, change, lease, previous }| {
-        let (change, previous) = (change_from_wire(change.unwrap_or_default())?, previous.map(record_from_wire));
+        let change = change_from_wire(change.unwrap_or_default())?;
+        let previous = previous.map(record_from_wire);
         Ok::<_, Error>(Event { revision: Revision(revision), change, lease: lease.map(LeaseId), previous })
     };
-    let (events, next) = (page.events.into_iter().map(event).collect::<Result<_>>()?, position_from_wire(page.next));
+    let events = page.events.into_iter().map(event).collect::<Result<_>>()?;
+    let next = position_from_wire(page.next);
     Ok(EventPage { events, next, more: page.more, latest: Revision(page.latest) })
 }

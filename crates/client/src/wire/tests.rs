@@ -79,7 +79,9 @@ fn updates_survive_conversion() {
 
 #[test]
 fn procedures_have_no_wire_form() {
-    let (writes, conditions, expected) = (vec![(key("a"), Effect::Delete)], Vec::new(), Vec::new());
+    let writes = vec![(key("a"), Effect::Delete)];
+    let conditions = Vec::new();
+    let expected = Vec::new();
     let effects = Effects {
         author: UserId::PROGRAM,
         writes,
@@ -286,7 +288,8 @@ fn blind_write_accepts_only_plain_steps() {
 
 #[test]
 fn history_requests_survive_conversion() {
-    let (created, modified) = ((Revision(1), Revision(2)), (Revision(3), Revision(4)));
+    let created = (Revision(1), Revision(2));
+    let modified = (Revision(3), Revision(4));
     let query = RangeQuery {
         revision: Some(Revision(9)),
         limit: 0,
@@ -322,7 +325,8 @@ fn history_requests_survive_conversion() {
 
 #[test]
 fn history_responses_survive_conversion() {
-    let (latest, lease) = (Revision(7), Some(LeaseId(4)));
+    let latest = Revision(7);
+    let lease = Some(LeaseId(4));
     let record = Record { key: key("a"), value: value(), lease };
     let change = Change::Put { key: key("a"), value: value() };
     let events = vec![Event { revision: Revision(2), change, lease, previous: Some(record.clone()) }];

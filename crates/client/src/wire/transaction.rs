@@ -25,7 +25,8 @@ pub(crate) fn transaction_from_wire(transaction: pb::Transaction) -> Result<Tran
 }
 
 fn steps_to_wire(steps: Vec<Step>) -> Vec<pb::Step> {
-    let (mut converted, mut steps) = (Vec::with_capacity(steps.len()), steps.into_iter());
+    let mut converted = Vec::with_capacity(steps.len());
+    let mut steps = steps.into_iter();
     while let Some(step) = steps.next() {
         let step = match step {
             Step::If { conditions, then, otherwise } => {

@@ -123,7 +123,9 @@ impl Backup {
 
     fn of_snapshot(machine: MachineId, snapshots: StoredSnapshots) -> Result<Backup, BackupError> {
         let meta = snapshots.latest()?.ok_or(BackupError::Superseded)?;
-        let (index, term, membership) = (meta.last_included_index, meta.last_included_term, &meta.membership);
+        let index = meta.last_included_index;
+        let term = meta.last_included_term;
+        let membership = &meta.membership;
         let origin = Origin { cluster: membership.cluster, index, term, format: membership.format() };
         let mut encoder = Encoder::default();
         let head = encoder.header(&Header { machine, origin: Some(origin) });
@@ -178,7 +180,8 @@ impl Backup {
     /// # Errors
     /// Fails if the state cannot be read or `writer` fails. The partial output cannot be restored.
     pub async fn write_to(mut self, writer: impl AsyncWrite) -> Result<u64, BackupError> {
-        let (mut writer, mut size) = (pin!(writer), 0);
+        let mut writer = pin!(writer);
+        let mut size = 0;
         loop {
             let piece;
             (piece, self) = blocking(move || Ok((self.next_piece()?, self))).await?;

@@ -213,7 +213,8 @@ mod tests {
 
     fn decode(bytes: &[u8]) -> Option<(Header, Vec<u8>)> {
         let (mut decoder, header) = Decoder::open(bytes).ok()?;
-        let (header, mut snapshot) = (header?, Vec::new());
+        let header = header?;
+        let mut snapshot = Vec::new();
         while let Some(piece) = decoder.next_piece().ok()? {
             snapshot.extend(piece);
         }
@@ -268,7 +269,8 @@ mod tests {
         for _ in 0..20_000 {
             let mut payload = header().encode().to_vec();
             for _ in 0..=random(6) {
-                let (at, byte) = (random(payload.len()), [0, 1, 0xff, random(256) as u8][random(4)]);
+                let at = random(payload.len());
+                let byte = [0, 1, 0xff, random(256) as u8][random(4)];
                 match random(8) {
                     0 => payload.insert(at, byte),
                     1 => drop(payload.remove(at)),

@@ -135,8 +135,10 @@ impl Recovery {
     /// # Errors
     /// Fails if there is no store, or if it cannot be read.
     pub fn groups(&mut self) -> Result<Vec<StoredGroup>, RecoveryError> {
-        let (target, mut groups) = (self.existing()?, Vec::new());
-        let (store, log) = (&target.store, target.store.log());
+        let target = self.existing()?;
+        let mut groups = Vec::new();
+        let store = &target.store;
+        let log = target.store.log();
         for (group, cluster) in store.identity()?.iter().flat_map(|identity| identity.groups()) {
             let Ok(_stopped) = reserve(target, group) else { continue };
             let found = log.recover(group, 0)?;
@@ -221,7 +223,8 @@ impl Recovery {
         machine: Option<Box<dyn StateMachine>>,
     ) -> Result<RestoredGroup, RecoveryError> {
         let accepts_data_loss = self.accepts_data_loss;
-        let (target, group) = (self.existing()?, group_id(group)?);
+        let target = self.existing()?;
+        let group = group_id(group)?;
         let _stopped = reserve(target, group)?;
         // An external state blocks on its futures, which would panic on a thread that runs async code.
         let recovered =

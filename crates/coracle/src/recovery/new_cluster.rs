@@ -54,7 +54,8 @@ impl Target {
     /// Durably assigns the group to a new cluster. The group then refuses to start until its log begins in that cluster
     /// too, so an interruption leaves neither an empty cluster nor a half-converted one running.
     pub(super) fn record_cluster(&mut self, group: GroupId, membership: &Membership) -> Result<(), RecoveryError> {
-        let (cluster, format) = (membership.cluster, membership.format());
+        let cluster = membership.cluster;
+        let format = membership.format();
         if let Some(process) = &self.process {
             process.record_cluster(group, cluster, format).map_err(crate::BuildError::from)?;
         } else if self.is_new || format > self.identity.format() {
@@ -156,7 +157,9 @@ fn meta(
     membership: Membership,
     (size, checksum): (u64, u32),
 ) -> Result<SnapshotMeta, StorageError> {
-    let (last_included_index, last_included_term, membership_index) = (index, term, index);
+    let last_included_index = index;
+    let last_included_term = term;
+    let membership_index = index;
     Ok(SnapshotMeta {
         content: new_id()?,
         last_included_index,

@@ -30,7 +30,8 @@ pub(super) fn recover_group(
     mut custom: Option<Box<dyn StateMachine>>,
     accepts_data_loss: bool,
 ) -> Result<RestoredGroup, RecoveryError> {
-    let (store, log) = (target.store.clone(), target.store.log());
+    let store = target.store.clone();
+    let log = target.store.log();
     if log.recover(group, 0)?.last_index == Index::ZERO {
         return Err(RecoveryError::NoCluster { place: target.place_of(group) });
     }
@@ -56,7 +57,8 @@ pub(super) fn recover_group(
     let format = memberships(&found).map(Membership::format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
     let membership = target.new_membership(format.unwrap_or(1))?;
     let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
-    let (mut index, term) = (end.next(), Term(found.hard_state.term.max(last_term).0 + 1));
+    let mut index = end.next();
+    let term = Term(found.hard_state.term.max(last_term).0 + 1);
     target.record_cluster(group, &membership)?;
     let marked = LogBatch {
         truncate_from: Some(index),
@@ -73,7 +75,8 @@ pub(super) fn recover_group(
         apply_log(&*log, group, &mut *machine, index)?;
     }
 
-    let (mut snapshot, mut source) = (FirstSnapshot::begin(&*store, group)?, machine.snapshot()?);
+    let mut snapshot = FirstSnapshot::begin(&*store, group)?;
+    let mut source = machine.snapshot()?;
     if is_built_in {
         (_, index) = snapshot.copy_key_values(&mut BackupReader::new(source), None, None)?;
     } else {
@@ -84,7 +87,8 @@ pub(super) fn recover_group(
         // An external state must name the new cluster before the log does.
         machine.flush()?;
     }
-    let (cluster, node) = (membership.cluster, target.identity.node);
+    let cluster = membership.cluster;
+    let node = target.identity.node;
     let restart = snapshot.commit(group, index, term, membership)?;
     log.write(&[LogBatch { truncate_from: Some(found.base.index.next()), ..restart }])?;
     Ok(RestoredGroup { group: group.0, cluster, node, machine: owner, data_index: end, index, entries_lost })
@@ -96,7 +100,8 @@ fn check_owner(
     group: GroupId,
     custom: Option<&mut (dyn StateMachine + 'static)>,
 ) -> Result<MachineId, RecoveryError> {
-    let (is_built_in, kind) = (custom.is_none(), custom.as_ref().map_or(MachineKind::KeyValue, |it| it.kind()));
+    let is_built_in = custom.is_none();
+    let kind = custom.as_ref().map_or(MachineKind::KeyValue, |it| it.kind());
     let expected = MachineId::new(kind, None);
     match stored_machine::find(&*target.store, group, custom.filter(|_| kind == MachineKind::Custom))? {
         None => Ok(expected),

@@ -184,7 +184,8 @@ pub(super) fn restore_group(
     backup: &mut dyn Read,
     accepted: Accepted,
 ) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
-    let (store, log) = (target.store.clone(), target.store.log());
+    let store = target.store.clone();
+    let log = target.store.log();
     if !log.recover(group, 0)?.is_empty() {
         return Err(RecoveryError::NotEmpty { place: target.place_of(group) });
     }
@@ -225,7 +226,8 @@ pub(super) fn restore_group(
     };
 
     target.record_cluster(group, &membership)?;
-    let (cluster, entry) = (membership.cluster, membership_entry(index.next(), term, &membership));
+    let cluster = membership.cluster;
+    let entry = membership_entry(index.next(), term, &membership);
     let mut start = snapshot.commit(group, index, term, membership)?;
     if origin.is_some() {
         start.entries = entry.into();

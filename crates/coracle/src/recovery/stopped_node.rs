@@ -45,7 +45,8 @@ impl StoppedNode {
             return Err(RecoveryError::CustomMachine { place: place(), machine });
         }
         let (mut machine, damaged_state) = replay::open_key_values(&*store, GROUP)?;
-        let (start, log) = (replay::load(&*store, GROUP, &mut machine, place())?, store.log());
+        let start = replay::load(&*store, GROUP, &mut machine, place())?;
+        let log = store.log();
         Ok(StoppedNode { identity, start, machine, log, damaged_state, place: place(), accepts_data_loss: false })
     }
 

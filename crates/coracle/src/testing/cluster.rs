@@ -202,7 +202,8 @@ impl TestCluster {
     pub async fn converge(&self) {
         let converged = async {
             // The published status lags behind, whereas a barrier covers every acknowledged write.
-            let (mut barrier, mut is_converged) = (None, false);
+            let mut barrier = None;
+            let mut is_converged = false;
             while !is_converged {
                 sleep(POLL_INTERVAL).await;
                 let Some((leader, status)) = self.find_leader() else { continue };
@@ -333,7 +334,8 @@ impl TestCluster {
 
     async fn boot(&self, index: usize) -> Result<Node, BuildError> {
         let disk = Arc::new(self.slot(index, |slot| Disk::open(&slot.synced)));
-        let (transport, configure) = (self.network.transport(index), self.state.lock().configure.clone());
+        let transport = self.network.transport(index);
+        let configure = self.state.lock().configure.clone();
         let builder = configure(index, Node::builder()).await.id_generator(move || id(index)).address(address(index));
         let builder = builder.store(disk.clone()).transport(transport.clone());
         let builder = if index < self.initial_nodes {

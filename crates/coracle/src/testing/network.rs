@@ -49,7 +49,8 @@ impl Network {
         for side in self.sides.lock().iter().filter(|side| !side.contains(&index)) {
             self.disconnect(side, index);
         }
-        let (inner, delays) = (Arc::new(self.memory.transport()), self.delays.subscribe());
+        let inner = Arc::new(self.memory.transport());
+        let delays = self.delays.subscribe();
         Arc::new(DelayedTransport { id: id(index), inner, delays, queues: Mutex::default() })
     }
 
@@ -146,7 +147,8 @@ impl Transport for DelayedTransport {
     }
 
     fn send(&self, frame: Frame) -> Sent {
-        let (to, mut queues) = (frame.message.to, self.queues.lock());
+        let to = frame.message.to;
+        let mut queues = self.queues.lock();
         let link = self.link(to);
         if link.delay().is_zero() && !queues.contains_key(&to) {
             drop(queues);

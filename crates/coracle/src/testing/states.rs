@@ -81,7 +81,9 @@ impl TestCluster {
             Some(Response::Unencodable(why) | Response::Panicked(why)) => return Err(why.to_owned()),
             _ => return Err(UNSUPPORTED.to_owned()),
         };
-        let (applied, log, group) = (Index(u64::from_be_bytes(*applied)), self.log(index), node.status().group);
+        let applied = Index(u64::from_be_bytes(*applied));
+        let log = self.log(index);
+        let group = node.status().group;
         // A durable initial state may have deleted the first entry, which holds the base's membership.
         let base = log.recover(group, 0).map_err(|error| error.to_string())?.base;
         let first = base.membership.filter(|_| base.index == Index(1)).map(|membership| {

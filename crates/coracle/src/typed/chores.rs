@@ -23,7 +23,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Runs until the node and its state machine are dropped. It has no timer while there is nothing to do.
 pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> + use<> {
-    let (mut status, link) = (link.status(), Arc::downgrade(link));
+    let mut status = link.status();
+    let link = Arc::downgrade(link);
     async move {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
@@ -39,7 +40,8 @@ pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> 
 
 /// Does whatever is due. Returns `None` once the node has stopped.
 async fn attempt(node: &WeakNode, link: &Weak<Link>) -> Option<Result<(), RequestError>> {
-    let (node, link) = (node.upgrade()?, link.upgrade()?);
+    let node = node.upgrade()?;
+    let link = link.upgrade()?;
     for (index, reason) in link.take_reports() {
         tracing::error!(node = %node.id(), %index, "skipped a committed command: {reason}");
         node.publish_event(NodeEvent::CommandSkipped { index, reason });

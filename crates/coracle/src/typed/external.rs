@@ -180,7 +180,9 @@ impl<S: TypedExternalState> TypedExternal<S> {
 
     fn apply_part(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
         let end = ExternalDriver::position_after(self.stored.position, entries);
-        let (mut is_retry, mut own, at) = (false, Vec::new(), Cell::new(None));
+        let mut is_retry = false;
+        let mut own = Vec::new();
+        let at = Cell::new(None);
         let attempt = async || {
             let attempt = match std::mem::replace(&mut is_retry, true) {
                 false => self.stored.transact(entries, end, &mut own, &at).await,
@@ -303,7 +305,8 @@ impl<S: TypedExternalState> Stored<S> {
         }
         self.ledger = ledger;
         if stored != self.position {
-            let (found, expected) = (stored.index, self.position.index);
+            let found = stored.index;
+            let expected = self.position.index;
             let what = format!("it is at index {found} after a failed transaction, expected {expected}");
             return Ok(Err(StorageError::damaged("the external state", what)));
         }
@@ -320,7 +323,8 @@ fn decode(link: Arc<Link>, records: Vec<Record>) -> Result<(StatePosition, Ledge
     let position = match rows.remove(&POSITION) {
         None if rows.is_empty() => StatePosition::default(),
         Some(mut value) if value.len() == 24 => {
-            let (cluster, term) = (ClusterId(value.get_u64()), Term(value.get_u64()));
+            let cluster = ClusterId(value.get_u64());
+            let term = Term(value.get_u64());
             StatePosition { cluster, term, index: Index(value.get_u64()) }
         }
         _ => return Err(StorageError::damaged("the external state", "its records contain no valid log position")),

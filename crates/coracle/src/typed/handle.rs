@@ -70,7 +70,8 @@ impl<M: Protocol> TypedHandle<M> {
     /// that does not deserialize again is not proposed, and fails with [`TypedError::Codec`]. See [`TypedError`] for
     /// the other cases.
     pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
-        let (version, payloads) = (M::required_version(&command), self.encode(&command));
+        let version = M::required_version(&command);
+        let payloads = self.encode(&command);
         async move {
             let (encoding, response) = match payloads {
                 Payloads { lossless: Ok(ref payload), legacy: None }
@@ -116,7 +117,8 @@ impl<M: Protocol> TypedHandle<M> {
         &self,
         command: M::Command,
     ) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
-        let (version, payloads) = (M::required_version(&command), self.encode(&command));
+        let version = M::required_version(&command);
+        let payloads = self.encode(&command);
         async move {
             let (encoding, payload) = self.choose(payloads).await?;
             let link = &self.client.link;

@@ -45,7 +45,8 @@ pub(super) struct Timeouts {
 impl Timeouts {
     pub(super) fn new(config: &Config) -> Timeouts {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        let (min, max) = (nanos(config.election_timeout_min), nanos(config.election_timeout_max));
+        let min = nanos(config.election_timeout_min);
+        let max = nanos(config.election_timeout_max);
         Timeouts { min, span: max - min }
     }
 
@@ -108,7 +109,8 @@ impl Raft {
         let mut campaign = Campaign::default();
         campaign.record(self.config.id, true);
         self.role = RoleState::PreCandidate(campaign);
-        let (last_log_index, last_log_term) = (self.log.last_index(), self.log.last_term());
+        let last_log_index = self.log.last_index();
+        let last_log_term = self.log.last_term();
         let peers: Vec<NodeId> = self.quorum.voters().filter(|id| *id != self.config.id).collect();
         for to in peers {
             let body = Body::PreVote { next_term, last_log_index, last_log_term };

@@ -266,7 +266,8 @@ impl Raft {
         let pause = self.config.election_timeout_max.saturating_mul(PROBE_TIMEOUTS);
         // `review_hibernation` brings this forward while a responsive peer is awake.
         leader.heartbeat_deadline = self.now.plus(pause);
-        let (round, commit) = (leader.round, self.commit_index);
+        let round = leader.round;
+        let commit = self.commit_index;
         let awake = leader.peers.iter_mut().filter(|peer| !peer.is_asleep && !self.hibernation.down.contains(&peer.id));
         let commits: Vec<_> = awake.map(|peer| (peer.id, peer.commit_for_heartbeat(commit))).collect();
         for (to, known) in commits {
@@ -290,7 +291,8 @@ impl Raft {
 
     /// Asks all members for the leader, because this node cannot campaign and they may all be hibernating.
     pub(super) fn seek_leader(&mut self) {
-        let (own, membership) = (self.config.id, self.log.membership().1);
+        let own = self.config.id;
+        let membership = self.log.membership().1;
         if self.hibernation.idle_timeout.is_none() || !self.may_signal() || membership.node(own).is_none() {
             return;
         }

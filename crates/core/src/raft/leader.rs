@@ -152,7 +152,8 @@ impl Raft {
     fn drop_removed_peers(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let is_committed = self.log.membership().0 <= self.commit_index;
-        let (now, grace) = (self.now, self.config.election_timeout_max.saturating_mul(2));
+        let now = self.now;
+        let grace = self.config.election_timeout_max.saturating_mul(2);
         let is_over = |peer: &mut Peer| match &mut peer.member_status {
             MemberStatus::Removed { committed_at: Some(at) } => now.since(*at) >= grace,
             MemberStatus::Removed { committed_at } => {

@@ -300,7 +300,8 @@ impl Raft {
 
     /// Requests the votes for a campaign as soon as (term, vote) and the candidate's log are durable (C5).
     pub(super) fn advance_campaign(&mut self) {
-        let (last_log_index, last_log_term) = (self.log.last_index(), self.log.last_term());
+        let last_log_index = self.log.last_index();
+        let last_log_term = self.log.last_term();
         let may_request_votes = self.may_request_votes();
         let RoleState::Candidate(campaign) = &mut self.role else { return };
         if campaign.is_requested || !may_request_votes {

@@ -100,7 +100,8 @@ impl Learner {
 
     /// Returns the reason to stop waiting for the learner, if any.
     fn abort_reason(&self, peer: &Peer, config: &Config, now: Time) -> Option<CallOff> {
-        let (node, timeout) = (self.id, config.promotion_timeout);
+        let node = self.id;
+        let timeout = config.promotion_timeout;
         // The learner waits for a snapshot that this leader is still creating.
         let is_snapshot_late = peer.is_installing() && peer.installing_index().is_none();
         let idle_max = if is_snapshot_late { timeout.saturating_mul(ROUNDS_MAX) } else { timeout };
@@ -120,7 +121,9 @@ impl Raft {
     /// progress or needs too many rounds, or if the new voters have no majority for too long.
     pub(super) fn next_change_step(&mut self, joint: &Membership) -> ChangeStep {
         let has_majority = self.has_active_majority(joint);
-        let (now, last_index, config) = (self.now, self.log.last_index(), &self.config);
+        let now = self.now;
+        let last_index = self.log.last_index();
+        let config = &self.config;
         let round_max = self.stretch(config.election_timeout_min);
         let RoleState::Leader(leader) = &mut self.role else { return ChangeStep::Wait };
         let promotion = leader.promotion.get_or_insert_default();

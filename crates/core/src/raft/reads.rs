@@ -155,7 +155,8 @@ impl Raft {
 
     pub(super) fn on_read_index(&mut self, from: NodeId, nonce: u64, sequence: u64) {
         self.note_request();
-        let (reads_max, is_standing_in) = (self.config.reads_max, self.is_standing_in());
+        let reads_max = self.config.reads_max;
+        let is_standing_in = self.is_standing_in();
         match &mut self.role {
             RoleState::Leader(leader) if leader.reads.count < reads_max && !is_standing_in => {
                 leader.reads.push(ReadOrigin::Peer { id: from, nonce, sequence });
@@ -174,7 +175,8 @@ impl Raft {
         if !leader.reads.in_round.is_empty() || leader.reads.arrived.is_empty() {
             return;
         }
-        let (round, commit_index) = (leader.round + 1, self.commit_index);
+        let round = leader.round + 1;
+        let commit_index = self.commit_index;
         let arrived = core::mem::take(&mut leader.reads.arrived);
         let mut receivers = leader.reads.receivers.clone().unwrap_or_default();
         if !receivers.is_empty() {

@@ -29,7 +29,8 @@ impl Raft {
         if !self.is_rejoining || self.log.last_term() < self.term {
             return;
         }
-        let (id, membership) = (self.config.id, self.log.membership().1);
+        let id = self.config.id;
+        let membership = self.log.membership().1;
         if membership.node(id).is_some() && !membership.is_voter(id) {
             self.is_rejoining = false;
             self.persistence.on_voted();

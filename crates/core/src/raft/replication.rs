@@ -213,7 +213,8 @@ impl Raft {
     /// Returns the time at which a new commit index is sent without entries, or `None` if no peer needs that.
     pub(super) fn commit_notice_deadline(&self) -> Option<Time> {
         let RoleState::Leader(leader) = &self.role else { return None };
-        let (commit_index, last_index) = (self.commit_index, self.log.last_index());
+        let commit_index = self.commit_index;
+        let last_index = self.log.last_index();
         let is_needed = leader.peers.iter().any(|peer| peer.unsent_commit(commit_index, last_index).is_some());
         is_needed.then_some(leader.commit_notice_at)
     }
@@ -233,7 +234,8 @@ impl Raft {
     /// rejects it, and only then are they sent again. A slow link or disk therefore causes no duplicates.
     pub(super) fn check_stalled_peers(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
-        let (timeout, is_asking) = (self.config.heartbeat_interval * 2, !self.has_bug(Bug::ResendOnTimeout));
+        let timeout = self.config.heartbeat_interval * 2;
+        let is_asking = !self.has_bug(Bug::ResendOnTimeout);
         for slot in 0..leader.peers.len() {
             let RoleState::Leader(leader) = &mut self.role else { return };
             let peer = &mut leader.peers[slot];
@@ -298,7 +300,8 @@ impl Raft {
     fn append_to(&mut self, slot: usize, prev_log_term: Term) -> bool {
         let RoleState::Leader(leader) = &mut self.role else { return false };
         let peer = &mut leader.peers[slot];
-        let (from, last_index) = (peer.next_index, self.log.last_index());
+        let from = peer.next_index;
+        let last_index = self.log.last_index();
         let is_probe = peer.state != PeerState::Replicate;
         let bytes_max = self.config.append_bytes_max.min(if is_probe { PROBE_BYTES_MAX } else { usize::MAX });
         let found = self.log.slice(from, last_index, bytes_max);
@@ -332,7 +335,9 @@ impl Raft {
     ) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let peer = &mut leader.peers[slot];
-        let (to, prev_log_index, leader_commit) = (peer.id, peer.next_index.prev(), self.commit_index);
+        let to = peer.id;
+        let prev_log_index = peer.next_index.prev();
+        let leader_commit = self.commit_index;
         peer.on_sent(last, bytes, self.now);
         peer.commit_sent = leader_commit;
         self.send(to, Body::AppendEntries { prev_log_index, prev_log_term, leader_commit, entries });
@@ -353,7 +358,8 @@ impl Raft {
         match result {
             LogRead::Entries(entries) if rules::may_send(&self.config, &self.log, peer.next_index, &entries) => {
                 let Some(prev_log_term) = self.log.term_at(peer.next_index.prev()) else { return };
-                let (last, bytes) = (entries.last().map(EntryBatch::last), entries.iter().map(EntryBatch::size).sum());
+                let last = entries.last().map(EntryBatch::last);
+                let bytes = entries.iter().map(EntryBatch::size).sum();
                 self.send_entries(slot, prev_log_term, entries.into(), last, bytes);
             }
             // The entries were replaced or compacted since the request. The next computation decides again what to

@@ -84,7 +84,8 @@ impl Raft {
             }
             self.verify_up_to(piece.meta.last_included_index);
         }
-        let (content, offset) = (piece.meta.content, piece.meta.size);
+        let content = piece.meta.content;
+        let offset = piece.meta.size;
         self.send(from, Body::InstallSnapshotResponse { content, offset, done: true });
     }
 

@@ -31,10 +31,12 @@ impl Encoding for Messages {
     type Event = Encoded;
 
     fn encode(&mut self, event: Event) -> (Encoded, usize) {
-        let (is_put, mut event) = (matches!(event.change, Change::Put { .. }), convert::event(event));
+        let is_put = matches!(event.change, Change::Put { .. });
+        let mut event = convert::event(event);
         let len = event.encoded_len();
         let mut large = (len >= SMALL_BYTES).then(|| Vec::with_capacity(len));
-        let (buffer, previous) = (large.as_mut().unwrap_or(&mut self.0), event.prev_kv.take());
+        let buffer = large.as_mut().unwrap_or(&mut self.0);
+        let previous = event.prev_kv.take();
         let start = buffer.len();
         event.encode_raw(buffer);
         let current_end = buffer.len();
@@ -63,7 +65,8 @@ mod tests {
 
     #[test]
     fn small_event_does_not_keep_its_large_previous_value_in_memory() {
-        let (key, revision) = (Bytes::from("key"), Revision(2));
+        let key = Bytes::from("key");
+        let revision = Revision(2);
         let value =
             Value { value: vec![0; SMALL_BYTES].into(), created: Revision(1), modified: Revision(1), version: 1 };
         let previous = Some(Record { key: key.clone(), value, lease: None });

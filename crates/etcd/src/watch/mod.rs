@@ -131,7 +131,8 @@ impl Watchers {
                 return Ok(Some(take(&mut self.output)));
             }
             consume_budget().await;
-            let (is_free, timer) = (self.progress.is_none(), self.progress_timer);
+            let is_free = self.progress.is_none();
+            let timer = self.progress_timer;
             let idle_timer = self.idle_timer.filter(|_| is_free && !self.watchers.is_empty());
             tokio::select! {
                 Some(request) = self.requests.next(), if is_free => match request?.request_union {
@@ -178,7 +179,8 @@ impl Watchers {
             .collect();
         // A slice would keep the whole receive buffer in memory.
         let [key, range_end] = [&mut request.key, &mut request.range_end].map(|it| Bytes::copy_from_slice(&take(it)));
-        let (range, bytes) = (convert::range(&key, &range_end)?, WATCHER_BYTES + 2 * (key.len() + range_end.len()));
+        let range = convert::range(&key, &range_end)?;
+        let bytes = WATCHER_BYTES + 2 * (key.len() + range_end.len());
         let reason = match (self.store.probe(&range).await, self.store.account.try_reserve(Purpose::Stream, bytes)) {
             (Err(error @ (Error::PermissionDenied(_) | Error::Unauthenticated(_))), _) => reason(error),
             (Err(error), _) => return Err(status(error)),
@@ -218,8 +220,11 @@ impl Watchers {
         if probes::WATCH_OMITS_START.is_on() && from <= latest {
             from = after(from);
         }
-        let (signals, responded) = (self.listen(id, &interest), (Instant::now(), latest));
-        let (reported, is_queued, read) = (None, false, None);
+        let signals = self.listen(id, &interest);
+        let responded = (Instant::now(), latest);
+        let reported = None;
+        let is_queued = false;
+        let read = None;
         let watcher =
             Watcher { interest, from, request, reported, is_queued, responded, signals, read, _memory: memory };
         self.idle_timer = self.idle_timer.or(watcher.progress_time());

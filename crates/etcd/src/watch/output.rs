@@ -119,10 +119,13 @@ mod tests {
             let kv = Some(pb::KeyValue { value: value.into(), ..Default::default() });
             pb::Event { kv, ..Default::default() }
         };
-        let (small, large) = (event("small").encode_to_vec(), Bytes::from(event("large").encode_to_vec()));
-        let (mut output, response) = (Output::default(), pb::WatchResponse { watch_id: 7, ..Default::default() });
+        let small = event("small").encode_to_vec();
+        let large = Bytes::from(event("large").encode_to_vec());
+        let mut output = Output::default();
+        let response = pb::WatchResponse { watch_id: 7, ..Default::default() };
         output.push(&response, &[Message::Shared(large.clone()), Message::Copied(&small)]);
-        let (len, chunks) = (output.len(), Vec::from_iter(output));
+        let len = output.len();
+        let chunks = Vec::from_iter(output);
         assert!(chunks.iter().any(|chunk| chunk.as_ptr() == large.as_ptr()));
         let whole = pb::WatchResponse { events: vec![event("large"), event("small")], ..response };
         assert_eq!(

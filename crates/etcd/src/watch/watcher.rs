@@ -74,7 +74,9 @@ impl Watcher {
     /// Returns the events for one response, and the revision after them.
     pub(super) fn next_events<'a>(&self, page: &'a Page, last: Option<Revision>) -> (Vec<Message<'a>>, Revision) {
         let end = last.map_or(page.revisions.end, |last| page.revisions.end.min(after(last)));
-        let (mut messages, mut bytes, mut revision) = (Vec::new(), 0, self.from);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        let mut revision = self.from;
         for entry in page.events(&self.interest.range, self.from..end).filter(|entry| self.wants(entry.event.is_put)) {
             if bytes >= RESPONSE_BYTES && entry.revision > revision {
                 return (messages, entry.revision);
@@ -108,7 +110,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_page_is_sent_in_responses_of_whole_revisions() {
-        let (kv, account) = (Arc::new(MemoryKv::new()), Budget::new(1 << 30).account("test", None));
+        let kv = Arc::new(MemoryKv::new());
+        let account = Budget::new(1 << 30).account("test", None);
         let db = Level::new(kv.clone());
         let from =
             after(db.change_history(HistoryCommand::Enable(Retention::default())).await.unwrap().unwrap().latest);

@@ -342,7 +342,8 @@ mod tests {
 
     #[test]
     fn elements_may_have_keys_up_to_the_ceiling() {
-        let (limits, max) = (Limits::default(), Limits::CEILING.key_bytes_max);
+        let limits = Limits::default();
+        let max = Limits::CEILING.key_bytes_max;
         for (len, fits) in [(max, true), (max + 1, false)] {
             let key = Bytes::from([ELEMENTS, &vec![b'k'; len - ELEMENTS.len()]].concat());
             for steps in [vec![Step::put(&key, "")], vec![Step::get(&key)], vec![Step::clear(KeyRange::prefix(&key))]] {

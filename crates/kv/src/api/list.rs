@@ -31,7 +31,8 @@ impl ListPositions {
         let (Some(first), Some(end), 16) = (value.first_chunk(), value.last_chunk(), value.len()) else {
             return ListPositions::default();
         };
-        let (first, end) = (decode_position(*first), decode_position(*end));
+        let first = decode_position(*first);
+        let end = decode_position(*end);
         let is_valid = -POSITION_MAX <= first && first < end && end <= POSITION_MAX;
         if is_valid { ListPositions { first, end } } else { ListPositions::default() }
     }
@@ -93,7 +94,8 @@ impl ListPositions {
 pub fn index_range(len: i64, first: i64, last: i64) -> Range<i64> {
     let len = len.max(0);
     let index = |index: i64| if index < 0 { index + len } else { index };
-    let (start, last) = (index(first).max(0), index(last).min(len - 1));
+    let start = index(first).max(0);
+    let last = index(last).min(len - 1);
     if start <= last { start..last + 1 } else { 0..0 }
 }
 
@@ -133,7 +135,8 @@ mod tests {
 
         #[test]
         fn list_has_the_elements_of_a_deque(changes in prop::collection::vec((any::<bool>(), -4..4i64, -4..4i64), 0..50)) {
-            let (mut positions, mut model) = (ListPositions::default(), VecDeque::new());
+            let mut positions = ListPositions::default();
+            let mut model = VecDeque::new();
             for (front, first, last) in changes {
                 let position = positions.push(front);
                 if front { model.push_front(position) } else { model.push_back(position) }

@@ -69,8 +69,10 @@ fn unpack(bytes: &Bytes) -> Option<Vec<(Bytes, Effect)>> {
     if key_bytes > KEY_BYTES_MAX || count > rest.len() / WRITE_BYTES_MIN {
         return None;
     }
-    let (mut keys, mut previous) = (Vec::with_capacity(key_bytes.min(count.saturating_mul(rest.len()))), 0);
-    let (mut writes, mut lengths) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    let mut keys = Vec::with_capacity(key_bytes.min(count.saturating_mul(rest.len())));
+    let mut previous = 0;
+    let mut writes = Vec::with_capacity(count);
+    let mut lengths = Vec::with_capacity(count);
     for _ in 0..count {
         let ((shared, suffix, effect), used): ((usize, &[u8], EffectRef<'_>), _) =
             bincode::serde::borrow_decode_from_slice(rest, config::standard()).ok()?;

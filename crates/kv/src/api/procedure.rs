@@ -134,7 +134,8 @@ impl Patch {
     /// Returns the patched value, or `None` if the patch does not fit.
     #[doc(hidden)]
     pub fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
-        let (start, end) = (usize::from(self.at), self.end());
+        let start = usize::from(self.at);
+        let end = self.end();
         let new = [old.get(..start)?, &self.bytes, old.get(end..).unwrap_or_default()];
         (end.max(old.len()) < Patch::VALUE_BYTES.end).then(|| new.concat())
     }
@@ -391,7 +392,8 @@ mod tests {
     proptest! {
         #[test]
         fn patch_reproduces_a_small_change(old in vec(0..3_u8, 128..300), at in 0..=300_usize, bytes in vec(0..3_u8, 0..40)) {
-            let (at, mut new) = (at.min(old.len()), old.clone());
+            let at = at.min(old.len());
+            let mut new = old.clone();
             new.splice(at..old.len().min(at + bytes.len()), bytes.clone());
             let patch = Patch::between(&Bytes::new(), &old, &new.clone().into()).unwrap();
             prop_assert!(patch.bytes.len() <= bytes.len());

@@ -24,7 +24,8 @@ impl KeyRange {
     /// Splits the range after `key`, in scan order, into the visited part, including `key`, and the rest.
     #[doc(hidden)]
     pub fn split(&self, key: &Bytes, reverse: bool) -> (KeyRange, KeyRange) {
-        let (upto, after) = (Bound::Included(key.clone()), Bound::Excluded(key.clone()));
+        let upto = Bound::Included(key.clone());
+        let after = Bound::Excluded(key.clone());
         if reverse {
             let seen = KeyRange { from: upto, to: self.to.clone() };
             (seen, KeyRange { from: self.from.clone(), to: after })

@@ -178,7 +178,8 @@ mod tests {
     proptest! {
         #[test]
         fn scores_sort_like_their_numbers(one in number(), other in number()) {
-            let (first, second) = (Score::new(one), Score::new(other));
+            let first = Score::new(one);
+            let second = Score::new(other);
             prop_assert_eq!(Some(first.cmp(&second)), one.partial_cmp(&other));
             prop_assert_eq!(first.get(), one);
             prop_assert_eq!(Score::decode(&first.encode()), Some(first));

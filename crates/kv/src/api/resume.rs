@@ -76,7 +76,8 @@ enum State {
 /// # Errors
 /// Same as for [`EventQuery`].
 pub async fn read_revisions(kv: &dyn Kv, mut query: EventQuery) -> Result<EventPage> {
-    let (first, mut events) = (query.from.revision, Vec::new());
+    let first = query.from.revision;
+    let mut events = Vec::new();
     loop {
         let page: EventPage = kv.lookup(ReadAt::Stale, ReadRequest::Events(query.clone())).await?.value.try_into()?;
         events.extend(page.events);

@@ -397,7 +397,9 @@ mod tests {
             assert!(user.check_range(&outside).is_err(), "{outside:?}");
         }
         let create = |key: &'static str, elements: &'static str| {
-            let (key, value, elements) = (Bytes::from(key), Bytes::new(), KeyRange::prefix(elements));
+            let key = Bytes::from(key);
+            let value = Bytes::new();
+            let elements = KeyRange::prefix(elements);
             let then = vec![Step::Create { key, value, elements }];
             user.check_update(&WriteRequest::Transaction(Transaction { then, ..Transaction::default() }))
         };

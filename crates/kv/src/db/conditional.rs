@@ -95,7 +95,8 @@ impl Level {
         {
             return Err(Error::Unsupported("a handle with hooks cannot run nested transactions".to_owned()));
         }
-        let (then, otherwise) = (WriteBatch::from_steps(then), WriteBatch::from_steps(otherwise));
+        let then = WriteBatch::from_steps(then);
+        let otherwise = WriteBatch::from_steps(otherwise);
         self.store().transact(&self.hooks, conditions, then, otherwise).await
     }
 }

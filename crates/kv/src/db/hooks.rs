@@ -226,14 +226,16 @@ pub(super) fn run_all_hooks(steps: &mut Vec<HookedStep>) -> Result<()> {
 /// An added step passes through its target sublevel's hooks, and through those further out than the hook that added it.
 /// A hook therefore does not see its own handle's additions.
 fn run_before(steps: &mut Vec<HookedStep>, len_min: usize) -> Result<()> {
-    let (given, mut depth) = (steps.len(), 0);
+    let given = steps.len();
+    let mut depth = 0;
     let mut round = 0..given;
     while !round.is_empty() {
         within("hook_depth_max", DEPTH_MAX, depth)?;
         for at in round.clone() {
             let hooks = mem::take(&mut steps[at].1);
             for hook in hooks.iter().filter(|hook| hook.prefix.len() >= len_min) {
-                let (step, mut added) = (&mut steps[at].0, WriteBatch::deferring());
+                let step = &mut steps[at].0;
+                let mut added = WriteBatch::deferring();
                 match &hook.action {
                     Action::Before(run) if hook.covers(step) => run(step, &mut added)?,
                     _ => continue,

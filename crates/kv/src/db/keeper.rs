@@ -223,7 +223,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn dropped_leases_do_not_accumulate_until_they_are_due() {
-        let (db, ttl) = (Level::new(Arc::new(Granting::default())), Duration::from_secs(3600));
+        let db = Level::new(Arc::new(Granting::default()));
+        let ttl = Duration::from_secs(3600);
         let kept = db.grant(ttl).await.unwrap().with_keep_alive();
         for _ in 0..2 * PURGE_LEN_MIN {
             drop(db.grant(ttl).await.unwrap().with_keep_alive());

@@ -92,7 +92,8 @@ impl Level {
     /// # Errors
     /// Same as [`Level::get`].
     pub async fn leases(&self) -> Result<Vec<(LeaseId, LeaseStatus)>> {
-        let (mut all, mut next) = (Vec::new(), Some(LeaseId(0)));
+        let mut all = Vec::new();
+        let mut next = Some(LeaseId(0));
         while let Some(from) = next {
             let page = self.store().lookup(self.reader.at, ReadRequest::Leases { from, limit: u32::MAX }).await?;
             let page: Vec<(LeaseId, LeaseStatus)> = page.try_into()?;

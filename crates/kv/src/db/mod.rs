@@ -187,7 +187,8 @@ impl Level {
     /// # Errors
     /// Same as [`Level::get`].
     pub async fn get_with(&self, at: ReadAt, key: impl AsRef<[u8]>) -> Result<Versioned<Option<Value>>> {
-        let (store, key) = (self.store(), copy(key));
+        let store = self.store();
+        let key = copy(key);
         let mut read = store.read(at, |at| store.kv().get_many(at, vec![key.clone()])).await?;
         retrying_kv::check_count(1, read.value.len())?;
         Ok(Versioned { value: read.value.pop().flatten(), revision: read.revision })

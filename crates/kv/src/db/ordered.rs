@@ -87,7 +87,8 @@ impl OrderedWriter {
     /// # Errors
     /// Returns a permanent error immediately. Other errors are retried for 10 s, or 20 s if the outcome is unknown.
     pub async fn update(&self, update: WriteRequest) -> Result<WriteResponse> {
-        let (mut pipeline, mut answers) = (self.pipeline(), Vec::new());
+        let mut pipeline = self.pipeline();
+        let mut answers = Vec::new();
         pipeline.push(0, Call::Update { update, once: None });
         poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
         let Some((_, answer)) = answers.pop() else { unreachable!("a pipeline is ready only with an answer") };
@@ -193,9 +194,11 @@ impl OrderedPipeline {
         if self.queued.is_empty() || self.retry.is_some() || self.waiting.is_some() {
             return;
         }
-        let (now, window) = (Instant::now(), if self.store.supports_order() { IN_FLIGHT_MAX } else { 1 });
+        let now = Instant::now();
+        let window = if self.store.supports_order() { IN_FLIGHT_MAX } else { 1 };
         if self.sent.is_empty() {
-            let (writer, count) = (&self.writer, self.queued.len().min(window) as u64);
+            let writer = &self.writer;
+            let count = self.queued.len().min(window) as u64;
             match writer.is_fenced().then(|| writer.sessions.shared.pool.try_begin(count, now)).flatten() {
                 Some(sequence) => self.send(sequence, now),
                 None => self.waiting = Some(Waiting::Session(writer.clone().begin(count).boxed())),

@@ -142,7 +142,8 @@ impl Reader {
     }
 
     pub(super) async fn times_to_live(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Option<Duration>>>> {
-        let (expected, lookup) = (keys.len(), ReadRequest::TimesToLive(keys));
+        let expected = keys.len();
+        let lookup = ReadRequest::TimesToLive(keys);
         let ttls: Vec<_> = self.read(|at| self.store.kv().lookup(at, lookup.clone())).await?.try_into()?;
         check_count(expected, ttls.len())?;
         Ok(ttls)

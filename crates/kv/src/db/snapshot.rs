@@ -192,7 +192,8 @@ impl Drop for PinnedRevision {
         }
         // Without a runtime, or if the release fails, the pin expires on its own.
         if let Ok(runtime) = Handle::try_current() {
-            let (kv, revision) = (self.store.kv().clone(), self.revision);
+            let kv = self.store.kv().clone();
+            let revision = self.revision;
             runtime.spawn(async move {
                 let _ = kv.release(revision).await;
             });

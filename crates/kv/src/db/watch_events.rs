@@ -84,7 +84,8 @@ impl Watch {
         let mut failure = None;
         while self.health.is_suspect {
             let check = self.health.check.get_or_insert_with(|| {
-                let (store, is_retry) = (self.store.clone(), failure.is_some());
+                let store = self.store.clone();
+                let is_retry = failure.is_some();
                 Box::pin(async move {
                     if is_retry {
                         sleep(CHECK_PAUSE).await;

@@ -150,7 +150,8 @@ pub fn read_backup(
 
 impl BackupSummary {
     fn empty(revision: Revision) -> BackupSummary {
-        let (time, leases) = (LogTime::ZERO, BTreeMap::new());
+        let time = LogTime::ZERO;
+        let leases = BTreeMap::new();
         BackupSummary { revision, format: 1, time, keys: 0, client_keys: 0, users: 0, leases }
     }
 
@@ -217,7 +218,8 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
             let text = format!("revision {revision} is below the backup's revision {}", summary.revision);
             return Err(StorageError::Invalid(text));
         }
-        let (mut writer, mut out) = (snapshot::Writer::default(), BytesMut::new());
+        let mut writer = snapshot::Writer::default();
+        let mut out = BytesMut::new();
         writer.write_header(self.reader.version, revision.0, &mut out);
         let mut next = self.first;
         while let Some(mut rows) = next {

@@ -40,7 +40,8 @@ impl std::fmt::Debug for BackupWriter {
 impl BackupWriter {
     /// Starts a backup at a revision, which must be at least 1, and not below any key's revision.
     pub fn new(Revision(revision): Revision) -> BackupWriter {
-        let (mut writer, mut out) = (Writer::default(), BytesMut::new());
+        let mut writer = Writer::default();
+        let mut out = BytesMut::new();
         writer.write_header(snapshot::VERSION, revision, &mut out);
         BackupWriter { revision, writer, out, rows: Page::new(), bytes: 0, leased: BTreeMap::new() }
     }
@@ -69,7 +70,8 @@ impl BackupWriter {
     /// Adds the leases with their TTLs, and returns the last chunk. A lease that a key references but `ttls` omits
     /// expires immediately.
     pub fn finish(mut self, ttls: &BTreeMap<LeaseId, Duration>) -> Bytes {
-        let (mut leased, revision) = (std::mem::take(&mut self.leased), self.revision);
+        let mut leased = std::mem::take(&mut self.leased);
+        let revision = self.revision;
         let summary = Summary::of_keys(leased.values().sum());
         let tables = [format::row(V0_1_2.number()), Some(deletions::first_row(revision)), summary.map(Summary::row)];
         tables.into_iter().flatten().chain([history::first_row(revision)]).for_each(|row| self.push(row));

@@ -76,7 +76,9 @@ impl KvStore for CappedStore<'_> {
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
-        let (mut buffer, mut lengths, mut longest_unread) = (Vec::new(), Vec::new(), None);
+        let mut buffer = Vec::new();
+        let mut lengths = Vec::new();
+        let mut longest_unread = None;
         self.kv.visit_starts(range, count_max, bytes_max, &mut |key, start| {
             if self.is_complete(start) {
                 buffer.extend_from_slice(key);

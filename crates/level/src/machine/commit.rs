@@ -47,7 +47,8 @@ impl LevelMachine {
                 continue;
             }
             is_changed = true;
-            let (key, head) = (layout::user_key(&row), after.as_ref().map(|(head, _)| *head));
+            let key = layout::user_key(&row);
+            let head = after.as_ref().map(|(head, _)| *head);
             self.record(&row, change.before, head);
             if !change.is_released {
                 self.end_collection(key, change.before, head);

@@ -220,7 +220,8 @@ impl Estimate<'_> {
 
     fn rows(&mut self, range: ScanRange) -> Option<()> {
         self.charge(READ)?;
-        let (mut seen, mut is_quick) = (0, true);
+        let mut seen = 0;
+        let mut is_quick = true;
         let kv = &*self.machine.kv;
         let visited = layout::visit(kv, range, FIRST_SCAN_ROWS, |key, value| {
             seen += 1;

@@ -133,7 +133,8 @@ impl Current<'_> {
         values: bool,
         mut each: impl FnMut(&[u8], ValueHead, &[u8]) -> bool,
     ) -> Result<bool> {
-        let (mut continues, mut rows) = (true, 0);
+        let mut continues = true;
+        let mut rows = 0;
         let mut see = |row: &[u8], start: ValueStart<'_>| {
             let (head, value) = ValueHead::decode_start(row, start)?;
             rows += 1;

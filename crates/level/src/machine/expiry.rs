@@ -196,7 +196,8 @@ impl Expiry {
 
     /// Checks a transaction's changes against the limits on expiring keys.
     pub(super) fn check_room(&self, changes: &Changes) -> crate::api::Result<()> {
-        let (mut added, mut removed) = (0, 0);
+        let mut added = 0;
+        let mut removed = 0;
         let mut leased = BTreeMap::<u64, usize>::new();
         for (_, change) in changes.iter() {
             let Some(after) = &change.after else { continue };
@@ -372,7 +373,8 @@ impl Table for Expiry {
 
 /// Counts the expiring keys in total and for each lease. Only formats that limit their number need this.
 fn count_keys(kv: &dyn KvStore, leases: &mut Leases) -> Result<usize> {
-    let (mut keys, mut unused) = (0, Batch::new(false));
+    let mut keys = 0;
+    let mut unused = Batch::new(false);
     layout::visit(kv, layout::all(EXPIRING_KEY), usize::MAX, |_, _| {
         keys += 1;
         Ok(true)
@@ -460,11 +462,13 @@ impl LevelMachine {
         let expiry = &mut self.expiry;
         let catch_up = expiry.backlog.unwrap_or(0).min(CATCH_UP_MAX) as usize;
         let max = if expiry.is_unlimited { limit(EXPIRED_STEP, 1) + catch_up } else { EXPIRED_MAX };
-        let (due, mut leased) = (expiry.take_due_rows(&*self.kv, max)?, Vec::new());
+        let due = expiry.take_due_rows(&*self.kv, max)?;
+        let mut leased = Vec::new();
         // A separate budget keeps leases, and the locks attached to them, from waiting behind a key backlog.
         let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - due.len() };
         let ended = expiry.take_due_leases(&*self.kv, room, &mut leased)?;
-        let (mut transaction, mut left) = (Transaction::new(self.values(), Revision(index), None), None);
+        let mut transaction = Transaction::new(self.values(), Revision(index), None);
+        let mut left = None;
         let mut cost = 0;
         for row in &due {
             if self.format >= V0_1_3 && cost > catch_up && self.meter.used() >= EXPIRED_BYTES {

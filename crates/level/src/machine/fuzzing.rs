@@ -59,7 +59,8 @@ pub fn rows(data: &[u8]) {
 /// Returns a snapshot with correct checksums and row count, which a fuzzer cannot guess.
 pub fn with_checksums(data: &[u8]) -> Vec<u8> {
     let mut out = data.to_vec();
-    let (mut at, mut rows) = (HEAD, 0_u64);
+    let mut at = HEAD;
+    let mut rows = 0_u64;
     while let Some(payload) = payload(&out, at) {
         let end = at + FRAME_HEAD + payload;
         if out[at] == 2 && payload == 8 {

@@ -124,7 +124,8 @@ impl ValueHead {
 
     /// Appends this header and `value` to `out`.
     pub(super) fn put(self, value: &[u8], out: &mut impl BufMut) {
-        let (mut head, mut len) = ([VERSION; HEAD_BYTES_MAX], 1);
+        let mut head = [VERSION; HEAD_BYTES_MAX];
+        let mut len = 1;
         for number in self.numbers() {
             write_number(number, &mut head, &mut len);
         }
@@ -160,7 +161,8 @@ impl ValueHead {
             expiry = decoded.ok_or_else(|| damaged(row, "its header has an invalid expiry"))?;
             rest = number;
         }
-        let (created, modified) = (Revision(created), Revision(modified));
+        let created = Revision(created);
+        let modified = Revision(modified);
         Ok((
             ValueHead {
                 created,
@@ -214,7 +216,8 @@ fn write_number(mut number: u64, out: &mut [u8; HEAD_BYTES_MAX], at: &mut usize)
 
 /// Consumes a varint from `bytes`. Returns `None` if it is too long or not the shortest encoding.
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     while shift < u64::BITS {
         let (&byte, rest) = bytes.split_first()?;
         let group = u64::from(byte & 0x7f);

@@ -196,7 +196,8 @@ impl Transfer {
     /// Runs a step on the store's incoming data. An error discards that data.
     fn step(&mut self, step: impl FnOnce(&mut Transfer, &dyn IncomingData, &mut Slot) -> Result<()>) -> Result<()> {
         let incoming = self.incoming.clone();
-        let (mut slot, data) = (incoming.slot.lock(), incoming.data()?);
+        let mut slot = incoming.slot.lock();
+        let data = incoming.data()?;
         if slot.generation != self.generation {
             return Err(StorageError::Stopped("the state was replaced during the transfer".to_owned()));
         }
@@ -262,7 +263,8 @@ impl SnapshotWriter for Transfer {
 type Label = (u64, u64, u64, u64, u64, u32, Bytes);
 
 fn encode_label(meta: &SnapshotMeta) -> Bytes {
-    let (index, term) = (meta.last_included_index.0, meta.last_included_term.0);
+    let index = meta.last_included_index.0;
+    let term = meta.last_included_term.0;
     let label: Label =
         (meta.content, index, term, meta.membership_index.0, meta.size, meta.checksum, meta.membership.encode());
     command::encode(layout::VERSION, &label, 512)

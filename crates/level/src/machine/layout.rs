@@ -85,7 +85,8 @@ impl RangeRows for KeyRange {
 
 /// Returns the range of all rows of a kind
 pub(super) fn all(kind: u8) -> ScanRange {
-    let (from, to) = (Bytes::copy_from_slice(&[kind]), Bytes::copy_from_slice(&[kind + 1]));
+    let from = Bytes::copy_from_slice(&[kind]);
+    let to = Bytes::copy_from_slice(&[kind + 1]);
     ScanRange { from: Bound::Included(from), to: Bound::Excluded(to), reverse: false }
 }
 
@@ -111,7 +112,9 @@ pub(super) fn scan_rows(
         let bytes = page.iter().map(|(row, value)| row.len() + value.len()).sum();
         return Ok((page, bytes));
     }
-    let (mut buffer, mut lengths, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut buffer = Vec::new();
+    let mut lengths = Vec::new();
+    let mut bytes = 0;
     kv.visit_starts(range, count_max, bytes_max, &mut |row, start| {
         let head = ValueStart::of(start.bytes).bytes;
         buffer.extend_from_slice(row);
@@ -147,7 +150,8 @@ pub(super) fn visit_rows(
 ) -> Result<()> {
     let mut rows = expected.clamp(1, SCAN_ROWS);
     while !range.is_empty() {
-        let (mut last, mut continues) = (Vec::new(), Ok(true));
+        let mut last = Vec::new();
+        let mut continues = Ok(true);
         let mut see = |row: &[u8], value: ValueStart<'_>| {
             if matches!(continues, Ok(true)) {
                 continues = each(row, value);
@@ -177,7 +181,8 @@ pub(super) fn visit_keys(
 ) -> Result<()> {
     let mut rows = expected.clamp(1, SCAN_ROWS);
     while !range.is_empty() {
-        let (mut last, mut continues) = (Vec::new(), true);
+        let mut last = Vec::new();
+        let mut continues = true;
         kv.visit_keys(&range, rows, &mut |row| {
             if continues {
                 continues = each(row);
@@ -408,7 +413,8 @@ mod tests {
     proptest! {
         #[test]
         fn history_sorts_by_key_then_revision(a in bytes(), b in bytes(), x in any::<u64>(), y in any::<u64>()) {
-            let (left, right) = (history_key(&a, x), history_key(&b, y));
+            let left = history_key(&a, x);
+            let right = history_key(&b, y);
             prop_assert_eq!(left.cmp(&right), (&a, x).cmp(&(&b, y)));
             prop_assert_eq!(parse_history(&left).unwrap(), (a, x));
         }

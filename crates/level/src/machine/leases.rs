@@ -255,7 +255,8 @@ pub(super) fn row_key(id: u64) -> Bytes {
 pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, Lease)> {
     let (id, rest) = parse_numbered(row)?;
     let mut bytes = after_version(row, bytes, 16)?;
-    let (ttl, deadline) = (Duration::from_millis(bytes.get_u64()), LogTime::from_millis(bytes.get_u64()));
+    let ttl = Duration::from_millis(bytes.get_u64());
+    let deadline = LogTime::from_millis(bytes.get_u64());
     let keys = bytes.try_into().map_or(0, u32::from_be_bytes) as usize;
     if !rest.is_empty() || (keys == 0 && !bytes.is_empty()) {
         return Err(damaged(row, "trailing bytes after the lease"));
@@ -303,8 +304,10 @@ mod tests {
 
     #[test]
     fn leases_count_against_their_owner_until_they_end() {
-        let (mut leases, mut batch) = (Leases::default(), Batch::new(false));
-        let (bob, eve) = (Actor::Limited(UserId(1)), Actor::Writer(UserId(2)));
+        let mut leases = Leases::default();
+        let mut batch = Batch::new(false);
+        let bob = Actor::Limited(UserId(1));
+        let eve = Actor::Writer(UserId(2));
         let mut add =
             |leases: &mut Leases, id, actor| leases.add((id, false), Duration::ZERO, LogTime::ZERO, actor, &mut batch);
         add(&mut leases, 1, bob).unwrap();
@@ -320,7 +323,8 @@ mod tests {
 
     #[test]
     fn leases_expire_in_the_order_of_their_deadlines() {
-        let (mut leases, mut batch) = (Leases::default(), Batch::new(true));
+        let mut leases = Leases::default();
+        let mut batch = Batch::new(true);
         let at = LogTime::from_millis;
         for (id, deadline) in [(1, 30), (2, 10), (3, 20)] {
             leases.add((id, false), Duration::from_millis(5), at(deadline), Actor::Anyone, &mut batch).unwrap();

@@ -97,7 +97,9 @@ impl LevelMachine {
     /// Starts a read at `at`, which must be readable.
     pub(super) fn begin_read(&self, at: Option<Revision>, task: Task, cap: usize) -> Fallible<Queried> {
         let revision = at.unwrap_or(Revision(self.applied.0));
-        let (kv, pins, expired_at) = (self.kv.clone(), self.past.pins.clone(), self.view(at).expired_at);
+        let kv = self.kv.clone();
+        let pins = self.past.pins.clone();
+        let expired_at = self.view(at).expired_at;
         let hidden = self.past.hidden.clears.clone();
         let mut read = LongRead { kv, pins, at, revision, expired_at, hidden, pin: None, task };
         if let Some(answer) = self.with_cap(cap, |kv| read.run(kv, limit(FIRST_STEP, SMALL_STEP)))? {

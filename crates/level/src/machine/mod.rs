@@ -178,7 +178,9 @@ impl LevelMachine {
         }
         let flushed = kv.flush()?;
         layout::check_version(&*kv)?;
-        let (past, comparisons, users) = (Past::new(flushed.0), Comparisons::default(), Users::default());
+        let past = Past::new(flushed.0);
+        let comparisons = Comparisons::default();
+        let users = Users::default();
         let mut machine = LevelMachine {
             options: LevelOptions { limits: options.limits.clamped(), ..options },
             applied: flushed,
@@ -271,7 +273,8 @@ impl LevelMachine {
     /// Writes the batch to the store, with the last executed entry's index.
     fn write(&mut self) -> Result<()> {
         self.write_tables();
-        let (batch, copies) = (self.batch.take(), self.batch.take_copies());
+        let batch = self.batch.take();
+        let copies = self.batch.take_copies();
         let _guard = self.past.pins.lock_write();
         if let span @ Some(_) = self.past.history.span() {
             self.past.pins.set_history(span);
@@ -305,7 +308,8 @@ impl StateMachine for LevelMachine {
         let written = self.applied.0;
         for entry_batch in entries {
             if entry_batch.first() != self.applied.next() {
-                let (first, last) = (entry_batch.first(), self.applied);
+                let first = entry_batch.first();
+                let last = self.applied;
                 return Err(StorageError::Invalid(format!(
                     "entries from {first} do not follow the applied index {last}"
                 )));
@@ -449,7 +453,10 @@ impl StateMachine for LevelMachine {
     }
 
     fn store_link(&self) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
-        let (changes, users, backups, procedures) = (self.changes(), self.users(), self.backups(), self.procedures());
+        let changes = self.changes();
+        let users = self.users();
+        let backups = self.backups();
+        let procedures = self.procedures();
         Some(Arc::new(Feeds {
             changes,
             users,

@@ -93,7 +93,8 @@ impl ProcedureFeed {
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
         // A range is removed after its last rows, so it must be looked up before them.
         let totals = self.totals.lock();
-        let (newest, hidden) = (totals.expired_at, totals.hidden.clone());
+        let newest = totals.expired_at;
+        let hidden = totals.hidden.clone();
         drop(totals);
         let expired_at = at.map_or(newest, |revision| self.pins.expired_at(revision.0));
         probes::PROCEDURE_READ.widen();
@@ -172,7 +173,8 @@ impl StateReader for ProcedureFeed {
     }
 
     fn key_count(&self, space: u32) -> Option<KeyCount> {
-        let (totals, space) = (self.totals.lock(), space as usize);
+        let totals = self.totals.lock();
+        let space = space as usize;
         (totals.is_counted && space < SPACES_MAX).then(|| totals.key_counts.get(space).copied().unwrap_or_default())
     }
 
@@ -200,7 +202,9 @@ impl StateReader for ProcedureFeed {
 ///
 /// Unlike a [`Pager`], this does not read ahead, because the next row may lie behind many deleted rows.
 fn newest_page(view: View<'_>, rows: ScanRange, limit: usize) -> coracle_storage::Result<ScanPage> {
-    let (mut buffer, mut lengths, mut more) = (Vec::new(), SmallVec::<[(usize, usize); 8]>::new(), false);
+    let mut buffer = Vec::new();
+    let mut lengths = SmallVec::<[(usize, usize); 8]>::new();
+    let mut more = false;
     layout::visit(view.kv, rows, limit, |row, bytes| {
         let (key, (head, value)) = (layout::user_key(row), ValueHead::decode(row, bytes)?);
         if view.shows(key, head) {
@@ -284,8 +288,9 @@ impl LevelMachine {
     /// Publishes the time and key counts for the entries in the store. Either the caller holds the batch write lock or
     /// the state is hidden, so a reader that has seen a row from these entries also sees their totals.
     pub(super) fn publish_totals(&self) {
-        let (mut totals, time, counts) =
-            (self.procedures.feed.totals.lock(), self.expiry.time(), self.exact_key_counts());
+        let mut totals = self.procedures.feed.totals.lock();
+        let time = self.expiry.time();
+        let counts = self.exact_key_counts();
         // A new leader's clock may resume from an earlier reading, so even an unchanged one is published again.
         if totals.time != time || self.expiry.current.is_some() {
             totals.reading = (self.expiry.current.unwrap_or(time), Instant::now());

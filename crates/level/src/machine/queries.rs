@@ -34,7 +34,8 @@ impl LevelMachine {
         let mut row = mem::take(&mut self.row);
         layout::write_data_key(key, &mut row);
         let revision = Revision(self.applied.0);
-        let (mut answer, view) = (Ok(Bytes::new()), self.view(None));
+        let mut answer = Ok(Bytes::new());
+        let view = self.view(None);
         let mut encode = |bytes: Option<&[u8]>| {
             let found = bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose();
             let found = found.map(|found| found.filter(|(head, _)| view.shows(key, *head)));
@@ -87,7 +88,8 @@ impl LevelMachine {
             Query::Page { at, scan } => (at, Task::Page(self.pager(scan))),
             Query::Hold => {
                 // Such pins are not replicated, so their quotas apply in every cluster format.
-                let (actor, max) = (self.users.actor(user)?, self.options.holds_max);
+                let actor = self.users.actor(user)?;
+                let max = self.options.holds_max;
                 self.past.pins.pin_for_read(self.applied.0).hold(user, actor, max, self.expiry.expired_at())?;
                 return reply(QueryReply::Held(Revision(self.applied.0)));
             }
@@ -151,7 +153,8 @@ impl LevelMachine {
             ReadRequest::Range(mut query) => {
                 query.revision.map_or(Ok(()), |revision| self.past.history.check(revision, self.applied.0))?;
                 query.revision = query.revision.or(at).or_else(|| self.revision_with_due_keys());
-                let (at, read) = (query.revision, Box::new(self.range_read(*query)?));
+                let at = query.revision;
+                let read = Box::new(self.range_read(*query)?);
                 return self.begin_read(at, Task::Range(read, ReadResponse::Range), cap);
             }
             ReadRequest::Events(query) => return read_events(query, EVENT_PAGE_BYTES),
@@ -177,7 +180,9 @@ impl LevelMachine {
             ReadRequest::Lease(lease) => ReadResponse::Lease(self.lease(lease, cap)?),
             ReadRequest::Open { scan, hold: _ } => {
                 let at = at.or_else(|| self.revision_with_due_keys());
-                let (pager, actor, holds_max) = (self.pager(scan), self.users.actor(user), self.options.holds_max);
+                let pager = self.pager(scan);
+                let actor = self.users.actor(user);
+                let holds_max = self.options.holds_max;
                 return self.begin_read(at, Task::Open { pager, user, actor, holds_max }, cap);
             }
             _ => unknown_variant(),
@@ -212,7 +217,8 @@ impl LevelMachine {
     fn lease(&self, lease: LeaseId, cap: usize) -> Fallible<Option<LeaseStatus>> {
         let Some(live) = self.expiry.leases.live(lease.0, self.expiry.time()) else { return Ok(None) };
         let remaining = live.deadline.since(self.expiry.probable_time());
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         for key in leases::keys(&*self.kv, lease.0) {
             let key = key?;
             if self.past.hidden.hides(&key) {

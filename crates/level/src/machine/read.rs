@@ -64,7 +64,8 @@ impl View<'_> {
     /// Like [`View::get`], but without `values` it reads only the header.
     pub(super) fn find(&self, key: &[u8], values: bool) -> Result<Option<StoredValue>> {
         // Read the current value before the history, for the same reason as `Pager`.
-        let (row, mut current) = (layout::lookup_key(key), Ok(None));
+        let row = layout::lookup_key(key);
+        let mut current = Ok(None);
         if values {
             current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose();
         } else {
@@ -213,7 +214,9 @@ impl Pager {
         drop(pinned.pins.lock_write());
         let span = pinned.pins.history();
         let covered = if span.is_some_and(|(_, last)| last <= pinned.revision) { &KeyRange::NONE } else { covered };
-        let (kv, reverse, paused_at) = (view.kv, self.reverse, &OnceCell::new());
+        let kv = view.kv;
+        let reverse = self.reverse;
+        let paused_at = &OnceCell::new();
         let history = PastValues {
             kv,
             range: covered.clone(),
@@ -340,7 +343,8 @@ fn past_value(kv: &dyn KvStore, key: &[u8], revision: u64, values: bool) -> Resu
     // It can only be in the first row that was replaced after the revision.
     let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };
     let from = Bound::Included(layout::history_key(key, revision + 1));
-    let (rows, mut found) = (ScanRange { from, ..one.history(false) }, None);
+    let rows = ScanRange { from, ..one.history(false) };
+    let mut found = None;
     if values {
         found = layout::scan(kv, &rows, 1, SCAN_BYTES)?.pop().map(|(row, bytes)| StoredValue::decode(&row, bytes));
     } else {

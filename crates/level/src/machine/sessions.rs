@@ -36,7 +36,8 @@ impl Table for Sessions {
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
             [layout::SESSION, ..] => {
-                let (id, last_used) = (layout::parse_session(row)?, layout::SessionRow::decode(row, value)?.last_used);
+                let id = layout::parse_session(row)?;
+                let last_used = layout::SessionRow::decode(row, value)?.last_used;
                 id <= last_used && last_used <= snapshot.revision
             }
             [layout::REPLY, ..] => {

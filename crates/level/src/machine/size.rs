@@ -107,7 +107,8 @@ impl Default for Size {
 impl Size {
     pub(super) fn decode(value: &[u8]) -> Result<Size> {
         let mut rest = layout::after_version(&[SIZE], value, 16)?;
-        let (bytes, quota) = (rest.get_u64(), rest.get_u64());
+        let bytes = rest.get_u64();
+        let quota = rest.get_u64();
         let uncounted = match rest.first() {
             None => None,
             Some(&layout::DATA) => Some(Bytes::copy_from_slice(rest)),
@@ -253,7 +254,8 @@ impl LevelMachine {
     /// Counts the next rows. All earlier entries must be in the store, and this entry may only have deleted keys.
     pub(super) fn count_size(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let Some(first) = self.size.uncounted.take_if(|_| self.format >= V0_1_2) else { return Ok(()) };
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         for found in RowScan::new(&*self.kv, ScanRange { from: Bound::Included(first), ..layout::all(layout::DATA) }) {
             let (row, value) = found?;
             if self.batch.row(&row).is_some() {

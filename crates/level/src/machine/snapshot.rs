@@ -330,7 +330,8 @@ impl Writer {
 
 impl SnapshotSource for Source {
     fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>> {
-        let (mut header, mut out) = (BytesMut::new(), BytesMut::new());
+        let mut header = BytesMut::new();
+        let mut out = BytesMut::new();
         if !std::mem::replace(&mut self.has_begun, true) {
             self.writer.write_header(self.version, self.pin.revision, &mut header);
         }
@@ -521,7 +522,9 @@ mod tests {
     #[test]
     fn rows_with_impossible_revisions_are_rejected() {
         let value = |created, modified| {
-            let (created, modified, expiry) = (Revision(created), Revision(modified), KeyExpiry::Never);
+            let created = Revision(created);
+            let modified = Revision(modified);
+            let expiry = KeyExpiry::Never;
             (
                 layout::data_key(b"k"),
                 ValueHead { created, modified, version: 1, expiry, value_len: 0, collection: None }.encode(b""),

@@ -125,11 +125,13 @@ fn c26_format_that_no_release_writes_is_refused_everywhere() {
         let switch = [EntryBatch::new(Index(1), Term(1), vec![limits::membership(number)])];
         assert!(machine().apply(&switch, &mut Vec::new()).is_err_and(is_refusal));
 
-        let (row, kv) = (vec![format::row(number).unwrap()], Arc::new(MapStore::new()));
+        let row = vec![format::row(number).unwrap()];
+        let kv = Arc::new(MapStore::new());
         kv.replace_begin().and_then(|()| kv.replace_add(row.clone())).and_then(|()| kv.replace_end(Index(1))).unwrap();
         assert!(LevelMachine::open(kv, LevelOptions::default()).is_err_and(is_refusal));
 
-        let (mut writer, mut out) = (snapshot::Writer::default(), bytes::BytesMut::new());
+        let mut writer = snapshot::Writer::default();
+        let mut out = bytes::BytesMut::new();
         writer.write_header(snapshot::VERSION, 1, &mut out);
         writer.write_rows(&row, &mut out);
         writer.write_end(&mut out);
@@ -402,7 +404,8 @@ fn volatile_store_has_no_rows_of_sessions() {
         vec![Entry::command(encode_command(&Command::Txn { txn: Txn { ops }, once }))]
     };
     let replies = [(1, 0), (2, 1), (3, 1)].map(|(sequence, floor)| apply(&mut machine, write(sequence, floor)));
-    let (index, hash) = (machine.applied, machine.state_hash());
+    let index = machine.applied;
+    let hash = machine.state_hash();
     let bytes = read_all(&mut *machine.snapshot().unwrap(), 1 << 20);
     for _ in 0..2 {
         let rows = store.boundaries().pop().unwrap().rows;

@@ -288,7 +288,8 @@ impl<'a> Transaction<'a> {
         if range.is_empty() {
             return rows;
         }
-        let (stored, written) = (rows.len(), self.changes_in(range).filter(|(_, it)| it.present().is_some()));
+        let stored = rows.len();
+        let written = self.changes_in(range).filter(|(_, it)| it.present().is_some());
         rows.extend(written.map(|(row, change)| (row.clone(), change.before)));
         if rows.len() > stored {
             self.values.meter.add_written(rows.len() - stored);
@@ -301,7 +302,9 @@ impl<'a> Transaction<'a> {
     /// Returns a row's pending change and its integer value after the steps so far. The integer is `None` if the value
     /// does not parse.
     fn counter(&mut self, row: Bytes) -> Result<(&mut Change, Option<i64>)> {
-        let (values, is_hidden, mut before) = (self.values, self.changes.hides(&row), None);
+        let values = self.values;
+        let is_hidden = self.changes.hides(&row);
+        let mut before = None;
         let change = self.changes.entry(row, |row| {
             values.inspect(row, true, |found| {
                 before = found.map_or(Some(0), |(_, value)| parse_integer(value));
@@ -317,7 +320,8 @@ impl<'a> Transaction<'a> {
     }
 
     fn change(&mut self, row: Bytes) -> Result<&mut Change> {
-        let (values, is_hidden) = (self.values, self.changes.hides(&row));
+        let values = self.values;
+        let is_hidden = self.changes.hides(&row);
         let change = self.changes.entry(row, |row| values.head(row))?;
         change.delete_if_gone(is_hidden, self.expired_at);
         Ok(change)
@@ -336,7 +340,8 @@ pub(super) fn current<T>(
     if let Some(bytes) = batch.row(row) {
         return Ok(inspect(bytes.as_deref().map(ValueStart::whole)));
     }
-    let (mut inspect, mut result) = (Some(inspect), None);
+    let mut inspect = Some(inspect);
+    let mut result = None;
     let mut see = |start: Option<ValueStart<'_>>| {
         if let Some(inspect) = inspect.take() {
             result = Some(inspect(start));

@@ -170,7 +170,8 @@ impl LevelMachine {
     }
 
     fn grant(&mut self, index: u64, chosen: Option<u64>, ttl: Duration) -> crate::api::Result<WriteResponse> {
-        let (deadline, leases) = (self.expiry.deadline(ttl), &mut self.expiry.leases);
+        let deadline = self.expiry.deadline(ttl);
+        let leases = &mut self.expiry.leases;
         // If a client has already chosen this index as an ID, vary the top byte, since later entries need the next IDs.
         let mut candidates = (0..128).map(|attempt| index ^ (attempt << 56));
         let id = chosen.or_else(|| candidates.find(|id| !leases.contains(*id))).filter(|id| !leases.contains(*id));
@@ -327,7 +328,8 @@ impl LevelMachine {
         // Elements that belong to no collection, because the last `Create` found a different value.
         let mut protected: Option<&KeyRange> = None;
         // For each nested transaction whose first branch is running, the positions at which its two branches end.
-        let (mut next, mut branches) = (0, Vec::new());
+        let mut next = 0;
+        let mut branches = Vec::new();
         loop {
             while let Some((_, end)) = branches.pop_if(|(middle, _)| next >= *middle) {
                 next = next.max(end);

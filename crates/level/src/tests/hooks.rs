@@ -174,7 +174,8 @@ async fn retries_do_not_repeat_the_writes_that_hooks_add() {
     let kv = Faulty::new([]);
     let db = &level(&kv, LONG);
     let (after, lens) = recorder();
-    let (cities, attempts) = (&indexed(db).after_write(after), &AtomicUsize::new(0));
+    let cities = &indexed(db).after_write(after);
+    let attempts = &AtomicUsize::new(0);
     kv.is_lossy.store(true, Ordering::SeqCst);
     db.transaction(|txn| async move {
         txn.get("contended").await?;

@@ -46,7 +46,8 @@ async fn snapshot_returns_the_times_to_live_of_its_keys() {
 async fn lost_lease_is_reported() {
     let kv = Faulty::new([]);
     let db = level(&kv, LONG);
-    let (idle, revoked) = (db.grant(TTL).await.unwrap(), db.grant(10 * TTL).await.unwrap().with_keep_alive());
+    let idle = db.grant(TTL).await.unwrap();
+    let revoked = db.grant(10 * TTL).await.unwrap().with_keep_alive();
     db.put_with("a", "1", &revoked).await.unwrap();
     idle.keep_alive().await.unwrap();
     let start = tokio::time::Instant::now();

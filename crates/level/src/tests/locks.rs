@@ -45,7 +45,8 @@ async fn holds(db: &Level, condition: Condition) -> bool {
 async fn waiters_are_served_in_order_with_increasing_tokens() {
     let db = store();
     let lease = db.grant(TTL).await.unwrap().with_keep_alive();
-    let (own, shared) = (Lock::new(&db, "a"), Lock::new(&db, "a").with_lease(&lease));
+    let own = Lock::new(&db, "a");
+    let shared = Lock::new(&db, "a").with_lease(&lease);
     let mut guard = own.lock().await.unwrap();
     let mut waiters = VecDeque::new();
     for at in 0..20 {
@@ -74,7 +75,8 @@ async fn release_wakes_one_waiter_at_a_cost_that_is_independent_of_the_queue() {
     for len in [2, 200] {
         let db = store();
         let guard = Lock::new(&db, "a").lock().await.unwrap();
-        let (mut links, mut waiters) = (Vec::new(), VecDeque::new());
+        let mut links = Vec::new();
+        let mut waiters = VecDeque::new();
         for _ in 0..len {
             let (link, db) = Link::to(&db);
             waiters.push_back(enqueue(Lock::new(&db, "a")).await);
@@ -123,7 +125,8 @@ async fn waiter_that_gives_up_neither_blocks_nor_admits_its_successor() {
         settle().await;
         assert_eq!(db.count(..).await, keys);
 
-        let (quitter, successor) = (enqueue(lock.clone()).await, enqueue(lock.clone()).await);
+        let quitter = enqueue(lock.clone()).await;
+        let successor = enqueue(lock.clone()).await;
         quitter.abort();
         sleep(TTL).await;
         assert!(!successor.is_finished() && holds(&db, guard.condition()).await);

@@ -41,7 +41,8 @@ impl Network {
     fn new(seed: u64, format: u32) -> Network {
         let mut machine = LevelMachine::open(Arc::new(MapStore::new()), LevelOptions::default()).unwrap();
         machine.restore_format((coracle_core::ClusterFormat::of(format).unwrap(), format), 0);
-        let (rng, fates) = (Rng::new(seed), vec![Fate::Answered]);
+        let rng = Rng::new(seed);
+        let fates = vec![Fate::Answered];
         Network(Arc::new(Mutex::new(State { machine, rng, fates, delayed: Vec::new(), batch_max: 0 })))
     }
 
@@ -57,7 +58,8 @@ impl Network {
 
 impl State {
     fn apply(&mut self, command: Bytes) -> Result<CommandReply> {
-        let (index, mut replies) = (self.machine.applied().applied.next(), Vec::new());
+        let index = self.machine.applied().applied.next();
+        let mut replies = Vec::new();
         self.machine.apply(&[EntryBatch::new(index, Term(1), [Entry::command(command)])], &mut replies).unwrap();
         decode_reply(&replies[0])
     }
@@ -173,7 +175,8 @@ impl Pipeline for Link {
 
 /// Pipelines an increment for each key. Returns the new values.
 async fn increment(writer: &OrderedWriter, keys: &[&str]) -> Vec<Result<i64>> {
-    let (mut pipeline, mut answers) = (writer.pipeline(), Vec::new());
+    let mut pipeline = writer.pipeline();
+    let mut answers = Vec::new();
     for (number, key) in (0..).zip(keys) {
         let txn = Txn { ops: vec![Op::Increment { key: Bytes::copy_from_slice(key.as_bytes()), by: 1 }] };
         pipeline.push(number, Call::Commit { txn, once: None });

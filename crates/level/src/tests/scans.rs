@@ -160,7 +160,8 @@ async fn snapshot_shows_one_revision_until_it_is_released() {
     assert!(snapshot.contains_key("k001").await.unwrap() && !snapshot.contains_key("new").await.unwrap());
     assert_eq!(snapshot.prefix("k").collect_all().await.unwrap(), expected);
     assert_eq!(snapshot.scan(.."k002").collect_all().await.unwrap(), expected[..2]);
-    let (revision, clone) = (snapshot.revision(), snapshot.clone());
+    let revision = snapshot.revision();
+    let clone = snapshot.clone();
     snapshot.release().await.unwrap();
     assert_eq!(clone.get("k000").await, Err(Error::SnapshotGone(revision)));
     drop(clone);

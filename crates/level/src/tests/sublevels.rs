@@ -70,11 +70,15 @@ async fn snapshots_batches_and_transactions_use_sublevels() {
 
     // Also shows that the future can move to another thread.
     let renamed = tokio::spawn({
-        let (db, names, ids) = (db.clone(), names.clone(), ids.clone());
+        let db = db.clone();
+        let names = names.clone();
+        let ids = ids.clone();
         async move {
-            let (names, ids) = (&names, &ids);
+            let names = &names;
+            let ids = &ids;
             db.transaction(|txn| async move {
-                let (names, ids) = (txn.sublevel(names), txn.sublevel(ids));
+                let names = txn.sublevel(names);
+                let ids = txn.sublevel(ids);
                 let id = ids.get("alice").await?.unwrap_or_default();
                 ids.del("alice")?;
                 ids.put("alicia", id)?;

@@ -13,7 +13,8 @@ async fn concurrent_transactions_lose_no_update() {
     let db = level(&kv, LONG);
     let transfers: Vec<_> = (0..8)
         .map(|at| {
-            let (db, account) = (db.clone(), format!("account/{}", at % 3));
+            let db = db.clone();
+            let account = format!("account/{}", at % 3);
             tokio::spawn(async move {
                 let account = &account;
                 for _ in 0..10 {
@@ -69,7 +70,8 @@ async fn reads_show_one_revision_and_own_writes() {
 async fn new_key_in_a_range_that_was_read_is_a_conflict() {
     let kv = Faulty::new([]);
     let db = level(&kv, LONG);
-    let (db, runs) = (&db, &AtomicUsize::new(0));
+    let db = &db;
+    let runs = &AtomicUsize::new(0);
     let transaction = db.transaction(|txn| async move {
         let count = txn.scan("a".."b").await?.len();
         if runs.fetch_add(1, Ordering::SeqCst) == 0 {

@@ -96,7 +96,8 @@ pub struct Account(pub(super) Arc<Connection>);
 impl Budget {
     /// Opens an account for a new connection, or for work that serves many clients.
     pub fn account(&self, port: &'static str, address: Option<SocketAddr>) -> Account {
-        let (owner, mut registry) = (Owner::new(None), self.0.registry.lock());
+        let owner = Owner::new(None);
+        let mut registry = self.0.registry.lock();
         owner.connections.store(1, SeqCst);
         registry.last_id += 1;
         let connection = Arc::new(Connection {
@@ -193,7 +194,9 @@ impl Account {
 
     /// Applies the rule to a reservation of `held + bytes`, as if its first part had been released.
     fn fits(&self, owner: &Owner, purpose: Purpose, (held, bytes): (usize, usize), is_small: bool) -> bool {
-        let (pool, budget, bytes) = (purpose.pool(), self.budget(), bytes.saturating_add(held));
+        let pool = purpose.pool();
+        let budget = self.budget();
+        let bytes = bytes.saturating_add(held);
         let own = owner.held[pool as usize].load(SeqCst).saturating_sub(held);
         let guaranteed = if pool == Pool::Streams { SMALL_BYTES } else { GUARANTEED_BYTES };
         if is_small && own.saturating_add(bytes) <= guaranteed {
@@ -239,7 +242,8 @@ impl Account {
     }
 
     pub(super) fn give_back(&self, purpose: Purpose, bytes: usize) {
-        let (pool, few) = (purpose.pool(), self.budget().few_reads_bytes());
+        let pool = purpose.pool();
+        let few = self.budget().few_reads_bytes();
         let reads = (purpose == Purpose::Read).then(|| self.budget().0.read_bytes.fetch_sub(bytes, SeqCst));
         let opens_read_reserve = reads.is_some_and(|before| before > few && before - bytes <= few);
         {
@@ -278,8 +282,11 @@ impl Account {
     /// Waits until the rule permits `bytes`, and takes them.
     pub(super) async fn wait_and_take(&self, purpose: Purpose, bytes: usize) -> Result<()> {
         self.check_size(purpose, bytes)?;
-        let (pool, is_small, began) = (purpose.pool(), bytes <= SMALL_BYTES, Instant::now());
-        let (owner, gauge) = (self.owner(), self.budget().gauge(pool));
+        let pool = purpose.pool();
+        let is_small = bytes <= SMALL_BYTES;
+        let began = Instant::now();
+        let owner = self.owner();
+        let gauge = self.budget().gauge(pool);
         let waiting = async {
             let mut turn = None;
             loop {

@@ -35,9 +35,13 @@ impl Account {
 
     /// Closes the heaviest owners' heaviest connections, until they hold `bytes` together.
     pub(super) fn evict(&self, pool: Pool, bytes: usize, victims: Victims) {
-        let (budget, index, now) = (self.budget(), pool as usize, Instant::now());
+        let budget = self.budget();
+        let index = pool as usize;
+        let now = Instant::now();
         let owner = self.owner();
-        let (own, mut freed, mut candidates) = (owner.held[index].load(SeqCst), 0, Vec::new());
+        let own = owner.held[index].load(SeqCst);
+        let mut freed = 0;
+        let mut candidates = Vec::new();
         // The heaviest owner's frequent searches must not displace those that would find it.
         let kind = match victims {
             Victims::Any => 0,
@@ -93,8 +97,11 @@ impl Account {
         if self.0.cut_off.set(()).is_ok()
             && let Some(suppressed) = self.budget().0.cut_off_log.permit()
         {
-            let (port, from, user) = (self.0.port, self.0.address.map(tracing::field::display), self.owner());
-            let (user, bytes) = (user.name.as_ref().map(tracing::field::debug), self.bytes());
+            let port = self.0.port;
+            let from = self.0.address.map(tracing::field::display);
+            let user = self.owner();
+            let user = user.name.as_ref().map(tracing::field::debug);
+            let bytes = self.bytes();
             tracing::warn!(
                 port,
                 from,

@@ -41,7 +41,8 @@ struct Ticket<'a> {
 
 impl Line {
     fn join(&self, waiter: Waiter) -> Ticket<'_> {
-        let (owner, state) = (waiter.account.owner(), &mut *self.0.lock());
+        let owner = waiter.account.owner();
+        let state = &mut *self.0.lock();
         state.last_number += 1;
         let number = state.last_number;
         match state.owners.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &owner)) {
@@ -66,7 +67,9 @@ impl Drop for Ticket<'_> {
 impl Budget {
     /// Hands out the free places.
     pub(super) fn advance_line(&self) {
-        let (mut state, mut granted, mut at) = (self.0.line.0.lock(), Vec::new(), 0);
+        let mut state = self.0.line.0.lock();
+        let mut granted = Vec::new();
+        let mut at = 0;
         while self.gauge(Pool::LargeCalls).bytes.load(SeqCst) < LARGE_CALLS_BYTES_MAX
             && let Some(first) = state.owners.get_mut(at).and_then(|(_, waiters)| waiters.first_entry())
         {

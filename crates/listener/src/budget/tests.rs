@@ -127,7 +127,8 @@ async fn c34_overdraft_disconnects_the_heaviest_owner_rather_than_the_last() {
 async fn work_of_unknown_size_starts_again_with_enough_memory_or_fails() {
     let budget = Budget::new(256 * MIB);
     let account = budget.account("test", None);
-    let (held, mut room) = (account.try_reserve(Purpose::Read, 60 * MIB).unwrap(), account.reservation(Purpose::Read));
+    let held = account.try_reserve(Purpose::Read, 60 * MIB).unwrap();
+    let mut room = account.reservation(Purpose::Read);
     assert!(matches!(room.try_cover(10 * MIB), Err(Error::Busy { .. })) && room.is_short());
     drop(held);
     room.wait().await.unwrap();

@@ -35,7 +35,8 @@ impl Budget {
         if self.0.throttle_log.permit().is_some() {
             tracing::info!("throttling bulk writes because a voter's apply lag is high");
         }
-        let (now, mut period) = (Instant::now(), self.0.throttled.lock());
+        let now = Instant::now();
+        let mut period = self.0.throttled.lock();
         let start = period.filter(|period| now < period.end + PERIOD_GAP).map_or(now, |period| period.start);
         *period = Some(Period { start, end: (now + PERIOD_MIN).min(start + PERIOD_MAX) });
     }
@@ -124,7 +125,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn c34_endless_requests_leave_a_fifth_of_the_time_unthrottled() {
-        let (account, mut timeline) = (Budget::default().account("test", None), String::new());
+        let account = Budget::default().account("test", None);
+        let mut timeline = String::new();
         account.charge_write(100 << 20);
         for _ in 0..60 {
             account.budget().throttle();

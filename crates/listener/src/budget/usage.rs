@@ -86,8 +86,11 @@ impl Account {
         if duration >= SLOW_TIME
             && let Some(suppressed) = self.budget().0.slow_log.permit()
         {
-            let (port, from, user) = (self.0.port, self.0.address.map(tracing::field::display), self.owner());
-            let (user, millis) = (user.name.as_ref().map(tracing::field::debug), duration.as_millis());
+            let port = self.0.port;
+            let from = self.0.address.map(tracing::field::display);
+            let user = self.owner();
+            let user = user.name.as_ref().map(tracing::field::debug);
+            let millis = duration.as_millis();
             let request = name.get(..NAME_BYTES_MAX).unwrap_or(name);
             tracing::info!(port, from, user, ?request, millis, suppressed, "slow request");
         }
@@ -124,10 +127,12 @@ impl Budget {
             sample.taken += period;
             (period, std::mem::take(&mut sample.closed))
         };
-        let (mut users, mut connections) = (BTreeMap::<String, Usage>::new(), Vec::new());
+        let mut users = BTreeMap::<String, Usage>::new();
+        let mut connections = Vec::new();
         closed.into_iter().for_each(|(name, counts)| users.entry(name).or_default().add(counts, period));
         for account in self.connections() {
-            let (counts, user) = (account.0.counters.take(), account.owner().name.clone());
+            let counts = account.0.counters.take();
+            let user = account.owner().name.clone();
             let memory_bytes = account.0.holding.lock().held.iter().sum();
             let connection = account.0.address.map(|address| (account.0.port, address));
             if let Some(name) = &user {

@@ -238,7 +238,8 @@ impl<E: Encoding> Hub<E> {
 
     /// Moves the requests that a read covers, and answers those that have ended.
     fn deliver(self: &Arc<Self>, lane: Lane, plan: &Plan, read: Result<Option<Page<E>>>, began: Instant) {
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         let requests = std::mem::take(&mut state.lanes[lane as usize].requests);
         let read = read.map(|page| page.map(Arc::new));
         let page = read.as_ref().ok().and_then(Option::as_ref).filter(|page| !page.revisions.is_empty());
@@ -252,7 +253,8 @@ impl<E: Encoding> Hub<E> {
         // Searching takes long if there are many requests, and streams need the lock meanwhile.
         drop(state);
         let postponed_until = now + POSTPONEMENT + PAUSE * requests.len() as u32;
-        let (mut waiting, mut lagging) = (Vec::with_capacity(requests.len()), Vec::new());
+        let mut waiting = Vec::with_capacity(requests.len());
+        let mut lagging = Vec::new();
         for mut request in requests {
             let from = request.from;
             let is_planned = from == plan.from && plan.interest.covers(&request.interest);
@@ -307,7 +309,8 @@ impl<E: Encoding> Hub<E> {
 
     /// Drops the pages that exceed the cache's limits, unless they are claimed. Returns whether it has room for more.
     fn trim(&self, state: &mut State<E>) -> bool {
-        let (now, bytes_max) = (Instant::now(), self.cache_bytes_max());
+        let now = Instant::now();
+        let bytes_max = self.cache_bytes_max();
         let mut bytes: usize = state.cache.iter().map(|cached| cached.page.memory.bytes()).sum();
         let mut pages = state.cache.len();
         state.cache.retain(|Cached { page, claimed_until }| {

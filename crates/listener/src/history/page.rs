@@ -36,7 +36,8 @@ pub struct Interest {
 
 impl Interest {
     pub(super) fn covers(&self, other: &Interest) -> bool {
-        let (own, its) = (&self.range, &other.range);
+        let own = &self.range;
+        let its = &other.range;
         let has_fields = self.has_values >= other.has_values && self.has_previous >= other.has_previous;
         has_fields && start(own) <= start(its) && end(its) <= end(own)
     }
@@ -130,7 +131,8 @@ impl<E: Encoding> Page<E> {
     }
 
     pub(super) fn push(&mut self, event: Event) {
-        let (revision, key) = (event.revision, self.keys.len()..self.keys.len() + event.change.key().len());
+        let revision = event.revision;
+        let key = self.keys.len()..self.keys.len() + event.change.key().len();
         self.keys.extend_from_slice(event.change.key());
         let (event, bytes) = self.encoding.encode(event);
         let bytes = bytes + key.len() + size_of::<Entry<E::Event>>() + size_of::<usize>();

@@ -77,7 +77,9 @@ pub(super) fn ask(
     address: String,
     question: Question,
 ) {
-    let (transport, ours, name) = (transport.clone(), state.machine.clone(), question.cluster_name.clone());
+    let transport = transport.clone();
+    let ours = state.machine.clone();
+    let name = question.cluster_name.clone();
     questions.spawn(async move {
         let answer: Result<(Answer, _), _> = match address.parse::<Address>() {
             Ok(to) => inquire_as(&ours, &*transport, &to, &Inquiry::Founding(question)).await,

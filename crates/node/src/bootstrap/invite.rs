@@ -114,7 +114,8 @@ impl Node {
     /// Fails if there is no leader, if the leader cannot reach the other node, if that node refuses, or if the change
     /// fails.
     pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, JoinError> {
-        let (operation, mut attempts) = (Operation::Join { address: address.to_string(), role }, Attempts::new(self));
+        let operation = Operation::Join { address: address.to_string(), role };
+        let mut attempts = Attempts::new(self);
         let (id, index) = loop {
             match self.on_leader(&operation, self.join_as_leader(address, role)).await {
                 Ok(joined) => break joined,
@@ -176,7 +177,8 @@ impl Node {
     /// # Errors
     /// Fails if the member remains a learner or `deadline` passes.
     pub async fn wait_until_voter(&self, id: NodeId, deadline: Duration) -> Result<Index, PromotionError> {
-        let (mut status, mut was_member) = (self.shared.status.clone(), false);
+        let mut status = self.shared.status.clone();
+        let mut was_member = false;
         let mut backoff = Backoff::new(PROMOTION_POLL_MIN, PROMOTION_POLL_MAX);
         let promoted = async {
             loop {

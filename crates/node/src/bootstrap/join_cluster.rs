@@ -90,7 +90,8 @@ async fn other_clusters(
     let question = question_for(own, &own.record(MemberRole::Voter), own.addresses.clone());
     let others = addresses.iter().filter(|address| !own.addresses.contains(&address.to_string())).cloned();
     let mut questions = ask_all(transport, &question, others);
-    let (deadline, mut found) = (Instant::now() + START_CHECK_MAX, Vec::new());
+    let deadline = Instant::now() + START_CHECK_MAX;
+    let mut found = Vec::new();
     while let Ok(Some(answered)) = timeout_at(deadline, questions.join_next()).await {
         let Ok((address, Ok(answer))) = answered else { continue };
         // The list may name this node by an alias.
@@ -108,7 +109,8 @@ impl Node {
     /// did not bootstrap, as after a restore. If two nodes call this concurrently, at least one finds the other.
     #[doc(hidden)]
     pub async fn foreign_peers(&self) -> Vec<(Address, ClusterId)> {
-        let (shared, status) = (&self.shared, self.raft_status());
+        let shared = &self.shared;
+        let status = self.raft_status();
         let (BootstrapMode::Peers(peers) | BootstrapMode::Join(peers)) = &shared.options.founding else {
             return Vec::new();
         };
@@ -236,7 +238,8 @@ impl Background {
     ///
     /// A pending round is cancelled at that point, because a late request would undo an operator's removal.
     pub(super) async fn keep_joining(self, mode: BootstrapMode, role: JoinRole) {
-        let (state, mut status) = (self.state.clone(), self.status.clone());
+        let state = self.state.clone();
+        let mut status = self.status.clone();
         let joined =
             async { while state.membership() == MembershipState::Joining && status.changed().await.is_ok() {} };
         tokio::select! {

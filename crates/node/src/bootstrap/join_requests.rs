@@ -235,7 +235,9 @@ mod tests {
 
     #[test]
     fn repeated_requests_of_one_node_back_off_exponentially() {
-        let (requests, inbox, start) = (JoinRequests::new(), open_inbox(), Instant::now());
+        let requests = JoinRequests::new();
+        let inbox = open_inbox();
+        let start = Instant::now();
         let after = |tenths: u64| start + Duration::from_millis(tenths * 100);
         let proposed: Vec<u64> =
             (0..1_300).filter(|tenths| is_proposed(&requests, &inbox, 1, after(*tenths))).collect();
@@ -249,7 +251,9 @@ mod tests {
 
     #[test]
     fn requests_of_many_nodes_are_limited_to_a_burst_and_one_more_each_second() {
-        let (requests, inbox, start) = (JoinRequests::new(), open_inbox(), Instant::now());
+        let requests = JoinRequests::new();
+        let inbox = open_inbox();
+        let start = Instant::now();
         let after = |id: u64| start + Duration::from_millis(id);
         let proposed = (0..10_000).filter(|id| is_proposed(&requests, &inbox, *id, after(*id))).count();
         assert_eq!(proposed, BURST_MAX as usize + 9);
@@ -277,7 +281,9 @@ mod tests {
 
     #[test]
     fn a_repeated_request_is_proposed_once_until_the_change_has_ended() {
-        let (requests, inbox, now) = (JoinRequests::new(), open_inbox(), Instant::now());
+        let requests = JoinRequests::new();
+        let inbox = open_inbox();
+        let now = Instant::now();
         assert_eq!(requests.propose(&inbox, record(1), now), None);
         assert_eq!(requests.propose(&inbox, record(1), now), None);
         let mut waiters = take_waiters(&inbox);
@@ -289,7 +295,9 @@ mod tests {
 
     #[test]
     fn the_reason_of_an_invalid_membership_reaches_the_joining_node() {
-        let (requests, inbox, now) = (JoinRequests::new(), open_inbox(), Instant::now());
+        let requests = JoinRequests::new();
+        let inbox = open_inbox();
+        let now = Instant::now();
         assert_eq!(requests.propose(&inbox, record(1), now), None);
         let why = "so";
         take_waiters(&inbox).remove(0).complete(Err(RequestError::Rejected(RejectReason::Membership { why })));
@@ -300,12 +308,15 @@ mod tests {
     /// A node that restarts with an empty log knows no member to ask again.
     #[test]
     fn c02_a_node_is_accepted_only_once_a_committed_membership_lists_it() {
-        let (requests, inbox, node) = (JoinRequests::new(), open_inbox(), node_state(1, 1, Some(5)));
+        let requests = JoinRequests::new();
+        let inbox = open_inbox();
+        let node = node_state(1, 1, Some(5));
         let founded = Recovered::founded(Membership::new(ClusterId(5), vec![record(1)]));
         let mut status = Raft::new(Config::new(NodeId(1), 0), founded, Time::ZERO).unwrap().status();
         (status.leader, status.commit_index) = (Some(NodeId(1)), Index(1));
         let is_accepted = |status: &Status| {
-            let (group, cluster_name) = (node.group(), node.own().cluster_name.clone());
+            let group = node.group();
+            let cluster_name = node.own().cluster_name.clone();
             let request = JoinRequest { group, record: record(2), role: JoinRole::Voter, cluster_name };
             matches!(requests.answer(&node, &inbox, status, request), JoinAnswer::Accepted { .. })
         };
@@ -320,7 +331,9 @@ mod tests {
 
     #[test]
     fn completed_changes_make_room_for_others() {
-        let (requests, inbox, mut now) = (JoinRequests::new(), open_inbox(), Instant::now());
+        let requests = JoinRequests::new();
+        let inbox = open_inbox();
+        let mut now = Instant::now();
         for id in 0..PENDING_MAX as u64 {
             now += REFILL_INTERVAL;
             assert_eq!(requests.propose(&inbox, record(id), now), None);

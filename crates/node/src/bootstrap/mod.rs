@@ -82,7 +82,8 @@ pub(crate) async fn bootstrap(
             .await?
     };
     if let Some(restored) = restored {
-        let (own, latest) = (state.own(), &restored.latest);
+        let own = state.own();
+        let latest = &restored.latest;
         let original = resources.original.get_or_init(|| moved::find_original(own, &process.transport, latest)).await;
         if let Some(address) = original.clone() {
             return Err(FoundingRefusal::Copied { address, id: own.id }.into());
@@ -174,7 +175,8 @@ async fn complete_formation(
     first: Bytes,
     membership: &Membership,
 ) -> Result<(), StartError> {
-    let (cluster, data) = (membership.cluster, first.clone());
+    let cluster = membership.cluster;
+    let data = first.clone();
     let machine = state.bootstrap.machine.clone();
     resources
         .blocking(move |resources| Ok(persist::persist_first_entry(resources, group, &data, cluster, machine)?))

@@ -129,7 +129,8 @@ fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLo
     match resources.identity.cluster(own.group) {
         Some(cluster) if cluster == first.cluster => {}
         Some(cluster) => {
-            let (identity, log) = (cluster.to_string(), first.cluster.to_string());
+            let identity = cluster.to_string();
+            let log = first.cluster.to_string();
             return Err(Configuration::ClusterId { identity, log }.into());
         }
         None => {

@@ -45,7 +45,8 @@ pub(super) struct SideLog {
 impl SideLog {
     /// Reads a group's side log, skipping corrupt entries.
     pub(super) fn read(log: &dyn LogStore, group: GroupId) -> Result<SideLog, StorageError> {
-        let (side, mut found) = (GroupId(group.0 | SIDE_LOGS), SideLog::default());
+        let side = GroupId(group.0 | SIDE_LOGS);
+        let mut found = SideLog::default();
         for index in 1..=log.recover(side, 0)?.last_index.0.min(3) {
             match read_entry(log, side, Index(index))? {
                 Some(Entry { kind: EntryKind::Membership, data }) => found.first = Some(data),

@@ -36,7 +36,8 @@ impl Background {
             return false;
         }
         // Subscribe before checking, so that no change is missed.
-        let (claimed, changed) = (state.moves.claimed.notified(), state.metadata.changed.notified());
+        let claimed = state.moves.claimed.notified();
+        let changed = state.metadata.changed.notified();
         if !self.has_record_work() {
             // A silent member may need an invitation before it can accept the leader, let alone wake it.
             let has_silent_peer = self.status.borrow().peers.iter().any(|peer| !peer.is_active);
@@ -52,7 +53,8 @@ impl Background {
 
     /// Returns whether a member is joining, has moved or has new metadata.
     fn has_record_work(&self) -> bool {
-        let (state, status) = (&self.state, self.status.borrow().clone());
+        let state = &self.state;
+        let status = self.status.borrow().clone();
         state.membership() == MembershipState::Joining
             || state.moves.is_pending()
             || self.has_moved(&status)

@@ -46,7 +46,9 @@ impl DiskWatch {
     }
 
     pub(crate) async fn run(&self) {
-        let (mut groups, mut is_tight, mut measurements) = (Vec::new(), false, 0);
+        let mut groups = Vec::new();
+        let mut is_tight = false;
+        let mut measurements = 0;
         for round in 0_u64.. {
             let began = Instant::now();
             loop {
@@ -62,7 +64,8 @@ impl DiskWatch {
                 groups.extend(added.iter().cloned());
                 is_tight = measure(added, &mut measurements).await.unwrap_or_default() || is_tight;
             }
-            let (mut due, mut position) = (Vec::new(), round);
+            let mut due = Vec::new();
+            let mut position = round;
             let period = HIBERNATING_ROUNDS * if is_tight { 10 } else { 1 };
             groups.retain(|group| {
                 position += 1;

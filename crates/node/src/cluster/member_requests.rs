@@ -73,7 +73,8 @@ impl State {
     /// Returns whether the limits permit another request. An answer is never evicted, because its request could then be
     /// processed twice.
     fn has_room(&self) -> bool {
-        let (mut in_progress, mut bytes) = (0, 0);
+        let mut in_progress = 0;
+        let mut bytes = 0;
         for received in self.received.values() {
             match &received.answer {
                 None => in_progress += 1,
@@ -99,7 +100,8 @@ impl SharedNodeState {
             return Progress::Unsupported.encode();
         }
         let is_from_member = self.peer(sender).is_some_and(|record| record.incarnation == incarnation);
-        let (key, now) = ((sender, boot_nonce, number), Instant::now());
+        let key = (sender, boot_nonce, number);
+        let now = Instant::now();
         let mut state = self.member_requests.0.lock();
         state.received.retain(|_, received| received.forget_at > now);
         // This comes before the membership check, because the request may have removed its sender.
@@ -113,7 +115,8 @@ impl SharedNodeState {
         if state.has_room() {
             state.received.insert(key, Received { answer: None, forget_at: now + 2 * ANSWER_TIMEOUT });
             drop(state);
-            let (node, answering) = (self.clone(), handler(request));
+            let node = self.clone();
+            let answering = handler(request);
             runtime.spawn(async move {
                 let answer = answering.await;
                 if let Some(received) = node.member_requests.0.lock().received.get_mut(&key) {

@@ -140,9 +140,12 @@ impl SharedNodeState {
 impl Background {
     /// Announces this node's metadata to the leader.
     pub(crate) async fn announce_metadata(self, leader: NodeId) {
-        let (state, own) = (&self.state, self.state.own());
+        let state = &self.state;
+        let own = self.state.own();
         let (Some(metadata), Some(cluster)) = (state.metadata.get(), state.bootstrap.cluster()) else { return };
-        let (group, member, incarnation) = (own.group, own.id, own.incarnation);
+        let group = own.group;
+        let member = own.id;
+        let incarnation = own.incarnation;
         let question = Announcement { group, cluster, member, incarnation, metadata }.encode();
         let mut problem = "the leader's address is unknown".to_owned();
         for address in state.possible_addresses(leader) {
@@ -201,7 +204,10 @@ mod tests {
     };
 
     fn announcement(metadata: &'static [u8]) -> Announcement {
-        let (group, cluster, member, incarnation) = (GroupId(1), ClusterId(5), NodeId(2), Incarnation(2));
+        let group = GroupId(1);
+        let cluster = ClusterId(5);
+        let member = NodeId(2);
+        let incarnation = Incarnation(2);
         Announcement { group, cluster, member, incarnation, metadata: Bytes::from_static(metadata) }
     }
 
@@ -226,7 +232,8 @@ mod tests {
 
     #[test]
     fn a_change_keeps_the_rest_of_the_record() {
-        let (own, id) = (OwnMetadata::default(), NodeId(1));
+        let own = OwnMetadata::default();
+        let id = NodeId(1);
         let membership = Membership::new(ClusterId(5), [1, 2, 3].map(record).into());
         assert!(!own.is_missing(id, &membership) && own.take_changes(id, &membership).is_empty());
         own.set(Bytes::from_static(b"rack 1"));

@@ -253,7 +253,9 @@ impl Neighbors {
     pub(crate) async fn run(&self, transport: &dyn Transport, may_send: impl Fn() -> bool) {
         let mut elapsed = Duration::ZERO;
         loop {
-            let (mut watched, mut unused, mut next) = (Vec::new(), Vec::new(), None);
+            let mut watched = Vec::new();
+            let mut unused = Vec::new();
+            let mut next = None;
             self.processes.lock().retain(|id, neighbor| {
                 let interval = neighbor.tick(elapsed);
                 next = next.into_iter().chain(interval).min();
@@ -294,8 +296,10 @@ mod tests {
 
     /// Returns a process that shares `groups` groups with [`PEER`], and the inbox that they all use.
     fn sharing(groups: u64) -> (Neighbors, Arc<Inbox>) {
-        let (neighbors, inbox) = (Neighbors::new(NodeId(1), Incarnation(1), "test".to_owned()), Arc::new(open_inbox()));
-        let (transport, timing) = (MemoryNetwork::new().transport(), Timing::of(&Config::new(NodeId(1), 0)));
+        let neighbors = Neighbors::new(NodeId(1), Incarnation(1), "test".to_owned());
+        let inbox = Arc::new(open_inbox());
+        let transport = MemoryNetwork::new().transport();
+        let timing = Timing::of(&Config::new(NodeId(1), 0));
         for group in (1..=groups).map(GroupId) {
             let peer = Peer { group, id: PEER, incarnation: Incarnation(2), addresses: vec![Address::memory(2)] };
             neighbors.watch(&transport, peer, &inbox, timing);

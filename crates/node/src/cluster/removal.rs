@@ -89,7 +89,8 @@ pub(crate) async fn ask_members(
         let addresses = Introduction::parse_addresses(&member.addresses);
         questions.spawn(ask(transport.clone(), addresses, message.to_question()));
     }
-    let (deadline, mut standings) = (Instant::now() + ANSWER_TIMEOUT, Vec::new());
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let mut standings = Vec::new();
     while let Ok(Some(answered)) = timeout_at(deadline, questions.join_next()).await {
         standings.extend(answered.ok().flatten());
     }
@@ -118,7 +119,8 @@ mod tests {
 
     #[test]
     fn c32_a_removal_counts_only_once_it_is_committed() {
-        let (node, without) = (NodeId(3), Membership::of_voters([1, 2].map(NodeId)));
+        let node = NodeId(3);
+        let without = Membership::of_voters([1, 2].map(NodeId));
         let mut with = Membership::of_voters([1, 2, 3].map(NodeId));
         assert_eq!(Standing::new(node, &with, Index(5), Index(9)), Member(Index(5)));
         with.nodes[2].role = MemberRole::Retiring;

@@ -212,7 +212,8 @@ impl SharedNodeState {
 
     /// Checks whether a process may act as an admitted node: it may have moved, or be a copy.
     pub(crate) fn admit_process(&self, theirs: &GroupHello, process: Announced) -> Result<(), Refusal> {
-        let (own, node) = (self.own(), theirs.node);
+        let own = self.own();
+        let node = theirs.node;
         if node == own.id && process.boot_nonce != own.boot_nonce {
             self.report_copy(&texts(&process.addresses));
             return Err(Refusal::Copied { node });
@@ -398,7 +399,8 @@ mod tests {
     fn c01_a_second_process_of_a_node_is_refused() {
         let state = member();
         let process = |boot_nonce, at| Announced { boot_nonce, addresses: vec![Address::memory(at)] };
-        let (own, peer) = (hello(1, Some(5)), hello(2, Some(5)));
+        let own = hello(1, Some(5));
+        let peer = hello(2, Some(5));
         assert_eq!(state.admit_process(&own, process(1, 1)), Ok(()), "this process itself");
         assert_eq!(state.admit_process(&own, process(9, 1)), Err(Refusal::Copied { node: NodeId(1) }));
         assert_eq!(state.admit_process(&peer, process(9, 2)), Ok(()));
@@ -411,7 +413,8 @@ mod tests {
     fn c26_a_peer_without_the_clusters_format_is_refused() {
         let state = member();
         let up_to = |max| FormatSupport { max, hold: None };
-        let (peer, other) = (hello(2, Some(5)), hello(3, Some(5)));
+        let peer = hello(2, Some(5));
+        let other = hello(3, Some(5));
         assert_eq!((state.admit_format(&peer, up_to(2)), state.admit_format(&peer, up_to(2))), (Ok(true), Ok(false)));
         assert_eq!((state.admit_format(&peer, up_to(1)), state.admit_format(&other, up_to(2))), (Ok(true), Ok(false)));
         assert_eq!(state.peer_formats(), [(NodeId(2), up_to(1))].into());

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn each_answer_about_a_state_is_sent_once() {
-        let (questions, inbox) = (StateQuestions::default(), open_inbox());
+        let questions = StateQuestions::default();
+        let inbox = open_inbox();
         let not_yet = StateAnswer::NotYet.encode();
         assert_eq!((questions.ask(POSITION, &inbox), inbox.len()), (not_yet.clone(), 1));
         questions.answer(|position| position.index.0.to_string().into());

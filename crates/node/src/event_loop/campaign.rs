@@ -119,7 +119,8 @@ impl EventLoop {
     /// Returns to [`Phase::Idle`] if the campaign is over. The first commit completes an election, because it costs as
     /// much as the votes.
     fn release_permit(&mut self, now: Time) {
-        let (raft, pacing) = (self.replica.raft(), &mut self.campaign);
+        let raft = self.replica.raft();
+        let pacing = &mut self.campaign;
         let role = raft.role();
         if role != Role::PreCandidate {
             pacing.pre_votes = Vec::new();
@@ -150,7 +151,8 @@ impl EventLoop {
         self.campaign.phase = match self.pacer.try_campaign(is_retry) {
             Some(permit) => Phase::Running { _permit: permit, since: now },
             None => {
-                let (pacer, inbox) = (self.pacer.clone(), self.inbox.clone());
+                let pacer = self.pacer.clone();
+                let inbox = self.inbox.clone();
                 let waiting = async move { inbox.push([Item::MayCampaign(pacer.campaign(is_retry).await)]) };
                 Phase::Queued { is_retry, _waiting: AbortOnDropHandle::new(tokio::spawn(waiting)) }
             }

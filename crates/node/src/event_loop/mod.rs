@@ -117,7 +117,8 @@ impl EventLoop {
         options: &GroupOptions,
     ) -> EventLoop {
         let status = replica.status();
-        let (last_index, applied_index) = (status.last_index, status.applied_index);
+        let last_index = status.last_index;
+        let applied_index = status.applied_index;
         state.observers.publish(Detail::Changes, || Observation::Loaded { last_index, applied_index });
         let known_peers = KnownPeers::new(status.id, options.replica.raft.election_timeout_max.saturating_mul(2));
         let leadership = watch::Sender::new(Leadership { term: status.term, leader: status.leader });

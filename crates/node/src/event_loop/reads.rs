@@ -214,7 +214,8 @@ mod tests {
         let mut reads = SharedReads::new(10, 10);
         let pending = || {
             let (waiter, outcome) = oneshot::channel();
-            let (request, consistency) = (RequestId(1), Consistency::Linearizable);
+            let request = RequestId(1);
+            let consistency = Consistency::Linearizable;
             let input = Input::Query { request, query: Bytes::new(), consistency };
             (PendingRequest::new(Waiter::One(waiter), &input, Time::ZERO), outcome)
         };

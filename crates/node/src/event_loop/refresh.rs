@@ -65,13 +65,15 @@ impl EventLoop {
             // Do not interrupt a slow transfer.
             refresh.leader_until = now.plus(LEADER_TIME);
             if refresh.announced.replace(piece.meta.content) != Some(piece.meta.content) {
-                let (index, bytes) = (piece.meta.last_included_index, piece.meta.size);
+                let index = piece.meta.last_included_index;
+                let bytes = piece.meta.size;
                 tracing::info!(%from, %index, bytes, "receiving a snapshot");
             }
             return self.storage.access_snapshot(SnapshotWork::Store { from, term, piece });
         }
         if refresh.waiting.is_none() {
-            let (to, body) = (self.state.own().id, Body::InstallSnapshot(piece));
+            let to = self.state.own().id;
+            let body = Body::InstallSnapshot(piece);
             refresh.waiting = Some(Message { from, to, term, body });
             self.storage.run_state(StateEffect::Query { request: REFRESH, query: Bytes::new() });
         }
@@ -89,7 +91,8 @@ impl EventLoop {
                 tracing::info!(index = %loaded.position.index, "the leader confirmed the refreshed state");
                 self.refresh.is_storing = true;
                 let piece = Box::new(snapshot_of(loaded, membership_index, membership));
-                let (from, term) = (self.state.own().id, self.replica.raft().term());
+                let from = self.state.own().id;
+                let term = self.replica.raft().term();
                 return self.storage.access_snapshot(SnapshotWork::Store { from, term, piece });
             }
             RefreshStep::Checked(loaded, Err(reason)) => (Some(loaded.position.index), reason),
@@ -106,8 +109,10 @@ impl EventLoop {
     /// Asks the leader to confirm a loaded state's position.
     fn check_state(&self, loaded: LoadedState) {
         let Some(waiting) = &self.refresh.waiting else { return };
-        let (leader, inbox) = (waiting.from, self.inbox.clone());
-        let (transport, state) = (self.transport.clone(), self.state.clone());
+        let leader = waiting.from;
+        let inbox = self.inbox.clone();
+        let transport = self.transport.clone();
+        let state = self.state.clone();
         let checking = async move {
             let confirmed = ask_leader(&*transport, &state, leader, loaded.position).await;
             inbox.push([Item::Refresh(Box::new(RefreshStep::Checked(loaded, confirmed)))]);

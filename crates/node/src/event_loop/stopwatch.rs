@@ -96,7 +96,8 @@ impl EventLoop {
 
     /// Measures the entries that this leader has committed in a turn.
     pub(crate) fn measure_commits(&mut self, now: Time) {
-        let (raft, meter) = (self.replica.raft(), &self.state.meter);
+        let raft = self.replica.raft();
+        let meter = &self.state.meter;
         let Stopwatch { appended, term, last_index, .. } = &mut self.stopwatch;
         if !raft.is_leader() {
             appended.clear();

@@ -135,7 +135,8 @@ mod tests {
     async fn an_alarm_fires_at_its_deadline_or_earlier() {
         let clock = Clock::start();
         let mut alarm = Alarm::new(clock);
-        let (soon, late) = (Duration::from_millis(20), Duration::from_secs(3600));
+        let soon = Duration::from_millis(20);
+        let late = Duration::from_secs(3600);
         // The deadline moves earlier.
         let mut context = Context::from_waker(Waker::noop());
         assert!(alarm.poll_reached(None, &mut context).is_pending());

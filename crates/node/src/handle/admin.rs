@@ -61,7 +61,8 @@ impl Node {
     /// older and is another node, another change is still in progress, or the new membership is invalid.
     /// Returns `Unknown` if it may have taken effect.
     pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, RequestError> {
-        let (mut attempts, before) = (Attempts::new(self), self.raft_status());
+        let mut attempts = Attempts::new(self);
+        let before = self.raft_status();
         let removes_members = change.remove.iter().all(|id| before.membership.node(*id).is_some());
         let is_own_removal = removes_members && change.set.is_empty() && change.remove == [self.id()];
         let index = loop {
@@ -169,7 +170,8 @@ impl Node {
     /// # Errors
     /// Fails if there is no leader, if `to` is not a voter, or if no voter takes over.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        let (mut attempts, mut deposed) = (Attempts::new(self), None);
+        let mut attempts = Attempts::new(self);
+        let mut deposed = None;
         let leader = loop {
             // A retry must not transfer leadership a second time.
             deposed = deposed.or(self.raft_status().leader);
@@ -197,7 +199,8 @@ impl Node {
     }
 
     pub(crate) async fn transfer_as_leader(&self, to: Option<NodeId>, from: NodeId) -> Result<NodeId, Failure> {
-        let (own, status) = (self.id(), self.leader_status()?);
+        let own = self.id();
+        let status = self.leader_status()?;
         if to.map_or(from != own, |to| to == own) {
             return Ok(own);
         }

@@ -170,7 +170,8 @@ impl Node {
 
     /// Waits up to an election timeout for this node's status to satisfy `is_reached`.
     pub(crate) async fn await_status(&self, is_reached: impl Fn(&Status) -> bool) {
-        let (mut status, limit) = (self.shared.status.clone(), self.shared.options.replica.raft.election_timeout_max);
+        let mut status = self.shared.status.clone();
+        let limit = self.shared.options.replica.raft.election_timeout_max;
         let _ = timeout(limit, status.wait_for(|status| is_reached(status))).await;
     }
 

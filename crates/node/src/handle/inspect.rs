@@ -26,7 +26,8 @@ impl Node {
         // Read before the status: a node publishes its last status before it reports that it has stopped.
         let stopped = self.shared.stopped.borrow().as_ref().map(StopReason::to_string);
         let status = self.shared.status.borrow().clone();
-        let (own, cluster) = (state.own(), state.bootstrap.cluster());
+        let own = state.own();
+        let cluster = state.bootstrap.cluster();
         let (durability, durability_doubt) = store.durability();
         let members = status.membership.nodes.iter().map(|node| {
             let is_self = node.id == own.id;
@@ -179,7 +180,8 @@ impl Node {
 
     /// Returns traffic and replication statistics for the other members, ordered by ID.
     pub fn peers(&self) -> Vec<PeerStatistics> {
-        let (state, transport) = (&self.shared.state, &self.shared.transport);
+        let state = &self.shared.state;
+        let transport = &self.shared.transport;
         let status = self.shared.status.borrow().clone();
         let peers = status.membership.nodes.iter().filter(|node| node.id != status.id);
         let statistics = peers.map(|node| {

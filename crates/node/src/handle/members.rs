@@ -192,7 +192,8 @@ impl Node {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, MemberRequestError> {
-        let (state, transport) = (&self.shared.state, &self.shared.transport);
+        let state = &self.shared.state;
+        let transport = &self.shared.transport;
         let own = state.own();
         let Some(cluster) = state.bootstrap.cluster() else { return Err(MemberRequestError::Unsupported { member }) };
         let question = MemberRequest {
@@ -209,7 +210,8 @@ impl Node {
         let question = question.encode();
         let mut reason = "its address is unknown".to_owned();
         let asking = async {
-            let (mut backoff, mut may_have_arrived) = (Backoff::new(RESPONSE_POLL_MIN, RESPONSE_POLL_MAX), false);
+            let mut backoff = Backoff::new(RESPONSE_POLL_MIN, RESPONSE_POLL_MAX);
+            let mut may_have_arrived = false;
             loop {
                 let addresses = state.possible_addresses(member);
                 for address in &addresses {

@@ -27,7 +27,8 @@ impl Node {
     /// wait behind log entries. Returns `None` if the member does not respond within a few seconds.
     pub async fn ping(&self, member: NodeId) -> Option<Ping> {
         for address in self.shared.state.possible_addresses(member) {
-            let (began, own_clock) = (Instant::now(), SystemTime::now());
+            let began = Instant::now();
+            let own_clock = SystemTime::now();
             let Ok(answer) = self.shared.transport.ask(&address, Bytes::from_static(CLOCK_QUESTION)).await else {
                 continue;
             };

@@ -243,7 +243,9 @@ impl Reader {
 
     async fn read_store(&self, to: Index) -> Result<LogRead, SubscriptionError> {
         let log = self.store.store().ok_or(SubscriptionError::Stopped)?.log();
-        let (group, from, never_blocks) = (self.group, self.next, log.never_blocks());
+        let group = self.group;
+        let from = self.next;
+        let never_blocks = log.never_blocks();
         let read = move || log.read(group, from, to, BUFFER_BYTES_MAX);
         let result = if never_blocks {
             read()

@@ -85,7 +85,8 @@ impl HostedGroup {
     /// Refuses an invitation or a join request from a node with a different state machine (C28). A cluster name
     /// mismatch takes precedence, and during a bootstrap the asking node decides.
     fn refuse_machine(&self, inquiry: &Inquiry, theirs: MachineId) -> Option<Bytes> {
-        let (ours, name) = (self.state.bootstrap.machine.clone(), &self.state.own().cluster_name);
+        let ours = self.state.bootstrap.machine.clone();
+        let name = &self.state.own().cluster_name;
         match inquiry {
             _ if ours.is_compatible(&theirs) => None,
             Inquiry::Invite(invite) if invite.cluster_name == *name => {

@@ -86,7 +86,8 @@ pub(crate) struct HostedGroup {
 impl GroupHost {
     pub(crate) fn new(boot_nonce: u64, neighbors: Option<Arc<Neighbors>>) -> GroupHost {
         let (group_count, _) = watch::channel(0);
-        let (misdirected, has_suspects) = (AtomicU64::new(0), Notify::new());
+        let misdirected = AtomicU64::new(0);
+        let has_suspects = Notify::new();
         GroupHost { boot_nonce, state: RwLock::default(), group_count, misdirected, neighbors, has_suspects }
     }
 
@@ -422,7 +423,8 @@ mod tests {
 
     #[test]
     fn frames_reach_their_groups_in_order() {
-        let (host, inboxes) = (Arc::new(GroupHost::new(1, None)), [Arc::new(open_inbox()), Arc::new(open_inbox())]);
+        let host = Arc::new(GroupHost::new(1, None));
+        let inboxes = [Arc::new(open_inbox()), Arc::new(open_inbox())];
         let limits = InboxLimits { messages_max: 1, message_bytes_max: 1, requests_max: 1, request_bytes_max: 1 };
         let starting = Arc::new(Inbox::new(limits));
         let register = |group, inbox: &Arc<Inbox>| {

@@ -146,7 +146,8 @@ fn raise_format(
     store: &Arc<dyn Store>,
     identity: &Arc<SharedIdentity>,
 ) -> impl Fn(u32) -> Result<(), StorageError> + Send + Sync + 'static {
-    let (store, identity) = (Arc::downgrade(store), identity.clone());
+    let store = Arc::downgrade(store);
+    let identity = identity.clone();
     move |format| {
         if identity.format() >= format {
             return Ok(());

@@ -196,7 +196,8 @@ mod tests {
             base: None,
         };
         let inbox = Arc::new(open_inbox());
-        let (token, hold) = (TaskTracker::new().token(), ClockHold::default());
+        let token = TaskTracker::new().token();
+        let hold = ClockHold::default();
         (GroupWrite { group: GroupId(group), persist, inbox: inbox.clone(), token, hold }, inbox)
     }
 
@@ -335,7 +336,8 @@ mod tests {
         let (_queue, queued) = mpsc::channel();
         let ended = write_of(1, 1, 1);
         ended.1.close();
-        let (mut inboxes, writes) = (Inboxes::new(), [ended, write_of(2, 1, 1)]);
+        let mut inboxes = Inboxes::new();
+        let writes = [ended, write_of(2, 1, 1)];
         let writes = writes.map(|(GroupWrite { group, persist, inbox, token, .. }, _)| {
             inboxes.insert(group, (inbox, token));
             (group, persist)

@@ -36,7 +36,8 @@ impl LongQueries {
 
     /// Schedules a query's next slice. Returns false if no thread can be spawned.
     pub(crate) fn schedule(&mut self, query: LongQuery) -> bool {
-        let (inbox, token) = (self.inbox.clone(), self.token.clone());
+        let inbox = self.inbox.clone();
+        let token = self.token.clone();
         let spawned = self.threads.spawn(move || {
             let step = catch_unwind(AssertUnwindSafe(|| run_slice(query)));
             let step = step.unwrap_or_else(|payload| QueryStep::Ended(panicked("a query", &*payload), None));

@@ -81,7 +81,9 @@ impl Pool {
 
     /// Creates a pool of `usual` threads, which grows up to `max` while slow tasks occupy all of them.
     pub(crate) fn growing(name: &'static str, usual: usize, max: usize, token: TaskTrackerToken) -> Pool {
-        let (clock, state, has_tasks) = (PausedClock::current(), Mutex::default(), Condvar::new());
+        let clock = PausedClock::current();
+        let state = Mutex::default();
+        let has_tasks = Condvar::new();
         Pool(Arc::new(Owner(Arc::new(Threads { name, usual, max, clock, state, has_tasks, _token: token }))))
     }
 
@@ -411,7 +413,8 @@ mod tests {
         let pool = Pool::new("test", 1, token.clone());
         let inboxes = [Arc::new(open_inbox()), Arc::new(open_inbox())];
         let queue = |n: usize| pool.queue(Recorder(sender.clone()), inboxes[n].clone(), token.clone()).unwrap();
-        let (bad, good) = (queue(0), queue(1));
+        let bad = queue(0);
+        let good = queue(1);
         bad.push(PANIC);
         bad.push(1);
         good.push(2);

@@ -39,7 +39,8 @@ impl Resources {
         &self,
         work: impl FnOnce(&Resources) -> Result<T, StartError> + Send + 'static,
     ) -> Result<T, StartError> {
-        let (resources, _turn) = (self.clone(), self.blocking_threads.acquire().await);
+        let resources = self.clone();
+        let _turn = self.blocking_threads.acquire().await;
         blocking(move || work(&resources)).await
     }
 }

@@ -230,7 +230,9 @@ impl Storage {
         let states = if machine.kind() == MachineKind::KeyValue { &threads.states } else { &threads.machines };
         let external = ExternalLink::of(&mut *machine);
         let worker = StateWorker::new(machine, snapshots.clone());
-        let (state_time, state_health, streams) = (worker.time(), worker.health().cloned(), worker.streams());
+        let state_time = worker.time();
+        let state_health = worker.health().cloned();
+        let streams = worker.streams();
         let access = SnapshotAccess(SnapshotWorker::new(snapshots).with_streams(streams.clone()));
         let snapshots = threads.snapshots.queue(access, inbox.clone(), token.clone())?;
         let runner = StateRunner {
@@ -272,7 +274,8 @@ impl Storage {
         match &self.log {
             LogAccess::Inline(worker) => Some(worker.write(persist)),
             LogAccess::Threads { group, inbox, token, clock, writes, .. } => {
-                let (inbox, token) = (inbox.clone(), token.clone());
+                let inbox = inbox.clone();
+                let token = token.clone();
                 let write = GroupWrite { group: *group, persist, inbox, token, hold: clock.hold() };
                 // The thread keeps the receiver as long as there is a sender.
                 let _ = writes.send(write);
@@ -412,7 +415,8 @@ mod tests {
         let store = MemoryStore::new();
         let (threads, _tracker) = StorageThreads::new(store.log()).unwrap();
         let machine = Box::new(Slow { may_install: mpsc::channel().1, applied: Index(0) });
-        let (snapshots, inbox) = (store.snapshots(GroupId(1)).unwrap(), Arc::new(open_inbox()));
+        let snapshots = store.snapshots(GroupId(1)).unwrap();
+        let inbox = Arc::new(open_inbox());
         Storage::new(&threads, GroupId(1), snapshots, machine, inbox).unwrap()
     }
 
@@ -438,7 +442,8 @@ mod tests {
 
     #[tokio::test]
     async fn queries_after_an_offloaded_snapshot_wait_for_its_installation() {
-        let (store, inbox) = (MemoryStore::new(), Arc::new(open_inbox()));
+        let store = MemoryStore::new();
+        let inbox = Arc::new(open_inbox());
         let snapshots = store.snapshots(GroupId(1)).unwrap();
         let meta = SnapshotMeta {
             content: 1,

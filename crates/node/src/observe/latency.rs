@@ -101,7 +101,8 @@ mod tests {
     }
 
     fn append(prev_log_index: u64) -> Message {
-        let (prev_log_index, leader_commit) = (Index(prev_log_index), Index(0));
+        let prev_log_index = Index(prev_log_index);
+        let leader_commit = Index(0);
         let entries = EntryBatches::new();
         message(1, 2, Body::AppendEntries { prev_log_index, prev_log_term: Term(1), leader_commit, entries })
     }

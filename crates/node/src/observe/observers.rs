@@ -215,7 +215,8 @@ mod tests {
     #[tokio::test]
     async fn a_slow_observer_misses_the_oldest_observations_and_gets_their_number() {
         let observers = Observers::default();
-        let (mut slow, mut fast) = (observers.observe(Detail::Traffic, 2), observers.observe(Detail::Traffic, 9));
+        let mut slow = observers.observe(Detail::Traffic, 2);
+        let mut fast = observers.observe(Detail::Traffic, 9);
         for index in 1..=5 {
             observers.0.publish(Detail::Traffic, || applied(index));
         }

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn only_the_first_answer_to_a_measured_heartbeat_counts() {
-        let (mut round_trips, peer) = (RoundTrips::default(), NodeId(2));
+        let mut round_trips = RoundTrips::default();
+        let peer = NodeId(2);
         let at = |millis| Time::ZERO.plus(Duration::from_millis(millis));
         round_trips.sent(peer, 1, at(0));
         round_trips.sent(peer, 2, at(10));

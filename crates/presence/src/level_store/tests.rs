@@ -47,9 +47,12 @@ async fn read_changes(session: &mut LevelSession) {
 #[tokio::test(start_paused = true)]
 async fn claim_lasts_as_long_as_the_registration_of_its_node() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
-    let (dead, a, b) = (node("dead", 1), node("a", 2), node("b", 3));
+    let dead = node("dead", 1);
+    let a = node("a", 2);
+    let b = node("b", 3);
     Level::new(kv.clone()).put(Keys::new("default").death(dead.incarnation), &dead.id).await.unwrap();
-    let (mut first, mut second) = (join(&kv, &a).await, join(&kv, &b).await);
+    let mut first = join(&kv, &a).await;
+    let mut second = join(&kv, &b).await;
     let claim = |node: &Node| Request::Claim { node: node.clone(), sequence: 0 };
     assert_eq!(send(&mut first, claim(&a)).await, Outcome::Claimed(dead.clone()));
     // The heartbeats are late, so the leases expire. No process has declared a death yet.
@@ -66,8 +69,11 @@ async fn claim_lasts_as_long_as_the_registration_of_its_node() {
 #[tokio::test]
 async fn repeated_claim_does_not_take_a_death_from_another_node() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
-    let (a, b, dead) = (node("a", 1), node("b", 2), node("dead", 3));
-    let (mut first, mut second) = (join(&kv, &a).await, join(&kv, &b).await);
+    let a = node("a", 1);
+    let b = node("b", 2);
+    let dead = node("dead", 3);
+    let mut first = join(&kv, &a).await;
+    let mut second = join(&kv, &b).await;
     first.db.put(first.keys.death(dead.incarnation), &dead.id).await.unwrap();
     read_changes(&mut second).await;
     let claim = |node: &Node| Request::Claim { node: node.clone(), sequence: 0 };
@@ -81,7 +87,8 @@ async fn repeated_claim_does_not_take_a_death_from_another_node() {
 #[tokio::test(start_paused = true)]
 async fn death_is_dropped_at_the_limit_together_with_its_claim() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
-    let (db, keys) = (Level::new(kv.clone()), Keys::new("default"));
+    let db = Level::new(kv.clone());
+    let keys = Keys::new("default");
     let old = (10..).map(Incarnation).take(DEATHS_MAX);
     for key in [Keys::death, Keys::claim] {
         let mut batch = db.batch();
@@ -90,7 +97,8 @@ async fn death_is_dropped_at_the_limit_together_with_its_claim() {
         }
         db.write(batch).await.unwrap();
     }
-    let (crashing, other) = (node("a", 1), node("b", 2));
+    let crashing = node("a", 1);
+    let other = node("b", 2);
     let mut session = join(&kv, &other).await;
     drop(join(&kv, &crashing).await);
     for _ in 0..10 {

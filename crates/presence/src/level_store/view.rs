@@ -101,7 +101,9 @@ pub(super) struct View {
 
 impl View {
     pub(super) fn new(keys: Keys, delay: f64) -> View {
-        let (nodes, alive, silent) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let nodes = BTreeMap::new();
+        let alive = BTreeMap::new();
+        let silent = BTreeMap::new();
         View { keys, nodes, alive, silent, deaths: BTreeMap::new(), claims: BTreeMap::new(), delay }
     }
 
@@ -207,7 +209,8 @@ mod tests {
 
     #[tokio::test]
     async fn death_and_clean_leave_are_distinguished() {
-        let (keys, incarnation) = (Keys::new("c"), Incarnation(7));
+        let keys = Keys::new("c");
+        let incarnation = Incarnation(7);
         let value = |is_back| node_value(incarnation, Duration::from_secs(1), is_back);
         let node = Node { id: "a/b".to_owned(), incarnation };
         let join = vec![put(keys.alive("a/b"), "1"), put(keys.node("a/b"), &value(false))];

@@ -25,7 +25,8 @@ fn join(number: usize) -> Request {
 #[test]
 fn slow_process_receives_all_nodes_instead_of_changes() {
     let mut table = Table::default();
-    let (mut seen, mut slow) = (None, None);
+    let mut seen = None;
+    let mut slow = None;
     table.call(0, TIMEOUT, &mut slow, &Request::Poll);
     for number in 0..=CHANGES_MAX {
         table.call(0, TIMEOUT, &mut seen, &join(number));

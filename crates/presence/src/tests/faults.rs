@@ -22,7 +22,8 @@ async fn death_is_delivered_although_the_response_to_its_claim_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn process_lives_although_the_response_to_its_registration_is_lost() {
     for store in stores() {
-        let (other, link) = (join(&store, "a").await, Link::new(&store));
+        let other = join(&store, "a").await;
+        let link = Link::new(&store);
         link.cut_after(|request| matches!(request, Request::Join { .. }));
         let restore = async {
             sleep(Duration::from_millis(700)).await;
@@ -37,7 +38,8 @@ async fn process_lives_although_the_response_to_its_registration_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn process_that_died_before_its_registration_succeeds_gets_another_incarnation() {
     for store in stores() {
-        let (other, link) = (join(&store, "a").await, Link::new(&store));
+        let other = join(&store, "a").await;
+        let link = Link::new(&store);
         link.cut_after(|request| matches!(request, Request::Join { .. }));
         let restore = async {
             sleep(Duration::from_secs(3)).await;
@@ -54,7 +56,8 @@ async fn process_that_died_before_its_registration_succeeds_gets_another_incarna
 #[tokio::test(start_paused = true)]
 async fn observer_with_a_shorter_timeout_declares_no_live_process_dead() {
     for store in stores() {
-        let (early, late) = (Link::new(&store), Link::new(&store));
+        let early = Link::new(&store);
+        let late = Link::new(&store);
         let options = Options { node_id: "a".to_owned(), timeout: Duration::from_secs(10), ..Options::default() };
         let presence = Presence::join(&late.store(), options).await.unwrap();
         let observer = Observer::start(&early.store(), Options::default()).await.unwrap();
@@ -73,7 +76,8 @@ async fn observer_with_a_shorter_timeout_declares_no_live_process_dead() {
 #[tokio::test(start_paused = true)]
 async fn process_with_a_slow_connection_handles_deaths_and_leaves() {
     for store in stores() {
-        let (other, link) = (join(&store, "a").await, Link::new(&store));
+        let other = join(&store, "a").await;
+        let link = Link::new(&store);
         let slow = join(&link.store(), "b").await;
         link.delay(Duration::from_millis(300));
         for number in 0..5 {
@@ -83,7 +87,8 @@ async fn process_with_a_slow_connection_handles_deaths_and_leaves() {
         for _ in 0..5 {
             deaths.push(next_death(&slow).await);
         }
-        let (mut events, node) = (other.events(), slow.node());
+        let mut events = other.events();
+        let node = slow.node();
         let confirmations: Vec<_> = deaths.into_iter().map(|death| tokio::spawn(death.confirm())).collect();
         // The confirmations begin before the process leaves.
         sleep(Duration::from_millis(1)).await;
@@ -127,10 +132,12 @@ async fn crashed_process_restarts_although_the_store_is_slow_for_a_moment() {
 #[tokio::test(start_paused = true)]
 async fn handle_of_a_dead_incarnation_returns_no_death_that_is_claimed_again() {
     for store in stores() {
-        let (other, link) = (join(&store, "a").await, Link::new(&store));
+        let other = join(&store, "a").await;
+        let link = Link::new(&store);
         let presence = join(&link.store(), "b").await;
         drop(join(&store, "c").await);
-        let (old, mut events) = (next_death(&presence).await, other.events());
+        let old = next_death(&presence).await;
+        let mut events = other.events();
         link.cut(true);
         event(&mut events, |event| *event == Event::Down(presence.node())).await;
         link.cut(false);

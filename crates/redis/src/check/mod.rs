@@ -142,8 +142,8 @@ impl Located {
             return Ok(Plan::refusal("the head cannot be decoded".to_owned()));
         };
         if let Some(Head { packed: Some(packed), len, extra, .. }) = &self.head {
-            let (size, elements) =
-                (Size { len: *len, extra: extra.clone() }, packed.rows(|_| true).into_iter().collect());
+            let size = Size { len: *len, extra: extra.clone() };
+            let elements = packed.rows(|_| true).into_iter().collect();
             let plan = Plan::new(&Stored { kind: self.kind, size, has_index: false, elements, index: RowMap::new() });
             // Only a raw write can damage a single value, and a repair could only guess.
             return Ok(plan.problems.into_iter().next().map_or_else(Plan::default, |it| Plan::refusal(it.found)));
@@ -200,7 +200,8 @@ struct Stored {
 }
 
 async fn read_rows(snapshot: &Snapshot, placement: &Placement, tag: u8, has_values: bool) -> Result<RowMap> {
-    let (mut rows, mut bytes) = (RowMap::new(), 0);
+    let mut rows = RowMap::new();
+    let mut bytes = 0;
     for stretch in placement.stretches(tag, &KeyRange::all()) {
         let scan = snapshot.scan(stretch.keys);
         let mut scan = if has_values { scan } else { scan.keys_only() };

@@ -54,7 +54,8 @@ impl Plan {
         if let Err(found) = planned {
             return Plan::refusal(found);
         }
-        let (recorded, len) = (stored.size.len, plan.size.len);
+        let recorded = stored.size.len;
+        let len = plan.size.len;
         if len == 0 && stored.kind != Kind::Stream {
             plan = Plan::default();
             plan.report(format!("the recorded length is {recorded}, and there are no elements"), "remove the key");
@@ -119,7 +120,8 @@ impl Plan {
         // Without a deadline in the head, commands ignore these rows. Reviving one would expire a persistent field.
         let recorded = decode_deadline(&stored.size.extra);
         let are_valid = recorded.is_some() && stored.has_index;
-        let (mut by_field, mut by_deadline) = (RowMap::new(), RowMap::new());
+        let mut by_field = RowMap::new();
+        let mut by_deadline = RowMap::new();
         for (row, value) in under(&stored.index, BY_FIELD).filter(|_| are_valid) {
             let field = &row[BY_FIELD.len()..];
             if let Some(deadline) = decode_deadline(value).filter(|_| stored.elements.contains_key(field)) {

@@ -56,7 +56,8 @@ pub(super) fn rebuild(plan: &mut Plan, counted: &[&Bytes]) {
     if counted.len() as u64 <= BUCKET_MAX {
         return;
     }
-    let (mut children, mut previous) = (Vec::new(), &[][..]);
+    let mut children = Vec::new();
+    let mut previous = &[][..];
     for bucket in counted.chunks(BUCKET_MAX as usize / 2) {
         // The shortest bound between two rows keeps most names out of the nodes.
         let common = previous.iter().zip(bucket[0].iter()).take_while(|(one, other)| one == other).count();
@@ -73,7 +74,8 @@ pub(super) fn rebuild(plan: &mut Plan, counted: &[&Bytes]) {
         }
         let is_root = nodes.len() == 1;
         for mut node in nodes {
-            let (start, id) = (mem::take(&mut node.children[0].start), fastrand::u64(..));
+            let start = mem::take(&mut node.children[0].start);
+            let id = fastrand::u64(..);
             let row = if is_root { ROOT.to_vec() } else { node_row(id) };
             plan.changes.push(Change::Index(row.into(), Some(node.encode().into())));
             children.push(Child { start, count: node.count(), link: Link::Node(id) });

@@ -54,8 +54,10 @@ pub struct Repair {
 /// # Errors
 /// Any store error. The user must be allowed to write all keys.
 pub async fn repair(db: &Level, name: &Name) -> Result<Repair> {
-    let (key, mut repair) = (keys::stored(name.database, &name.key), Repair::default());
-    let (deadline, mut backoff) = (Instant::now() + RETRY_TIME, Backoff::new(PAUSES.0, PAUSES.1));
+    let key = keys::stored(name.database, &name.key);
+    let mut repair = Repair::default();
+    let deadline = Instant::now() + RETRY_TIME;
+    let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
     loop {
         let snapshot = db.snapshot().await?;
         let located = snapshot.get(&key).await?.and_then(|value| Located::new(key.clone(), value));
@@ -77,7 +79,8 @@ pub async fn repair(db: &Level, name: &Name) -> Result<Repair> {
 
 /// Writes a plan that was read from `snapshot`. Returns `false` if the collection has changed since.
 async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, changed: &mut u64) -> Result<bool> {
-    let (key, mut revision) = (&located.key, snapshot.revision());
+    let key = &located.key;
+    let mut revision = snapshot.revision();
     let Some(placement) = located.placement() else { return Ok(false) };
     // A marker's rows are all in one place.
     let elements = placement.locate(&[ELEMENT]);
@@ -116,7 +119,8 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
         }
         if plan.needs_timer {
             // The leader sets the real alarm when this one expires.
-            let (alarm, expiry) = ([ALARMS, key].concat().into(), Expiry::After(TTL_MIN));
+            let alarm = [ALARMS, key].concat().into();
+            let expiry = Expiry::After(TTL_MIN);
             then.extend([
                 step([TIMERS, key].concat().into(), Some(Bytes::new())),
                 Step::Put { key: alarm, value: Bytes::new(), expiry },
@@ -139,7 +143,9 @@ async fn write(db: &Level, located: &Located, plan: &Plan, snapshot: &Snapshot, 
 /// Returns the steps for as many changes as fit in a transaction, and the number of those changes.
 fn steps(placement: &Placement, changes: &[Change]) -> (Vec<Step>, usize) {
     let locate = |tag: u8, suffix: &[u8]| placement.locate(&[&[tag], suffix].concat());
-    let (mut steps, mut count, mut bytes) = (Vec::new(), 0, 0);
+    let mut steps = Vec::new();
+    let mut count = 0;
+    let mut bytes = 0;
     for change in changes.iter().take(PART_MAX.0) {
         let (key, value) = match change {
             Change::Element(row, value) => (locate(ELEMENT, row), value.clone()),

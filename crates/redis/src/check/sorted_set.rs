@@ -13,7 +13,9 @@ use super::{
 use crate::data::sorted_set::{KEYS, NAMES_START, SCORES_START};
 
 pub(super) fn plan(plan: &mut Plan, stored: &Stored) -> Result<(), String> {
-    let (mut names, mut scores, mut restored) = (BTreeSet::new(), RowMap::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    let mut scores = RowMap::new();
+    let mut restored = Vec::new();
     // The member rows come first.
     for (row, value) in &stored.elements {
         let member = match row.strip_prefix(&NAMES_START[..]) {

@@ -26,7 +26,8 @@ pub(super) fn plan(plan: &mut Plan, stored: &Stored) -> Result<(), String> {
         meta.last_id = highest;
     }
     if meta.entries_added < plan.size.len {
-        let (added, len) = (meta.entries_added, plan.size.len);
+        let added = meta.entries_added;
+        let len = plan.size.len;
         plan.report(format!("the recorded number of added entries is {added}, below {len}"), format!("record {len}"));
         meta.entries_added = len;
     }

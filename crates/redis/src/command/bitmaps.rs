@@ -45,13 +45,15 @@ fn put_bit(bitmap: &mut [u8], at: usize, is_set: bool) {
 }
 
 fn getbit(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, at) = (args.word()?, offset(args.word()?, None)?);
+    let key = args.word()?;
+    let at = offset(args.word()?, None)?;
     Ok(bit(&db.string(key)?.unwrap_or_default(), at).into())
 }
 
 fn setbit(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     const INVALID: &str = "ERR bit is not an integer or out of range";
-    let (key, at) = (args.word()?, offset(args.word()?, None)?);
+    let key = args.word()?;
+    let at = offset(args.word()?, None)?;
     let is_set = match args.integer_or(INVALID)? {
         value @ (0 | 1) => value == 1,
         _ => return Err(Reply::error(INVALID).into()),
@@ -79,14 +81,16 @@ fn unit(args: &mut Arguments<'_>) -> Result<usize> {
 fn bits(bitmap: &[u8], first: i64, last: i64, unit: usize) -> Range<usize> {
     let len = (bitmap.len() * 8 / unit) as i64;
     let position = |at: i64| if at < 0 { (len + at).max(0) } else { at };
-    let (first, last) = (position(first), position(last).min(len - 1));
+    let first = position(first);
+    let last = position(last).min(len - 1);
     if first > last { 0..0 } else { first as usize * unit..(last as usize + 1) * unit }
 }
 
 /// Returns each byte that a range touches, with its index and with the bits outside the range cleared.
 fn masked(bitmap: &[u8], range: Range<usize>, inverts: bool) -> impl Iterator<Item = (usize, u8)> {
     (range.start / 8..range.end.div_ceil(8)).map(move |at| {
-        let (skipped, excess) = (range.start.saturating_sub(8 * at), (8 * at + 8).saturating_sub(range.end));
+        let skipped = range.start.saturating_sub(8 * at);
+        let excess = (8 * at + 8).saturating_sub(range.end);
         (at, (if inverts { !bitmap[at] } else { bitmap[at] }) & (0xff >> skipped) & (0xff << excess))
     })
 }
@@ -106,7 +110,8 @@ fn bitcount(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn bitpos(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, wanted) = (args.word()?, args.integer()?);
+    let key = args.word()?;
+    let wanted = args.integer()?;
     if !matches!(wanted, 0 | 1) {
         return Err(Reply::error("ERR The bit argument must be 1 or 0.").into());
     }
@@ -116,7 +121,8 @@ fn bitpos(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         0 => 0..8 * bitmap.len(),
         1 => bits(&bitmap, args.integer()?, -1, 8),
         2 | 3 => {
-            let (first, mut last) = (args.integer()?, args);
+            let first = args.integer()?;
+            let mut last = args;
             args.next();
             let unit = unit(&mut args)?;
             bits(&bitmap, first, last.integer()?, unit)
@@ -133,7 +139,9 @@ fn bitpos(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn bitop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (name, target, sources) = (args.option().unwrap_or_default(), args.word()?, args.rest());
+    let name = args.option().unwrap_or_default();
+    let target = args.word()?;
+    let sources = args.rest();
     let (neutral, combine): (u8, fn(u8, u8) -> u8) = match &*name {
         "AND" => (0xff, |one, other| one & other),
         "OR" => (0, |one, other| one | other),
@@ -231,7 +239,9 @@ impl Field {
 }
 
 fn bitfield(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, mut fields, mut overflow) = (args.word()?, Vec::new(), Overflow::Wrap);
+    let key = args.word()?;
+    let mut fields = Vec::new();
+    let mut overflow = Overflow::Wrap;
     while let Some(name) = args.option() {
         match (&*name, args.len()) {
             ("GET", 2..) | ("SET" | "INCRBY", 3..) => fields.push(Field::parse(&mut args, &name, overflow)?),
@@ -253,7 +263,9 @@ fn bitfield(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     db.spend(cpu::ITEM * fields.len())?;
     let old = db.string(key)?.unwrap_or_default();
     let mut new = padded(db, &old, end.unwrap_or(0).div_ceil(8))?;
-    let (has_grown, mut has_written, mut replies) = (new.len() > old.len(), false, Vec::new());
+    let has_grown = new.len() > old.len();
+    let mut has_written = false;
+    let mut replies = Vec::new();
     for field in &fields {
         let Some((before, after)) = field.apply(&mut new) else {
             replies.push(Reply::Null);

@@ -44,7 +44,8 @@ const PUBSUB: &[Subcommand] = &[
 ];
 
 fn message(mut args: Arguments<'_>) -> Result<Message, Reply> {
-    let (channel, payload) = (args.word()?.clone(), args.word()?.clone());
+    let channel = args.word()?.clone();
+    let payload = args.word()?.clone();
     error::check_size("channel name", channel.len(), CHANNEL_BYTES_MAX)?;
     if is_sentinel_channel(&channel) {
         return Err(Reply::refusal("NOPERM permission denied: only the cluster may publish on Sentinel's channels"));
@@ -57,7 +58,8 @@ fn message(mut args: Arguments<'_>) -> Result<Message, Reply> {
 /// Local subscribers are counted before the write, because they may leave as soon as they receive the message. Remote
 /// subscribers are counted after the write, once this node has applied all earlier subscriptions.
 pub(super) fn publish_directly(args: Arguments<'_>, context: &Context<'_>) -> Option<Write> {
-    let (message, hub) = (message(args).ok()?, context.services.hub.clone());
+    let message = message(args).ok()?;
+    let hub = context.services.hub.clone();
     let channel = Topic::channel(message.channel.clone(), message.is_sharded);
     let local = hub.local_receivers(&channel)?;
     let (key, value, expiry) = hub.row(&message);
@@ -83,7 +85,8 @@ fn publish(db: &mut Db<'_>, services: &Services, args: Arguments<'_>) -> Outcome
 }
 
 fn pubsub(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    let (hub, all) = (&services.hub, args);
+    let hub = &services.hub;
+    let all = args;
     let subcommand = subcommand::parse(&mut args, PUBSUB)?;
     hub.refresh(db)?;
     let is_sharded = subcommand.starts_with("SHARD");
@@ -105,7 +108,8 @@ fn pubsub(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outc
 }
 
 fn channels(db: &mut Db<'_>, hub: &Hub, is_sharded: bool, pattern: &Pattern) -> Outcome {
-    let (mut found, mut last) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut last = None;
     loop {
         let page = hub.channels_after(is_sharded, last.as_ref());
         let Some(channel) = page.last() else { return Ok(Reply::values(found)) };

@@ -132,7 +132,8 @@ pub(crate) fn find(spec: &Spec, request: &[Bytes], context: &Context<'_>) -> Opt
         "set" => set(args, context)?,
         "setex" | "psetex" => {
             let unit = if spec.name == "setex" { Unit::Seconds } else { Unit::Milliseconds };
-            let (name, expiry) = (args.next()?, time_to_live(&mut args, unit)?);
+            let name = args.next()?;
+            let expiry = time_to_live(&mut args, unit)?;
             Write::plain(vec![context.put(name, args.next()?, expiry)?], ok)
         }
         "mset" => {
@@ -164,8 +165,10 @@ fn mget(values: Vec<Option<Bytes>>) -> Reply {
 }
 
 fn set(mut args: Arguments<'_>, context: &Context<'_>) -> Option<Write> {
-    let (name, value) = (args.next()?, args.next()?);
-    let (mut conditions, mut expiry) = (Vec::new(), None);
+    let name = args.next()?;
+    let value = args.next()?;
+    let mut conditions = Vec::new();
+    let mut expiry = None;
     while let Some(option) = args.option() {
         match &*option {
             "NX" if conditions.is_empty() => conditions.push(Condition::Absent(context.key(name)?)),

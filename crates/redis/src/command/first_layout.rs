@@ -46,7 +46,8 @@ struct Target {
 
 impl Target {
     fn write(&self, mut args: Arguments<'_>) -> Option<Write> {
-        let (command, prefix) = (args.command, || self.prefix.clone());
+        let command = args.command;
+        let prefix = || self.prefix.clone();
         let row = |name: &Bytes| Bytes::from([&self.prefix[..], name].concat());
         let rank = |name: &Bytes, score| Step::Rank { ranking: prefix(), name: name.clone(), score };
         let trim = |first, last, values| [Step::Trim { list: prefix(), first, last, values }];
@@ -92,7 +93,8 @@ impl Target {
     }
 
     fn pop(&self, mut args: Arguments<'_>, trim: impl Fn(i64, i64, bool) -> [Step; 1]) -> Option<Write> {
-        let (is_left, has_count) = (args.command == "lpop", !args.is_empty());
+        let is_left = args.command == "lpop";
+        let has_count = !args.is_empty();
         let count = if has_count { args.integer().ok().filter(|count| *count >= 0 && args.is_empty())? } else { 1 };
         let steps = if is_left { trim(count, -1, true) } else { trim(0, -1 - count, true) };
         Some(self.remove(steps, move |mut written| match written.results.pop() {
@@ -110,7 +112,8 @@ impl Target {
         steps: impl IntoIterator<Item = Step>,
         reply: impl FnOnce(Written) -> Reply + Send + 'static,
     ) -> Write {
-        let (kind, elements) = (self.kind, KeyRange::prefix(&self.prefix));
+        let kind = self.kind;
+        let elements = KeyRange::prefix(&self.prefix);
         let create = Step::Create { key: self.key.clone(), value: kind.marker(), elements };
         Write::transaction(Vec::new(), iter::once(create).chain(steps).collect(), move |mut written| {
             take_existence(kind, &mut written).map_or_else(error::wrong_type, |_| reply(written))
@@ -123,7 +126,8 @@ impl Target {
         steps: impl IntoIterator<Item = Step>,
         reply: impl FnOnce(Written) -> Reply + Send + 'static,
     ) -> Write {
-        let (kind, elements) = (self.kind, KeyRange::prefix(&self.prefix));
+        let kind = self.kind;
+        let elements = KeyRange::prefix(&self.prefix);
         let delete = Step::DeleteEmpty { key: self.key.clone(), value: kind.marker(), elements };
         let steps = iter::once(Step::Get(self.key.clone())).chain(steps).chain([delete]);
         Write::transaction(Vec::new(), steps.collect(), move |mut written| {

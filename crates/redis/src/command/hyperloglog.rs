@@ -126,7 +126,8 @@ impl Sketch {
     /// Estimates the number of elements, as in Otmar Ertl's "New cardinality estimation algorithms for HyperLogLog
     /// sketches" (2017).
     fn count(&self) -> i64 {
-        let (mut histogram, registers) = ([0.0; 64], REGISTERS as f64);
+        let mut histogram = [0.0; 64];
+        let registers = REGISTERS as f64;
         self.0.iter().for_each(|register| histogram[usize::from(*register)] += 1.0);
         let saturated = registers * tau(1.0 - histogram[RANK_BITS + 1] / registers);
         let sum = histogram[1..=RANK_BITS].iter().rfold(saturated, |sum, count| (sum + count) / 2.0);
@@ -159,7 +160,8 @@ fn tau(share: f64) -> f64 {
 fn pfadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let key = args.word()?;
     let found = Sketch::read(db, key)?;
-    let (mut is_changed, mut sketch) = (found.is_none(), found.unwrap_or_else(Sketch::new));
+    let mut is_changed = found.is_none();
+    let mut sketch = found.unwrap_or_else(Sketch::new);
     for element in args.rest() {
         is_changed |= sketch.add(element);
     }
@@ -186,7 +188,8 @@ mod tests {
 
     #[test]
     fn sketch_survives_both_encodings_and_estimates_within_its_error() {
-        let (mut sketch, mut added) = (Sketch::new(), 0);
+        let mut sketch = Sketch::new();
+        let mut added = 0;
         for (count, encoding) in [(0, SPARSE), (100, SPARSE), (20_000, DENSE)] {
             (added..count).for_each(|number: i64| _ = sketch.add(&number.to_le_bytes()));
             added = count;

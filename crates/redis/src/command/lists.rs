@@ -74,7 +74,8 @@ fn save(db: &mut Db<'_>, list: List, event: &'static str) -> Result<()> {
 
 /// `LPUSH` and `RPUSH`, and their `X` variants, which require an existing list.
 fn push(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, end) = (args.word()?, named_end(args.command));
+    let key = args.word()?;
+    let end = named_end(args.command);
     let mut list = match List::open(db, key)? {
         Some(list) => list,
         None if args.command.ends_with('x') => return Ok(Reply::Integer(0)),
@@ -88,7 +89,8 @@ fn push(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// `LPOP` and `RPOP`.
 fn pop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, end) = (args.word()?, named_end(args.command));
+    let key = args.word()?;
+    let end = named_end(args.command);
     let count = match args.len() {
         0 => None,
         1 => Some(args.at_least(0, NOT_POSITIVE)?),
@@ -139,7 +141,8 @@ fn blpop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// Parses the keys, direction and count for `LMPOP`.
 fn parse_lmpop<'a>(mut args: Arguments<'a>) -> Result<(&'a [Bytes], End, u64)> {
-    let (keys, end) = (args.counted_keys()?, parse_end(&mut args)?);
+    let keys = args.counted_keys()?;
+    let end = parse_end(&mut args)?;
     let count = if args.accept("count") { args.at_least(1, "ERR count should be greater than 0")? } else { 1 };
     args.end()?;
     Ok((keys, end, count))
@@ -174,13 +177,17 @@ fn parse_ends(args: &mut Arguments<'_>) -> Result<(End, End)> {
 
 /// `LMOVE` and `RPOPLPUSH`.
 fn lmove(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (source, target, ends) = (args.word()?, args.word()?, parse_ends(&mut args)?);
+    let source = args.word()?;
+    let target = args.word()?;
+    let ends = parse_ends(&mut args)?;
     List::open(db, source)?.map_or(Ok(Reply::Null), |source| move_element(db, source, target, ends))
 }
 
 /// `BLMOVE` and `BRPOPLPUSH`.
 fn blmove(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (source, target, ends) = (args.word()?, args.word()?, parse_ends(&mut args)?);
+    let source = args.word()?;
+    let target = args.word()?;
+    let ends = parse_ends(&mut args)?;
     let otherwise = if db.is_nested { Reply::Null } else { Reply::NullArray };
     let source = ready(db, slice::from_ref(source), args.timeout()?, otherwise)?;
     move_element(db, source, target, ends)
@@ -210,7 +217,9 @@ fn lindex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn lrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, first, last) = (args.word()?, args.integer()?, args.integer()?);
+    let key = args.word()?;
+    let first = args.integer()?;
+    let last = args.integer()?;
     let Some(list) = List::open(db, key)? else { return Ok(Reply::Array(Vec::new())) };
     Ok(Reply::values(list.range(db, list.indexes(first, last), End::Left)?))
 }
@@ -224,7 +233,9 @@ fn lset(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn ltrim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, first, last) = (args.word()?, args.integer()?, args.integer()?);
+    let key = args.word()?;
+    let first = args.integer()?;
+    let last = args.integer()?;
     if let Some(mut list) = List::open(db, key)? {
         list.trim(db, list.indexes(first, last))?;
         // Redis counts this as a change even if it removes nothing.
@@ -247,9 +258,12 @@ impl Search {
 
     /// Returns the matching indexes with their row suffixes, in search order.
     fn run(mut self, db: &mut Db<'_>, list: &List, wanted: &Bytes) -> Result<Vec<(u64, Bytes)>> {
-        let (len, compared) = (list.len(), self.compared_max.min(list.len()));
+        let len = list.len();
+        let compared = self.compared_max.min(list.len());
         let indexes = if self.from == End::Left { 0..compared } else { len - compared..len };
-        let (mut scan, mut found, mut offset) = (list.scan(db, indexes, self.from)?, Vec::new(), 0);
+        let mut scan = list.scan(db, indexes, self.from)?;
+        let mut found = Vec::new();
+        let mut offset = 0;
         while (found.len() as u64) < self.matches_max {
             let (others, row) = scan.find(db, wanted, compared - offset)?;
             offset += others;
@@ -274,7 +288,10 @@ pub(super) fn or_unlimited(limit: u64) -> u64 {
 }
 
 fn lpos(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, element, mut search, mut has_count) = (args.word()?, args.word()?, Search::FIRST, false);
+    let key = args.word()?;
+    let element = args.word()?;
+    let mut search = Search::FIRST;
+    let mut has_count = false;
     while let Some(option) = args.option() {
         match &*option {
             "RANK" => {
@@ -296,7 +313,8 @@ fn lpos(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn linsert(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, is_after) = (args.word()?, args.accept("after"));
+    let key = args.word()?;
+    let is_after = args.accept("after");
     if !is_after && !args.accept("before") {
         return Err(error::syntax().into());
     }
@@ -309,7 +327,9 @@ fn linsert(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn lrem(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, count, element) = (args.word()?, args.integer()?, args.word()?);
+    let key = args.word()?;
+    let count = args.integer()?;
+    let element = args.word()?;
     let Some(mut list) = List::open(db, key)? else { return Ok(Reply::Integer(0)) };
     let from = if count < 0 { End::Right } else { End::Left };
     let search = Search { from, matches_max: or_unlimited(count.unsigned_abs()), ..Search::FIRST };

@@ -36,7 +36,8 @@ fn for_each_key(
     keys: &[Bytes],
     mut finish: impl FnMut(&mut Db<'_>, &Bytes) -> Result<bool>,
 ) -> Outcome {
-    let (start, mut finished) = (db.spent(), 0);
+    let start = db.spent();
+    let mut finished = 0;
     for key in keys {
         if db.spent() - start >= COST_MAX || !finish(db, key)? {
             break;
@@ -85,7 +86,8 @@ fn wake(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 fn settle(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     for_each_key(db, args.rest(), |db, row| {
         let (Some(claim), Some((claimed, version))) = (db.read_row(row)?, split_claim(row)) else { return Ok(true) };
-        let (claimed, mut is_needed) = (row.slice_ref(claimed), false);
+        let claimed = row.slice_ref(claimed);
+        let mut is_needed = false;
         let key = claim.slice_ref(CollectionHead::parse(&claim).map_or(&[], |claim| claim.body));
         if let Some(head) = db.read_row(&key)?.as_ref().and_then(Head::decode).filter(|it| it.version == version) {
             mark_swept(db)?;
@@ -143,7 +145,8 @@ fn begin_moving(db: &mut Db<'_>, kind: Kind, key: &Bytes) -> Result<bool> {
 
 /// Deletes some rows. Returns whether none remain.
 fn delete_rows(db: &mut Db<'_>, rows: &Rows) -> Result<bool> {
-    let (mut scan, mut cost) = (rows.scan(.., false), 0);
+    let mut scan = rows.scan(.., false);
+    let mut cost = 0;
     mark_swept(db)?;
     while cost < COST_MAX {
         let Some((suffix, value)) = scan.next(db)? else { return Ok(true) };

@@ -101,7 +101,8 @@ pub(crate) fn find_accepted(request: &[Bytes]) -> Result<&'static Spec, Reply> {
 /// [`Failure::Command`]. Within a transaction or script, it does not block either.
 pub(crate) fn call(db: &mut Db<'_>, services: &Services, spec: &'static Spec, request: &[Bytes]) -> Outcome {
     db.spend(cost(request))?;
-    let (savepoint, args) = (db.begin_command(), Arguments::of(spec, request));
+    let savepoint = db.begin_command();
+    let args = Arguments::of(spec, request);
     let outcome = match spec.run {
         Run::Constant(run) => run(args).map_err(Failure::Command),
         Run::Data(run) => run(db, args),

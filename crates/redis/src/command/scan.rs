@@ -111,7 +111,8 @@ impl Target {
     /// Returns the rows of a collection with `len` elements in Redis's order, unless Redis would not keep one.
     fn whole(&self, db: &mut Db<'_>, len: u64) -> Result<Option<Vec<Row>>> {
         let Some(collection) = self.collection().filter(|_| len <= ORDERED_LEN_MAX as u64) else { return Ok(None) };
-        let (kind, mut rows) = (collection.kind(), Vec::new());
+        let kind = collection.kind();
+        let mut rows = Vec::new();
         let mut scan = match kind {
             Kind::SortedSet => collection.elements().scan(SCORES_START..SCORES_END, false),
             _ => collection.scan(),
@@ -176,7 +177,9 @@ impl Target {
         {
             range.from = Bound::Included(row);
         }
-        let (mut scan, mut rows, mut bytes) = (self.scan(db, range)?.expecting(options.count + 1), Vec::new(), 0);
+        let mut scan = self.scan(db, range)?.expecting(options.count + 1);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         loop {
             let Some((row, value)) = self.next(db, &mut scan)? else { return Ok((0, rows)) };
             // The cursor names a row that the client has not seen, and so is unlikely to delete.
@@ -215,9 +218,11 @@ fn scan_collection(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>
         "sscan" => (Kind::Set, &b""[..]),
         _ => (Kind::SortedSet, &b"m"[..]),
     };
-    let (key, cursor) = (args.word()?, cursor(&mut args)?);
+    let key = args.word()?;
+    let cursor = cursor(&mut args)?;
     let Some(mut collection) = Collection::open(db, kind, key)? else { return reply(0, Vec::new()) };
-    let (options, len) = (Options::parse(cursor, args)?, collection.len(db)?);
+    let options = Options::parse(cursor, args)?;
+    let len = collection.len(db)?;
     let is_whole = collection.is_packed() || cursor.is_none() && len <= SMALL_LEN as u64;
     let target =
         if kind == Kind::Hash { Target::Hash(Hash::new(db, collection)?) } else { Target::Members(collection) };
@@ -226,7 +231,8 @@ fn scan_collection(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>
         Some(rows) => (0, rows),
         None => target.page(db, &services.cursors, &[start, &options.prefix()].concat(), &options)?,
     };
-    let (collection, mut items) = (target.collection().ok_or_else(Failure::inconsistent)?, Vec::new());
+    let collection = target.collection().ok_or_else(Failure::inconsistent)?;
+    let mut items = Vec::new();
     for (row, value) in rows {
         if sorted_set::is_stale(db, collection, &row, &value)? {
             continue;

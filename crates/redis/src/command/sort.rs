@@ -21,7 +21,8 @@ pub(super) const COMMANDS: &[Spec] =
     &[Spec::write("sort", -2, Keys::Found((1, 1, 1), key_positions), sort), Spec::read("sort_ro", -2, Keys::ONE, sort)];
 
 fn key_positions(request: &[Bytes]) -> Vec<usize> {
-    let (mut at, mut store) = (2, None);
+    let mut at = 2;
+    let mut store = None;
     while at + 1 < request.len() {
         match &*request[at].to_ascii_uppercase() {
             b"LIMIT" => at += 2,
@@ -79,7 +80,8 @@ impl<'a> Options<'a> {
 }
 
 fn sort(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, options) = (args.word()?, Options::parse(args)?);
+    let key = args.word()?;
+    let options = Options::parse(args)?;
     let elements = match db.object(key)? {
         None => Vec::new(),
         Some(Object::Collection(collection)) => select(db, collection, &options)?,
@@ -93,7 +95,8 @@ fn sort(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         values.extend(options.gets.is_empty().then_some(Some(element)));
     }
     let Some(target) = options.store else { return Ok(Reply::Array(values.into_iter().map(Reply::value).collect())) };
-    let (count, mut list) = (values.len(), List::create(db, target)?);
+    let count = values.len();
+    let mut list = List::create(db, target)?;
     values.into_iter().try_for_each(|value| list.push(db, End::Right, value.unwrap_or_default()))?;
     if count > 0 {
         db.notify(b'l', "sortstore", target);
@@ -104,8 +107,10 @@ fn sort(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// Returns the elements that `LIMIT` selects, in order.
 fn select(db: &mut Db<'_>, mut collection: Collection, options: &Options<'_>) -> Result<Vec<Bytes>> {
-    let (kind, len) = (collection.kind(), collection.len(db)?);
-    let (selected, reverse) = (options.selected(len), options.is_unsorted && options.is_descending);
+    let kind = collection.kind();
+    let len = collection.len(db)?;
+    let selected = options.selected(len);
+    let reverse = options.is_unsorted && options.is_descending;
     let read = if options.is_unsorted { selected.clone() } else { 0..len };
     let elements = match kind {
         Kind::List if reverse => List::new(db, collection)?.range(db, len - read.end..len - read.start, End::Right)?,

@@ -18,7 +18,8 @@ pub(super) fn find(command: &str, words: &[Bytes], subcommands: &[Subcommand]) -
     let word = words.first().ok_or_else(|| error::wrong_number(command))?;
     let found = subcommands.iter().chain([&HELP]).find(|(name, ..)| word.eq_ignore_ascii_case(name.as_bytes()));
     let &(name, arity, ..) = found.ok_or_else(|| error::unknown_subcommand(word, &command.to_ascii_uppercase()))?;
-    let (words, words_min) = (words.len() + 1, usize::from(arity.unsigned_abs()));
+    let words = words.len() + 1;
+    let words_min = usize::from(arity.unsigned_abs());
     if words < words_min || arity > 0 && words > words_min {
         return Err(error::wrong_number(&format!("{command}|{}", name.to_ascii_lowercase())));
     }
@@ -47,7 +48,8 @@ pub(crate) fn parse(args: &mut Arguments<'_>, subcommands: &[Subcommand]) -> Res
 /// subcommand as the client spelled it.
 pub(super) fn syntax_error(args: Arguments<'_>) -> Reply {
     let word = args.peek().first().map_or(&[][..], |word| &word[..word.len().min(SHOWN_BYTES)]);
-    let (name, command) = (word.escape_ascii(), args.command.to_ascii_uppercase());
+    let name = word.escape_ascii();
+    let command = args.command.to_ascii_uppercase();
     Reply::error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP."))
 }
 

@@ -56,8 +56,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let topics = self.mailbox.as_ref().map_or(0, Mailbox::topic_bytes);
         // A request in flight is also kept in encoded form, for retries.
         let held = self.transaction.bytes() + self.flow.held_bytes() + 2 * self.calls.request_bytes + topics;
-        let (before, bytes) =
-            (self.buffers.bytes(), self.input.capacity() + self.decoder.bytes() + self.output.capacity() + held);
+        let before = self.buffers.bytes();
+        let bytes = self.input.capacity() + self.decoder.bytes() + self.output.capacity() + held;
         let bytes = if self.buffers.is_admitted { bytes.max(ROOM_BYTES) } else { bytes };
         if bytes != before {
             self.buffers.memory.resize(bytes);

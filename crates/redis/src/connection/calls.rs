@@ -60,7 +60,8 @@ pub(super) struct Calls {
 
 impl Calls {
     pub(super) fn new(client: Arc<Client>) -> Calls {
-        let (calls, last_reply) = (VecDeque::new(), Instant::now());
+        let calls = VecDeque::new();
+        let last_reply = Instant::now();
         Calls { client, calls, taken: 0, last_reply, writes: 0, muted: Muted::None, request_bytes: 0 }
     }
 

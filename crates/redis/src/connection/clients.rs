@@ -83,7 +83,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             "GETNAME" => return Ok(Reply::value(Some(self.details().name).filter(|name| !name.is_empty()))),
             "GETREDIR" => return Ok(Reply::Integer(-1)),
             "TRACKINGINFO" => {
-                let (flags, none) = (Reply::Set(vec![Reply::copy("off")]), Reply::Array(Vec::new()));
+                let flags = Reply::Set(vec![Reply::copy("off")]);
+                let none = Reply::Array(Vec::new());
                 return Ok(Reply::map([("flags", flags), ("redirect", Reply::Integer(-1)), ("prefixes", none)]));
             }
             "INFO" => return Ok(Reply::Text(describe(&self.client, &self.details(), &self.node.users()))),
@@ -92,7 +93,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             "UNBLOCK" => return self.unblock_client(args),
             "SETNAME" => self.client.details.lock().name = checked_name(args.word()?)?,
             "SETINFO" => {
-                let (attribute, value) = (args.word()?, checked_name(args.word()?)?);
+                let attribute = args.word()?;
+                let value = checked_name(args.word()?)?;
                 match &*attribute.to_ascii_uppercase() {
                     b"LIB-NAME" => self.client.details.lock().library.0 = value,
                     b"LIB-VER" => self.client.details.lock().library.1 = value,
@@ -131,7 +133,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns the clients that match a filter and that the user may see.
     async fn find_clients(&mut self, filter: &Filter<'_>) -> Result<Vec<(Arc<Client>, Details)>, Reply> {
-        let (is_admin, user, users) = (self.is_admin()?, self.details().user, self.node.users());
+        let is_admin = self.is_admin()?;
+        let user = self.details().user;
+        let users = self.node.users();
         let clients = self.node.clients.all();
         cpu::spend(clients.len() * (LINE_COST + users.len())).await;
         let clients = clients.into_iter().map(|client| {
@@ -144,7 +148,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     async fn list_clients(&mut self, mut args: Arguments<'_>) -> Result<Reply, Reply> {
-        let (mut filter, mut ids) = (Filter::default(), Vec::new());
+        let mut filter = Filter::default();
+        let mut ids = Vec::new();
         match (args.option().as_deref(), args.len()) {
             (None, _) => {}
             (Some("TYPE"), 1) => filter.kind = Some(kind(args.word()?)?),
@@ -156,7 +161,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             _ => return Err(error::syntax()),
         }
-        let (mut clients, users) = (self.find_clients(&filter).await?, self.node.users());
+        let mut clients = self.find_clients(&filter).await?;
+        let users = self.node.users();
         clients.retain(|(client, _)| ids.is_empty() || ids.binary_search(&client.id.cast_signed()).is_ok());
         Ok(Reply::Text(clients.iter().map(|(client, details)| describe(client, details, &users)).collect()))
     }
@@ -218,7 +224,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             [_, _] => return Err(Reply::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
             _ => return Err(error::wrong_number("client|unblock")),
         };
-        let (is_admin, user) = (self.is_admin()?, self.details().user);
+        let is_admin = self.is_admin()?;
+        let user = self.details().user;
         let client = self.node.clients.get(args.integer()?.cast_unsigned());
         let client = client.filter(|client| is_admin || client.details.lock().user == user);
         Ok(client.is_some_and(|client| client.unblock(how)).into())

@@ -137,7 +137,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     pub(super) fn invocation(&self, requests: Vec<Request>, is_read: bool) -> Result<Invocation, Error> {
         let roles = self.node.caller.access.limited_user()?.map(|user| user.roles.clone());
-        let (database, protocol) = (self.session.database, self.session.protocol);
+        let database = self.session.database;
+        let protocol = self.session.protocol;
         Ok(Invocation { requests, is_read, database, protocol, roles, ..Invocation::default() })
     }
 

@@ -286,7 +286,9 @@ impl Flow {
     }
 
     fn run_queries(&mut self) {
-        let (caller, at, mut queries) = (self.node.caller.clone(), self.at, mem::take(&mut self.queries));
+        let caller = self.node.caller.clone();
+        let at = self.at;
+        let mut queries = mem::take(&mut self.queries);
         self.reads_in_flight += 1;
         self.running = Some(Box::pin(async move { (caller.query(at, &mut queries, READY_BYTES_MAX).await, queries) }));
     }

@@ -82,7 +82,8 @@ impl Text<'_> {
 
 pub(super) async fn info(node: &Node, local: Option<SocketAddr>, args: Arguments<'_>) -> Reply {
     let is_named = |name: &str| args.peek().iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()));
-    let (is_all, is_default) = (is_named("all") || is_named("everything"), args.is_empty() || is_named("default"));
+    let is_all = is_named("all") || is_named("everything");
+    let is_default = args.is_empty() || is_named("default");
     let is_wanted =
         |name: &str| is_all || is_default && !matches!(name, "Commandstats" | "Latencystats") || is_named(name);
     let sections = if node.kind == PortKind::Sentinel { SENTINEL_SECTIONS } else { SECTIONS };
@@ -99,7 +100,8 @@ pub(super) async fn info(node: &Node, local: Option<SocketAddr>, args: Arguments
 }
 
 fn server(node: &Node, text: &mut Text<'_>) {
-    let (uptime, now) = (node.started.elapsed().as_secs(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+    let uptime = node.started.elapsed().as_secs();
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let hz = node.config.number("hz").unwrap_or_default();
     text.field("redis_version", resp::REDIS_VERSION);
     // Redis reports the same when it is built without Git or GCC.
@@ -152,7 +154,8 @@ fn clients(node: &Node, text: &mut Text<'_>) {
 
 fn memory(node: &Node, text: &mut Text<'_>) {
     let resources = (node.resources)();
-    let (bytes, peak) = (resources.memory_bytes, node.stats.memory_peak(resources.memory_bytes));
+    let bytes = resources.memory_bytes;
+    let peak = node.stats.memory_peak(resources.memory_bytes);
     text.size("used_memory", bytes);
     text.size("used_memory_rss", bytes);
     text.size("used_memory_peak", peak);
@@ -192,7 +195,8 @@ fn persistence(node: &Node, text: &mut Text<'_>) {
 }
 
 fn stats(node: &Node, text: &mut Text<'_>) {
-    let (stats, hub) = (&node.stats, &node.services.hub);
+    let stats = &node.stats;
+    let hub = &node.services.hub;
     let [commands, input, output] = stats.rates();
     text.field("total_connections_received", stats.connections.get());
     text.field("total_commands_processed", stats.commands_total());

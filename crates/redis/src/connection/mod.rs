@@ -133,7 +133,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(crate) fn new(stream: S, login: Option<Box<dyn Login>>, node: &Node) -> Connection<S> {
         node.stats.connections.add(1);
         let account = login.as_ref().and_then(|it| it.account()).unwrap_or_else(|| node.budget.account("Redis", None));
-        let (client, buffers) = (node.clients.add(account.clone()), Buffers::new(&account));
+        let client = node.clients.add(account.clone());
+        let buffers = Buffers::new(&account);
         let node = Arc::new(node.for_connection(account));
         let mut connection = Connection {
             stream,
@@ -382,7 +383,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             let mut written = 0;
             while written < self.output.len() {
-                let (is_idle, write) = (self.flow.is_idle(), self.stream.write(&self.output[written..]));
+                let is_idle = self.flow.is_idle();
+                let write = self.stream.write(&self.output[written..]);
                 match within_limit(&self.client.usage, is_idle, beside(&mut self.flow, write)).await? {
                     Some(0) => return Err(io::ErrorKind::WriteZero.into()),
                     Some(bytes) => {

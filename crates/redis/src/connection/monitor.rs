@@ -73,7 +73,8 @@ fn public_words(spec: &Spec, request: &[Bytes]) -> Option<Vec<usize>> {
     let is = |at: usize, word: &str| request.get(at).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes()));
     match spec.name {
         "hello" if is(1, "2") || is(1, "3") => {
-            let (mut public, name) = (vec![0, 1], if is(2, "auth") { 5 } else { 2 });
+            let mut public = vec![0, 1];
+            let name = if is(2, "auth") { 5 } else { 2 };
             if is(name, "setname") {
                 public.extend([name, name + 1]);
             }

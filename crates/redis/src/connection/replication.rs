@@ -88,7 +88,8 @@ pub(super) fn sentinel(node: &Node, text: &mut Text<'_>) {
     text.zeros("sentinel_running_scripts sentinel_scripts_queue_length sentinel_simulate_failure_flags");
     let (name, (host, port)) = (&node.discovery.master_name, master_address(view));
     let status = if view.master.is_some() { "ok" } else { "sdown" };
-    let (replicas, sentinels) = (view.monitored_replicas().count(), view.other_sentinels().count() + 1);
+    let replicas = view.monitored_replicas().count();
+    let sentinels = view.other_sentinels().count() + 1;
     let value = format!("name={name},status={status},address={host}:{port},slaves={replicas},sentinels={sentinels}");
     text.field("master0", value);
 }

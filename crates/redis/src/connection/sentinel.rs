@@ -42,7 +42,8 @@ const UNSUPPORTED: &[&str] = &[
 
 pub(super) async fn sentinel(node: &Node, local: Option<SocketAddr>, mut args: Arguments<'_>) -> Result<Reply, Reply> {
     subcommand::refuse(args, UNSUPPORTED)?;
-    let (subcommand, name) = (subcommand::parse(&mut args, SUBCOMMANDS)?, &node.discovery.master_name);
+    let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
+    let name = &node.discovery.master_name;
     // Strict, so that a client that points at the wrong cluster fails.
     if args.next().is_some_and(|given| given != name) {
         let error = Reply::error("ERR No such master with that name");
@@ -121,7 +122,8 @@ fn describe_sentinel(sentinel: &Endpoint) -> Reply {
 
 /// Returns the fields that Sentinel derives from a server's `INFO`.
 fn report(view: &View, endpoint: &Endpoint, role: &str) -> impl Iterator<Item = Field> + use<> {
-    let (refreshed, since) = (millis(endpoint.silence), millis(view.master_age));
+    let refreshed = millis(endpoint.silence);
+    let since = millis(view.master_age);
     [("info-refresh", refreshed), ("role-reported", role.to_owned()), ("role-reported-time", since)].into_iter()
 }
 

@@ -21,7 +21,8 @@ pub(super) struct Subscriptions {
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Executes `SUBSCRIBE`, `UNSUBSCRIBE` or their variants for patterns.
     pub(super) async fn sentinel_subscription_command(&mut self, mut args: Arguments<'_>) -> Vec<Reply> {
-        let (command, mut names) = (args.command, args.rest().to_vec());
+        let command = args.command;
+        let mut names = args.rest().to_vec();
         if names.is_empty() {
             names.extend(self.sentinel_topics(command).iter().cloned());
         }
@@ -58,7 +59,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             && let Some((channel, text)) = events.pop()
         {
             self.node.caller.access.user().map_err(io::Error::other)?;
-            let (channel, text) = (channel.as_bytes(), text.as_bytes());
+            let channel = channel.as_bytes();
+            let text = text.as_bytes();
             let mut push = |words: &[&[u8]]| {
                 Reply::Push(words.iter().map(Reply::copy).collect()).encode(self.session.protocol, &mut self.output);
             };

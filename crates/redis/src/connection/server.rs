@@ -137,7 +137,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     self.check_admin("CONFIG SET")?;
                 }
                 if let Some(classes) = change.events {
-                    let (hub, caller) = (&self.node.services.hub, &self.node.caller);
+                    let hub = &self.node.services.hub;
+                    let caller = &self.node.caller;
                     hub.set_event_classes(&caller.db, classes, |row| caller.may_use_margin(row)).await?;
                 }
                 self.node.config.apply(&change);

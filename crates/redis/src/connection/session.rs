@@ -69,7 +69,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 None => return Err(Reply::error("ERR Protocol version is not an integer or out of range")),
             };
         }
-        let (mut name, mut credentials) = (None, None);
+        let mut name = None;
+        let mut credentials = None;
         while let Some(option) = args.next() {
             match (&*option.to_ascii_uppercase(), args.len()) {
                 (b"AUTH", 2..) => credentials = Some((args.word()?.clone(), args.word()?.clone())),

@@ -38,7 +38,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     async fn subscribe(&mut self, mut args: Arguments<'_>, topic: fn(Bytes) -> Topic) -> Vec<Reply> {
-        let (id, mut replies) = (self.client.id, Vec::new());
+        let id = self.client.id;
+        let mut replies = Vec::new();
         for name in args.rest() {
             cpu::spend(TOPIC_COST).await;
             // A slice would keep the whole request in memory.

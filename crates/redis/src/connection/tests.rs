@@ -67,7 +67,8 @@ async fn is_offloaded(node: &Arc<Node>, requests: &[u8]) -> bool {
     let (mut client, stream) = duplex(16 << 20);
     client.write_all(requests).await.unwrap();
     client.shutdown().await.unwrap();
-    let (runtime, offloaded) = (thread::current().id(), Arc::new(AtomicBool::new(false)));
+    let runtime = thread::current().id();
+    let offloaded = Arc::new(AtomicBool::new(false));
     let mut running = Box::pin(Connection::new(stream, None, node).run());
     let seen = offloaded.clone();
     let task = poll_fn(move |cx| {
@@ -82,7 +83,8 @@ async fn is_offloaded(node: &Arc<Node>, requests: &[u8]) -> bool {
 async fn only_expensive_requests_leave_the_runtime_thread() {
     let node = Arc::new(Node::new(Arc::new(MemoryKv::new()), Options::default()));
     let members: String = (0..8000).map(|number| format!(" {number}")).collect();
-    let (long, slow) = ("a".repeat(1000), format!("*[{}]", "b".repeat(1000)));
+    let long = "a".repeat(1000);
+    let slow = format!("*[{}]", "b".repeat(1000));
     is_offloaded(&node, format!("SADD s {members}\r\nSADD one {long}\r\nSET {long} 1\r\n").as_bytes()).await;
     is_offloaded(&node, b"SETRANGE big 1200000 x\r\n").await;
     let mut mailbox = Mailbox::new(node.services.hub.clone(), 0);

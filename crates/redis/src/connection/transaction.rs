@@ -144,14 +144,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return error;
             }
         }
-        let (shown, database) = (self.node.monitors.is_active().then(|| requests.clone()), self.session.database);
+        let shown = self.node.monitors.is_active().then(|| requests.clone());
+        let database = self.session.database;
         let mut stored = match self.commit(requests, may_write, watched).await {
             Ok(Ok(replies)) => replies.into_iter().map(Reply::Encoded),
             Ok(Err(reply)) => return reply,
             Err(error) => return self.node.fail(&error),
         };
         self.show_transaction(database, &shown.unwrap_or_default());
-        let (mut replies, mut taken) = (Vec::new(), 0);
+        let mut replies = Vec::new();
+        let mut taken = 0;
         for (before, group, spec, request) in others {
             replies.extend(stored.by_ref().take(before - mem::replace(&mut taken, before)));
             if spec.name == "monitor" {

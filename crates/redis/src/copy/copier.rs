@@ -139,7 +139,8 @@ impl Copier {
             rows.sort_unstable();
             rows.iter().for_each(|(suffix, value)| self.copy_element(&elements.1, suffix, value, &mut steps));
         }
-        let (index, placement) = (self.source.index_prefix().zip(self.target.index_prefix()), self.source.placement());
+        let index = self.source.index_prefix().zip(self.target.index_prefix());
+        let placement = self.source.placement();
         for (row, value) in rows {
             let Some(row) = self.source.at_home(placement.as_ref(), row) else { continue };
             if let Some(suffix) = row.strip_prefix(&elements.0[..]) {
@@ -235,7 +236,8 @@ impl Copier {
         // The leader takes over when the alarm expires.
         let lacks_index = head.kind == Kind::SortedSet && !head.has_index && head.len > UNINDEXED_LEN_MAX;
         if lacks_index || self.shortest_ttl.is_some() {
-            let (key, expiry) = ([ALARMS, self.key()].concat().into(), Expiry::After(Duration::from_millis(1)));
+            let key = [ALARMS, self.key()].concat().into();
+            let expiry = Expiry::After(Duration::from_millis(1));
             steps.push(put([TIMERS, self.key()].concat(), Bytes::new()));
             steps.push(Step::Put { key, value: Bytes::new(), expiry });
         }

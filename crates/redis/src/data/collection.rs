@@ -66,7 +66,8 @@ impl Collection {
         if kind == Kind::Stream {
             db.require_format("streams")?;
         }
-        let (key, has_marker) = (db.locate(name, true)?, db.settings.layout == Layout::First);
+        let key = db.locate(name, true)?;
+        let has_marker = db.settings.layout == Layout::First;
         let head = new_head(kind, has_marker);
         let prefix = Bytes::from(element_prefix(head.kind, &key, Some(&head)));
         if has_marker {
@@ -81,8 +82,10 @@ impl Collection {
     }
 
     pub(super) fn load(db: &mut Db<'_>, kind: Kind, name: &Bytes, value: &Bytes) -> Result<Collection> {
-        let (key, head) = (db.locate(name, false)?, Head::decode(value));
-        let (has_marker, len) = (head.is_none(), head.as_ref().map(|head| head.len));
+        let key = db.locate(name, false)?;
+        let head = Head::decode(value);
+        let has_marker = head.is_none();
+        let len = head.as_ref().map(|head| head.len);
         if has_marker && *value != kind.marker() {
             return Err(Failure::inconsistent());
         }
@@ -103,7 +106,8 @@ impl Collection {
             Some(Storage::placed(relocation::load(db, &key, &head)?, prefix.len(), None))
         };
         let proof = if has_marker { Proof::Marker } else { Proof::Head };
-        let (name, elements) = (name.clone(), Rows { prefix, is_new, proof, storage: storage.map(Rc::new) });
+        let name = name.clone();
+        let elements = Rows { prefix, is_new, proof, storage: storage.map(Rc::new) };
         let mut collection =
             Collection { name, key, head, len, has_marker, may_be_empty: false, is_created: false, elements };
         if has_marker {

@@ -336,7 +336,8 @@ impl<'a> Db<'a> {
     /// for a change that those rows do not show.
     pub(super) fn notify_change(&mut self, kind: Kind, key: &Bytes, is_written: bool) {
         if !self.settings.has_events {
-            let (class, name) = (kind.letter(), kind.change_event(is_written));
+            let class = kind.letter();
+            let name = kind.change_event(is_written);
             self.changes.events.push(Event { class, name, database: self.database, key: key.clone() });
         }
     }
@@ -352,7 +353,8 @@ impl<'a> Db<'a> {
 
     /// Calls `run` without recording its keyspace events.
     pub(crate) fn without_events<T>(&mut self, run: impl FnOnce(&mut Db<'a>) -> T) -> T {
-        let (events, result) = (self.changes.events.len(), run(self));
+        let events = self.changes.events.len();
+        let result = run(self);
         // Hints for derived events stay.
         self.changes.events.truncate(if self.settings.has_events { events } else { usize::MAX });
         result
@@ -466,7 +468,8 @@ impl<'a> Db<'a> {
 
     /// Returns the first rows in a range. If `is_new`, only the procedure's own writes count.
     pub(super) fn page(&mut self, range: &KeyRange, reverse: bool, limit: usize, is_new: bool) -> Result<ScanPage> {
-        let (source, mut cost) = (self.settings.source, READ_COST);
+        let source = self.settings.source;
+        let mut cost = READ_COST;
         let page = self.writes.page(range, reverse, limit, |range, limit| {
             let page = if is_new { ScanPage::default() } else { source.page(range, reverse, limit)? };
             cost += page.entries.iter().map(|(key, value)| 2 * cpu::ITEM + key.len() + value.len()).sum::<usize>();

@@ -55,7 +55,9 @@ impl Hash {
     }
 
     pub(crate) fn new(db: &mut Db<'_>, collection: Collection) -> Result<Hash> {
-        let (earliest, mut due_until, mut lacks_alarm) = (decode_deadline(collection.extra()), None, false);
+        let earliest = decode_deadline(collection.extra());
+        let mut due_until = None;
+        let mut lacks_alarm = false;
         if let Some(earliest) = earliest {
             // If the alarm expires before the procedure commits, it runs again and cannot revive the field.
             let alarm = [ALARMS, &keys::stored(db.database(), collection.name())].concat();
@@ -98,7 +100,8 @@ impl Hash {
 
     /// Returns all fields with their values.
     pub(crate) fn all(&self, db: &mut Db<'_>) -> Result<Vec<(Bytes, Bytes)>> {
-        let (mut scan, mut fields) = (self.collection.scan(), Vec::new());
+        let mut scan = self.collection.scan();
+        let mut fields = Vec::new();
         while let Some((encoded, value)) = self.next(db, &mut scan)? {
             db.keep(ROW_BYTES + self.collection.elements().prefix.len() + encoded.len() + value.len())?;
             fields.push((self.collection.decode_name(db, encoded)?, value));
@@ -225,9 +228,11 @@ pub(crate) fn after_copy(db: &mut Db<'_>, name: &Bytes) -> Result<()> {
 
 /// Removes a batch of expired fields, and renews or removes the timer. Returns whether more are due.
 pub(crate) fn purge(db: &mut Db<'_>, collection: Collection) -> Result<bool> {
-    let (name, mut hash) = (collection.name().clone(), Hash::new(db, collection)?);
+    let name = collection.name().clone();
+    let mut hash = Hash::new(db, collection)?;
     let Some(mut due) = hash.scan_due() else { return set_timer(db, &name, hash.earliest).map(|()| false) };
-    let (mut fields, mut bytes) = (0, 0);
+    let mut fields = 0;
+    let mut bytes = 0;
     let mut value_bytes = 0;
     while fields < PURGED_MAX.0
         && value_bytes < PURGED_VALUE_BYTES_MAX

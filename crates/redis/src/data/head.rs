@@ -116,16 +116,20 @@ impl Head {
             return Some(Head { len, extra: value.slice_ref(extra), packed: Some(packed), ..Head::empty(kind, 0) });
         }
         let CollectionHead { version, mut body } = CollectionHead::parse(value)?;
-        let (kind, flags) = (Kind::from_letter(body.try_get_u8().ok()?)?, body.try_get_u8().ok()?);
-        let (stamp, len) = (body.try_get_u64().ok()?, body.try_get_u64().ok().filter(|len| *len < 1 << 62)?);
-        let (is_in_place, has_index) = (flags & IS_IN_PLACE != 0, flags & HAS_INDEX != 0);
+        let kind = Kind::from_letter(body.try_get_u8().ok()?)?;
+        let flags = body.try_get_u8().ok()?;
+        let stamp = body.try_get_u64().ok()?;
+        let len = body.try_get_u64().ok().filter(|len| *len < 1 << 62)?;
+        let is_in_place = flags & IS_IN_PLACE != 0;
+        let has_index = flags & HAS_INDEX != 0;
         let (extra, placement) = if flags & HAS_PLACEMENT != 0 { split_extra(body)? } else { (body, &[][..]) };
         let [extra, placement] = [extra, placement].map(|part| value.slice_ref(part));
         Some(Head { kind, version, stamp, len, is_in_place, has_index, extra, placement, packed: None })
     }
 
     pub(super) fn empty(kind: Kind, version: u64) -> Head {
-        let (extra, placement) = (Bytes::new(), Bytes::new());
+        let extra = Bytes::new();
+        let placement = Bytes::new();
         Head { kind, version, stamp: 0, len: 0, is_in_place: false, has_index: false, extra, placement, packed: None }
     }
 

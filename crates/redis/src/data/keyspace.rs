@@ -194,7 +194,8 @@ impl Db<'_> {
         let all = KeyRange::all();
         let written = self.writes.range(&all).filter(|(key, _)| is_counted(key));
         for key in written.map(|(key, _)| key.clone()).collect::<Vec<Bytes>>() {
-            let (is, was) = (self.read_row(&key)?.is_some(), self.read_stored(&key)?.is_some());
+            let is = self.read_row(&key)?.is_some();
+            let was = self.read_stored(&key)?.is_some();
             keys = (keys + u64::from(is)).saturating_sub(u64::from(was));
         }
         Ok(keys)
@@ -243,7 +244,8 @@ pub(crate) fn database_ranges(database: u32) -> Vec<KeyRange> {
 /// Splits a range around the reserved prefix.
 fn around_reserved(range: KeyRange) -> Vec<KeyRange> {
     let Bound::Excluded(end) = KeyRange::prefix(RESERVED).to else { return vec![range] };
-    let (mut before, mut after) = (range.clone(), range);
+    let mut before = range.clone();
+    let mut after = range;
     if !matches!(&before.to, Bound::Included(to) | Bound::Excluded(to) if to[..] < *RESERVED) {
         before.to = Bound::Excluded(Bytes::from_static(RESERVED));
     }

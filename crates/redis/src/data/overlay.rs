@@ -80,14 +80,16 @@ impl Overlay {
         if self.range(range).next().is_none() {
             return below(range, limit);
         }
-        let (mut rest, mut want) = (range.clone(), limit);
+        let mut rest = range.clone();
+        let mut want = limit;
         loop {
             let ScanPage { entries, more } = below(&rest, want)?;
             let mut covered = rest.clone();
             if let Some((last, _)) = entries.last().filter(|_| more) {
                 (covered, rest) = rest.split(last, reverse);
             }
-            let (writes, is_end) = (self.range(&covered), !more || entries.is_empty());
+            let writes = self.range(&covered);
+            let is_end = !more || entries.is_empty();
             let mut entries =
                 if reverse { merge(entries, writes.rev(), true, limit) } else { merge(entries, writes, false, limit) };
             if is_end || !entries.is_empty() {
@@ -107,7 +109,8 @@ fn merge<'a>(
     reverse: bool,
     limit: usize,
 ) -> Vec<(Bytes, Bytes)> {
-    let (mut merged, mut rows) = (Vec::with_capacity(rows.len()), rows.into_iter().peekable());
+    let mut merged = Vec::with_capacity(rows.len());
+    let mut rows = rows.into_iter().peekable();
     for (key, effect) in writes {
         while let Some(row) = rows.next_if(|(row, _)| if reverse { row > key } else { row < key }) {
             merged.push(row);
@@ -198,7 +201,8 @@ mod tests {
         ) {
             let bytes = |byte: u8| Bytes::from(vec![byte]);
             let stored: BTreeMap<_, _> = stored.into_iter().map(|(key, value)| (bytes(key), bytes(value))).collect();
-            let (mut overlay, mut expected) = (Overlay::default(), stored.clone());
+            let mut overlay = Overlay::default();
+            let mut expected = stored.clone();
             for (key, value) in writes {
                 overlay.write(bytes(key), value.map_or(Effect::Delete, |it| Effect::Put(bytes(it), Expiry::Never)), 0);
                 match value {
@@ -217,7 +221,8 @@ mod tests {
                 let rows = ordered(&stored, range);
                 Ok(ScanPage { more: rows.len() > limit, entries: rows.into_iter().take(limit).collect() })
             };
-            let (mut rest, mut found) = (KeyRange::all(), Vec::new());
+            let mut rest = KeyRange::all();
+            let mut found = Vec::new();
             loop {
                 let page = overlay.page(&rest, reverse, limit, below).unwrap();
                 prop_assert!(page.entries.len() <= limit);

@@ -155,7 +155,8 @@ impl Packed {
     /// A set of integers is in numeric order, which Redis keeps when other members join them.
     fn insertion_point(&self, suffix: &[u8]) -> usize {
         let position = || {
-            let (new, mut at) = (number::integer(suffix).filter(|_| self.kind == Kind::Set)?, 0);
+            let new = number::integer(suffix).filter(|_| self.kind == Kind::Set)?;
+            let mut at = 0;
             for element in self.elements() {
                 if number::integer(element.suffix)? < new {
                     at = element.span.end;
@@ -240,7 +241,8 @@ mod tests {
         let mut short = Packed::new(Kind::Hash);
         assert!((0..HASH_LEN_MAX).all(|field| short.put(format!("{field:012}").as_bytes(), &[b'v'; 16])));
         assert!(!short.put(b"another", b""));
-        let (mut hash, value) = (Packed::new(Kind::Hash), [b'v'; PART_BYTES_MAX]);
+        let mut hash = Packed::new(Kind::Hash);
+        let value = [b'v'; PART_BYTES_MAX];
         assert!((0..LEN_MAX).all(|field| hash.put(format!("{field:064}").as_bytes(), &value)));
         let full = hash.clone();
         assert!(!hash.put(b"another", b"") && !hash.put(format!("{:064}", 0).as_bytes(), &[0; PART_BYTES_MAX + 1]));

@@ -178,13 +178,15 @@ impl Placement {
 
     fn clip(&self, rows: &Range<Bytes>) -> impl Iterator<Item = Extent> {
         self.live.iter().filter_map(|extent| {
-            let (start, end) = ((&extent.rows.start).max(&rows.start), (&extent.rows.end).min(&rows.end));
+            let start = (&extent.rows.start).max(&rows.start);
+            let end = (&extent.rows.end).min(&rows.end);
             (start < end).then(|| Extent { rows: start.clone()..end.clone(), place: extent.place.clone() })
         })
     }
 
     fn assign(&mut self, rows: Range<Bytes>, place: Place) {
-        let (before, after) = (ALL.start..rows.start.clone(), rows.end.clone()..ALL.end);
+        let before = ALL.start..rows.start.clone();
+        let after = rows.end.clone()..ALL.end;
         let mut live = Vec::new();
         self.clip(&before)
             .chain([Extent { rows, place }])

@@ -216,7 +216,8 @@ impl Index {
     ) -> Result<(Range<Bytes>, u64)> {
         let outside =
             if reverse { rows.end.clone()..self.all.end.clone() } else { self.all.start.clone()..rows.start.clone() };
-        let (passed, len) = (self.count(db, outside)?.saturating_add(offset), self.root.count());
+        let passed = self.count(db, outside)?.saturating_add(offset);
+        let len = self.root.count();
         if passed >= len {
             return Ok((rows.start.clone()..rows.start, 0));
         }
@@ -230,7 +231,9 @@ impl Index {
 
     /// Returns the last bucket whose lower bound and first rank satisfy `is_reached`.
     fn find(&self, db: &mut Db<'_>, is_reached: impl Fn(&Bytes, u64) -> bool) -> Result<Bucket> {
-        let (mut node, mut rows, mut rank) = (&self.root, self.all.clone(), 0);
+        let mut node = &self.root;
+        let mut rows = self.all.clone();
+        let mut rank = 0;
         let mut loaded;
         loop {
             let mut at = 0;
@@ -282,7 +285,8 @@ impl Index {
 
     fn set_root(&self, db: &mut Db<'_>, mut root: Node) -> Result<()> {
         while root.is_oversized() {
-            let (height, mut children) = (root.height + 1, Vec::new());
+            let height = root.height + 1;
+            let mut children = Vec::new();
             self.store(db, root, Bytes::new(), fastrand::u64(..), &mut children)?;
             root = Node { height, children };
         }
@@ -302,7 +306,8 @@ impl Index {
     fn pruned(&self, db: &mut Db<'_>, node: &Node, rows: &Range<Bytes>, removed: &Range<Bytes>) -> Result<Node> {
         let mut children = Vec::with_capacity(node.children.len());
         for (at, child) in node.children.iter().enumerate() {
-            let (all, rows) = (rows, node.rows_of(at, rows));
+            let all = rows;
+            let rows = node.rows_of(at, rows);
             // With bounds out of order, any number of children could overlap the range's ends.
             if !(all.start <= rows.start && rows.start < rows.end && rows.end <= all.end) {
                 return Err(Failure::inconsistent());
@@ -371,8 +376,8 @@ impl Index {
     /// Divides `count` rows into buckets that are about half full, and appends them to `out`.
     fn split_bucket(&self, db: &mut Db<'_>, rows: Range<Bytes>, count: u64, out: &mut Vec<Child>) -> Result<()> {
         let size = count.div_ceil(count / (BUCKET_MAX / 2));
-        let (mut bucket, mut previous) =
-            (Child { start: rows.start.clone(), count: 0, link: Link::Bucket }, Bytes::new());
+        let mut bucket = Child { start: rows.start.clone(), count: 0, link: Link::Bucket };
+        let mut previous = Bytes::new();
         let mut scan = self.elements.scan(rows, false).expecting(usize::MAX);
         while let Some((row, _)) = scan.next(db)? {
             if bucket.count == size {
@@ -417,7 +422,8 @@ pub(crate) fn node_row(id: u64) -> Vec<u8> {
 impl Index {
     /// Checks each count against the rows, and returns the number of stored nodes.
     pub(super) fn verify(&self, db: &mut Db<'_>) -> u64 {
-        let (mut unchecked, mut nodes) = (vec![(self.root.clone(), self.all.clone())], 1);
+        let mut unchecked = vec![(self.root.clone(), self.all.clone())];
+        let mut nodes = 1;
         while let Some((node, rows)) = unchecked.pop() {
             assert!(!node.is_oversized());
             for (at, child) in node.children.iter().enumerate() {

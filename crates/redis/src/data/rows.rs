@@ -155,7 +155,8 @@ impl Rows {
             return Scan::new(self, [self.range(range)], reverse);
         };
         // The prefix may continue after the tag.
-        let (tag, rest) = (self.prefix[*tag_at], self.prefix.slice(tag_at + 1..));
+        let tag = self.prefix[*tag_at];
+        let rest = self.prefix.slice(tag_at + 1..);
         let range = if rest.is_empty() { range } else { Rows::internal(rest.clone()).range(range) };
         let stretches = placement.stretches(tag, &range).into_iter();
         let ranges = stretches.map(|stretch| (stretch.keys, stretch.prefix_len + rest.len()));
@@ -205,7 +206,9 @@ impl Scan {
 
     /// Returns a scan that yields these suffixes and values.
     pub(super) fn over(rows: Vec<(Bytes, Bytes)>) -> Scan {
-        let (page, ranges, page_len) = (rows.into_iter(), Vec::new(), PAGE_LENS.0);
+        let page = rows.into_iter();
+        let ranges = Vec::new();
+        let page_len = PAGE_LENS.0;
         Scan { proof: Proof::Head, is_new: true, ranges, reverse: false, page, prefix_len: 0, page_len }
     }
 
@@ -236,7 +239,8 @@ impl Scan {
             }
             let page = db.page(&range, self.reverse, self.page_len, self.is_new)?;
             if let Some((last, _)) = page.entries.last().filter(|_| page.more) {
-                let (mut rest, last) = (range.clone(), Bytes::copy_from_slice(last));
+                let mut rest = range.clone();
+                let last = Bytes::copy_from_slice(last);
                 *(if self.reverse { &mut rest.to } else { &mut rest.from }) = Bound::Excluded(last.clone());
                 *(if self.reverse { &mut range.from } else { &mut range.to }) = Bound::Included(last);
                 self.ranges.push((rest, prefix_len));
@@ -349,7 +353,8 @@ mod tests {
 
     #[test]
     fn c34_long_scan_that_picks_a_few_rows_keeps_few_pages_in_memory() {
-        let (source, clock) = (Numbers::default(), Clock::default());
+        let source = Numbers::default();
+        let clock = Clock::default();
         let db = &mut Db::new(Settings::new(&source, &clock, Layout::Versioned), 0);
         let mut picked = Vec::new();
         for proof in [Proof::Ranges, Proof::Head] {

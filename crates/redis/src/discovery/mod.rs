@@ -150,7 +150,8 @@ impl Discovery {
         let mut survey = Survey::default();
         if setup.topology.is_none() {
             let any = |address: SocketAddr| (Ipv4Addr::UNSPECIFIED.to_string(), address.port());
-            let (address, sentinel_address) = (Some(any(setup.address)), setup.sentinel_address.map(any));
+            let address = Some(any(setup.address));
+            let sentinel_address = setup.sentinel_address.map(any);
             let own = Member { id: 1, is_self: true, is_voter: true, address, sentinel_address, ..Member::default() };
             survey.members.push(Member { is_reachable: true, has_leader: true, ..own });
         }
@@ -191,11 +192,13 @@ impl Discovery {
     /// not as a replica. Returns the replica count.
     pub(crate) async fn wait_for_replicas(&self, wanted: usize, deadline: Instant) -> usize {
         let members = self.members().await;
-        let (certain, wanted) = (quorum(&members) - 1, wanted.min(members.len().saturating_sub(1)));
+        let certain = quorum(&members) - 1;
+        let wanted = wanted.min(members.len().saturating_sub(1));
         if wanted <= certain {
             return certain;
         }
-        let (mut target, mut pause) = (None, Duration::from_millis(2));
+        let mut target = None;
+        let mut pause = Duration::from_millis(2);
         loop {
             let members = self.members().await;
             let indexes = || members.iter().filter(|member| member.is_reachable).map(|member| member.applied_index);
@@ -215,7 +218,8 @@ impl Discovery {
         let Some(topology) = &self.topology else { return self.survey.lock().members.clone() };
         let requested = Instant::now();
         let mut surveyed = self.surveyed.lock().await;
-        let (now, leader) = (Instant::now(), topology.leader());
+        let now = Instant::now();
+        let leader = topology.leader();
         if !surveyed.is_some_and(|(begun, known)| known == leader && begun > requested) {
             let mut members = topology.members().await;
             let mut survey = self.survey.lock();
@@ -396,7 +400,8 @@ impl Discovery {
     async fn follow_master(&self) {
         // An appointment, with the time of its master's first failure and the failure count.
         let mut failing: Option<(Appointment, Instant, u32)> = None;
-        let (mut was_master, mut roster) = (false, Roster::default());
+        let mut was_master = false;
+        let mut roster = Roster::default();
         loop {
             let leader = self.leader();
             let local = self.sentinel_clients.local_address().or_else(|| self.clients.local_address());
@@ -415,8 +420,8 @@ impl Discovery {
                 self.appoint(appointment, successor).await;
             }
             // Without a leader, only an appointment names a master for certain.
-            let (known, is_certain) =
-                (self.appointment(), assessment.supports_appointments || assessment.leader.is_some());
+            let known = self.appointment();
+            let is_certain = assessment.supports_appointments || assessment.leader.is_some();
             let is_impaired = assessment.members.iter().any(|member| member.is_self && member.is_impaired);
             let view = is_certain.then(|| self.name_master(assessment, local));
             view.iter().for_each(|view| roster.announce(view, &self.master_name, &self.events));
@@ -444,7 +449,8 @@ impl Discovery {
 
     /// Keeps closing connections until dropped, unless the node is only waiting for a slow election.
     async fn close_while_isolated(&self) {
-        let (lost, mut is_first) = (Instant::now(), true);
+        let lost = Instant::now();
+        let mut is_first = true;
         sleep(ISOLATION_DELAY).await;
         loop {
             let members = self.members().await;

@@ -149,6 +149,7 @@ pub(super) fn choose(members: &[Member], leader: Option<u64>, has_leader: bool, 
     let master = candidates.min_by_key(|endpoint| (leader != Some(endpoint.id), endpoint.id)).cloned();
     let own = members.iter().find(|member| member.is_self);
     let (own_id, applied_index) = own.map_or((0, 0), |own| (own.id, own.applied_index));
-    let (is_own_master, quorum) = (master.as_ref().is_some_and(|master| master.is_self), quorum(members));
+    let is_own_master = master.as_ref().is_some_and(|master| master.is_self);
+    let quorum = quorum(members);
     View { own_id, endpoints, master, is_own_master, epoch: 0, master_age: Duration::ZERO, applied_index, quorum }
 }

@@ -46,7 +46,8 @@ impl Feed {
     }
 
     pub(crate) fn receiver(self: &Arc<Feed>, usage: Arc<Usage>) -> Receiver {
-        let (queue, mut queues) = (Arc::new(Queue { usage, lines: Mutex::default() }), self.queues.lock());
+        let queue = Arc::new(Queue { usage, lines: Mutex::default() });
+        let mut queues = self.queues.lock();
         queues.push(queue.clone());
         self.is_active.store(true, Relaxed);
         Receiver { feed: self.clone(), queue }

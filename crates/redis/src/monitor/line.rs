@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn long_command_is_cut_off() {
-        let (mut line, value) = (String::new(), vec![b'v'; 3 << 20]);
+        let mut line = String::new();
+        let value = vec![b'v'; 3 << 20];
         append([&b"MSET"[..], b"a", &value, b"b", &value].into_iter(), &mut line);
         assert!(line.starts_with(" \"MSET\" \"a\" \"vvv") && line.ends_with("v\"..."));
         assert!(line.len() < SHOWN_BYTES_MAX + 16);

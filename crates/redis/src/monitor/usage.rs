@@ -39,7 +39,9 @@ pub(crate) struct Usage {
 
 impl Usage {
     pub(crate) fn new(account: Account) -> Usage {
-        let (idle_since, bytes, ending) = (AtomicU64::new(0), AtomicUsize::new(0), AtomicU8::new(OPEN));
+        let idle_since = AtomicU64::new(0);
+        let bytes = AtomicUsize::new(0);
+        let ending = AtomicU8::new(OPEN);
         let stalled_since = AtomicU64::new(BUSY);
         Usage { opened: Instant::now(), idle_since, stalled_since, account, bytes, ending, task: AtomicWaker::new() }
     }
@@ -149,7 +151,8 @@ mod tests {
 
     #[test]
     fn stop_ends_connections_and_leaves_time_to_write_replies() {
-        let (usage, cx) = (Usage::new(Budget::default().account("Redis", None)), Context::from_waker(Waker::noop()));
+        let usage = Usage::new(Budget::default().account("Redis", None));
+        let cx = Context::from_waker(Waker::noop());
         assert!(usage.poll_end(&cx).is_pending());
         usage.drain();
         assert!(usage.poll_end(&cx).is_ready());

@@ -100,7 +100,8 @@ async fn run(
 ) -> Option<Result<Reply, Error>> {
     let group = invocation.requests.first().and_then(|request| command::consumer_group(request)).cloned();
     let is_consumer = group.is_some();
-    let (waiter, started) = (caller.procedures.waiting.join(group), Instant::now());
+    let waiter = caller.procedures.waiting.join(group);
+    let started = Instant::now();
     invocation.waiter = Some(waiter.id);
     let router = caller.procedures.router.as_deref();
     let mut departure = Departure { router, waiter: waiter.id, is_ordered: false };

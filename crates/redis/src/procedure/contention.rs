@@ -36,7 +36,8 @@ impl Contention {
 
     /// Records a conflict on one key, or on all.
     pub(super) fn add(&self, key: Option<&Bytes>) {
-        let (mut conflicts, now) = (self.conflicts.lock(), Instant::now());
+        let mut conflicts = self.conflicts.lock();
+        let now = Instant::now();
         if conflicts.by_key.len() == KEYS_MAX {
             conflicts.by_key.clear();
         }

@@ -278,7 +278,9 @@ impl Executor {
                 return self.await_predecessor(job);
             }
         }
-        let (author, began, bytes) = (job.author, Instant::now(), self.proposed_work);
+        let author = job.author;
+        let began = Instant::now();
+        let bytes = self.proposed_work;
         self.attempt(job);
         let now = Instant::now();
         self.backlog.charge(author, now - began + Duration::from_nanos((self.proposed_work - bytes) * NANOS_PER_BYTE));
@@ -387,7 +389,8 @@ impl Executor {
     }
 
     fn propose(&mut self, mut job: Job, Draft { outcome, mut changes, mut conditions }: Draft) {
-        let (number, attempt) = (self.next_number, fastrand::u64(..));
+        let number = self.next_number;
+        let attempt = fastrand::u64(..);
         self.next_number += 1;
         if probes::STAGED_ROWS_HIDDEN.is_on() {
             self.runner.outbox().stage(&mut changes, job.is_oversized).ok();
@@ -434,7 +437,8 @@ impl Executor {
 
     /// Sends a large reply ahead of its entry. Returns the bytes to embed in the entry.
     fn send_reply(&self, job: &Job, attempt: u64, outcome: &Result<Outcome>) -> Result<Bytes> {
-        let (reply, attempt_bytes) = (message::encode(outcome), attempt.to_le_bytes());
+        let reply = message::encode(outcome);
+        let attempt_bytes = attempt.to_le_bytes();
         if reply.len() <= if job.is_local() { INLINE_BYTES_MAX.0 } else { INLINE_BYTES_MAX.1 } {
             return Ok([&attempt_bytes[..], &reply].concat().into());
         }
@@ -474,7 +478,8 @@ impl Executor {
     /// Discards the speculation, and requeues or fails the rejected jobs. No entry may be in flight.
     fn start_over(&mut self) {
         (self.is_draining, self.speculation) = (false, Speculation::default());
-        let (mut again, mut keys) = (Vec::new(), HashSet::new());
+        let mut again = Vec::new();
+        let mut keys = HashSet::new();
         for (mut job, answer) in mem::take(&mut self.rejected).into_values() {
             let follows_retry = job.predecessor().is_some_and(|key| keys.contains(&key));
             match self.prepare_retry(&mut job, answer, follows_retry) {

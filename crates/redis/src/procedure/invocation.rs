@@ -135,8 +135,8 @@ impl Invocation {
         while let Err(Error::LimitExceeded { limit, max, .. }) = &outcome
             && limit == script::TRIAL
         {
-            let (started, heap) =
-                (db.scripts_started, (3 * *max as usize).min(services.scripts.limits.memory_bytes_max));
+            let started = db.scripts_started;
+            let heap = (3 * *max as usize).min(services.scripts.limits.memory_bytes_max);
             db = Db::new(settings, self.database);
             (db.scripts_started, db.script_heap) = (started, Some(heap));
             outcome = db.hold(heap).and_then(|()| self.run(&mut db, services));
@@ -146,7 +146,8 @@ impl Invocation {
         {
             outcome = Err(if let Failure::Store(error) = failure { error } else { Error::Conflict });
         }
-        let (cost, mut changes) = (db.spent(), db.finish());
+        let cost = db.spent();
+        let mut changes = db.finish();
         if let Ok(Outcome::Replies { has_messages, .. }) = &mut outcome {
             *has_messages = !changes.messages.is_empty();
         }
@@ -169,7 +170,8 @@ impl Invocation {
                 return Ok(Outcome::Aborted { is_certain: true });
             }
         }
-        let (mut replies, mut bytes) = (Vec::with_capacity(self.requests.len()), 0);
+        let mut replies = Vec::with_capacity(self.requests.len());
+        let mut bytes = 0;
         for request in &self.requests {
             db.is_nested = self.is_transaction;
             let spec = command::find_accepted(request).map_err(Failure::Command);

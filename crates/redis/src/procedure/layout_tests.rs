@@ -39,7 +39,9 @@ impl Store {
     fn new(has_third_layout: bool) -> Store {
         let db = Level::new(Arc::new(MemoryKv::new()));
         let hub = Arc::new(Hub::new(db.clone(), Arc::default()));
-        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(true));
+        let clock = Clock::default();
+        let cursors = Cursors::default();
+        let scripts = Scripts::new(true);
         let show_script_call = Box::new(|_, _: &[Bytes]| {});
         Store {
             db,
@@ -64,7 +66,8 @@ impl Store {
         let Ok(Outcome::Replies { replies, .. }) = execution.outcome else {
             panic!("{:?} has failed: {:?}", invocation.requests, execution.outcome)
         };
-        let (writes, expected) = (execution.changes.writes, execution.changes.expected);
+        let writes = execution.changes.writes;
+        let expected = execution.changes.expected;
         let effects =
             Effects { writes: writes.clone(), expected, ..Effects::put("".into(), "".into(), Default::default()) };
         let response = self.db.kv().update(WriteRequest::Effects(Box::new(effects)), None).await;
@@ -89,7 +92,8 @@ impl Store {
 
     /// Copies the collections as `coracle dump` and `coracle load` do.
     async fn copy(&self, has_third_layout: bool) -> Store {
-        let (copy, mut destination) = (Store::new(has_third_layout), Destination::probe(&self.db, b"a").await.unwrap());
+        let copy = Store::new(has_third_layout);
+        let mut destination = Destination::probe(&self.db, b"a").await.unwrap();
         assert!(destination.is_packing);
         destination.is_packing = has_third_layout;
         for (key, value) in self.db.scan("a"..="c").collect_all().await.unwrap() {
@@ -167,19 +171,24 @@ fn command(rng: &mut Rng, family: &str, id: &mut u32) -> String {
 }
 
 async fn compare(family: &str, seed: u64) {
-    let (old, new, mut rng, mut id) = (Store::new(false), Store::new(true), Rng::with_seed(seed), 0);
+    let old = Store::new(false);
+    let new = Store::new(true);
+    let mut rng = Rng::with_seed(seed);
+    let mut id = 0;
     let settled_percent = [0, 20, 70][seed as usize % 3];
     for _ in 0..quick_or_full(50, 150) {
         let len = if family == STREAMS { 8 } else { [1, 1, 4][rng.usize(..3)] };
         let commands: Vec<String> = (0..len).map(|_| command(&mut rng, family, &mut id)).collect();
-        let (found, expected) = (new.run(&commands).await, old.run(&commands).await);
+        let found = new.run(&commands).await;
+        let expected = old.run(&commands).await;
         assert!(found == expected, "seed {seed}: {:.500}", format!("{commands:?}"));
         while rng.u8(..100) < settled_percent && new.settle(&mut rng).await {}
         if rng.u8(..15) == 0 {
             new.collect().await;
             assert_eq!(check(&new.db).await.unwrap().damaged, [], "seed {seed}");
             let reads = ["a", "b", "c"].map(|key| READS.split("; ").map(move |read| read.replace('@', key)));
-            let (reads, copy) = (Vec::from_iter(reads.into_iter().flatten()), new.copy(rng.bool()).await);
+            let reads = Vec::from_iter(reads.into_iter().flatten());
+            let copy = new.copy(rng.bool()).await;
             assert!(copy.run(&reads).await == old.run(&reads).await, "seed {seed}: the copy differs");
         }
     }
@@ -209,7 +218,8 @@ async fn c34_forged_rank_index_fails_quickly() {
         let id = u64::from(height).to_be_bytes();
         store.db.put([&root[..], if height == 59 { &[][..] } else { &id }].concat(), node.encode()).await.unwrap();
     }
-    let (state, clock) = (store.db.kv().replica().unwrap().state(), Clock::default());
+    let state = store.db.kv().replica().unwrap().state();
+    let clock = Clock::default();
     let source = LocalSource { state: &*state, at: None, remote: None };
     let settings =
         Settings { has_third_layout: true, budget: 1 << 26, ..Settings::new(&source, &clock, Layout::Versioned) };
@@ -231,7 +241,9 @@ async fn c33_unsettled_and_packed_collections_give_the_same_replies_and_leave_no
 #[tokio::test(start_paused = true)]
 async fn entry_size_does_not_depend_on_the_number_of_elements() {
     let writes = async |len: usize| {
-        let (store, mut counts, half) = (Store::new(true), Vec::new(), len / 2);
+        let store = Store::new(true);
+        let mut counts = Vec::new();
+        let half = len / 2;
         let numbers = |count| Vec::from_iter((0..len).map(|it| vec![it.to_string(); count].join(" "))).join(" ");
         store.run(&[format!("RPUSH l {}", numbers(1)), format!("HSET h {}", numbers(2))]).await;
         store.run(&Vec::from_iter((1..len).map(|id| format!("XADD x {id} a b")))).await;
@@ -251,7 +263,8 @@ async fn entry_size_does_not_depend_on_the_number_of_elements() {
         counts
     };
     // The rank index has two children per node in this build, so its path grows by two nodes.
-    let (small, large) = (writes(500).await, writes(2000).await);
+    let small = writes(500).await;
+    let large = writes(2000).await;
     assert!(small.iter().zip(&large).all(|(small, large)| *large <= small + 4 && *large < 30), "{small:?} {large:?}");
 }
 

@@ -117,7 +117,8 @@ impl ExecutorHandle {
         thread: Thread,
         tickets: Arc<Tickets>,
     ) -> ExecutorHandle {
-        let (polled, executor) = (link.clone(), (events.clone(), Unpark(thread.clone())));
+        let polled = link.clone();
+        let executor = (events.clone(), Unpark(thread.clone()));
         let task = tokio::spawn(poll_fn(move |cx| {
             let (events, Unpark(thread)) = &executor;
             polled.task.register(cx.waker());

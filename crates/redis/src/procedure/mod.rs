@@ -171,7 +171,8 @@ impl Caller {
     pub(crate) fn with_context<T>(&self, database: u32, find: impl FnOnce(&Context<'_>) -> T) -> T {
         let Procedures { services, router, .. } = &*self.procedures;
         let is_contended = |key: &_| router.as_ref().is_some_and(|router| router.contention.includes(key));
-        let (has_procedures, may_use_margin) = (self.has_executor(), &|row: &[u8]| self.may_use_margin(row));
+        let has_procedures = self.has_executor();
+        let may_use_margin = &|row: &[u8]| self.may_use_margin(row);
         find(&Context { services, database, has_procedures, is_contended: &is_contended, may_use_margin })
     }
 
@@ -210,7 +211,8 @@ impl Caller {
         bytes_max: usize,
     ) -> Vec<(u64, Result<Outcome, Error>)> {
         let barrier = if self.has_executor() { Some(self.read_barrier(at).await) } else { None };
-        let (mut outcomes, mut bytes) = (Vec::with_capacity(invocations.len()), 0);
+        let mut outcomes = Vec::with_capacity(invocations.len());
+        let mut bytes = 0;
         while bytes < bytes_max
             && let Some((number, invocation)) = invocations.pop_front()
         {

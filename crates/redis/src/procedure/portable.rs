@@ -65,7 +65,8 @@ async fn probe(caller: &Caller) -> Result<()> {
 
 /// Returns the layout for new collections.
 async fn layout(caller: &Caller) -> Result<Layout> {
-    let (procedures, portable) = (&caller.procedures, &caller.procedures.portable);
+    let procedures = &caller.procedures;
+    let portable = &caller.procedures.portable;
     let is_versioned = match procedures.state() {
         Some(state) => state.is_supported(),
         None => portable.is_probed.get_or_try_init(|| probe(caller)).await.map(|()| false)?,
@@ -78,7 +79,8 @@ async fn layout(caller: &Caller) -> Result<Layout> {
 }
 
 pub(super) async fn run(caller: &Arc<Caller>, invocation: Invocation) -> Result<Outcome> {
-    let (invocation, deadline) = (Arc::new(invocation), Instant::now() + TIME_MAX);
+    let invocation = Arc::new(invocation);
+    let deadline = Instant::now() + TIME_MAX;
     let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
     loop {
         let layout = layout(caller).await;
@@ -161,7 +163,8 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
 
 /// Returns `None` if the command has failed, and must run as a procedure to find the right error.
 async fn write_blindly(caller: &Caller, invocation: &Invocation, write: Write) -> Result<Option<Outcome>> {
-    let (mut pipeline, mut answers) = (caller.writer.pipeline(), Vec::new());
+    let mut pipeline = caller.writer.pipeline();
+    let mut answers = Vec::new();
     pipeline.push(0, write.call);
     poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
     let written = match answers.pop().map(|(_, answer)| answer) {

@@ -98,9 +98,12 @@ async fn offload(
     mode: Mode,
 ) -> Result<Outcome> {
     let has_scripts = has_command(invocation, |spec| spec.has(Flags::SCRIPTING));
-    let (shared, state, invocation) = (caller.clone(), state.clone(), invocation.clone());
+    let shared = caller.clone();
+    let state = state.clone();
+    let invocation = invocation.clone();
     let run = move |at: Option<Revision>, reserve: threads::Reserve<'_>| {
-        let (kv, runtime) = (&**shared.db.kv(), &Handle::current());
+        let kv = &**shared.db.kv();
+        let runtime = &Handle::current();
         let remote = RemoteSource { kv, at: at.map_or(ReadAt::Stale, ReadAt::Revision), runtime };
         let source = LocalSource { state: &*state, at, remote: Some(remote) };
         attempt(&invocation, &shared.procedures.services, &source, mode, reserve).0

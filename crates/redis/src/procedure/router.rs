@@ -114,7 +114,8 @@ impl Router {
 
     /// Handles the log's notices, other nodes' notes, and the timeouts of forwarded procedures.
     pub(super) fn run(self: Arc<Router>) -> impl Future<Output = ()> + Send {
-        let (mut notices, mut next_check) = (self.state.subscribe(), None);
+        let mut notices = self.state.subscribe();
+        let mut next_check = None;
         async move {
             let receive = |note| match note {
                 Note::Blocked(waiter, block) => {
@@ -166,7 +167,8 @@ impl Router {
 
     /// Queues a forwarded procedure, unless too many of its user's are waiting.
     fn accept(&self, order: Order, author: UserId, term: u64) {
-        let (account, bytes) = (self.account(author), order.invocation.len());
+        let account = self.account(author);
+        let bytes = order.invocation.len();
         let memory = account.reservation(Purpose::Write);
         let mut forwarded = Box::new(Forwarded { term, timeout: forward_timeout(bytes), memory });
         match forwarded.charge(bytes) {
@@ -186,7 +188,8 @@ impl Router {
     fn answer_probe(&self, led_term: Option<u64>) {
         self.was_probed.notify_one();
         let Some(term) = led_term else { return };
-        let (kv, hub) = (self.kv.clone(), self.services.hub.clone());
+        let kv = self.kv.clone();
+        let hub = self.services.hub.clone();
         tokio::spawn(async move {
             // Procedures need the settings, which a node without a port has only now begun to load.
             hub.wait_until_loaded().await;
@@ -221,7 +224,8 @@ impl Router {
         }
         // A runtime that shuts down drops its tasks outside its context.
         if !self.replica.leadership().is_leader && self.state.is_supported() && runtime::Handle::try_current().is_ok() {
-            let (kv, signal) = (self.kv.clone(), WriteRequest::Signal(message::encode(&Message::Left(waiter))));
+            let kv = self.kv.clone();
+            let signal = WriteRequest::Signal(message::encode(&Message::Left(waiter)));
             let options = HandleOptions::default();
             tokio::spawn(async move { Sessions::retry(&options, || kv.update(signal.clone(), None)).await });
         }
@@ -233,7 +237,8 @@ impl Router {
 
     /// Fails the forwarded procedures that their leader will probably not complete. Returns whether there were any.
     fn check_forwarded(&self) -> bool {
-        let (forwarded, term) = (self.tickets.forwarded(), self.replica.leadership().term);
+        let forwarded = self.tickets.forwarded();
+        let term = self.replica.leadership().term;
         for (key, (sent_term, deadline)) in &forwarded {
             if *sent_term == term {
                 if Instant::now() < *deadline {
@@ -249,7 +254,8 @@ impl Router {
 
     /// Sends a best-effort message.
     fn send(&self, message: &Message) {
-        let (kv, signal) = (self.kv.clone(), WriteRequest::Signal(message::encode(message)));
+        let kv = self.kv.clone();
+        let signal = WriteRequest::Signal(message::encode(message));
         tokio::spawn(async move { kv.update(signal, None).await });
     }
 
@@ -335,7 +341,8 @@ struct RoutedPipeline {
 
 impl RoutedPipeline {
     fn invoke(&mut self, number: u64, once: IdempotencyKey, previous: Option<u64>, invocation: Bytes) {
-        let (key, router) = (ticket_key(once), &self.router);
+        let key = ticket_key(once);
+        let router = &self.router;
         // The writer has given up on these.
         while let Some((_, stale)) = self.open.front().filter(|(_, it)| it.0 != key.0 || it.1 <= once.floor) {
             router.tickets.close(*stale);

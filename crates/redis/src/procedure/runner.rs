@@ -54,7 +54,8 @@ impl Runner {
         services: Arc<Services>,
         serving: Arc<AtomicU64>,
     ) -> Runner {
-        let (state, runtime) = (replica.state(), runtime::Handle::current());
+        let state = replica.state();
+        let runtime = runtime::Handle::current();
         Runner { db: Level::new(kv), replica, state, services, serving, runtime, reading: Cell::new(None) }
     }
 
@@ -109,7 +110,8 @@ impl Runner {
     /// Runs a procedure on the newest state, with the executor's uncommitted writes. It cannot scan keys.
     pub(super) fn run(&self, job: &Job, speculation: &Speculation, turns: &Turns) -> Result<Execution> {
         self.on_one_replica(|| {
-            let (pending, below) = (speculation.over(self.applied()).ok_or(Error::Conflict)?, self.source(None));
+            let pending = speculation.over(self.applied()).ok_or(Error::Conflict)?;
+            let below = self.source(None);
             let source = Layered { pending, below: &below };
             let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
             Ok(self.execute(job, turns, Settings { may_scan: probes::SCAN_UNCHECKED.is_on(), ..settings }))
@@ -148,7 +150,8 @@ impl Runner {
         let reserve = |total| memory.borrow_mut().try_cover(total);
         let room = &|margin| self.state.room(margin);
         let has_same_roles = &|one: &[u8], other: &[u8]| self.state.has_same_roles(one, other);
-        let (has_third_layout, value_bytes_max) = (self.state.has_third_layout(), self.replica.value_bytes_max());
+        let has_third_layout = self.state.has_third_layout();
+        let value_bytes_max = self.replica.value_bytes_max();
         let settings = Settings {
             has_third_layout,
             value_bytes_max,

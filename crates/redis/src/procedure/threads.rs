@@ -38,16 +38,19 @@ pub(super) async fn run<T: Send + 'static>(
     is_pinned: bool,
     work: impl Fn(Option<Revision>, Reserve<'_>) -> T + Send + Sync + 'static,
 ) -> Result<(T, Reservation)> {
-    let (threads, work) = (&caller.procedures.threads, Arc::new(work));
+    let threads = &caller.procedures.threads;
+    let work = Arc::new(work);
     let mut memory = caller.account.reservation(Purpose::Read);
     loop {
         let own = caller.account.thread().await;
         let script = if has_scripts { threads.scripts.clone().acquire_owned().await.ok() } else { None };
         let permits = (own, script, threads.all.clone().acquire_owned().await.ok());
         let snapshot = if is_pinned { Some(caller.db.snapshot().await?) } else { None };
-        let (at, work) = (snapshot.as_ref().map(|snapshot| snapshot.revision()), work.clone());
+        let at = snapshot.as_ref().map(|snapshot| snapshot.revision());
+        let work = work.clone();
         let running = spawn_blocking(move || {
-            let (_permits, memory) = (permits, RefCell::new(memory));
+            let _permits = permits;
+            let memory = RefCell::new(memory);
             (work(at, &|total| memory.borrow_mut().try_cover(total)), memory.into_inner())
         });
         let (result, used) = running.await.map_err(|_| Error::Closed)?;

@@ -40,7 +40,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn c34_job_cannot_overtake_its_throttled_predecessor() {
-        let (budget, mut throttled) = (Budget::default(), Throttled::default());
+        let budget = Budget::default();
+        let mut throttled = Throttled::default();
         let [greedy, modest] = [(); 2].map(|()| budget.account("test", None));
         greedy.charge_write(256 << 10);
         budget.throttle();

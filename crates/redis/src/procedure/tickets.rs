@@ -152,7 +152,9 @@ mod tests {
         let account = &node.caller.account;
         let outcome = Outcome::Replies { replies: vec![vec![0; 1 << 20].into()], database: 0, has_messages: false };
         let encoded = message::encode(&Ok::<_, Error>(outcome));
-        let (tickets, inbox, key) = (Tickets::default(), Arc::new(Inbox::default()), TicketKey::default());
+        let tickets = Tickets::default();
+        let inbox = Arc::new(Inbox::default());
+        let key = TicketKey::default();
         tickets.open(key, Receiver { inbox: inbox.clone(), number: 0, forwarded: None }, account);
         tickets.hold(key, 7, encoded.clone());
         tickets.complete(key, Revision(1), &Bytes::copy_from_slice(&7_u64.to_le_bytes()));

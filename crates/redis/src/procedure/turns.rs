@@ -57,7 +57,8 @@ impl Turns {
     /// Returns how many elements under a key are promised to the clients ahead of `client`.
     pub(super) fn promised(&self, key: &[u8], client: Option<u64>) -> u64 {
         let Some(queue) = self.queues.get(key) else { return 0 };
-        let (now, ahead) = (Instant::now(), queue.iter().take_while(|place| Some(place.client) != client));
+        let now = Instant::now();
+        let ahead = queue.iter().take_while(|place| Some(place.client) != client);
         ahead.filter(|place| place.promised_until.is_some_and(|until| now < until)).count() as u64
     }
 
@@ -110,7 +111,8 @@ impl Turns {
 
     /// Promises the written keys' elements to waiting clients. Returns the local clients that will retry immediately.
     pub(super) fn promise(&mut self, writes: &[(Bytes, Effect)], waiting: &Waiting) -> Vec<u64> {
-        let (mut woken, mut gone) = (Vec::new(), Vec::new());
+        let mut woken = Vec::new();
+        let mut gone = Vec::new();
         for (key, effect) in if self.queues.is_empty() { &[] } else { writes } {
             let (Effect::Put(value, _), Some(queue)) = (effect, self.queues.get_mut(key)) else { continue };
             let Some(Head { kind, len: mut supply, .. }) = Head::decode(value) else { continue };

@@ -90,7 +90,8 @@ impl Waiting {
 
     /// Registers a client before its first attempt.
     pub(super) fn join(self: &Arc<Waiting>, group: Option<Bytes>) -> Waiter {
-        let (id, notify) = (fastrand::u64(..), Arc::new(Notify::new()));
+        let id = fastrand::u64(..);
+        let notify = Arc::new(Notify::new());
         self.state.lock().clients.insert(id, Client { notify: notify.clone(), group, block: None, asleep_since: None });
         Waiter { waiting: self.clone(), id, notify }
     }
@@ -104,9 +105,11 @@ impl Waiting {
 
     /// Wakes the clients that a key's value can serve. Returns whether some of them must pause first.
     fn offer(&self, key: &Bytes, value: Option<&Bytes>) -> bool {
-        let (signature, mut state) = (Head::signature(value), self.state.lock());
+        let signature = Head::signature(value);
+        let mut state = self.state.lock();
         let State { clients, queues } = &mut *state;
-        let (mut served, mut must_pause) = (0, false);
+        let mut served = 0;
+        let mut must_pause = false;
         let ids = queues.get(key).into_iter().flat_map(|queue| &queue.clients);
         let consumers = ids.clone().filter_map(|id| clients.get(id)).filter(|client| client.group.is_some());
         // Groups that have no new entries, or in which a consumer has just been woken.
@@ -180,7 +183,8 @@ impl Waiter {
             let Some(client) = clients.get_mut(&self.id) else { return };
             for (key, _) in &block.keys {
                 let queue = queues.entry(key.clone()).or_insert_with(|| {
-                    let (check, waiting) = (Arc::new(Notify::new()), Arc::downgrade(&self.waiting));
+                    let check = Arc::new(Notify::new());
+                    let waiting = Arc::downgrade(&self.waiting);
                     let task = tokio::spawn(watch(waiting, self.waiting.db.clone(), key.clone(), check.clone()));
                     Queue { clients: VecDeque::new(), check, watch: task.abort_handle() }
                 });

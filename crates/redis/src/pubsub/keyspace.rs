@@ -20,7 +20,8 @@ use crate::data::{
 
 /// Returns the events of all classes for the changes in one log entry.
 pub(super) fn events(changes: &[Change]) -> Vec<Notification> {
-    let (mut events, mut recorded) = (Vec::new(), None::<Vec<Notification>>);
+    let mut events = Vec::new();
+    let mut recorded = None::<Vec<Notification>>;
     for change in changes {
         match change {
             Change::Put { key, value } if key.starts_with(rows::EVENTS) && !key.starts_with(rows::HINTS) => {
@@ -62,7 +63,8 @@ fn changed_collections(changes: &[Change]) -> BTreeMap<(Kind, Bytes), bool> {
     if changes.iter().all(|change| is_client_key(change.key())) {
         return collections;
     }
-    let (mut heads, mut deleted) = (HashMap::new(), HashSet::new());
+    let mut heads = HashMap::new();
+    let mut deleted = HashSet::new();
     for change in changes.iter().filter(|change| is_client_key(change.key())) {
         match change {
             Change::Put { key, value } => heads.extend(Head::decode(&value.value).map(|head| (key, head))),
@@ -79,7 +81,8 @@ fn changed_collections(changes: &[Change]) -> BTreeMap<(Kind, Bytes), bool> {
                 *collections.entry((kind, key)).or_insert(false) |= name == kind.change_event(true);
             }
         }
-        let (row, is_written) = (change.key(), matches!(change, Change::Put { .. }));
+        let row = change.key();
+        let is_written = matches!(change, Change::Put { .. });
         let found = if let Some((key, version)) = versioned_owner(row) {
             // Every command changes the head along with the elements. Garbage collection does not.
             match heads.get(&key) {
@@ -157,7 +160,8 @@ mod tests {
         let field = |name| first_layout_row(Kind::Hash, name);
         assert_eq!(names(&[put("c", Kind::Hash.marker()), deleted(field("old")), put(field("a"), "1")]), "hset c");
         assert_eq!(names(&[deleted(field("a")), deleted("c")]), "hdel c, del c");
-        let (positions, element) = (first_layout_row(Kind::List, ""), first_layout_row(Kind::List, "position"));
+        let positions = first_layout_row(Kind::List, "");
+        let element = first_layout_row(Kind::List, "position");
         assert_eq!(names(&[put(element.clone(), "x"), put(positions.clone(), "")]), "lpush c");
         assert_eq!(names(&[deleted(element), put(positions, "")]), "lpop c");
     }

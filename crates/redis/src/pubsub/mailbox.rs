@@ -112,7 +112,8 @@ impl Mailbox {
     pub(crate) fn new(hub: Arc<Hub>, connection: u64) -> Mailbox {
         let (sender, messages) = mpsc::unbounded_channel();
         let queue = Queue { messages: sender, bytes: 0.into(), is_closed: false.into(), closed: AtomicWaker::new() };
-        let (sender, range) = (Sender(Arc::new(queue)), Source::Messages.range());
+        let sender = Sender(Arc::new(queue));
+        let range = Source::Messages.range();
         Mailbox {
             connection,
             hub,
@@ -270,10 +271,13 @@ impl Mailbox {
 
 impl Drop for Mailbox {
     fn drop(&mut self) {
-        let (hub, connection, topics) = (self.hub.clone(), self.connection, mem::take(&mut self.topics));
+        let hub = self.hub.clone();
+        let connection = self.connection;
+        let topics = mem::take(&mut self.topics);
         (self.event_topics, self.catch_alls) = (0, 0);
         self.leave_unused_feeds();
-        let (cost, sender) = (TOPIC_COST * topics.len(), self.sender.clone());
+        let cost = TOPIC_COST * topics.len();
+        let sender = self.sender.clone();
         let remove = move |topic| drop(hub.set_subscriber(&topic, connection, &sender, false));
         match Handle::try_current() {
             // Removing this many subscriptions at once would delay the runtime's other tasks.

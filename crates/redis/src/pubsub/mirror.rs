@@ -119,7 +119,8 @@ impl Mirror {
             return;
         }
         let mut rows = self.rows.lock();
-        let (wakeups, waker) = (wakeups(), Waker::from(self.wakeups.clone()));
+        let wakeups = wakeups();
+        let waker = Waker::from(self.wakeups.clone());
         while let Some(watch) = &mut rows.watch
             && let Poll::Ready(next) = Pin::new(watch).poll_next(&mut Context::from_waker(&waker))
         {
@@ -170,7 +171,8 @@ impl Hub {
     /// is harmless.
     async fn load_mirror(&self) -> Result<(), Error> {
         let KeyRange { mut from, to } = KeyRange::prefix(rows::MIRRORED);
-        let (mut loaded, mut first) = (HashMap::new(), None);
+        let mut loaded = HashMap::new();
+        let mut first = None;
         let revision = loop {
             let scan = ScanSpec { from, to: to.clone(), reverse: false, limit: 1000, values: true };
             let page = self.db.kv().page(ReadAt::Stale, scan).await?;

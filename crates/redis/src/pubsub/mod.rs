@@ -205,7 +205,8 @@ impl Hub {
         if !self.state.lock().messages.is_running() {
             return;
         }
-        let (published, mut delivered) = (self.published.load(Ordering::Relaxed), self.delivered.subscribe());
+        let published = self.published.load(Ordering::Relaxed);
+        let mut delivered = self.delivered.subscribe();
         // The watch may have to wait for a node.
         let _ = timeout(DELIVERY_TIMEOUT, delivered.wait_for(|revision| *revision >= published)).await;
     }
@@ -227,8 +228,8 @@ impl Hub {
 
     /// Sends a Sentinel event to this node's subscribers only. Must be called within a tokio runtime.
     pub(crate) fn announce(self: &Arc<Hub>, channel: impl Into<Bytes>, payload: impl Into<Bytes>) {
-        let (hub, message) =
-            (self.clone(), Message { channel: channel.into(), payload: payload.into(), is_sharded: false });
+        let hub = self.clone();
+        let message = Message { channel: channel.into(), payload: payload.into(), is_sharded: false };
         self.send_to(&Topic::Channel(message.channel.clone()), &message, &Origin::Sentinel);
         let to_patterns = async move { hub.send_to_patterns(&message, &Origin::Sentinel).await };
         tokio::spawn(self.scheduler.clone().run(Box::pin(to_patterns)));
@@ -270,7 +271,8 @@ impl Hub {
                 return topics.matching(channel).map(|(name, _)| name.clone()).collect();
             }
         }
-        let (mut matching, mut last) = (Vec::new(), None);
+        let mut matching = Vec::new();
+        let mut last = None;
         loop {
             let page = self.state.lock().topics.patterns_after(last.as_ref());
             let Some((name, ..)) = page.last() else { return matching };
@@ -325,7 +327,8 @@ impl Hub {
     /// Returns how many subscriptions in the cluster would receive a message, for a procedure.
     pub(crate) fn receivers(&self, db: &mut Db<'_>, channel: &Topic) -> data::Result<usize> {
         self.refresh(db)?;
-        let (mut count, mut last) = (self.subscribers(channel), None);
+        let mut count = self.subscribers(channel);
+        let mut last = None;
         let Topic::Channel(channel) = channel else { return Ok(count) };
         loop {
             let page = self.state.lock().topics.patterns_after(last.as_ref());

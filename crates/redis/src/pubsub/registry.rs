@@ -190,7 +190,8 @@ mod tests {
 
     #[test]
     fn pages_are_filled_and_reused() {
-        let (mut registry, topic) = (Registry::default(), |number: u32| Topic::Channel(format!("{number:032}").into()));
+        let mut registry = Registry::default();
+        let topic = |number: u32| Topic::Channel(format!("{number:032}").into());
         for number in 0..3200 {
             registry.set(&topic(number), 1);
         }

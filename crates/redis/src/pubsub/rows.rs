@@ -62,7 +62,8 @@ pub(super) fn message_row(message: &Message, first: u64, index: u64) -> (Bytes, 
 pub(super) fn decode_message(value: &Bytes) -> Option<Message> {
     let sharded = value.strip_prefix(b"s");
     let (channel, payload) = keys::split_len(sharded.unwrap_or(value))?;
-    let (channel, payload) = (value.slice_ref(channel), value.slice_ref(payload));
+    let channel = value.slice_ref(channel);
+    let payload = value.slice_ref(payload);
     Some(Message { channel, payload, is_sharded: sharded.is_some() })
 }
 
@@ -72,7 +73,8 @@ pub(super) fn event_rows(
     prefix: &'static [u8],
     events: impl Iterator<Item = Notification>,
 ) -> impl Iterator<Item = (Bytes, Effect)> {
-    let (mut values, mut value) = (Vec::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut value = Vec::new();
     for Notification { class, name, key } in events {
         if value.len() >= EVENT_ROW_BYTES {
             values.push(std::mem::take(&mut value));

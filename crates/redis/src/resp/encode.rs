@@ -96,7 +96,8 @@ fn put_len(kind: u8, len: usize, out: &mut Vec<u8>) {
 /// Appends a line with a number. Most replies contain one, and `std::fmt` is several times slower.
 fn put_number(kind: u8, number: i64, out: &mut Vec<u8>) {
     let mut digits = [0; 20];
-    let (mut first, mut rest) = (digits.len(), number.unsigned_abs());
+    let mut first = digits.len();
+    let mut rest = number.unsigned_abs();
     loop {
         first -= 1;
         digits[first] = b'0' + (rest % 10) as u8;

@@ -7,7 +7,9 @@ const LIMITS: RequestLimits = RequestLimits { words_max: 8, bytes_max: 200 };
 
 /// Decodes bytes that arrive in pieces.
 fn decode(pieces: &[&[u8]]) -> Result<Vec<Vec<Vec<u8>>>, String> {
-    let (mut decoder, mut input, mut requests) = (Decoder::new(LIMITS), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::new(LIMITS);
+    let mut input = BytesMut::new();
+    let mut requests = Vec::new();
     for piece in pieces {
         input.extend_from_slice(piece);
         while let Some(request) = decoder.decode(&mut input).map_err(|error| error.to_string())? {

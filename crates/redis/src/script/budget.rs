@@ -70,7 +70,8 @@ impl Budget {
     pub(super) fn out_of_memory(&self) -> Error {
         let Limits { memory_bytes_max: max, is_trial, .. } = self.limits.get();
         if is_trial {
-            let (limit, max) = (TRIAL.to_owned(), max as u64);
+            let limit = TRIAL.to_owned();
+            let max = max as u64;
             return self.abort(coracle_kv::Error::LimitExceeded { limit, max, got: max + 1 }.into());
         }
         self.refuse(format!("script uses too much memory: maximum {max} bytes"))

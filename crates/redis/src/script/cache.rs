@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn many_scripts_evict_only_their_owners_scripts() {
-        let (cache, digest) = (LocalCache::default(), |number: usize| Digest::of(&number.to_le_bytes()));
+        let cache = LocalCache::default();
+        let digest = |number: usize| Digest::of(&number.to_le_bytes());
         for number in 0..2 * CAPACITY.0 {
             cache.add(digest(number), b"return", Owner::Roles(number.min(1) as u64), 0);
         }

@@ -125,7 +125,8 @@ impl Sandbox {
             PRELUDE.map(|source| lua.load(source).set_name(format!("={}", library::PRELUDE)).into_function());
         let (compile, load, run_script, run_function) =
             main?.call((standard?, redis?, library::open(&lua, &state)?))?;
-        let (programs, started) = (HashMap::new(), Instant::now());
+        let programs = HashMap::new();
+        let started = Instant::now();
         Ok(Sandbox { programs, compile, load, run_script, run_function, state, started, has_aborted: false, lua })
     }
 
@@ -176,7 +177,8 @@ impl Sandbox {
             if !is_loaded {
                 return Ok(Err(values::line(&sandbox.lua.unpack(result)?)));
             }
-            let (mut functions, mut bytes) = (Vec::new(), 0);
+            let mut functions = Vec::new();
+            let mut bytes = 0;
             for fields in sandbox.lua.unpack::<Table>(result)?.sequence_values() {
                 let Some(function) = function_info(&fields?, &sandbox.state)? else {
                     return Ok(Err("ERR unknown flag given".to_owned()));
@@ -208,7 +210,8 @@ impl Sandbox {
     ) -> Result<Reply> {
         self.within(limits, |sandbox| {
             let Sandbox { lua, state, .. } = sandbox;
-            let (keys, arguments) = (values::list(lua, state, call.keys)?, values::list(lua, state, call.arguments)?);
+            let keys = values::list(lua, state, call.keys)?;
+            let arguments = values::list(lua, state, call.arguments)?;
             // Lua wrappers pack any number of words, but lose the line of an error in `return redis.call()`. The
             // first trial does without them, and a command with too many words ends it.
             let is_packed = !limits.is_trial || limits.memory_bytes_max > TRIAL_BYTES;
@@ -243,7 +246,8 @@ impl Sandbox {
     /// Runs `work` with a new budget.
     fn within<T>(&mut self, limits: Limits, work: impl FnOnce(&Sandbox) -> mlua::Result<T>) -> Result<T> {
         self.state.start(limits, self.started);
-        let (state, interval) = (self.state.clone(), (WORK_PER_CHECK / limits.memory_bytes_max).clamp(4, 64));
+        let state = self.state.clone();
+        let interval = (WORK_PER_CHECK / limits.memory_bytes_max).clamp(4, 64);
         let triggers = HookTriggers::new().every_nth_instruction(interval as u32);
         let hook = move |_: &Lua, _: &mlua::debug::Debug<'_>| state.budget.check().map(|()| VmState::Continue);
         self.lua.set_global_hook(triggers, hook).map_err(internal)?;

@@ -55,7 +55,8 @@ fn assert_aborted(code: &str, limits: Limits, is_expected: impl Fn(&Failure) -> 
         "xpcall(error, f)",
         "coroutine.resume(coroutine.create(f))",
     ] {
-        let (source, mut host) = (format!("local function f() {code} end {catch} redis.call('after')"), Counter(0));
+        let source = format!("local function f() {code} end {catch} redis.call('after')");
+        let mut host = Counter(0);
         let failure = run_on(&mut host, &source, limits).expect_err(code);
         assert!(is_expected(&failure), "{code:.200} in {catch}: {failure:?}");
         assert_eq!(host.0, i64::from(code.contains("conflict")), "{code:.200} in {catch}");

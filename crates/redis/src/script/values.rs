@@ -78,7 +78,8 @@ pub(super) fn call(
 
 /// Returns `None` if a word is neither a string nor a number.
 fn request(state: &State, words: impl Iterator<Item = Result<Value>>) -> Result<Option<Vec<Bytes>>> {
-    let (mut request, mut bytes) = (Vec::with_capacity(words.size_hint().0), 0);
+    let mut request = Vec::with_capacity(words.size_hint().0);
+    let mut bytes = 0;
     for word in words {
         let word = word?;
         let word = match (&word, as_number(&word)) {

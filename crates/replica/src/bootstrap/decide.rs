@@ -45,9 +45,11 @@ impl Founding {
 
     /// Returns the decision if one answer is sufficient for it.
     fn check_answer(&self, address: &str, answer: &Answer) -> Option<Step> {
-        let (own, address) = (&self.own, address.to_owned());
+        let own = &self.own;
+        let address = address.to_owned();
         if answer.cluster_name != own.cluster_name {
-            let (theirs, ours) = (answer.cluster_name.clone(), own.cluster_name.clone());
+            let theirs = answer.cluster_name.clone();
+            let ours = own.cluster_name.clone();
             return Some(Step::Refuse(FoundingRefusal::ClusterName { address, theirs, ours }));
         }
         if answer.id == own.id && answer.boot_nonce != own.boot_nonce {

@@ -74,7 +74,8 @@ fn proposed_role(verdict: &Verdict) -> Option<MemberRole> {
 
 #[test]
 fn c02_invitation_is_accepted_by_free_nodes_and_members_only() {
-    let (members, own) = (voters(&[1, 2]), founder(3));
+    let members = voters(&[1, 2]);
+    let own = founder(3);
     assert_eq!(invite(&members).consider(&own, Bond::Free), Ok(members.clone()));
     assert_eq!(invite(&members).consider(&own, Bond::Cluster(CLUSTER)), Ok(members.clone()));
     assert_eq!(invite(&members).consider(&own, Bond::Founding), Err(JoinRefusal::Founding));

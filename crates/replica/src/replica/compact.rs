@@ -411,7 +411,8 @@ impl Replica {
     fn end_transfers_over_budget(&mut self) {
         let state = self.compaction.newest.as_ref().filter(|_| !self.compaction.is_durable).map_or(0, |meta| meta.size);
         let limit = self.options.log_bytes_max.max(state).saturating_mul(TRANSFER_FACTOR);
-        let (bytes, is_disk_low) = (self.compaction.log.bytes(), self.is_log_near_reserve());
+        let bytes = self.compaction.log.bytes();
+        let is_disk_low = self.is_log_near_reserve();
         // Less than its own size is written while a snapshot crosses a link that is faster than the writes. As much
         // again may follow while it is installed.
         let is_over = |size: u64| is_disk_low || bytes > limit.saturating_add(size.saturating_mul(2));
@@ -440,7 +441,8 @@ impl Replica {
     fn compact_log(&mut self) {
         self.follow_catching_up();
         self.end_transfers_over_budget();
-        let (flushed, mut wanted) = (self.flushed_index(), self.index_to_compact());
+        let flushed = self.flushed_index();
+        let mut wanted = self.index_to_compact();
         if std::mem::take(&mut self.compaction.is_shrinking) {
             wanted = wanted.max(self.shrunk_base(flushed));
         }

@@ -60,7 +60,8 @@ struct Blocked {
 
 impl Forwarding {
     pub(super) fn new(nonce: u64) -> Forwarding {
-        let (sent, latency) = (NumberedQueue::new(1), LatencyEstimate::default());
+        let sent = NumberedQueue::new(1);
+        let latency = LatencyEstimate::default();
         Forwarding { nonce, sent, sent_bytes: 0, target: None, blocked: None, latency, backed_off_at: Time::ZERO }
     }
 
@@ -123,7 +124,8 @@ impl Replica {
 
     /// Takes as many waiting commands as fit into one message.
     fn take_message(&mut self) -> Vec<Bytes> {
-        let (mut commands, mut bytes) = (Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut bytes = 0;
         let bytes_max = self.options.forward_bytes_max;
         while let Some(next) = pop_front_if(&mut self.proposals.waiting, |next| {
             // The extra 16 bytes bound the number of empty commands.
@@ -213,7 +215,8 @@ impl Replica {
 
     /// Returns the time at which the oldest forwarded command gets an unknown outcome.
     pub(super) fn forward_deadline(&self) -> Option<Time> {
-        let (oldest, min) = (self.forwarding.sent.front()?, self.options.forward_timeout);
+        let oldest = self.forwarding.sent.front()?;
+        let min = self.options.forward_timeout;
         let mut latency = self.forwarding.latency;
         // The leader's disk is probably as slow as this one.
         latency.record(self.raft.write_time());

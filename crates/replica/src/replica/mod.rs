@@ -150,7 +150,8 @@ impl Replica {
         raft.set_format_max(options.format_max);
         SIMULATED_BUGS.into_iter().filter(|(switch, _)| switch.is_on()).for_each(|(_, bug)| raft.inject(bug));
         let times = LogTimes::new(raft.term_at(start.applied.applied).unwrap_or(term));
-        let (format, supported) = (raft.format_at(Index::MAX), options.format_max);
+        let format = raft.format_at(Index::MAX);
+        let supported = options.format_max;
         if format > supported {
             return Err(ConfigError::Format { format, supported });
         }

@@ -90,7 +90,8 @@ impl Proposals {
 
 impl Replica {
     pub(super) fn on_propose(&mut self, request: RequestId, command: Bytes) {
-        let (max, got) = (self.options.command_bytes_max, command.len());
+        let max = self.options.command_bytes_max;
+        let got = command.len();
         if got > max && !self.requests.is_live(request) {
             let result = Err(RequestError::TooLarge { max, got });
             return self.effects.late.push_back(Effect::Reply { request, result });

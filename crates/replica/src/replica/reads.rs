@@ -115,7 +115,8 @@ impl Replica {
             return;
         }
         let mut first = ReadId(self.reads.in_core.next());
-        let (mut count, mut is_lease) = (0, false);
+        let mut count = 0;
+        let mut is_lease = false;
         while let Some(query) = self.reads.waiting.pop_front() {
             if !self.requests.is_live(query.request) {
                 self.requests.release(query.query.len());

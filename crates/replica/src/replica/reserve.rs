@@ -115,7 +115,8 @@ impl Replica {
         {
             return None;
         }
-        let (membership, own) = (self.raft.membership_at(Index::MAX).1, self.options.raft.id);
+        let membership = self.raft.membership_at(Index::MAX).1;
+        let own = self.options.raft.id;
         let may_give_up = membership.has_majority_without(own) && membership.format() >= ClusterFormat::V0_1_3.number();
         let entries = write.entries.iter().flat_map(EntryBatch::entries);
         let growing = entries.filter(|entry| may_give_up && entry.kind == EntryKind::Command && may_grow(&entry.data));
@@ -184,7 +185,8 @@ impl Replica {
 
     /// Forgets the reports of the last term when the term or the leader changes.
     pub(super) fn reset_rooms(&mut self) {
-        let (reserve, own) = (&mut self.reserve, self.options.raft.id);
+        let reserve = &mut self.reserve;
+        let own = self.options.raft.id;
         reserve.rooms.retain(|node, _| *node == own);
         (reserve.reported, reserve.quorum, reserve.position) = (None, None, 0);
         reserve.awaited_until = self.now.plus(self.options.raft.election_timeout_max);
@@ -204,7 +206,8 @@ impl Replica {
     }
 
     fn report_room(&mut self) {
-        let (own, term) = (self.options.raft.id, self.raft.term());
+        let own = self.options.raft.id;
+        let term = self.raft.term();
         let Some((bytes, applied)) = self.reserve.own.filter(|_| !self.raft.is_hibernating()) else { return };
         // A message may leave only after its term is durable (C5).
         let leader = self.raft.leader().filter(|leader| *leader != own && self.durable_term.term == term);
@@ -242,7 +245,8 @@ impl Replica {
     /// Checks that a majority has room for a command that this leader is about to append, and charges the command.
     pub(super) fn admit_to_disk(&mut self, command: &[u8]) -> Result<(), RequestError> {
         let Some(may_grow) = self.reserve.may_grow.filter(|_| !self.reserve.rooms.is_empty()) else { return Ok(()) };
-        let (room, bytes) = (self.quorum_room(), command.len() as u64);
+        let room = self.quorum_room();
+        let bytes = command.len() as u64;
         let position = self.reserve.position.max(self.compaction.log.appended());
         for (needs_it, Allowance { bytes: left, limit }) in
             [(Some(may_grow), room.growth), (self.reserve.uses_margin, room.margin)]
@@ -261,7 +265,9 @@ impl Replica {
         if let Some((room, _)) = self.reserve.quorum.filter(|(_, at)| self.now.since(*at) < QUORUM_AGE_MAX) {
             return room;
         }
-        let (now, status, reserve) = (self.now, self.raft.status(), &mut self.reserve);
+        let now = self.now;
+        let status = self.raft.status();
+        let reserve = &mut self.reserve;
         reserve.rooms.retain(|_, (_, at)| now.since(*at) < REPORT_AGE_MAX);
         // Disks tend to fill up together, so a new leader does not outrun its own room before it has the reports.
         let own = reserve.rooms.get(&status.id).filter(|_| now < reserve.awaited_until);

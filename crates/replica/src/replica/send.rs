@@ -80,7 +80,9 @@ impl Sending {
     /// Keeps the log after the snapshot that is being sent to a peer until the given time.
     fn keep_log(&mut self, peer: NodeId, until: Time) {
         if let Some(Transfer::Active(Active { meta, is_received, .. })) = self.transfers.get(&peer) {
-            let (index, snapshot_bytes, is_received) = (meta.last_included_index, meta.size, *is_received);
+            let index = meta.last_included_index;
+            let snapshot_bytes = meta.size;
+            let is_received = *is_received;
             self.kept_log.insert(peer, KeptLog { index, until, snapshot_bytes, is_received });
         }
     }
@@ -213,7 +215,8 @@ impl Replica {
     pub(super) fn follow_catching_up(&mut self) {
         if !self.sending.kept_log.is_empty() {
             // Any compaction keeps the log after this index.
-            let (caught_up, until) = (self.index_to_compact(), self.now.plus(self.options.snapshot_timeout));
+            let caught_up = self.index_to_compact();
+            let until = self.now.plus(self.options.snapshot_timeout);
             self.sending.follow_peers(&self.raft.status().peers, caught_up, self.now, until);
         }
     }
@@ -297,7 +300,8 @@ impl Replica {
         if term != self.raft.term() || !self.raft.is_leader() {
             return;
         }
-        let (now, options) = (self.now, &self.options);
+        let now = self.now;
+        let options = &self.options;
         let Some(active) = self.sending.active_mut(peer, content) else { return };
         if active.is_received {
             return;
@@ -409,7 +413,8 @@ impl Replica {
         }
         active.is_probing = true;
         active.retry_at = self.now.plus(retry_interval(active.latency, &self.options));
-        let (meta, offset) = (active.meta.clone(), active.acknowledged);
+        let meta = active.meta.clone();
+        let offset = active.acknowledged;
         self.send_chunk(peer, meta, offset, Bytes::new());
     }
 }

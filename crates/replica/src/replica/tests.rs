@@ -102,7 +102,8 @@ fn every_node_accepts_commands_and_linearizable_queries() {
 fn cancelled_request_gets_no_reply() {
     let mut cluster = Cluster::new(1, false, 10, defaults);
     let id = cluster.elect();
-    let (cancelled, kept) = (cluster.propose(id), cluster.propose(id));
+    let cancelled = cluster.propose(id);
+    let kept = cluster.propose(id);
     let read = cluster.query(id, Consistency::Linearizable);
     for request in [cancelled, read, RequestId(999)] {
         cluster.input(id, Input::Cancel { request });

@@ -17,7 +17,8 @@ const REST: &str = "Tools";
 
 /// Replaces the command list in the help of a command that has been built.
 pub(super) fn group_commands(command: Command) -> Command {
-    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let visible = || command.get_subcommands().filter(|it| !it.is_hide_set());
     let width = visible().map(|it| it.get_name().len()).max().unwrap_or_default();
     let named =
@@ -28,7 +29,8 @@ pub(super) fn group_commands(command: Command) -> Command {
     {
         template += &format!("{header}{heading}:{header:#}\n");
         for command in commands {
-            let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().cloned().unwrap_or_default();
             template += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
         }
         template.push('\n');

@@ -222,7 +222,8 @@ fn put(args: &[&str]) -> Result<(String, String, Duration), clap::Error> {
 
 #[test]
 fn argument_after_the_key_is_the_value_even_if_it_looks_like_an_option() {
-    let (default, three) = (Duration::from_secs(10), Duration::from_secs(3));
+    let default = Duration::from_secs(10);
+    let three = Duration::from_secs(3);
     for value in
         ["--help", "-h", "--version", "-V", "-x", "-5", "--timeout", "--timeout=3s", "--escaped", "--", "-", ""]
     {

@@ -173,7 +173,8 @@ fn value(rng: &mut Rng, bytes: usize) -> Vec<u8> {
 /// Returns the request counts in power-of-two microsecond buckets, from the first non-empty bucket to the last.
 fn buckets(latencies: &Histogram<u64>) -> Vec<(u64, u64)> {
     let mut buckets = Vec::new();
-    let (mut below, mut up_to) = (0, 1);
+    let mut below = 0;
+    let mut up_to = 1;
     while below < latencies.len() {
         let count = latencies.count_between(0, up_to) - below;
         if count > 0 || !buckets.is_empty() {

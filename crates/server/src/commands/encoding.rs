@@ -179,7 +179,9 @@ fn detect(head: &[u8], is_whole: bool) -> Result<&'static Encoding, String> {
 /// Returns the UTF-16 byte order in which at least half the characters have a zero byte, as in Western languages.
 fn utf16_by_zeros(head: &[u8]) -> Option<&'static Encoding> {
     let zeros = |first: usize| head.iter().skip(first).step_by(2).filter(|byte| **byte == 0).count();
-    let (even, odd, half) = (zeros(0), zeros(1), head.len().div_ceil(4).max(1));
+    let even = zeros(0);
+    let odd = zeros(1);
+    let half = head.len().div_ceil(4).max(1);
     match (even, odd) {
         (0, odd) if odd >= half => Some(UTF_16LE),
         (even, 0) if even >= half => Some(UTF_16BE),

@@ -16,7 +16,8 @@ use crate::common::{
 };
 
 pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
-    let (client, started) = (connect::client(cluster)?, Instant::now());
+    let client = connect::client(cluster)?;
+    let started = Instant::now();
     // This linearizable read needs no role.
     match client.data_size().await {
         Ok(_) => {}

@@ -86,8 +86,9 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: HistoryArgs) -> Outcome {
         "max_age_ms": u64::try_from(retention.age.as_millis()).unwrap_or(u64::MAX),
         "max_bytes": retention.bytes,
     });
-    let (size, max_age, max_size) =
-        (ByteSize(bytes), humantime::format_duration(retention.age), ByteSize(retention.bytes));
+    let size = ByteSize(bytes);
+    let max_age = humantime::format_duration(retention.age);
+    let max_size = ByteSize(retention.bytes);
     out::result(
         cluster,
         json,

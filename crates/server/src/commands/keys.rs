@@ -87,7 +87,8 @@ pub(crate) async fn put(cluster: &ClusterArgs, args: PutArgs) -> Outcome {
         "-" => input::standard_input(input::VALUE_BYTES_MAX)?,
         value => args.notation.bytes(value)?,
     };
-    let (condition, expiry) = (args.options.condition(&key, &args.notation)?, args.options.expiry());
+    let condition = args.options.condition(&key, &args.notation)?;
+    let expiry = args.options.expiry();
     let problem =
         if let Some(Condition::Absent(_)) = condition { "already exists" } else { "does not have the expected value" };
     let (held, revision) = connect::with_level(cluster, async |level| match condition {
@@ -257,8 +258,11 @@ pub(crate) struct CountArgs {
 
 /// `coracle count`: counts the keys in a range.
 pub(crate) async fn count(cluster: &ClusterArgs, args: CountArgs) -> Outcome {
-    let (range, at, level) = (args.range.range()?, args.reads.at(), connect::level(cluster)?);
-    let (kv, parts) = (&**level.kv(), args.rows.select(&range));
+    let range = args.range.range()?;
+    let at = args.reads.at();
+    let level = connect::level(cluster)?;
+    let kv = &**level.kv();
+    let parts = args.rows.select(&range);
     let keys = if parts.len() > 1 && at == ReadAt::Linearizable {
         let snapshot = level.snapshot().await?;
         let keys = user_keys::count(kv, ReadAt::Revision(snapshot.revision()), parts).await;

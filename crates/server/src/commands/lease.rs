@@ -99,7 +99,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: Lease) -> Outcome {
             let status = status(&connect::client(cluster)?, LeaseId(id)).await?;
             if cluster.json {
                 let keys: Vec<_> = status.keys.iter().map(|key| text::json(key)).collect();
-                let (ttl, remaining) = (status.ttl.as_millis(), status.remaining.as_millis());
+                let ttl = status.ttl.as_millis();
+                let remaining = status.remaining.as_millis();
                 return out::line(json!({ "id": id, "ttl_ms": ttl, "remaining_ms": remaining, "keys": keys }));
             }
             out::line(format_args!("{} of {} remaining", millis(status.remaining), millis(status.ttl)))?;

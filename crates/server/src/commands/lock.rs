@@ -71,7 +71,8 @@ pub(crate) struct ElectArgs {
 
 pub(crate) async fn lock(cluster: &ClusterArgs, LockArgs { name, no_wait, hold }: LockArgs) -> Outcome {
     let status = connect::with_level(cluster, async |level| {
-        let (lock, mut shutdown) = (Lock::new(level, &name).with_ttl(hold.ttl), ShutdownRequest::watch(false)?);
+        let lock = Lock::new(level, &name).with_ttl(hold.ttl);
+        let mut shutdown = ShutdownRequest::watch(false)?;
         let acquire = async { if no_wait { lock.try_lock().await } else { lock.lock().await.map(Some) } };
         let guard = unless_stopped(acquire, &mut shutdown).await?;
         let guard = guard.ok_or_else(|| Failure::new(Code::NotHeld, format!("lock {name:?} is held")))?;
@@ -85,7 +86,8 @@ pub(crate) async fn lock(cluster: &ClusterArgs, LockArgs { name, no_wait, hold }
 pub(crate) async fn elect(cluster: &ClusterArgs, ElectArgs { name, value, hold }: ElectArgs) -> Outcome {
     let Some(value) = value else { return observe(cluster, &connect::level(cluster)?, &name).await };
     let status = connect::with_level(cluster, async |level| {
-        let (election, mut shutdown) = (Election::new(level, &name).with_ttl(hold.ttl), ShutdownRequest::watch(false)?);
+        let election = Election::new(level, &name).with_ttl(hold.ttl);
+        let mut shutdown = ShutdownRequest::watch(false)?;
         let leadership = unless_stopped(election.campaign(&value), &mut shutdown).await?;
         let status = hold.run(cluster, leadership.token(), leadership.lost(), &mut shutdown).await;
         warn_unless_released(leadership.resign().await);

@@ -82,7 +82,8 @@ fn descendants(excluded: &[Pid]) -> Vec<Pid> {
     let mut system = System::new();
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().without_tasks());
     let alive = || system.processes().values().filter(|it| it.status() != ProcessStatus::Zombie);
-    let (mut found, mut next) = (vec![Pid::from_u32(std::process::id())], 0);
+    let mut found = vec![Pid::from_u32(std::process::id())];
+    let mut next = 0;
     while let Some(&parent) = found.get(next) {
         for child in alive().filter(|it| it.parent() == Some(parent)).map(|it| it.pid()) {
             if !found.contains(&child) && !excluded.contains(&child) {

@@ -48,7 +48,9 @@ pub(crate) struct ScanArgs {
 }
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: ScanArgs) -> Outcome {
-    let (range, at, level) = (args.range.range()?, args.reads.at(), connect::level(cluster)?);
+    let range = args.range.range()?;
+    let at = args.reads.at();
+    let level = connect::level(cluster)?;
     if at != ReadAt::Linearizable {
         // Weaker reads use no snapshot: each page has the requested consistency, and may be newer than the page before.
         return print_pages(cluster, &args, &**level.kv(), at, &range).await;
@@ -62,8 +64,10 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ScanArgs) -> Outcome {
 }
 
 async fn print_pages(cluster: &ClusterArgs, args: &ScanArgs, kv: &dyn Kv, at: ReadAt, range: &KeyRange) -> Outcome {
-    let (mut left, mut prints_revision) = (args.limit.unwrap_or(u64::MAX), args.print_revision);
-    let (mut unread, mut has_internal_rows) = (args.rows.select(range), false);
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut prints_revision = args.print_revision;
+    let mut unread = args.rows.select(range);
+    let mut has_internal_rows = false;
     if !args.reverse {
         unread.reverse();
     }

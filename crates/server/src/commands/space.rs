@@ -100,7 +100,8 @@ pub(crate) async fn defrag(cluster: &ClusterArgs, args: DefragArgs) -> Outcome {
         true => client.members().await?.members.into_iter().map(|member| member.client_address).collect(),
         false => cluster.endpoints.clone(),
     };
-    let (mut nodes, mut failures) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut failures = Vec::new();
     for endpoint in &endpoints {
         let line = match defragment(cluster, &client, endpoint).await {
             Ok(pb::DefragmentResponse { node_id, before_bytes: before, after_bytes: after }) => {
@@ -124,7 +125,8 @@ pub(crate) async fn defrag(cluster: &ClusterArgs, args: DefragArgs) -> Outcome {
         out::result(cluster, nodes.into(), "")?;
     }
     let Some(first) = failures.first() else { return Ok(()) };
-    let (failed, all) = (failures.len(), endpoints.len());
+    let failed = failures.len();
+    let all = endpoints.len();
     Err(Failure::new(first.code, format!("defragmentation failed on {failed} of {all} nodes: {}", first.message)))
 }
 

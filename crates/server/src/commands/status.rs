@@ -171,7 +171,8 @@ fn timing(view: &NodeView, details: &Details) -> Vec<String> {
 fn low_disks(views: &[NodeView], details: &[Details]) -> Vec<String> {
     let line = |(view, details): (&NodeView, &Details)| {
         let disk = details.low_disk()?;
-        let (free, reserve) = (ByteSize(disk.free_bytes), ByteSize(disk.reserve_bytes));
+        let free = ByteSize(disk.free_bytes);
+        let reserve = ByteSize(disk.reserve_bytes);
         Some(format!(
             "{}: low on disk space: {free} free, which unflushed data and a reserve of {reserve} need",
             view.endpoint

@@ -157,7 +157,8 @@ impl View {
         for measured in measured {
             match measured {
                 Ok((measured, details)) => {
-                    let (node, rates) = (node_id(&measured), self.meter.add(&measured, now));
+                    let node = node_id(&measured);
+                    let rates = self.meter.add(&measured, now);
                     self.nodes.insert(node, (measured, details, rates));
                 }
                 Err(error @ (Error::Unauthenticated(_) | Error::PermissionDenied(_))) => rejection = Some(error),

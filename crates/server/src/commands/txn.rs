@@ -326,7 +326,8 @@ impl InputStep {
                 Step::Clear { range: range(prefix, from, to)?, limit, reverse: reverse.unwrap_or_default() }
             }
             InputStep::Range { prefix, from, to, limit, reverse } => {
-                let (limit, descending) = (limit.unwrap_or(u64::MAX), reverse.unwrap_or_default());
+                let limit = limit.unwrap_or(u64::MAX);
+                let descending = reverse.unwrap_or_default();
                 Step::Range(Box::new(RangeQuery {
                     limit,
                     descending,

@@ -241,7 +241,8 @@ async fn recover(
     // The user's credentials are lost, and their file may be empty.
     let mut options = connect::anonymous_options(cluster, cluster.timeout() / nodes)?.with_credentials(token);
     options.status = options.deadline;
-    let (mut failures, mut code) = (Vec::new(), Code::Refused);
+    let mut failures = Vec::new();
+    let mut code = Code::Refused;
     for endpoint in &cluster.endpoints {
         let client = connect::connect(std::slice::from_ref(endpoint), options.clone())?;
         let failure = match client.statuses().await.pop().map(|view| view.status) {

@@ -57,7 +57,8 @@ pub(crate) async fn count(kv: &dyn Kv, at: ReadAt, ranges: Vec<KeyRange>) -> Res
 
 /// Returns whether a range contains an internal row. An error counts as none.
 pub(crate) async fn has_internal_rows(kv: &dyn Kv, at: ReadAt, range: &KeyRange) -> bool {
-    let (reserved, spaces) = (KeyRange::prefix(RESERVED), KeyRange::prefix(SPACES));
+    let reserved = KeyRange::prefix(RESERVED);
+    let spaces = KeyRange::prefix(SPACES);
     let Bound::Excluded(end) = spaces.to else { return false };
     let internal = [KeyRange::new(RESERVED..SPACES), KeyRange { from: Bound::Included(end), to: reserved.to }];
     for KeyRange { from, to } in within(range, internal) {
@@ -99,7 +100,8 @@ mod tests {
     proptest! {
         #[test]
         fn parts_hold_each_user_key_in_the_range_once(from in option::of(KEY), to in option::of(KEY), key in KEY) {
-            let (range, key) = (key_range(None, from, to), key.as_bytes());
+            let range = key_range(None, from, to);
+            let key = key.as_bytes();
             let parts = UserKeysArgs { user_keys: true }.select(&range);
             let expected = usize::from(range.contains(key) && is_client_key(key));
             prop_assert_eq!(parts.iter().filter(|part| part.contains(key)).count(), expected);

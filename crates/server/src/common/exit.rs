@@ -88,7 +88,8 @@ impl Failure {
     pub(crate) fn report(&self, is_json: bool) -> ExitCode {
         let hide = |text: &str| crate::common::secrets::hide_logins(text, std::env::args_os());
         if is_json && !self.message.is_empty() {
-            let (error, hint) = (hide(&self.message), self.hint.as_deref().map(hide));
+            let error = hide(&self.message);
+            let hint = self.hint.as_deref().map(hide);
             out::message(serde_json::json!({ "error": error, "hint": hint, "exit_code": self.code as u8 }));
         } else if !self.message.is_empty() {
             out::message(format_args!("error: {}", hide(&self.to_string())));

@@ -145,7 +145,8 @@ pub(crate) struct DurationRange {
 /// Parses a range of durations such as `500ms..1s`.
 pub(crate) fn duration_range(text: &str) -> Result<DurationRange, String> {
     let (min, max) = text.split_once("..").ok_or("expected a range such as 500ms..1s")?;
-    let (min, max) = (duration(min)?, duration(max)?);
+    let min = duration(min)?;
+    let max = duration(max)?;
     if min < max {
         Ok(DurationRange { min, max })
     } else {

@@ -21,7 +21,8 @@ pub(crate) fn quote(argument: &str) -> String {
 pub(crate) fn rename(directory: &str, suffix: &str) -> String {
     let directory = directory.trim_end_matches('/');
     if is_mount_point(Path::new(directory)) {
-        let (aside, directory) = (quote(&format!("{directory}/aside{suffix}")), quote(directory));
+        let aside = quote(&format!("{directory}/aside{suffix}"));
+        let directory = quote(directory);
         let contents = "-mindepth 1 -maxdepth 1 ! -name 'aside.*' ! -name lost+found";
         return format!("mkdir {aside} && find -H {directory} {contents} -exec mv {{}} {aside} ';'");
     }
@@ -37,7 +38,8 @@ pub(crate) fn holder(directory: &Path) -> Option<u32> {
     }
     let text = io::read_to_string(lock).ok()?;
     let mut fields = text.trim_end().splitn(3, ' ');
-    let (process, name) = (fields.next()?.parse().ok()?, fields.nth(1)?);
+    let process = fields.next()?.parse().ok()?;
+    let name = fields.nth(1)?;
     match fs::read_to_string(format!("/proc/{process}/comm")) {
         Ok(running) => name.starts_with(running.trim_end()).then_some(process),
         // Only Linux has this file.

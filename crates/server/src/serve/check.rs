@@ -112,7 +112,8 @@ pub(crate) fn binds(args: &ServeArgs) -> Outcome<Vec<Address>> {
 /// Returns the number of entries that a compaction keeps. It must be below the compaction threshold, or the log would
 /// be compacted endlessly.
 pub(crate) fn log_entries_kept(args: &ServeArgs) -> Outcome<u64> {
-    let (max, kept) = (args.log_entries_max, args.log_entries_kept.unwrap_or(args.log_entries_max / 10));
+    let max = args.log_entries_max;
+    let kept = args.log_entries_kept.unwrap_or(args.log_entries_max / 10);
     if kept < max {
         return Ok(kept);
     }

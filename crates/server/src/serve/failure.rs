@@ -69,7 +69,8 @@ pub(super) fn from_listen_error(
         return failure.steps(text, [next_steps::with_option(args, option, "127.0.0.1:0")]);
     }
     let all = if address.is_ipv4() { "0.0.0.0" } else { "[::]" };
-    let (listen, advertise) = (format!("{all}:{}", address.port()), address.to_string());
+    let listen = format!("{all}:{}", address.port());
+    let advertise = address.to_string();
     let options = ["--api", &listen, "--advertise-api", &advertise];
     let text = "This address is not assigned to this machine. If clients reach the node through it anyway, listen on all interfaces:";
     failure.steps(text, [args.written.command(&["api", "advertise_api"], &options)])
@@ -127,7 +128,8 @@ fn from_stop_reason(
 
 /// Returns the failure for a node that has stopped, unless it was shut down.
 pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, node: &Node) -> Outcome {
-    let (status, fatal) = (&node.status(), node.fatal_error());
+    let status = &node.status();
+    let fatal = node.fatal_error();
     let has_lost_writes = matches!(fatal, Some(Fatal::LostLog { .. }));
     if matches!(reason, StopReason::Damaged(_))
         && !has_lost_writes
@@ -153,7 +155,8 @@ mod tests {
 
     #[test]
     fn stopped_node_has_the_exit_code_of_its_reason() {
-        let (args, steps) = (next_steps::tests::args("--storage file:./data"), || ("steps".to_owned(), Vec::new()));
+        let args = next_steps::tests::args("--storage file:./data");
+        let steps = || ("steps".to_owned(), Vec::new());
         assert_eq!(from_stop_reason(&StopReason::Shutdown, None, &args, steps), Ok(()));
         for (reason, expected) in [
             (StopReason::Storage("x".to_owned()), 74),

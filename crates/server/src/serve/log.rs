@@ -38,7 +38,8 @@ static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 /// # Errors
 /// Returns the reason why the filter is invalid.
 pub(crate) fn start(text: &str, format: LogFormat, name: &str) -> Result<(), String> {
-    let (mut filter, mistyped) = (parse(text)?, mistyped(text));
+    let mut filter = parse(text)?;
+    let mistyped = mistyped(text);
     if mistyped.is_some() {
         filter = filter.with_default(LevelFilter::INFO);
     }

@@ -70,7 +70,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     #[cfg(feature = "tls")]
     let (builder, server) = tls::load(&args, builder, server)?;
     let listeners = server.bind().await.map_err(|error| failed(error, &args))?;
-    let (builder, control) = (listeners.configure(builder), listeners.bootstrap_control());
+    let builder = listeners.configure(builder);
+    let control = listeners.bootstrap_control();
     let api = listeners.address(Port::Grpc).unwrap_or(args.api);
     let discovery = start_discovery(&args)?;
     let node = tokio::select! {
@@ -343,7 +344,8 @@ fn warn_of_peers(args: &ServeArgs, node: &Node) {
     if !matches!(&node.status().members[..], [member] if member.is_self) {
         return;
     }
-    let (place, own) = (args.place(), node.addresses());
+    let place = args.place();
+    let own = node.addresses();
     if args.peers.iter().any(|peer| !own.contains(peer)) {
         let address = own.first().map(ToString::to_string).unwrap_or_default();
         tracing::warn!(

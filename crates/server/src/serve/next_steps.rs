@@ -115,7 +115,8 @@ fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
     let existing = args.directory().filter(|directory| !matches!(directory.try_exists(), Ok(false)));
     match (existing, error.kind()) {
         (Some(directory), io::ErrorKind::PermissionDenied) => {
-            let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+            let user = rustix::process::geteuid().as_raw();
+            let group = rustix::process::getegid().as_raw();
             let directory = quote(&absolute(directory));
             (
                 "The directory, or a file in it, belongs to another user. Change its owner as root, then restart the node:"
@@ -371,7 +372,9 @@ pub(super) fn certificate(address: &str, args: &ServeArgs) -> Steps {
     let folder = folder.filter(|folder| !folder.is_empty()).unwrap_or_else(|| "./certs".to_owned());
     let file = |name: &str| format!("{folder}/{name}");
     let name = host.replace(':', "-");
-    let (ca, certificate, key) = (file("ca.pem"), file(&format!("{name}.pem")), file(&format!("{name}.key")));
+    let ca = file("ca.pem");
+    let certificate = file(&format!("{name}.pem"));
+    let key = file(&format!("{name}.key"));
     let options = ["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key];
     let start = args.written.command(&["tls_ca", "tls_cert", "tls_key"], &options);
     if args.tls.tls_cert.is_none() && [&ca, &certificate, &key].iter().all(|file| Path::new(file).exists()) {
@@ -419,10 +422,13 @@ pub(super) mod tests {
         let folder = tempfile::tempdir().unwrap();
         let peers = "--peers /ip4/10.0.0.1/tcp/9490,/ip4/10.0.0.2/tcp/9490";
         let args = args(&format!("{peers} --storage file:{}/data", folder.path().display()));
-        let (address, member, name) = ("/ip4/10.0.0.2/tcp/9490".to_owned(), NodeId(7), "c".to_owned());
+        let address = "/ip4/10.0.0.2/tcp/9490".to_owned();
+        let member = NodeId(7);
+        let name = "c".to_owned();
         let io = |kind: io::ErrorKind| StorageError::io("open", kind.into());
         let listen = |kind: io::ErrorKind| TransportError::Listen { address: address.clone(), source: kind.into() };
-        let (place, what) = (name.clone(), name.clone());
+        let place = name.clone();
+        let what = name.clone();
         let errors: Vec<(BuildError, &str)> = vec![
             (StorageError::Locked { place: place.clone() }.into(), "data-new"),
             (StorageError::damaged("d", "x").into(), "coracle doctor "),

@@ -41,7 +41,9 @@ impl ApplyLag {
 
 impl LocalNode {
     pub(super) async fn limit_apply_lag(self: Arc<Self>) {
-        let (mut lag, mut requests, log) = (ApplyLag::default(), JoinSet::new(), LogLimit::new(1, LOG_INTERVAL));
+        let mut lag = ApplyLag::default();
+        let mut requests = JoinSet::new();
+        let log = LogLimit::new(1, LOG_INTERVAL);
         let started = Instant::now();
         while self.node.is_running() {
             sleep(Budget::THROTTLE_INTERVAL).await;

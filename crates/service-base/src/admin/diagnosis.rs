@@ -158,7 +158,8 @@ impl LocalNode {
         if let Some(missing) = self.node.snapshot_shortage().map(mebibytes) {
             return Some(format!("cannot catch up: the leader's snapshot needs {missing} MiB more disk space"));
         }
-        let (room, reserve) = (self.node.repair_room()?, self.node.disk_usage()?.reserve_bytes);
+        let room = self.node.repair_room()?;
+        let reserve = self.node.disk_usage()?.reserve_bytes;
         let state = if room < 0 { "too full" } else { "almost too full" };
         let missing = mebibytes(reserve.checked_add_signed(-room).filter(|missing| *missing > 0)?);
         Some(format!("the disk is {state} to repair this node from its peers; add at least {missing} MiB"))
@@ -166,7 +167,8 @@ impl LocalNode {
 
     /// Explains why this node, or a member that it leads, cannot serve linearizable reads.
     fn replication_warnings(&self, name: impl Fn(NodeId) -> String) -> Vec<String> {
-        let (status, now) = (self.node.raft_status(), Instant::now());
+        let status = self.node.raft_status();
+        let now = Instant::now();
         let is_member = status.membership.node(status.id).is_some();
         let own = match status.leader {
             None if is_member && *self.leader_status.borrow() == LeaderStatus::Lost => {
@@ -205,7 +207,8 @@ fn warnings(
         // The remote clock may have been read at any point during the round trip.
         let is_skewed = |skew: &i64| skew.unsigned_abs() > micros(CLOCK_SKEW_MAX) + peer.round_trip_us / 2;
         if let Some(skew) = peer.clock_skew_us.filter(is_skewed) {
-            let (seconds, side) = (skew.unsigned_abs() as f64 / 1e6, if skew > 0 { "ahead" } else { "behind" });
+            let seconds = skew.unsigned_abs() as f64 / 1e6;
+            let side = if skew > 0 { "ahead" } else { "behind" };
             warnings.push(format!("clock skew: the clock of {name} is {seconds:.1} s {side}; check NTP"));
         }
     }
@@ -264,7 +267,8 @@ mod tests {
 
     #[test]
     fn a_member_lags_once_it_lacks_an_entry_that_was_committed_ten_seconds_ago() {
-        let (mut commits, start) = (RecentCommits::default(), Instant::now());
+        let mut commits = RecentCommits::default();
+        let start = Instant::now();
         let mut lagging = |seconds: u64| {
             let now = start + Duration::from_secs(seconds);
             commits.record(now, Index(100 + seconds));

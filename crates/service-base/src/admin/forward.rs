@@ -162,7 +162,8 @@ impl LocalNode {
     ) -> Option<(pb::Measurements, pb::NodeDetails, pb::Diagnosis)> {
         let ask = |kind: u8| self.ask(member, vec![kind], READ_TIMEOUT);
         let (measured, details, diagnosis) = tokio::try_join!(ask(MEASURE), ask(INSPECT), ask(DIAGNOSE)).ok()?;
-        let (details, diagnosis) = (decode_answer(&details), decode_answer(&diagnosis));
+        let details = decode_answer(&details);
+        let diagnosis = decode_answer(&diagnosis);
         Some((decode_answer(&measured).ok()?, details.unwrap_or_default(), diagnosis.unwrap_or_default()))
     }
 
@@ -208,7 +209,8 @@ impl LocalNode {
     fn describe(&self) -> Description {
         let ((redis_host, port), status) = (self.redis.lock().clone().unwrap_or_default(), self.node.raft_status());
         let has_leader = status.leader.is_some() && self.node.is_running();
-        let (applied_index, appointed) = (status.applied_index.0, Some(self.appointed()));
+        let applied_index = status.applied_index.0;
+        let appointed = Some(self.appointed());
         let is_impaired = status.is_full || status.is_state_behind || !self.settings.completeness.is_complete();
         let (sentinel_host, sentinel_port) = self.sentinel.lock().clone().unwrap_or_default();
         Description {

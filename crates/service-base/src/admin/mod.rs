@@ -93,7 +93,8 @@ impl NodeControl for LocalNode {
     }
 
     fn measure(&self) -> pb::Measurements {
-        let (measured, resources) = (self.node.measurements(), self.resources.latest());
+        let measured = self.node.measurements();
+        let resources = self.resources.latest();
         pb::Measurements {
             status: Some(self.status()),
             vote: self.node.vote().map(|vote| vote.0),
@@ -179,12 +180,14 @@ impl NodeControl for LocalNode {
     }
 
     async fn leave(&self, id: NodeId) -> OperatorResult<()> {
-        let (left, request) = (self.remove_member(id).await, pb::LeaveRequest { node_id: id.0 });
+        let left = self.remove_member(id).await;
+        let request = pb::LeaveRequest { node_id: id.0 };
         self.or_ask_older_leader(left, forward::LEAVE, &request, |_: pb::LeaveResponse| ()).await
     }
 
     async fn transfer(&self, to: Option<NodeId>) -> OperatorResult<NodeId> {
-        let (leader, request) = (self.hand_over(to).await, pb::TransferRequest { node_id: to.map(|to| to.0) });
+        let leader = self.hand_over(to).await;
+        let request = pb::TransferRequest { node_id: to.map(|to| to.0) };
         let convert = |it: pb::TransferResponse| NodeId(it.leader_id);
         self.or_ask_older_leader(leader, forward::TRANSFER, &request, convert).await
     }
@@ -414,7 +417,8 @@ fn state(member: &MemberStatus) -> &'static str {
 }
 
 fn status_to_wire(status: NodeStatus) -> StatusResponse {
-    let (members, role) = (wire_members(&status), status.role().map_or(Role::Unspecified, role_to_wire));
+    let members = wire_members(&status);
+    let role = status.role().map_or(Role::Unspecified, role_to_wire);
     StatusResponse {
         node_id: status.id.0,
         incarnation: status.incarnation.0,

@@ -118,7 +118,9 @@ impl LocalNode {
     }
 
     pub(super) fn own_details(&self) -> pb::NodeDetails {
-        let (status, data, expiry) = (self.status(), self.node.data_size(), self.certificate_expiry());
+        let status = self.status();
+        let data = self.node.data_size();
+        let expiry = self.certificate_expiry();
         let Notes { mut names, last_backup_ms, .. } = self.monitor.notes.borrow().clone();
         let named = |it: &pb::Member| Some(pb::MemberName { node_id: it.node_id, name: names.remove(&it.node_id)? });
         let not_ready = if self.node.is_running() {

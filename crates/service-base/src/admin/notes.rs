@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn saved_notes_load_and_a_corrupt_file_is_ignored() {
-        let (folder, saved) = (tempfile::tempdir().unwrap(), notes(&[(u64::MAX, "oak")], 7));
+        let folder = tempfile::tempdir().unwrap();
+        let saved = notes(&[(u64::MAX, "oak")], 7);
         saved.save(folder.path()).unwrap();
         assert_eq!(Notes::load(folder.path()), saved);
         fs::write(folder.path().join(FILE), "{\"names\":").unwrap();

@@ -13,7 +13,8 @@ const LEADERLESS_MIN: Duration = Duration::from_secs(2);
 
 /// Keeps `status` up to date, and reports the loss and the return of the quorum.
 pub(super) async fn follow(node: &Node, diagnostics: &Diagnostics, status: &watch::Sender<LeaderStatus>) {
-    let (mut observer, mut had_leader) = (node.observe(Detail::Changes), false);
+    let mut observer = node.observe(Detail::Changes);
+    let mut had_leader = false;
     loop {
         let round_trip = diagnostics.round_trip_max(node.raft_status().membership.voters());
         let limit = leaderless_max(node.election_timeout_max(), round_trip, node.write_time());

@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn rates_cover_the_time_between_two_measurements_of_the_same_node() {
-        let (mut meter, start) = (RateMeter::default(), Instant::now());
+        let mut meter = RateMeter::default();
+        let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         assert_eq!(meter.add(&measured(1, 100, 10), at(0)), Rates::default());
         assert_eq!(meter.add(&measured(1, 150, 15), at(500)), Rates::default(), "the time is too short");

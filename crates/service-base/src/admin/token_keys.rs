@@ -74,7 +74,8 @@ impl LocalNode {
         if last_round.is_some_and(|started| started > requested) {
             return;
         }
-        let (started, status) = (Instant::now(), self.node.raft_status());
+        let started = Instant::now();
+        let status = self.node.raft_status();
         let others = status.membership.nodes.iter().filter(|member| member.id != status.id);
         join_all(others.map(|member| self.learn_from(member.id))).await;
         *last_round = Some(started);
@@ -90,7 +91,8 @@ impl LocalNode {
 
     /// Returns whether every member has published a key, which version 0.1.2 does not.
     pub(crate) fn all_members_sign_tokens(&self) -> bool {
-        let (status, notes) = (self.node.raft_status(), self.monitor.notes.borrow());
+        let status = self.node.raft_status();
+        let notes = self.monitor.notes.borrow();
         status.membership.nodes.iter().all(|member| notes.token_keys.iter().any(|key| key.member == member.id.0))
     }
 }
@@ -101,7 +103,8 @@ mod tests {
 
     #[test]
     fn running_key_survives_the_keys_of_earlier_runs() {
-        let (mut peer, mut restarted) = (Notes::default(), Notes::default());
+        let mut peer = Notes::default();
+        let mut restarted = Notes::default();
         for run in 1..=9 {
             peer.set_newest_key(1, &[run; KEY_BYTES]);
         }

@@ -44,7 +44,9 @@ pub(crate) struct Audit {
 macro_rules! record {
     ($level:ident, $audit:expr, $limit:expr, $($fields:tt)*) => {
         if let Some(suppressed) = $limit.permit() {
-            let (user, client, port) = ($audit.user.as_deref(), $audit.client.map(display), $audit.port);
+            let user = $audit.user.as_deref();
+            let client = $audit.client.map(display);
+            let port = $audit.port;
             let suppressed = (suppressed > 0).then_some(suppressed);
             tracing::$level!(target: TARGET, user, client, port, suppressed, $($fields)*);
         }
@@ -107,7 +109,8 @@ impl Audit {
                 Observation::MemberLeft(record) => ("removed", record),
                 _ => continue,
             };
-            let (role, addresses) = (format!("{:?}", record.role).to_lowercase(), shorten(&record.addresses.join(",")));
+            let role = format!("{:?}", record.role).to_lowercase();
+            let addresses = shorten(&record.addresses.join(","));
             record!(info, self, self.limits.admin, member = %record.id, role, addresses, "member {verb}");
         }
     }
@@ -137,7 +140,8 @@ impl Action<'_> {
 
 impl Drop for Action<'_> {
     fn drop(&mut self) {
-        let (details, outcome) = (self.details.as_deref(), self.error.as_deref().unwrap_or("ok"));
+        let details = self.details.as_deref();
+        let outcome = self.error.as_deref().unwrap_or("ok");
         record!(info, self.audit, self.limit, details, outcome, "{}", self.name);
     }
 }

@@ -40,13 +40,15 @@ fn open(secret: &[u8], credential_hash: &str, mut sealed: Vec<u8>) -> Option<Str
 
 /// Returns a token, or `None` if there is no secret and the store cannot accept one.
 pub(super) async fn encrypt(local: &LocalNode, credential_hash: &str, name: &str, password: &str) -> Option<String> {
-    let (value, get) = (new_token("").ok()?.into(), Step::Get(SECRET_KEY.into()));
+    let value = new_token("").ok()?.into();
+    let get = Step::Get(SECRET_KEY.into());
     let put = Step::Put { key: SECRET_KEY.into(), value, expiry: Expiry::After(SECRET_TTL) };
     let conditions = vec![Condition::Exists(SECRET_KEY.into())];
     let get_or_create = Transaction { conditions, then: vec![get.clone()], otherwise: vec![put, get] };
     let outcome = local.node.db().transact(get_or_create).await.ok()?;
     let Some(StepResult::Value(Some(secret))) = outcome.results.last() else { return None };
-    let (salt, mut sealed) = (random::<SALT_BYTES>().ok()?, password.as_bytes().to_vec());
+    let salt = random::<SALT_BYTES>().ok()?;
+    let mut sealed = password.as_bytes().to_vec();
     let (key, nonce) = cipher(&secret.value, credential_hash, &salt)?;
     key.seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut sealed).ok()?;
     sealed.extend(salt);

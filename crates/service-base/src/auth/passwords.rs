@@ -53,7 +53,9 @@ impl PasswordChecks {
         if let Some(is_valid) = self.known(&mark) {
             return Ok(is_valid);
         }
-        let (known, password, stored) = (Arc::clone(&self.known), password.to_owned(), stored.to_owned());
+        let known = Arc::clone(&self.known);
+        let password = password.to_owned();
+        let stored = stored.to_owned();
         // The permit belongs to the check, which continues if the client gives up.
         let check = tokio::task::spawn_blocking(move || {
             let is_valid = secret::is_password(&password, &stored);

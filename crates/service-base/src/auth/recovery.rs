@@ -49,7 +49,8 @@ impl RecoveryToken {
         if fs::metadata(&identity).is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let (token, file) = (new_token("recovery-")?, directory.join(FILE));
+        let token = new_token("recovery-")?;
+        let file = directory.join(FILE);
         write_for_node(&file, &hash_token(&token), &identity)?;
         Ok(RecoveryToken { token, file })
     }

@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn only_the_right_password_has_the_hash() {
-        let (first, second) = (hash_password("pä ss").unwrap(), hash_password("pä ss").unwrap());
+        let first = hash_password("pä ss").unwrap();
+        let second = hash_password("pä ss").unwrap();
         assert!(first.starts_with("pbkdf2-sha512:210000:") && first != second, "each hash has its own salt");
         assert!(is_password("pä ss", &first) && is_password("pä ss", &second));
         assert!(!is_password("pä s", &first) && !is_password("", &unknown_password()));
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn tokens_are_long_and_have_known_hashes() {
-        let (first, second) = (new_token("a-").unwrap(), new_token("a-").unwrap());
+        let first = new_token("a-").unwrap();
+        let second = new_token("a-").unwrap();
         assert!(first.starts_with("a-") && first.len() == 66 && first != second);
         assert_eq!(hash_token("abc"), "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     }

@@ -136,7 +136,8 @@ impl store::Backend for CheckedKv {
 
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
         let pipeline = self.kv.pipeline()?;
-        let (caller, audit) = (self.caller.clone(), self.audit.clone());
+        let caller = self.caller.clone();
+        let audit = self.audit.clone();
         Some(Box::new(CheckedPipeline {
             caller,
             audit,
@@ -150,7 +151,9 @@ impl store::Backend for CheckedKv {
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
-        let (caller, range, version) = (self.caller.clone(), spec.range.clone(), self.caller.version());
+        let caller = self.caller.clone();
+        let range = spec.range.clone();
+        let version = self.caller.version();
         let checked = caller.user().and_then(|user| check_watch(&user, &range));
         record(self.audit.as_ref(), "watch", &checked);
         match checked {
@@ -367,7 +370,8 @@ mod tests {
     #[tokio::test]
     async fn watch_does_not_return_changes_after_the_loss_of_access() {
         let access = AccessControl::new(Arc::new(MemoryKv::new()), None).unwrap();
-        let (caller, version) = (access.anyone(), access.version());
+        let caller = access.anyone();
+        let version = access.version();
         let changed = Box::pin(caller.clone().changed(version));
         // The user loses access while the watch is fetching the changes.
         let changes = stream::once(async move {

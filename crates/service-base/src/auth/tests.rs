@@ -60,14 +60,16 @@ async fn permission_error_names_the_user_and_the_key() {
     set(&access, "ada", &[UserRole::Admin], UserChange { has_certificate: Some(true), ..UserChange::default() }).await;
     set(&access, "web", &[UserRole::Read(Bytes::from("b"))], with_token(TOKEN)).await;
     let web = access.log_in(&Peer::with(false, None), Some(&token(TOKEN))).await.unwrap();
-    let (read, write) = (get(&web, "a\n").await.unwrap_err(), put(&web, "b").await.unwrap_err());
+    let read = get(&web, "a\n").await.unwrap_err();
+    let write = put(&web, "b").await.unwrap_err();
     assert_eq!(read.to_string(), r#"permission denied: user "web" cannot read key "a\n""#);
     assert_eq!(write.to_string(), r#"permission denied: user "web" cannot write key "b""#);
 }
 
 #[tokio::test]
 async fn trusted_clients_may_do_everything_until_there_are_users() {
-    let (access, local) = (access(), Peer::with(true, None));
+    let access = access();
+    let local = Peer::with(true, None);
     let caller = access.log_in(&local, None).await.unwrap();
     put(&caller, "k").await.unwrap();
     caller.check_admin().await.unwrap();
@@ -88,7 +90,8 @@ async fn trusted_clients_may_do_everything_until_there_are_users() {
 
 #[tokio::test]
 async fn wrong_credentials_reveal_nothing() {
-    let (access, peer) = (access(), Peer::with(true, None));
+    let access = access();
+    let peer = Peer::with(true, None);
     let hash = secret::hash_password("right password").unwrap();
     let change = UserChange { password: Some(hash), ..with_token(TOKEN) };
     set(&access, "ada", &[UserRole::Admin], change).await;
@@ -110,7 +113,8 @@ async fn wrong_credentials_reveal_nothing() {
 
 #[tokio::test]
 async fn roles_limit_a_user_and_changes_take_effect_at_once() {
-    let (access, peer) = (access(), Peer::with(true, Some("app")));
+    let access = access();
+    let peer = Peer::with(true, Some("app"));
     set(&access, "ada", &[UserRole::Admin], with_token(TOKEN)).await;
     let has_certificate = || UserChange { has_certificate: Some(true), ..UserChange::default() };
     let roles = [UserRole::Write(Bytes::from("a/")), UserRole::Read(Bytes::from("b/"))];
@@ -124,7 +128,8 @@ async fn roles_limit_a_user_and_changes_take_effect_at_once() {
     }
     assert!(matches!(watch("").next().await, Some(Err(Error::PermissionDenied(_)))));
 
-    let (mut kept, mut lost) = (watch("a/"), watch("b/"));
+    let mut kept = watch("a/");
+    let mut lost = watch("b/");
     assert!(kept.next().await.unwrap().is_ok() && lost.next().await.unwrap().is_ok(), "these report the progress");
     set(&access, "app", &roles[..1], has_certificate()).await;
     assert!(matches!(lost.next().await, Some(Err(Error::PermissionDenied(_)))));
@@ -144,7 +149,8 @@ async fn only_the_holder_or_an_admin_releases_a_snapshot() {
 }
 
 async fn release_snapshots_as(role: UserRole) {
-    let (access, peer) = (access(), Peer::with(true, Some("app")));
+    let access = access();
+    let peer = Peer::with(true, Some("app"));
     set(&access, "ada", &[UserRole::Admin], with_token(TOKEN)).await;
     let has_certificate = UserChange { has_certificate: Some(true), ..UserChange::default() };
     set(&access, "app", &[role], has_certificate).await;

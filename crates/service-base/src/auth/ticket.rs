@@ -87,7 +87,8 @@ impl Ticket {
 
     /// Returns the login if the signature matches one of the user's current credentials.
     fn verify(&self, public: &[u8], table: &UserTable) -> Option<Login> {
-        let (user, key) = (table.get(&self.name)?, UnparsedPublicKey::new(&ED25519, public));
+        let user = table.get(&self.name)?;
+        let key = UnparsedPublicKey::new(&ED25519, public);
         let is_signed = |hash: &String| key.verify(&self.signed_bytes(user.id, hash), &self.signature).is_ok();
         let password = user.password.clone().filter(is_signed).map(Proof::Password);
         let proof = password.or_else(|| user.token.clone().filter(is_signed).map(Proof::Token))?;
@@ -181,7 +182,8 @@ mod tests {
 
     #[test]
     fn ticket_is_bound_to_its_key_user_credential_and_expiry() {
-        let (key, users) = (SigningKey::generate().unwrap(), table(ID, "hash"));
+        let key = SigningKey::generate().unwrap();
+        let users = table(ID, "hash");
         let ticket = key.sign("ada", ID, "hash", UNIX_EPOCH);
         assert!(ticket.verify(key.public(), &users).is_some());
         for changed in [table(ID, "new hash"), table(UserId(8), "hash"), UserTable::new()] {

@@ -72,7 +72,8 @@ impl Feed {
     /// Returns a new viewer's initial event, which holds the recent samples and events, and a receiver for later
     /// updates.
     pub(super) fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
-        let (updates, state) = (self.updates.subscribe(), self.state.lock());
+        let updates = self.updates.subscribe();
+        let state = self.state.lock();
         let history = json!({ "node": self.node.to_string(), "samples": state.samples, "events": state.events });
         (event("history", &history), updates)
     }
@@ -100,7 +101,8 @@ impl Feed {
     }
 
     fn update(&self, node: &LocalNode, new_events: Vec<Json>) {
-        let (now, has_viewers) = (Instant::now(), self.updates.receiver_count() > 0);
+        let now = Instant::now();
+        let has_viewers = self.updates.receiver_count() > 0;
         let State { meter, samples, next_sample, events, others } = &mut *self.state.lock();
         push_all(events, new_events.iter().cloned(), EVENTS_MAX);
         let is_sample_due = next_sample.is_none_or(|at| at <= now);

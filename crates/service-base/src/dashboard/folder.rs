@@ -28,9 +28,11 @@ const READ_BYTES_MAX: usize = 4 << 20;
 pub(super) async fn list(feed: &Feed, caller: &Caller, query: &Query) -> Result<Json> {
     // The semaphore is never closed.
     let _reading = feed.reading.acquire().await;
-    let (kv, prefix) = (caller.kv(), query.bytes("prefix").unwrap_or_default());
+    let kv = caller.kv();
+    let prefix = query.bytes("prefix").unwrap_or_default();
     let mut cursor = query.bytes("from").unwrap_or_default();
-    let (mut entries, mut read_bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut read_bytes = 0;
     for readable in readable_prefixes(&*caller.user()?, &prefix)? {
         while let Some(key) = first_key(&*kv, &readable, &cursor).await? {
             if !is_client_key(&key) {
@@ -69,7 +71,8 @@ async fn first_key(kv: &dyn Kv, prefix: &Bytes, cursor: &Bytes) -> Result<Option
     if !start.starts_with(prefix) {
         return Ok(None);
     }
-    let (from, to) = (Bound::Included(start.clone()), KeyRange::prefix(prefix).to);
+    let from = Bound::Included(start.clone());
+    let to = KeyRange::prefix(prefix).to;
     let page = kv.page(ReadAt::Stale, ScanSpec { from, to, reverse: false, limit: 1, values: false }).await?;
     Ok(page.value.entries.into_iter().next().map(|(key, _)| key))
 }
@@ -136,8 +139,11 @@ mod tests {
         for key in keys {
             db.put(text::bytes(key), value).await.unwrap();
         }
-        let (feed, caller) = (Feed::new(NodeId(1)), AccessControl::new(kv, None).unwrap().anyone());
-        let (mut open, mut found, mut pages) = (vec![(String::new(), String::new())], Vec::new(), 0);
+        let feed = Feed::new(NodeId(1));
+        let caller = AccessControl::new(kv, None).unwrap().anyone();
+        let mut open = vec![(String::new(), String::new())];
+        let mut found = Vec::new();
+        let mut pages = 0;
         while let Some((prefix, from)) = open.pop() {
             let page = list(&feed, &caller, &Query::new(&format!("prefix={prefix}&from={from}"))).await.unwrap();
             pages += 1;

@@ -30,7 +30,8 @@ pub(super) async fn report(local: &LocalNode, subscribers: &broadcast::Sender<By
 
 /// Returns one interval's messages without duplicates, so that a report does not grow with the load.
 async fn collect(node: NodeId, observer: &mut Observer) -> Option<Vec<Json>> {
-    let (mut seen, mut messages) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut messages = Vec::new();
     let mut end = std::pin::pin!(sleep(REPORT_INTERVAL));
     loop {
         let observation = tokio::select! {

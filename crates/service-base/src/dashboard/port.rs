@@ -44,7 +44,8 @@ pub(super) struct Served {
 impl HttpPort {
     /// Starts accepting connections.
     pub(crate) fn open(listener: TcpListener, security: &PortSecurity, connections_max: usize) -> HttpPort {
-        let (served, security) = (Arc::new(OnceLock::new()), security.with_protocols(&[b"http/1.1"]));
+        let served = Arc::new(OnceLock::new());
+        let security = security.with_protocols(&[b"http/1.1"]);
         // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
         let slots = Slots::new("HTTP", connections_max.min(CONNECTIONS_MAX), Duration::ZERO);
         let task = ServingTask::start(|stop| serve(listener, slots, security, Arc::clone(&served), stop));
@@ -81,12 +82,14 @@ async fn serve(
     protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
     let admit = |stream| {
         let (socket, peer) = security.accept("HTTP", stream);
-        let (activity, account) = (Activity::new(peer.account.clone()), peer.account.clone());
+        let activity = Activity::new(peer.account.clone());
+        let account = peer.account.clone();
         let connection = Arc::new(Connection::new(Arc::clone(&served), peer, activity.clone()));
         let service = service_fn(move |request: http::Request<Incoming>| {
             let (connection, (head, _)) = (Arc::clone(&connection), request.into_parts());
             async move {
-                let (_busy, began) = (connection.activity.begin_request(), Instant::now());
+                let _busy = connection.activity.begin_request();
+                let began = Instant::now();
                 let response = respond(&connection, &head).await;
                 connection.activity.account().record_request(head.uri.path(), began.elapsed());
                 Ok::<_, Infallible>(response)

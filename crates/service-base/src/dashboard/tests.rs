@@ -269,7 +269,8 @@ fn references(content: &str) -> impl Iterator<Item = String> {
 
 #[test]
 fn page_needs_no_file_that_is_not_in_the_binary() {
-    let (mut open, mut known) = (vec!["/".to_owned()], Vec::new());
+    let mut open = vec!["/".to_owned()];
+    let mut known = Vec::new();
     while let Some(path) = open.pop() {
         let (_, content) = page::file(&path).unwrap_or_else(|| panic!("{path} is not in the binary"));
         // The library's banner names its home page.

@@ -130,7 +130,9 @@ impl WatchedKeys {
         }
         sleep_until(self.next_read).await;
         let read = self.read.get_or_insert_with(|| {
-            let (kv, range, reading) = (Arc::clone(&self.kv), self.range.clone(), Arc::clone(&self.reading));
+            let kv = Arc::clone(&self.kv);
+            let range = self.range.clone();
+            let reading = Arc::clone(&self.reading);
             tokio::spawn(async move {
                 // The semaphore is never closed.
                 let _reading = reading.acquire().await;

@@ -54,7 +54,8 @@ impl<S> AuthorityFilter<S> {
         let rewriter = is_enabled.then(|| {
             let mut decoder = Decoder::new();
             decoder.set_max_allowed_table_size(TABLE_BYTES);
-            let (input, encoder) = (BytesMut::new(), Encoder::new());
+            let input = BytesMut::new();
+            let encoder = Encoder::new();
             Box::new(Rewriter { input, has_preface: false, is_needed: false, decoder, encoder })
         });
         AuthorityFilter { inner, rewriter, output: BytesMut::new() }
@@ -84,7 +85,8 @@ impl Rewriter {
         // Go's client uses no padding or priorities, and its headers fit in one frame.
         let block = frame.get(FRAME_HEAD_BYTES..).filter(|_| flags & !END_STREAM == END_HEADERS)?;
         check_field_count(block)?;
-        let (mut headers, mut bytes) = (Vec::new(), 0);
+        let mut headers = Vec::new();
+        let mut bytes = 0;
         let decoded = self.decoder.decode_with_cb(block, |name, value| {
             bytes += 32 + name.len() + value.len();
             if *name == *b":authority" && Authority::try_from(&*value).is_err() {
@@ -201,7 +203,8 @@ mod tests {
 
     /// Returns a connection's bytes: two requests with this authority, if any, each followed by a data frame.
     fn connection(authority: Option<&str>) -> Vec<u8> {
-        let (mut bytes, mut encoder) = (PREFACE.to_vec(), Encoder::new());
+        let mut bytes = PREFACE.to_vec();
+        let mut encoder = Encoder::new();
         for stream in [1, 3] {
             let headers = authority.map(|it| (":authority", it)).into_iter().chain([(":path", "/a"), ("token", "t")]);
             let block = encoder.encode(headers.map(|(name, value)| (name.as_bytes(), value.as_bytes())));
@@ -221,7 +224,8 @@ mod tests {
 
     #[test]
     fn only_an_invalid_authority_is_removed() {
-        let (valid, invalid) = (connection(Some("a:1")), connection(Some("#initially=[http://a:1]")));
+        let valid = connection(Some("a:1"));
+        let invalid = connection(Some("#initially=[http://a:1]"));
         for (input, expected) in [(&invalid[..], &connection(None)[..]), (&valid, &valid), (b"POST /v3", b"POST /v3")] {
             (0..=input.len()).for_each(|split| assert_eq!(filter(input, split).unwrap(), expected, "{split}"));
         }

@@ -105,7 +105,8 @@ impl AsyncRead for ClientStream {
             self.stream.poll_read(cx, buf)
         } else {
             let mut part = ReadBuf::new(buf.initialize_unfilled_to(allowed));
-            let (read, bytes) = (self.stream.poll_read(cx, &mut part), part.filled().len());
+            let read = self.stream.poll_read(cx, &mut part);
+            let bytes = part.filled().len();
             buf.advance(bytes);
             read
         };

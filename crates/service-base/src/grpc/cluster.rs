@@ -68,7 +68,8 @@ impl Cluster for ClusterService {
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
         let _permit = self.permit()?;
-        let (caller, id) = (caller(&request)?, NodeId(request.get_ref().node_id));
+        let caller = caller(&request)?;
+        let id = NodeId(request.get_ref().node_id);
         caller
             .audit()
             .admin_action("remove member", &id.to_string())

@@ -68,10 +68,14 @@ pub(crate) async fn serve<S, B>(
     let confirmation_time_max = CONFIRMATION_TIMEOUT.min(limits.idle_time_max);
     let admit = |stream| {
         let (stream, peer) = security.accept("gRPC", stream);
-        let (account, spools) = (peer.account.clone(), Spools::new(peer.account.clone()));
+        let account = peer.account.clone();
+        let spools = Spools::new(peer.account.clone());
         let stream = ClientStream::new(stream, account.clone(), limits.handshake_time_max, limits.idle_time_max);
-        let (activity, outbox, stream) = (stream.activity(), stream.outbox(), stream.within(spools.allowance()));
-        let (service, spooler) = (new_service(activity.clone(), peer), spools.spooler());
+        let activity = stream.activity();
+        let outbox = stream.outbox();
+        let stream = stream.within(spools.allowance());
+        let service = new_service(activity.clone(), peer);
+        let spooler = spools.spooler();
         let service = service_fn(move |request: http::Request<Incoming>| {
             let is_stream = routes::is_stream(request.uri().path());
             let (memory, stream) = reserve(spooler.account(), request.headers(), is_stream);
@@ -157,7 +161,8 @@ async fn reject((socket, peer): (ClientSocket, Peer), limits: ApiLimits) {
         ))
     });
     let stream = ClientStream::new(socket, peer.account, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
-    let (activity, outbox) = (stream.activity(), stream.outbox());
+    let activity = stream.activity();
+    let outbox = stream.outbox();
     let service = service_fn(move |request: http::Request<Incoming>| {
         protocol::respond(&service, false, request.map(RequestBody::Direct), Ok(None))
     });

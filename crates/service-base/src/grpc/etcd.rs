@@ -39,7 +39,8 @@ impl EtcdApi {
     pub(crate) fn new(tickets: Tickets, scheme: &'static str) -> EtcdApi {
         let local = Arc::clone(&tickets.local);
         let cluster = local.node.status().cluster.map_or(0, |cluster| cluster.0);
-        let (kv, budget) = (local.node.kv(), local.budget().clone());
+        let kv = local.node.kv();
+        let budget = local.budget().clone();
         let members = Members { local, cluster, scheme, alarms: Alarms::default() };
         EtcdApi { server: Server::with_budget(kv, Arc::new(members), &budget), tickets }
     }
@@ -134,7 +135,8 @@ impl EtcdClient {
 
     /// Responds to a request within the port's limits.
     pub(super) async fn respond(&self, api: &Api, request: Request<RequestBody>, activity: Activity) -> HttpResponse {
-        let (uri, limits) = (request.uri().clone(), &api.kv.limits);
+        let uri = request.uri().clone();
+        let limits = &api.kv.limits;
         let is_stream = coracle_etcd::is_stream(uri.path());
         let meter = Meter::new(&activity);
         let response = async {

@@ -132,9 +132,11 @@ impl Health for HealthService {
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let end = Box::pin(closing(request.extensions()));
-        let (health, service) = (self.clone(), request.into_inner().service);
+        let health = self.clone();
+        let service = request.into_inner().service;
         let changes: Self::WatchStream = Box::pin(stream::unfold((None, end), move |(last, mut end)| {
-            let (health, service) = (health.clone(), service.clone());
+            let health = health.clone();
+            let service = service.clone();
             async move {
                 let mut status = health.serving_status(&service);
                 while last == Some(status) {

@@ -61,7 +61,8 @@ impl KvService {
         let call = with_defaults(request.into_call().map_err(to_status)?, is_old_client(headers));
         let is_write = call.read_at().is_none();
         let response = self.kv.call(call).await.and_then(R::response).map_err(to_status)?;
-        let (len, max) = (response.encoded_len(), answer_bytes_max(headers, self.limits.message_bytes_max));
+        let len = response.encoded_len();
+        let max = answer_bytes_max(headers, self.limits.message_bytes_max);
         if len > max {
             let code = if is_write { Code::Unknown } else { Code::ResourceExhausted };
             return Err(status::with_code(code, &too_large(len, max, is_write)));

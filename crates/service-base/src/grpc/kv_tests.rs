@@ -136,7 +136,8 @@ async fn c22_write_retried_over_a_deprecated_service_applies_once() {
     let committed = KvClient::new(channel.clone()).commit(pb::CommitRequest { ops: vec![op], once: once(1) }).await;
     assert_eq!(committed.unwrap().into_inner().integers, [1]);
     let update = increment("n").transaction.map(pb::update_request::Update::Transaction);
-    let (mut store, update) = (StoreClient::new(channel), pb::UpdateRequest { once: once(2), update });
+    let mut store = StoreClient::new(channel);
+    let update = pb::UpdateRequest { once: once(2), update };
     let updated = store.update(update.clone()).await.unwrap().into_inner();
     let call = Some(pb::store_call::Call::Update(update));
     let calls = stream::iter([pb::StoreExchangeRequest { calls: vec![pb::StoreCall { number: 1, call }] }]);

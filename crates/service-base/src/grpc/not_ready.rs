@@ -57,7 +57,9 @@ pub(crate) async fn reject_requests(
     let health = HealthServer::new(HealthService::new(None));
     let health = health.max_decoding_message_size(REQUEST_BYTES_MAX);
     let new_service = |activity: Activity, peer: Peer| {
-        let (reason, bootstrap, health) = (Arc::clone(&reason), bootstrap.clone(), health.clone());
+        let reason = Arc::clone(&reason);
+        let bootstrap = bootstrap.clone();
+        let health = health.clone();
         service_fn(move |mut request: http::Request<RequestBody>| -> BoxFuture<'static, HttpResult> {
             let rejection = match request.uri().path() {
                 path if method_of(bootstrap_server::SERVICE_NAME, path).is_some() => match peer.check_trusted() {

@@ -48,9 +48,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Outbox<S> {
 
     /// Runs the connection, and sends the buffer after its polls. Other tasks first get one turn to add to it.
     pub(super) async fn drive<T>(self, connection: impl Future<Output = T>) -> io::Result<T> {
-        let (mut connection, mut has_yielded) = (pin!(connection), false);
+        let mut connection = pin!(connection);
+        let mut has_yielded = false;
         poll_fn(|cx| {
-            let (ended, mut state) = (connection.as_mut().poll(cx), self.0.lock());
+            let ended = connection.as_mut().poll(cx);
+            let mut state = self.0.lock();
             if ended.is_pending() && !state.buffer.is_empty() && !mem::replace(&mut has_yielded, true) {
                 cx.waker().wake_by_ref();
             } else if state.is_unflushed && state.poll_flush(cx)?.is_ready() {
@@ -72,7 +74,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Outbox<S> {
         parts: &[IoSlice<'_>],
         may_wait: bool,
     ) -> Poll<io::Result<usize>> {
-        let (state, len) = (&mut *self.0.lock(), parts.iter().map(|part| part.len()).sum());
+        let state = &mut *self.0.lock();
+        let len = parts.iter().map(|part| part.len()).sum();
         let is_joined = len <= JOINED_BYTES_MAX && (may_wait || !state.buffer.is_empty());
         if !is_joined || state.buffer.len() + len > BUFFER_BYTES_MAX {
             ready!(state.poll_drain(cx))?;
@@ -163,7 +166,8 @@ mod tests {
         let ((mut client, socket), budget) = (duplex(1000), Budget::default());
         let outbox = Outbox::new(socket, &budget.account("test", None));
         let frames = Vec::from_iter((0..100).map(|number| vec![number; if number % 30 == 29 { 20_000 } else { 3000 }]));
-        let (expected, own) = (frames.concat(), outbox.clone());
+        let expected = frames.concat();
+        let own = outbox.clone();
         tokio::spawn(outbox.drive(async move {
             for (number, frame) in frames.iter().enumerate() {
                 send(&own, frame, number % 7 != 6).await;

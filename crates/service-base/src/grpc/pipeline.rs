@@ -96,7 +96,9 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         decode: fn(Q) -> (u64, Result<Call>),
         encode: fn(u64, Result<Answer>) -> A,
     ) -> std::result::Result<PipelineStream<Q, A>, Status> {
-        let (kv, limits, mut stopping) = (&service.kv, service.limits, service.stopping.clone());
+        let kv = &service.kv;
+        let limits = service.limits;
+        let mut stopping = service.stopping.clone();
         let headers = request.metadata().as_ref();
         let is_old_client = is_old_client(headers);
         let answer_bytes_max = answer_bytes_max(headers, limits.message_bytes_max);
@@ -157,7 +159,8 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         if matches!(self.end, None | Some(End::ClientDone)) {
             self.end = Some(End::Rejected(status));
         }
-        let (dropped, unanswered) = (self.waiting.len(), self.unanswered());
+        let dropped = self.waiting.len();
+        let unanswered = self.unanswered();
         self.waiting = Vec::new().into_iter();
         self.quota.calls_answered(dropped, unanswered);
     }
@@ -171,7 +174,8 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
     }
 
     fn accept(&mut self, calls: Vec<Q>) {
-        let (max, got) = (self.limits.calls_max, calls.len());
+        let max = self.limits.calls_max;
+        let got = calls.len();
         if got > max {
             let limit = "calls per message".to_owned();
             let error = Error::LimitExceeded { limit, max: max as u64, got: got as u64 };
@@ -213,7 +217,8 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         if self.pipeline.poll_answers(cx, &mut answered).is_ready() {
             self.quota.calls_answered(answered.len(), self.unanswered());
             self.in_flight = self.in_flight.saturating_sub(answered.len());
-            let (mut bytes, now) = (0, Instant::now());
+            let mut bytes = 0;
+            let now = Instant::now();
             for (number, result) in answered.drain(..) {
                 if let Some((name, started)) = self.started.remove(&number) {
                     self.quota.account().record_request(name, now - started);
@@ -251,7 +256,8 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
     /// Returns a message with as many answers as fit.
     fn next_message(&mut self) -> Option<Vec<A>> {
         let max = self.answer_bytes_max.min(MESSAGE_BYTES_TARGET);
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         for QueuedAnswer { len, .. } in &self.queued {
             if count > 0 && bytes + len > max {
                 break;

@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn task_wakes_once_and_gets_each_woken_part_once() {
-        let (woken, task) = (Arc::new(ReadyQueue::default()), Arc::new(Task::default()));
+        let woken = Arc::new(ReadyQueue::default());
+        let task = Arc::new(Task::default());
         let waker = Waker::from(Arc::clone(&task));
         let cx = Context::from_waker(&waker);
         let parts = [7, 8, 9].map(|number| PartWaker::new(number, &woken));

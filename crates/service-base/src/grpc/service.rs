@@ -173,7 +173,9 @@ impl hyper::service::Service<http::Request<RequestBody>> for Connection {
     fn call(&self, mut request: http::Request<RequestBody>) -> ResponseFuture {
         #[cfg(feature = "etcd")]
         if let Some(etcd) = self.etcd.as_ref().filter(|_| super::is_etcd_path(request.uri().path())) {
-            let (etcd, api, activity) = (Arc::clone(etcd), Arc::clone(&self.gate.open), self.activity.clone());
+            let etcd = Arc::clone(etcd);
+            let api = Arc::clone(&self.gate.open);
+            let activity = self.activity.clone();
             return Box::pin(async move { Ok(etcd.respond(&api, request, activity).await) });
         }
         // A client that expects another cluster cannot authenticate here. This error makes it try another node.
@@ -184,7 +186,8 @@ impl hyper::service::Service<http::Request<RequestBody>> for Connection {
         if let Some(api) = self.gate.known(&claim) {
             return api.respond(request, &self.activity);
         }
-        let (gate, activity) = (Arc::clone(&self.gate), self.activity.clone());
+        let gate = Arc::clone(&self.gate);
+        let activity = self.activity.clone();
         Box::pin(async move {
             match gate.admit(claim, &mut request).await {
                 Ok(api) => api.respond(request, &activity).await,
@@ -205,7 +208,8 @@ impl Api {
         if let Some(serve) = unary::fast_path(request.uri().path()) {
             return serve(&self.kv, request, activity);
         }
-        let (api, activity) = (Arc::clone(self), activity.clone());
+        let api = Arc::clone(self);
+        let activity = activity.clone();
         Box::pin(async move { Ok(api.dispatch(request, activity).await) })
     }
 

@@ -97,7 +97,8 @@ impl Spools {
 
     /// Runs the connection, and fills the spools after each of its polls.
     pub(super) async fn drive<T>(self, connection: impl Future<Output = T>) -> T {
-        let (mut connection, mut pumps) = (pin!(connection), FuturesUnordered::new());
+        let mut connection = pin!(connection);
+        let mut pumps = FuturesUnordered::new();
         poll_fn(|cx| {
             self.allowance.0.store(TURN_BYTES, Relaxed);
             let ended = connection.as_mut().poll(cx);

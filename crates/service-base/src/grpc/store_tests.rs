@@ -210,7 +210,8 @@ async fn watch_finds_the_node_that_still_has_the_changes() {
 async fn c34_watches_of_one_client_leave_room_for_those_of_another() {
     let served = start_with_budget(Arc::new(MemoryKv::new()), ApiLimits::default(), 8 << 20).await;
     let connect = async || StoreClient::connect(format!("http://{}", served.address)).await.unwrap();
-    let (mut greedy, mut watches) = (connect().await, Vec::new());
+    let mut greedy = connect().await;
+    let mut watches = Vec::new();
     while let Ok(watch) = greedy.watch(pb::WatchRequest::default()).await {
         watches.push(watch);
         assert!(watches.len() < 1000, "{:?}", served.budget);

@@ -354,7 +354,8 @@ async fn level_works_over_a_remote_client() {
 #[tokio::test]
 async fn client_gets_the_status() {
     let served = start(ApiLimits::default()).await;
-    let (client, address) = (&served.client, &served.address);
+    let client = &served.client;
+    let address = &served.address;
     let status = client.status(address).await.unwrap();
     assert_eq!((status.node_id, status.role(), status.term), (5, Role::Leader, 2));
 }

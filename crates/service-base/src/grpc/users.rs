@@ -62,7 +62,8 @@ impl Users for UsersService {
     }
 
     async fn remove(&self, request: Request<pb::RemoveUserRequest>) -> RpcResult<pb::RemoveUserResponse> {
-        let (caller, name) = (caller(&request)?, request.into_inner().name);
+        let caller = caller(&request)?;
+        let name = request.into_inner().name;
         self.administer(caller.audit().admin_action("remove user", &name), UserCommand::Remove { name }).await?;
         Ok(Response::new(pb::RemoveUserResponse {}))
     }

@@ -160,7 +160,8 @@ impl WatchStream {
         if self.error.is_none() && self.intake.is_stopping(cx) {
             self.error = Some(Error::Closed);
         }
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         while bytes < MESSAGE_BYTES_TARGET {
             if self.error.is_some() && self.entry.as_ref().is_none_or(Entry::is_unreserved) {
                 break;

@@ -246,7 +246,8 @@ impl WatchManyStream {
 
     /// Returns a message with the events that are ready. Returns `None` if there are none.
     fn next_message(&mut self, cx: &mut Context<'_>) -> Option<pb::WatchManyResponse> {
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         while bytes < MESSAGE_BYTES_TARGET {
             if let Some((_, entry)) = &mut self.entry {
                 match self.intake.poll_room(entry, cx) {

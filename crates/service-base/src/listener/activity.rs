@@ -151,7 +151,8 @@ mod tests {
     #[test]
     fn connection_is_idle_while_it_only_waits_for_its_client() {
         let activity = Activity::new(coracle_listener::Budget::default().account("test", None));
-        let (listener, request) = (activity.for_listener(), activity.begin_request());
+        let listener = activity.for_listener();
+        let request = activity.begin_request();
         assert_eq!((listener.idle_since(), listener.stalled_since()), (None, None));
         request.set_answered(true);
         let other = activity.begin_request();

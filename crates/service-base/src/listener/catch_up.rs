@@ -137,7 +137,9 @@ impl CatchUp {
 
 /// Returns the next events for one watch.
 fn select(page: &Page<Copies>, interest: &Interest, from: Revision) -> EventPage {
-    let (mut events, mut bytes, mut end) = (Vec::<Event>::new(), 0, page.revisions.end);
+    let mut events = Vec::<Event>::new();
+    let mut bytes = 0;
+    let mut end = page.revisions.end;
     for entry in page.events(&interest.range, from..end) {
         if bytes >= PAGE_BYTES && events.last().is_some_and(|last| last.revision < entry.revision) {
             end = entry.revision;

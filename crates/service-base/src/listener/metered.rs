@@ -180,7 +180,8 @@ impl store::Backend for MeteredKv {
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let Some(replica) = self.kv.replica() else { return self.kv.watch(spec) };
-        let (kv, catch_up) = (self.kv.clone(), self.catch_up.clone());
+        let kv = self.kv.clone();
+        let catch_up = self.catch_up.clone();
         let read = Box::new(move |query| catch_up.clone().read(query).boxed());
         let unsupported = || ended_watch(Error::Unsupported(String::new()));
         let open = move |spec| replica.live_watch(spec).unwrap_or_else(unsupported);
@@ -267,7 +268,8 @@ impl Pipeline for MeteredPipeline {
     }
 
     fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
-        let (before, mut answered) = (answers.len(), mem::take(&mut self.answered));
+        let before = answers.len();
+        let mut answered = mem::take(&mut self.answered);
         loop {
             if !self.waiting.is_empty() {
                 self.start_waiting(cx, answers);

@@ -93,13 +93,15 @@ impl PortSecurity {
 
     /// Wraps a connection to the named port. The TLS handshake happens when the returned socket is first used.
     pub(crate) fn accept(&self, name: &'static str, stream: TcpStream) -> (ClientSocket, Peer) {
-        let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
+        let address = stream.peer_addr().ok();
+        let local = stream.local_addr().ok();
         let is_local = match (address, local) {
             (Some(from), Some(to)) => from.ip().to_canonical().is_loopback() || from.ip() == to.ip(),
             _ => false,
         };
         let port = local.map(|local| local.port());
-        let (is_trusted, requires_certificate) = (is_local || self.trusts_network, self.requires_certificate);
+        let is_trusted = is_local || self.trusts_network;
+        let requires_certificate = self.requires_certificate;
         let account = self.budget.account(name, address);
         let peer = Peer { address, port, account, is_trusted, requires_certificate, handshake: Arc::default() };
         #[cfg(feature = "tls")]
@@ -120,7 +122,8 @@ async fn secure(tls: Tls, stream: TcpStream, peer: Peer, rejections: Arc<LogLimi
     const TLS_HANDSHAKE: u8 = 0x16;
     let log = |reason: &str| {
         let Some(suppressed) = rejections.permit() else { return };
-        let (client, suppressed) = (peer.address.map(tracing::field::display), (suppressed > 0).then_some(suppressed));
+        let client = peer.address.map(tracing::field::display);
+        let suppressed = (suppressed > 0).then_some(suppressed);
         tracing::warn!(target: "coracle::audit", client, port = peer.port, suppressed, reason, "certificate rejected");
     };
     let handshake = async {

@@ -59,10 +59,13 @@ impl GrpcPort {
     ) -> io::Result<GrpcPort> {
         let limits = ApiLimits { connections_max, serves_etcd: builder.serves_etcd, ..ApiLimits::default() };
         let listener = listener.into_std()?;
-        let (first, listener) = (TcpListener::from_std(listener.try_clone()?)?, TcpListener::from_std(listener)?);
-        let (security, message, control) =
-            (builder.security.clone(), builder.not_ready_message.clone(), control.clone());
-        let (phase, bound_at) = (Arc::new(Mutex::new(Phase::Undecided)), Instant::now());
+        let first = TcpListener::from_std(listener.try_clone()?)?;
+        let listener = TcpListener::from_std(listener)?;
+        let security = builder.security.clone();
+        let message = builder.not_ready_message.clone();
+        let control = control.clone();
+        let phase = Arc::new(Mutex::new(Phase::Undecided));
+        let bound_at = Instant::now();
         let shared_phase = Arc::clone(&phase);
         let not_ready = ServingTask::start(move |stop| async move {
             let mut stop = pin!(stop);

@@ -218,7 +218,8 @@ impl Builder {
         if self.security.requires_certificate && !self.security.has_tls() {
             return Err(Error::CertificatesWithoutTls);
         }
-        let (mut addresses, mut listeners) = (BTreeMap::new(), BTreeMap::new());
+        let mut addresses = BTreeMap::new();
+        let mut listeners = BTreeMap::new();
         for (port, address) in self.checked_addresses()? {
             let failed = |source| Error::Bind { port, address, source };
             let listener = coracle_listener::bind(address).map_err(failed)?;
@@ -226,7 +227,8 @@ impl Builder {
             listeners.insert(port, listener);
         }
         let connections_max = self.connections_max.unwrap_or(open_files::default_connections_max(listeners.len()));
-        let (security, control) = (&self.security, BootstrapControl::default());
+        let security = &self.security;
+        let control = BootstrapControl::default();
         let mut take = |port| listeners.remove(&port);
         let grpc = take(Port::Grpc).map(|listener| GrpcPort::open(listener, &self, connections_max, &control));
         Ok(Listeners {
@@ -333,9 +335,11 @@ impl Listeners {
     }
 
     async fn start(self, node: &Node) -> Result<Server, Error> {
-        let (mut ports, mut feed) = (Vec::new(), JoinSet::new());
+        let mut ports = Vec::new();
+        let mut feed = JoinSet::new();
         let access = AccessControl::new(node.kv(), node.data_dir())?.follow(node, &mut feed);
-        let (completeness, key) = (access.completeness.clone(), SigningKey::generate()?);
+        let completeness = access.completeness.clone();
+        let key = SigningKey::generate()?;
         let settings = NodeSettings { completeness, token_key: key.public().to_vec(), ..self.settings };
         let local = LocalNode::start(node.clone(), settings);
         feed.spawn(access.audit.clone().follow_members(node.observe(coracle::Detail::Changes)));

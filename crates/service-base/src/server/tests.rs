@@ -9,7 +9,8 @@ const ANY_PORT: &str = "127.0.0.1:0";
 
 /// Sends a request, and returns everything that arrives until the server closes the connection.
 async fn exchange(address: Option<SocketAddr>, request: &str) -> String {
-    let (mut stream, mut response) = (TcpStream::connect(address.unwrap()).await.unwrap(), String::new());
+    let mut stream = TcpStream::connect(address.unwrap()).await.unwrap();
+    let mut response = String::new();
     stream.write_all(request.as_bytes()).await.unwrap();
     stream.read_to_string(&mut response).await.unwrap();
     response
@@ -95,7 +96,8 @@ async fn sentinel_port_names_the_advertised_redis_port_and_closes_with_it() {
     let mut server = listeners.serve(&node).await.unwrap();
     node.db().put("boat", "coracle").await.unwrap();
     assert!(exchange(redis, "INFO cluster\r\nQUIT\r\n").await.contains("cluster_enabled:0"));
-    let (mut stream, mut reply) = (TcpStream::connect(sentinel.unwrap()).await.unwrap(), [0; 28]);
+    let mut stream = TcpStream::connect(sentinel.unwrap()).await.unwrap();
+    let mut reply = [0; 28];
     stream.write_all(b"SENTINEL GET-MASTER-ADDR-BY-NAME mymaster\r\n").await.unwrap();
     stream.read_exact(&mut reply).await.unwrap();
     assert_eq!(&reply, b"*2\r\n$10\r\ndb.example\r\n$1\r\n1\r\n");

@@ -48,7 +48,8 @@ fn is_found(arguments: &Arguments, known: &KnownBug, seeds: u64) -> bool {
 }
 
 fn row(name: &str, nodes: &str, seed: &str, virtual_time: Duration, sum: &Sum) {
-    let (virtual_time, wall) = (virtual_time.as_secs_f64(), sum.took.as_secs_f64());
+    let virtual_time = virtual_time.as_secs_f64();
+    let wall = sum.took.as_secs_f64();
     print!("{name:<28} {nodes:>5} {seed:>6} {virtual_time:>8.0} s {wall:>6.1} s");
 }
 

@@ -175,7 +175,9 @@ impl KvStore for SimKv {
         let mut value = Vec::new();
         let is_made = !self.is_rebuilt && make(self.get(key)?.as_deref(), &mut value);
         if is_made {
-            let (key, value, mut state) = (Bytes::copy_from_slice(key), Bytes::from(value), self.state());
+            let key = Bytes::copy_from_slice(key);
+            let value = Bytes::from(value);
+            let mut state = self.state();
             state.seen.rows.insert(key.clone(), value.clone());
             state.staged.push(KvOp::Put(key, value));
         }

@@ -147,7 +147,8 @@ impl Interceptor for Audited {
         self.audit.lock().replay(entries);
         let before = replies.len();
         inner.apply(entries, replies)?;
-        let (audit, applied) = (&mut *self.audit.lock(), inner.applied().applied);
+        let audit = &mut *self.audit.lock();
+        let applied = inner.applied().applied;
         audit.check_replies(entries, &replies[before..]);
         if applied >= self.required {
             audit.read_watches(&self.replica, applied);
@@ -160,7 +161,8 @@ impl Interceptor for Audited {
     }
 
     fn query(&mut self, inner: &mut dyn StateMachine, query: &[u8]) -> Result<Queried> {
-        let (applied, required) = (inner.applied().applied, self.required);
+        let applied = inner.applied().applied;
+        let required = self.required;
         if applied < required {
             self.audit
                 .lock()
@@ -182,7 +184,8 @@ impl Interceptor for Audited {
     fn state_hash(&mut self, inner: &mut dyn StateMachine) -> Option<u64> {
         let pinned: Vec<_> = self.audit.lock().model.pinned(inner.applied().applied.0).map(Some).collect();
         for at in pinned.into_iter().chain([None]) {
-            let (from, to) = (Bound::Unbounded, Bound::Unbounded);
+            let from = Bound::Unbounded;
+            let to = Bound::Unbounded;
             let scan = ScanSpec { from, to, reverse: false, limit: 10_000, values: true };
             self.checked_query(inner, &encode_query(&Query::Page { at, scan })).ok()?;
         }

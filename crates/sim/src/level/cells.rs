@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn cell_changes_after_many_operations_or_a_few_unknown_outcomes() {
-        let (mut cells, mut rng) = (Cells::default(), Rng::new(1));
+        let mut cells = Cells::default();
+        let mut rng = Rng::new(1);
         let first = cells.key();
         for _ in 0..CALLS_MAX {
             assert_eq!(cells.begin(0, &mut rng).map(|(key, _)| key), Some(first.clone()));

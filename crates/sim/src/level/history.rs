@@ -42,7 +42,8 @@ impl History {
         if !model.supports_history() {
             return update;
         }
-        let (rng, span) = (&mut self.rng, model.span(model.newest()));
+        let rng = &mut self.rng;
+        let span = model.span(model.newest());
         match (rng.below(100), update) {
             (0..15, _) if span.is_none() => WriteRequest::History(HistoryCommand::Enable(Model::RETENTION)),
             (0, _) => WriteRequest::History(HistoryCommand::Disable),

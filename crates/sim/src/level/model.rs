@@ -346,7 +346,8 @@ impl Model {
     }
 
     fn transact(&mut self, index: u64, transaction: Transaction) -> Result<Outcome> {
-        let (mut draft, mut results) = (Draft::new(), Vec::new());
+        let mut draft = Draft::new();
+        let mut results = Vec::new();
         let held = self.all_hold(&transaction.conditions)?;
         self.run(index, if held { transaction.then } else { transaction.otherwise }, &mut draft, &mut results)?;
         let is_changed = self.commit(index, draft, false);

@@ -94,7 +94,8 @@ impl Updates {
 
 /// Returns effects on a collection. There are few versions, so heads often return while their elements are garbage.
 fn effects(model: &Model, rng: &mut Rng) -> Effects {
-    let (key, version) = (some_key(rng), rng.below(2));
+    let key = some_key(rng);
+    let version = rng.below(2);
     let holder: Bytes = if rng.chance(0.2) { [GUARDS, &key].concat().into() } else { key.clone() };
     let writes = match rng.below(6) {
         0 => vec![(holder.clone(), Effect::Delete)],

@@ -289,7 +289,8 @@ impl Events {
     fn lift(&mut self, call: usize) {
         let (invoked, answered) = self.places[call];
         for place in [invoked, answered] {
-            let (previous, next) = (self.previous[place], self.next[place]);
+            let previous = self.previous[place];
+            let next = self.next[place];
             self.next[previous] = next;
             self.previous[next] = previous;
         }
@@ -298,7 +299,8 @@ impl Events {
     fn unlift(&mut self, call: usize) {
         let (invoked, answered) = self.places[call];
         for place in [answered, invoked] {
-            let (previous, next) = (self.previous[place], self.next[place]);
+            let previous = self.previous[place];
+            let next = self.next[place];
             self.next[previous] = place;
             self.previous[next] = place;
         }

@@ -27,7 +27,8 @@ impl Audit {
     pub(super) fn watch(&self, link: &Link) {
         let executions = self.0.clone();
         link.observe(move |index, once| {
-            let (mut executions, sequence) = (executions.lock(), once.sequence);
+            let mut executions = executions.lock();
+            let sequence = once.sequence;
             let first = *executions.indexes.entry(sequence).or_insert(index);
             if first != index {
                 executions.problem = Some(format!("command {sequence} was executed at index {first} and at {index}"));

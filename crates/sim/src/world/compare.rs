@@ -124,7 +124,8 @@ impl World {
         let is_member = latest.replicas.iter().any(|replica| replica.id == this.id.0);
         let Some(running) = this.running.as_mut().filter(|running| is_member && !running.is_state_busy) else { return };
         let row = KvOp::Put(Bytes::from_static(STRAY_ROW), Bytes::from_static(b"\x02\x01\x01\x01stray"));
-        let (applied, kv) = (running.state.machine().applied().applied, this.disk.kv_store(GROUP));
+        let applied = running.state.machine().applied().applied;
+        let kv = this.disk.kv_store(GROUP);
         if applied.0 > 0 && this.disk.injector.without_faults(|| kv.write(vec![row], applied)).is_ok() {
             self.trace.line(self.now, || format!("n{node} diverges at {applied}"));
             self.comparisons.diverged = Some(node);

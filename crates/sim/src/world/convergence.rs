@@ -151,7 +151,8 @@ impl World {
 
     /// Checks I2: the logs of two nodes are equal as far as both go back.
     fn check_equal_logs(&self, first: usize, node: usize) -> Checked {
-        let (log, other) = (&self.nodes[first].issued, &self.nodes[node].issued);
+        let log = &self.nodes[first].issued;
+        let other = &self.nodes[node].issued;
         let first = log.base.index.max(other.base.index).next();
         let differs = (first.0..=log.last().0).find(|index| log.entry(Index(*index)) != other.entry(Index(*index)));
         match differs {

@@ -86,7 +86,8 @@ impl World {
         self.check_acknowledgement(node, to, &message)?;
         self.check_vote_hold(node, &message)?;
         self.check_efficiency(node, to, &message)?;
-        let (sent, witness) = (self.now, self.witness_of(node, &message));
+        let sent = self.now;
+        let witness = self.witness_of(node, &message);
         let arrivals = self.network.send(sent, node, to);
         if let Some(at) = arrivals.again {
             self.queue.push(at, Event::Deliver { from: node, to, sent, message: Box::new(message.clone()), witness });
@@ -392,7 +393,8 @@ impl World {
         let machine = running.state.machine();
         let applied = machine.applied().applied;
         // The check must not use up an injected fault.
-        let (key, hash) = (this.key, this.disk.injector.without_faults(|| machine.state_hash()));
+        let key = this.key;
+        let hash = this.disk.injector.without_faults(|| machine.state_hash());
         self.check_machines(node)?;
         match hash {
             Some(hash) => self.ghost.check_state(key, applied, hash),

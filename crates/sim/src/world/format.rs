@@ -100,7 +100,8 @@ impl World {
     pub(super) fn check_format_raised(&self, node: usize) -> Checked {
         let disk = &self.nodes[node].disk;
         let log = disk.log.durable(|log| log.membership().map_or(1, Membership::format));
-        let (snapshots, raised) = (disk.snapshot_format(GROUP), disk.format());
+        let snapshots = disk.snapshot_format(GROUP);
+        let raised = disk.format();
         if self.is_upgrade_held() && raised > EARLIER {
             let what = format!("the disk of n{node} has cluster format {raised}, although the format is held");
             return Err(Violation::new(Invariant::StateMachineSafety, what));
@@ -120,7 +121,8 @@ impl World {
     /// all replicas agree on it.
     pub(super) fn check_applied_format(&self, node: usize, index: Index) -> Checked {
         let format = self.ghost.format_at(index);
-        let (supported, raised) = (self.format_max(node), self.nodes[node].disk.format());
+        let supported = self.format_max(node);
+        let raised = self.nodes[node].disk.format();
         let raft = self.nodes[node].running.as_ref().map(|running| running.replica.raft());
         let found = raft.filter(|raft| raft.term_at(index).is_some()).map_or(format, |raft| raft.format_at(index));
         if format <= supported.min(raised) && found == format {

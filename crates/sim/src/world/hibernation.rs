@@ -94,7 +94,8 @@ impl World {
             (monitor.heard_at, monitor.boot) = (now, boot);
         }
         monitor.is_down = now.since(monitor.heard_at) >= PULSE_TIMEOUT;
-        let (is_down, has_restarted) = (monitor.is_down, before.boot.is_some() && before.boot != monitor.boot);
+        let is_down = monitor.is_down;
+        let has_restarted = before.boot.is_some() && before.boot != monitor.boot;
         if is_down != before.is_down || has_restarted {
             let clock = running.clock.read(now);
             running.replica.set_peer_down(clock, peer, true);
@@ -134,7 +135,8 @@ impl World {
     /// Records the milestones of a node's turn.
     pub(super) fn note_hibernation(&mut self, node: usize, was_asleep: bool, has_request: bool) {
         let Some(running) = &self.nodes[node].running else { return };
-        let (raft, is_asleep) = (running.replica.raft(), running.replica.is_hibernating());
+        let raft = running.replica.raft();
+        let is_asleep = running.replica.is_hibernating();
         if is_asleep != was_asleep {
             self.trace.line(self.now, || format!("n{node} {}", if is_asleep { "hibernates" } else { "wakes" }));
         }

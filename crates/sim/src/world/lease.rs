@@ -140,7 +140,8 @@ impl World {
         let mut others = this.membership().into_iter().flat_map(|membership| &membership.nodes).map(|other| other.id);
         let Some(other) = others.find(|other| *other != this.id && *other != hold.to) else { return Ok(()) };
         let mut copy = running.replica.raft().clone();
-        let (term, last_log_index) = (copy.term(), copy.status().last_index.next());
+        let term = copy.term();
+        let last_log_index = copy.status().last_index.next();
         let body = Body::PreVote { next_term: term.next(), last_log_index, last_log_term: term };
         copy.handle(running.clock.read(self.now), Input::Message(Message { from: other, to: this.id, term, body }));
         loop {

@@ -438,7 +438,8 @@ impl World {
 
     /// Checks I6 for an entry that a node has just reported as committed.
     fn check_quorum(&self, node: usize) -> Checked {
-        let (index, term) = (self.ghost.committed(), self.ghost.committed_term());
+        let index = self.ghost.committed();
+        let term = self.ghost.committed_term();
         let log = &self.nodes[node].issued;
         let holds = |id: NodeId| {
             let here =

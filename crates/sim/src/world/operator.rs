@@ -337,7 +337,8 @@ impl World {
             operator.next_id += 1;
         }
         node.begin_with(&Recovered::joining(self.ghost.membership().cluster));
-        let (id, key) = (node.id, node.key);
+        let id = node.id;
+        let key = node.key;
         self.trace.line(self.now, || {
             format!("n{old} has lost its disk; n{slot} is now node {id:?}, and n{key} in the checkers")
         });

@@ -99,7 +99,8 @@ impl Pace {
             return fail(format!("deadlines are late: the time at {index} is {time:?}, expected {:?}", append.floor));
         }
         let Some((command, then, at)) = self.tightest else { return Ok(()) };
-        let (logged, passed) = (time.saturating_sub(then), append.fastest.since(at));
+        let logged = time.saturating_sub(then);
+        let passed = append.fastest.since(at);
         if logged > passed + TIME_RESOLUTION + ROUNDING {
             return fail(format!(
                 "deadlines are early: the log has {logged:?} from {command} to {index}, in {passed:?}"
@@ -169,7 +170,8 @@ impl World {
 
     /// Checks that `node`, if it leads, writes the time entries that are due.
     pub(super) fn observe_pace(&mut self, node: usize) -> Checked {
-        let (floor, now) = (self.floor(node), self.now);
+        let floor = self.floor(node);
+        let now = self.now;
         let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
         let overdue_since = running.pace.overdue_since.take();
         let raft = running.replica.raft();
@@ -178,7 +180,8 @@ impl World {
         }
         let machine = running.state.machine();
         let Some(logged) = machine.log_time().map(duration) else { return Ok(()) };
-        let (term, applied) = (raft.term(), machine.applied().applied);
+        let term = raft.term();
+        let applied = machine.applied().applied;
         let slowest = self.pace.slowest.read(now);
         let Some(Witness { floor, .. }) = floor else {
             if raft.term_at(applied) == Some(term) {
@@ -211,7 +214,8 @@ impl World {
     pub(super) fn check_pace(&mut self) -> Checked {
         let pace = &mut self.pace;
         while let Some((term, entry)) = self.ghost.committed_entry(pace.checked.1.next()) {
-            let (previous, index) = (pace.checked.0, pace.checked.1.next());
+            let previous = pace.checked.0;
+            let index = pace.checked.1.next();
             pace.checked = (*term, index);
             if previous != *term {
                 pace.predecessors.insert(*term, previous);

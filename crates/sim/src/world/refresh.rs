@@ -62,7 +62,9 @@ impl World {
             Some((meta, state))
         };
         let (meta, state) = disk.injector.without_faults(read)?;
-        let (cluster, term, index) = (meta.membership.cluster, meta.last_included_term, meta.last_included_index);
+        let cluster = meta.membership.cluster;
+        let term = meta.last_included_term;
+        let index = meta.last_included_index;
         Some(LoadedState { position: StatePosition { cluster, term, index }, state })
     }
 }

@@ -99,7 +99,8 @@ impl World {
         self.delay_messages(slot);
         let key = self.operator.new_key();
         let node = &mut self.nodes[slot];
-        let (id, log) = (node.id, node.disk.log.durable(LogState::clone));
+        let id = node.id;
+        let log = node.disk.log.durable(LogState::clone);
         self.operator.deleted.push(LostNode { id, key: std::mem::replace(&mut node.key, key), log });
         node.begin_with(&start);
         self.ghost.record_offer(start.hard_state.term, id);
@@ -112,10 +113,12 @@ impl World {
 
     /// Selects the messages that outlive a node's replica.
     fn delay_messages(&mut self, slot: usize) {
-        let (id, key) = (self.nodes[slot].id, self.nodes[slot].key);
+        let id = self.nodes[slot].id;
+        let key = self.nodes[slot].key;
         let mut take = |kind| self.rejoins.kept.remove(&(id, kind)).unwrap_or_default();
-        let (requests, votes, acknowledgements) =
-            (take(Kind::VoteRequest), take(Kind::Vote), take(Kind::Acknowledgement));
+        let requests = take(Kind::VoteRequest);
+        let votes = take(Kind::Vote);
+        let acknowledgements = take(Kind::Acknowledgement);
         // Of several requests, only the one with the latest term would be answered. The most dangerous is from a
         // candidate that the replica did not vote for.
         let is_contested =

@@ -164,7 +164,9 @@ impl Frame {
         let checksum = fields.u32()?;
         let (_, version, copy) = (fields.bytes(2)?, fields.u8()?, fields.u8()?);
         let sequence = fields.u64()?;
-        let (part, parts, sectors) = (fields.u32()?, fields.u32()?, fields.u32()?);
+        let part = fields.u32()?;
+        let parts = fields.u32()?;
+        let sectors = fields.u32()?;
         let is_sound = version == VERSION && copy < 2 && part < parts && parts <= sectors / 2;
         (is_sound && checksum == frame_checksum(salt, sector)).then_some(Frame {
             is_copy: copy == 1,
@@ -247,7 +249,8 @@ pub(crate) fn has_later(segment: &[u8], position: usize, salt: u64, sequence: u6
 
 /// Checks every sector in the block at `position`. `frame` comes from one of its header sectors.
 fn check_sectors(segment: &[u8], position: usize, salt: u64, frame: Frame) -> FoundBlock {
-    let (parts, sectors) = (frame.parts as usize, frame.sectors as usize);
+    let parts = frame.parts as usize;
+    let sectors = frame.sectors as usize;
     let sector = |number: usize| &segment[position + number * SECTOR..position + (number + 1) * SECTOR];
     let data = position + parts * SECTOR..position + (sectors - parts) * SECTOR;
     let bytes = sectors * SECTOR;

@@ -78,14 +78,19 @@ pub(crate) struct RecordRef<'a> {
 impl<'a> RecordRef<'a> {
     /// Creates a record that changes nothing.
     pub(crate) fn new(group: GroupId) -> RecordRef<'a> {
-        let (truncate_from, hard_state, base, outline) = (None, None, None, None);
+        let truncate_from = None;
+        let hard_state = None;
+        let base = None;
+        let outline = None;
         RecordRef { group, deletes: false, truncate_from, hard_state, base, outline, replaced: &[], appended: &[] }
     }
 
     /// Creates the record for a batch.
     pub(crate) fn from_batch(batch: &'a LogBatch) -> RecordRef<'a> {
         let LogBatch { group, truncate_from, repaired, entries, hard_state, base } = batch;
-        let (group, truncate_from, hard_state) = (*group, *truncate_from, *hard_state);
+        let group = *group;
+        let truncate_from = *truncate_from;
+        let hard_state = *hard_state;
         RecordRef {
             group,
             deletes: false,
@@ -337,7 +342,8 @@ fn decode_outline(fields: &mut Fields<'_>) -> Option<Outline> {
 
 fn decode_run(fields: &mut Fields<'_>) -> Option<RunRecord> {
     let replaces = fields.u8().filter(|bits| *bits < 2)? == 1;
-    let (first, term) = (index(fields)?, Term(fields.u64()?));
+    let first = index(fields)?;
+    let term = Term(fields.u64()?);
     let count = fields.count(4).filter(|count| *count > 0)?;
     let entries = (0..count).map(|_| EntryMeta::decode(fields.u32()?)).collect::<Option<_>>()?;
     Some(RunRecord { replaces, first, term, entries })
@@ -368,7 +374,9 @@ pub(crate) fn encode_entries(group: GroupId, run: &EntryBatch, out: &mut Vec<u8>
 /// Returns a stored entry's kind, or `None` if its bytes are damaged.
 pub(crate) fn check_entry(group: GroupId, index: Index, term: Term, bytes: &[u8]) -> Option<EntryKind> {
     let mut fields = Fields(bytes);
-    let (checksum, kind, len) = (fields.u32()?, fields.u8()?, fields.u32()?);
+    let checksum = fields.u32()?;
+    let kind = fields.u8()?;
+    let len = fields.u32()?;
     let data = fields.0;
     let is_whole = len as usize == data.len() && checksum == entry_checksum(group, index, term, kind, data);
     if is_whole { kind_of(kind) } else { None }

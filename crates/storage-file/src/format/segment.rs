@@ -62,7 +62,8 @@ fn decode_copy(sector: &[u8]) -> Result<SegmentHeader, String> {
     let fields = || {
         let mut fields = Fields(&sector[..LEN]);
         let checksum = fields.u32()?;
-        let (magic, version) = (fields.bytes(4)?, fields.u8()?);
+        let magic = fields.bytes(4)?;
+        let version = fields.u8()?;
         let header = SegmentHeader {
             number: fields.u64()?,
             first_sequence: fields.u64()?,

@@ -102,7 +102,8 @@ pub(super) fn evict(mut locations: &[EntryLocation]) {
 fn span_len(locations: &[EntryLocation]) -> usize {
     let begin = locations.first().map_or(0, |first| first.offset);
     let is_next = |pair: &[EntryLocation]| {
-        let (before, next) = (&pair[0], &pair[1]);
+        let before = &pair[0];
+        let next = &pair[1];
         let end = before.offset + u64::from(before.size);
         before.segment.header.number == next.segment.header.number
             && (end..=end + GAP_MAX).contains(&next.offset)

@@ -339,7 +339,8 @@ impl FileLog {
     /// Piggybacks some entries from the oldest segment on a write, if that segment is being emptied.
     pub(super) fn relocate_old_entries(&self, writer: &mut Writer, planned: &mut PlannedWrite) -> Result<()> {
         let number = writer.segments[0].header.number;
-        let (mut bytes, bytes_max) = (0, RELOCATED_BYTES.max(planned.bytes / RELOCATED_DIVISOR));
+        let mut bytes = 0;
+        let bytes_max = RELOCATED_BYTES.max(planned.bytes / RELOCATED_DIVISOR);
         while bytes < bytes_max
             && let Some((group, first)) = writer.relocating.pop_front()
         {

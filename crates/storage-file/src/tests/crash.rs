@@ -28,7 +28,8 @@ fn batches(oracle: &Oracle, step: &[(usize, Act)]) -> Vec<LogBatch> {
 
 /// Runs all steps, and tries a crash after each call to the disk in the last one. Returns the number of crashes.
 fn check(workload: &[usize]) -> usize {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     let (last, before) = workload.split_last().unwrap();
     for step in before {
@@ -144,7 +145,8 @@ fn every_acknowledged_write_survives_every_crash() {
 fn deletion_is_atomic_and_survives_every_crash() {
     let mut most_removed = 0;
     for appends in (0..9).step_by(quick_or_full(4, 1)) {
-        let (disk, oracle) = (SimDisk::default(), Oracle::new());
+        let disk = SimDisk::default();
+        let oracle = Oracle::new();
         let log = open(&disk).unwrap();
         let filling = std::iter::repeat_n(&[(1, Act::Append(2, 1000))][..], appends);
         for step in [STEPS[1]].into_iter().chain(filling) {
@@ -152,11 +154,13 @@ fn deletion_is_atomic_and_survives_every_crash() {
             log.write(&batches).unwrap();
             oracle.log.write(&batches).unwrap();
         }
-        let (old, files) = (oracle.state(), disk.files().len());
+        let old = oracle.state();
+        let files = disk.files().len();
         disk.begin_history();
         log.delete(GROUPS[1]).unwrap();
         oracle.store.delete_group(GROUPS[1]).unwrap();
-        let (new, history) = (oracle.state(), disk.lock().history.take().unwrap());
+        let new = oracle.state();
+        let history = disk.lock().history.take().unwrap();
         expect_same(&log, &new, "after the deletion");
         most_removed = most_removed.max(files.saturating_sub(disk.files().len()));
         for (call, state) in history.iter().enumerate() {
@@ -181,7 +185,8 @@ fn c18_crash_after_write_without_space_never_mixes_two_blocks() {
     let mut refusals = 0;
     for (refused, next) in [(1, 6), (6, 1), (6, 4)] {
         for writable in (0..).step_by(512) {
-            let (disk, oracle) = (SimDisk::default(), Oracle::new());
+            let disk = SimDisk::default();
+            let oracle = Oracle::new();
             let log = open(&disk).unwrap();
             let first = batches(&oracle, STEPS[0]);
             log.write(&first).unwrap();

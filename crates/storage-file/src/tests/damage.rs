@@ -7,7 +7,8 @@ use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open, singles, sparse};
 
 /// Returns a log with several blocks in several segments and with all kinds of records.
 fn sample_log() -> (SimDisk, Oracle) {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     let steps: [&[(usize, Act)]; 8] = [
         &[(0, Act::Append(3, 100)), (1, Act::Append(2, 10))],
@@ -75,7 +76,8 @@ fn check_damaged(disk: &SimDisk, expected: &[RecoveredLog], what: &str) -> Outco
 fn p7_every_flipped_bit_is_detected() {
     let (disk, oracle) = sample_log();
     let expected = oracle.state();
-    let (mut same, mut repairable) = (0, 0);
+    let mut same = 0;
+    let mut repairable = 0;
     // The step is odd, so that each sector has other bytes flipped.
     let step = sparse(17);
     for (name, content) in disk.files() {
@@ -182,7 +184,8 @@ fn c09_read_detects_damage_that_occurs_while_the_log_is_open() {
     let (disk, oracle) = sample_log();
     let log = open(&disk).unwrap();
     let entry = oracle.group(GROUPS[0]).tail.last().unwrap().clone();
-    let (index, data) = (entry.last(), entry.entries().last().unwrap().data.clone());
+    let index = entry.last();
+    let data = entry.entries().last().unwrap().data.clone();
     let name = disk.files().into_keys().rev().find(|name| name != "mark").unwrap();
     disk.edit(&name, |bytes| {
         let at = (0..bytes.len() - data.len()).find(|at| bytes[*at..].starts_with(&data)).unwrap();

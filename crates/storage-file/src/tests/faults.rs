@@ -100,7 +100,8 @@ fn conforms_with_failing_syncs_and_without_space() {
 
 #[test]
 fn c18_failed_sync_is_never_retried() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     let batch = oracle.batch(GROUPS[0], Act::Append(2, 50));
     log.write(std::slice::from_ref(&batch)).unwrap();
@@ -123,7 +124,8 @@ fn c18_failed_sync_is_never_retried() {
 /// to write (H35).
 #[test]
 fn h35_recovery_rewrites_what_a_failed_sync_left_in_the_cache() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     // The first write also writes the segment's first block.
     log.write(&[oracle.batch(GROUPS[1], Act::Vote)]).unwrap();
@@ -141,7 +143,8 @@ fn h35_recovery_rewrites_what_a_failed_sync_left_in_the_cache() {
 
 #[test]
 fn c18_a_failed_write_stops_the_log() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     let batch = oracle.batch(GROUPS[0], Act::Append(2, 50));
     disk.lock().fails_write = true;
@@ -154,7 +157,8 @@ fn c18_a_failed_write_stops_the_log() {
 
 #[test]
 fn c18_write_without_space_changes_nothing_and_succeeds_later() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     disk.lock().space = SEGMENT_BYTES - 1;
     let refused = loop {
@@ -188,7 +192,8 @@ fn c18_write_without_space_changes_nothing_and_succeeds_later() {
 /// any failed sync.
 #[test]
 fn c18_a_sync_that_fails_after_a_write_without_space_stops_the_log() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     log.write(&[oracle.batch(GROUPS[1], Act::Vote)]).unwrap();
     let batch = oracle.batch(GROUPS[0], Act::Append(2, 50));
@@ -247,7 +252,8 @@ fn a_segment_after_mostly_large_writes_is_only_reserved() {
 /// A gap between two segments would count as lost data.
 #[test]
 fn failed_deletion_of_a_segment_leaves_no_gap() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     let write = |act| {
         let batch = oracle.batch(GROUPS[0], act);

@@ -39,7 +39,8 @@ fn idle_groups_neither_pin_segments_nor_multiply_writes() {
     let options = LogOptions { segment_bytes: 64 << 10, has_thread: false, salt: None };
     let log = FileLog::open(Arc::new(disk.clone()), options, false).unwrap();
     log.write(&first_entries(IDLE)).unwrap();
-    let (mut appended, mut largest) = (0, 0);
+    let mut appended = 0;
+    let mut largest = 0;
     for index in 1..=400 {
         let batch = advance(GroupId(IDLE + 1), index, 30_000);
         appended += batch.entries[0].size();

@@ -79,7 +79,9 @@ impl Oracle {
     /// Creates the batch for an act, which depends on the log's current state.
     fn batch(&self, group: GroupId, act: Act) -> LogBatch {
         let log = self.group(group);
-        let (base, last, term) = (log.base.index.0, log.last_index.0, log.hard_state.term.0 + 1);
+        let base = log.base.index.0;
+        let last = log.last_index.0;
+        let term = log.hard_state.term.0 + 1;
         let nothing = LogBatch::append(group, Vec::new());
         let state = Some(hard_state(term, base));
         match act {

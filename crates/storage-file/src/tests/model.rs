@@ -56,7 +56,8 @@ proptest! {
 
     #[test]
     fn behaves_like_a_log_in_memory(writes in prop::collection::vec((prop::collection::vec((group(), act()), 1..4), prop::option::weighted(0.1, group()), prop::bool::weighted(0.1)), 1..60)) {
-        let (disk, oracle) = (SimDisk::default(), Oracle::new());
+        let disk = SimDisk::default();
+        let oracle = Oracle::new();
         let mut log = open(&disk).unwrap();
         for (acts, deleted, reopen) in writes {
             let mut batches = Vec::new();

@@ -19,7 +19,8 @@ fn open(disk: &SimDisk) -> Result<FileLog> {
 
 /// Returns a log with entries of several pages each, and with small blocks between them.
 fn log_with_large_entries() -> (SimDisk, Oracle) {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     for act in [Act::Append(3, 100), Act::Append(3, 20_000), Act::Vote, Act::Append(2, 40_000), Act::Append(1, 10)] {
         let batch = oracle.batch(GROUPS[0], act);
@@ -35,7 +36,9 @@ fn log_with_large_entries() -> (SimDisk, Oracle) {
 fn p7_an_unreadable_page_is_damage_and_not_the_end_of_the_log() {
     let (disk, oracle) = log_with_large_entries();
     let expected = oracle.group(GROUPS[0]);
-    let (mut whole, mut repaired, mut refused) = (0, 0, 0);
+    let mut whole = 0;
+    let mut repaired = 0;
+    let mut refused = 0;
     for (name, content) in disk.files() {
         for at in (0..content.len()).step_by(PAGE_BYTES) {
             let what = format!("{name}, the page at {at}");
@@ -87,7 +90,8 @@ fn c09_unreadable_page_damages_only_its_own_entries() {
 /// A write that covers only part of a page has to read it, which an unreadable page makes visible.
 #[test]
 fn appending_never_reads_an_unused_page() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let disk = SimDisk::default();
+    let oracle = Oracle::new();
     let log = open(&disk).unwrap();
     let (name, content) = disk.files().into_iter().find(|(name, _)| name.ends_with(".segment")).unwrap();
     let used = content.iter().rposition(|byte| *byte != 0).unwrap();

@@ -260,7 +260,8 @@ mod tests {
 
     #[test]
     fn large_values_are_shared_until_they_are_replaced() {
-        let (mut changes, large) = (Changes::default(), Bytes::from(vec![SHARED; LARGE_BYTES]));
+        let mut changes = Changes::default();
+        let large = Bytes::from(vec![SHARED; LARGE_BYTES]);
         [b"a", b"b", b"a", b"c"].into_iter().for_each(|key| changes.set(key, Some(&large)));
         assert!(changes.iter().all(|(_, value)| value == Some(Stored::Inline(&large))));
         assert!(changes.has_large_values() && (3 * LARGE_BYTES..4 * LARGE_BYTES).contains(&changes.bytes()));

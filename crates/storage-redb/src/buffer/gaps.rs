@@ -60,7 +60,8 @@ impl Gaps {
             self.clear();
         }
         // Copy the keys, because they may keep a whole page in memory.
-        let (mut start, mut end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        let mut start = Bytes::copy_from_slice(start);
+        let mut end = Bytes::copy_from_slice(end);
         while let Some((other_start, other_end)) = self.last_from(&end).filter(|(_, other_end)| **other_end >= start) {
             let other_start = other_start.clone();
             end = end.max(other_end.clone());
@@ -73,7 +74,9 @@ impl Gaps {
     /// Splits the gap that contains a key that is being put.
     pub(crate) fn put(&mut self, key: &[u8]) {
         let Some((start, end)) = self.containing(key) else { return };
-        let (start, end, after) = (start.clone(), end.clone(), successor(key));
+        let start = start.clone();
+        let end = end.clone();
+        let after = successor(key);
         if start == key {
             self.ends.remove(&start);
         } else {
@@ -165,7 +168,8 @@ mod tests {
     #[test]
     fn scan_records_nothing_if_a_put_may_have_entered_its_range() {
         for (key, is_frozen, expected) in [(b"m", false, "b"), (b"z", true, "b"), (b"z", false, "y")] {
-            let (mut gaps, mut changed) = (Gaps::default(), Changes::default());
+            let mut gaps = Gaps::default();
+            let mut changed = Changes::default();
             let version = gaps.version();
             changed.set(b"c", None);
             changed.set(key, Some(&Bytes::new()));

@@ -49,7 +49,8 @@ impl FileCopy {
             create_tables(&transaction)?;
             Ok((Some(transaction), db))
         })?;
-        let (usage, position) = (Usage::empty(), Position::default());
+        let usage = Usage::empty();
+        let position = Position::default();
         Ok(FileCopy { transaction, db, place, usage, position, failure: None, is_outdated: false })
     }
 

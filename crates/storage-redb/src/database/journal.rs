@@ -78,9 +78,11 @@ pub(crate) fn append(
     changes: &Changes,
     mut next: u64,
 ) -> std::result::Result<u64, redb::Error> {
-    let (mut rows, mut encoded) = (changes.iter().map(Entry).peekable(), Vec::new());
+    let mut rows = changes.iter().map(Entry).peekable();
+    let mut encoded = Vec::new();
     while let Some(first) = rows.next() {
-        let (mut bytes, mut chunk) = (first.size(), vec![first]);
+        let mut bytes = first.size();
+        let mut chunk = vec![first];
         while let Some(row) = rows.next_if(|row| bytes + row.size() <= CHUNK_BYTES) {
             bytes += row.size();
             chunk.push(row);
@@ -110,7 +112,8 @@ pub(crate) fn remove(
 
 /// Reads the whole journal into one buffer. Also returns its chunk numbers.
 pub(crate) fn load(database: &Database, journal: &Table, applied: Index) -> Result<(Changes, Range<u64>)> {
-    let (mut changes, mut chunks) = (Changes::after(applied), None::<Range<u64>>);
+    let mut changes = Changes::after(applied);
+    let mut chunks = None::<Range<u64>>;
     let mut rows = database.read("read the journal", || Ok(journal.iter()?))?;
     while let Some((key, row)) = database.read("read the journal", || Ok(rows.next().transpose()?))? {
         let damaged = || StorageError::damaged(database.place(), "a journal chunk is damaged or missing");

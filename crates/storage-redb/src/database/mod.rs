@@ -188,7 +188,8 @@ impl Database {
         }
         let is_unchecked = found.is_some() && !has_checksums && len <= VERIFIED_BYTES_MAX;
         let is_verified = mode == Mode::Inspect || was_truncated || is_unchecked;
-        let (space, mut builder) = (Arc::default(), Redb::builder());
+        let space = Arc::default();
+        let mut builder = Redb::builder();
         builder.set_cache_size(cache_bytes).set_check_integrity_on_open(is_verified);
         let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);
         let (replaced, turnstile, sizes) = Default::default();
@@ -243,7 +244,8 @@ impl Database {
 
     /// Verifies all referenced values in the value log.
     fn verify_values(&self) -> Result<()> {
-        let (view, mut buffer) = (self.view()?, Vec::new());
+        let view = self.view()?;
+        let mut buffer = Vec::new();
         let segments = view.segments.iter().map(|segment| segment.number).collect();
         let tables = self.writer().usage.references.tables_using(&segments);
         for name in tables {
@@ -290,7 +292,8 @@ impl Database {
         change: impl FnOnce(&Transaction<'_>) -> std::result::Result<(), redb::Error>,
     ) -> Result<()> {
         let mut writer = self.writer();
-        let (file, values) = (self.file(), &self.values);
+        let file = self.file();
+        let values = &self.values;
         self.read(operation, || {
             if !writer.is_intact {
                 return Err(redb::Error::PreviousIo);

@@ -24,8 +24,10 @@ pub(crate) fn write_rows<'a, V: Copy>(
     rows: impl Iterator<Item = (&'a [u8], Option<V>)>,
     encode: Encode<V>,
 ) -> Result<(), redb::Error> {
-    let (mut rows, mut row) = (rows.peekable(), Vec::new());
-    let (mut streak, mut streak_needed) = (0, STREAK_MIN);
+    let mut rows = rows.peekable();
+    let mut row = Vec::new();
+    let mut streak = 0;
+    let mut streak_needed = STREAK_MIN;
     while let Some((key, value)) = rows.next() {
         let old = match value {
             Some(value) => {
@@ -53,7 +55,9 @@ fn pack_after<'a, V: Copy>(
     rows: &mut Peekable<impl Iterator<Item = (&'a [u8], Option<V>)>>,
     encode: Encode<V>,
 ) -> Result<usize, redb::Error> {
-    let (mut cursor, mut row, mut packed) = (table.lower_bound_mut(Bound::Excluded(last))?, Vec::new(), 0);
+    let mut cursor = table.lower_bound_mut(Bound::Excluded(last))?;
+    let mut row = Vec::new();
+    let mut packed = 0;
     while let Some(&(key, Some(value))) = rows.peek() {
         encode(key, value, &mut row);
         match cursor.insert_before(key, &row[..]) {

@@ -134,7 +134,8 @@ impl Reader {
         let mut slice = Slice { table: name.clone(), rows: Vec::new(), bytes: 0 };
         for found in table.range((after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))? {
             let (key, row) = found?;
-            let (key, row) = (key.value(), row.value());
+            let key = key.value();
+            let row = row.value();
             row::decode(key, row).ok_or_else(|| damaged_row(&name))?;
             let counted = pointers(&name, key, row).filter(|(_, pointer)| is_counted(pointer));
             slice.bytes += counted.map(|(_, pointer)| u64::from(pointer.len)).sum::<u64>();

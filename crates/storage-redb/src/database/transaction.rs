@@ -34,7 +34,8 @@ impl Transaction<'_> {
 
     fn change_table<'a>(&self, name: &str, rows: impl Iterator<Item = Changed<'a>>) -> Result<(), redb::Error> {
         let Writer { usage, copy, .. } = &mut *self.writer.borrow_mut();
-        let (mut table, mut repeated) = (self.inner.open_table(TableDefinition::new(name))?, Vec::new());
+        let mut table = self.inner.open_table(TableDefinition::new(name))?;
+        let mut repeated = Vec::new();
         let rows = rows.inspect(|&(key, value)| {
             if let Some(copy) =
                 copy.as_mut().filter(|copy| probes::COPIED_ROW_CHANGED.finds(copy.position.covers(name, key)))
@@ -98,7 +99,8 @@ impl Transaction<'_> {
         if !self.writer.borrow().usage.references.has_any(name) {
             return Ok(true);
         }
-        let (table, mut unchanged) = (self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(name))?, Vec::new());
+        let table = self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(name))?;
+        let mut unchanged = Vec::new();
         for (key, pointer, value) in values {
             let current = table.get(&key[..])?.and_then(|row| row::pointer(key, row.value()));
             if !probes::MOVED_ROW_CHANGED.finds(current != Some(*pointer)) {
@@ -139,7 +141,8 @@ impl Transaction<'_> {
 
     /// Replaces a group's rows with the incoming snapshot rows.
     pub(crate) fn swap(&self, group: GroupId) -> Result<(), redb::Error> {
-        let (incoming, rows) = (Part::Incoming.name(group), Part::Rows.name(group));
+        let incoming = Part::Incoming.name(group);
+        let rows = Part::Rows.name(group);
         self.clear(group, Part::Rows)?;
         // Create the table if the snapshot had no rows.
         drop(self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(&incoming))?);

@@ -66,7 +66,8 @@ pub(crate) fn keep_diverged(path: &Path, reason: &str) -> Result<()> {
 /// Copies one group's data from the intact database at `path` to a separate database, which is kept until an operator
 /// deletes it or the group is deleted.
 pub(crate) fn keep_diverged_group(path: &Path, group: GroupId, kv: &RedbKv, reason: &str) -> Result<()> {
-    let (kept, partial) = (unused(path, "diverged")?, path.with_extension("diverged.part"));
+    let kept = unused(path, "diverged")?;
+    let partial = path.with_extension("diverged.part");
     files::remove(&partial)?;
     let result = export(kv, group, &partial).and_then(|()| rename_diverged(&partial, &kept, reason));
     result.and(files::remove(&partial))
@@ -76,7 +77,8 @@ fn export(kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
     let engine = Arc::new(Engine::open(to, RedbOptions::default(), Mode::Inspect)?);
     // On a full disk, fail instead of holding space that the other groups need.
     engine.shared.space.close();
-    let (copy, mut range) = (RedbKv::new(engine.clone(), engine.group(group)?), ScanRange::all());
+    let copy = RedbKv::new(engine.clone(), engine.group(group)?);
+    let mut range = ScanRange::all();
     copy.replace_begin()?;
     loop {
         let page = kv.scan(&range, PAGE_ROWS, PAGE_BYTES)?;
@@ -144,7 +146,8 @@ pub(crate) fn delete_damaged(path: &Path) -> Result<()> {
 
 /// Renames a value log that has lost its database, because a new database would delete it.
 pub(crate) fn keep_orphaned_values(path: &Path) -> Result<()> {
-    let (values, kept) = (value_log::directory(path), value_log::directory(&path.with_extension("orphaned")));
+    let values = value_log::directory(path);
+    let kept = value_log::directory(&path.with_extension("orphaned"));
     if has_values(path)? {
         FileSystem.remove_directory(&kept)?;
         files::rename(&values, &kept)?;

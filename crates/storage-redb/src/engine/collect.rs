@@ -46,14 +46,16 @@ impl Shared {
         let Some((victims, tables)) = self.plan_collection(pass)? else { return Ok(false) };
         probes::COLLECTION_PLANNED.widen();
         let paused_before = self.maintenance.paused();
-        let (mut position, mut deferral) = (Position::over(tables), Deferral::new(self));
+        let mut position = Position::over(tables);
+        let mut deferral = Deferral::new(self);
         while self.move_next_values(&victims, &mut position)? {
             while pass == Pass::Automatic && deferral.should_wait(self) {
                 self.database.close_replaced();
                 self.maintenance.pause();
             }
         }
-        let (place, paused_ms) = (self.database.place(), (self.maintenance.paused() - paused_before).as_millis());
+        let place = self.database.place();
+        let paused_ms = (self.maintenance.paused() - paused_before).as_millis();
         tracing::debug!(place, segments = victims.len(), paused_ms, "collected value log segments");
         Ok(true)
     }
@@ -66,11 +68,13 @@ impl Shared {
 
     /// Returns the segments to collect, and the tables that reference them.
     fn plan_collection(&self, pass: Pass) -> Result<Option<(BTreeSet<u32>, BTreeSet<String>)>> {
-        let (values, disk) = (&self.database.values, &self.database.disk);
+        let values = &self.database.values;
+        let disk = &self.database.disk;
         if values.bytes() == 0 {
             return Ok(None);
         }
-        let (available, reserve) = (disk.available_bytes(&self.path)?, self.reserve_bytes()?);
+        let available = disk.available_bytes(&self.path)?;
+        let reserve = self.reserve_bytes()?;
         let writer = self.database.writer();
         let references = &writer.usage.references;
         let garbage = values.bytes().saturating_sub(references.totals().values().sum());
@@ -83,7 +87,8 @@ impl Shared {
             Pass::Automatic if is_routine => (limit(ROUTINE_LIVE_PERCENT, LOW_SPACE_LIVE_PERCENT), u32::MAX),
             Pass::Automatic => (LOW_SPACE_LIVE_PERCENT, u32::MAX),
         };
-        let (unsettled, mut sparse) = (references.unsettled(), Vec::new());
+        let unsettled = references.unsettled();
+        let mut sparse = Vec::new();
         for segment in values.segments().iter().filter(|segment| !unsettled.contains(&segment.number)) {
             let live = references.totals().get(&segment.number).copied().unwrap_or_default();
             if segment.number <= number_max && live * 100 <= segment.len() * percent_max {
@@ -91,7 +96,10 @@ impl Shared {
             }
         }
         sparse.sort_unstable_by_key(|(live, garbage, _)| live * 1000 / (live + garbage).max(1));
-        let (mut victims, mut moved, mut gain, mut skipped) = (BTreeSet::new(), 0, 0, None);
+        let mut victims = BTreeSet::new();
+        let mut moved = 0;
+        let mut gain = 0;
+        let mut skipped = None;
         let room = available.saturating_sub(self.collection_margin());
         // Above the reserve, a pass must not be the reason why writes are refused.
         let usual_room = available.checked_sub(reserve).map_or(room, |spare| spare.min(room)) / ROOM_DIVISOR;
@@ -125,7 +133,8 @@ impl Shared {
         let is_moved = |pointer: &Pointer| victims.contains(&pointer.segment);
         let commit = self.last_commit(&self.database.writer())?;
         let reader = self.read_file(|| commit.open(false))?;
-        let (mut tables, mut left) = (Vec::new(), self.pacing.copy_bytes);
+        let mut tables = Vec::new();
+        let mut left = self.pacing.copy_bytes;
         while left > 0
             && let Some(slice) = self.read_file(|| reader.next(position, left, is_moved))?
         {

@@ -135,7 +135,8 @@ impl Shared {
             if let Some(next) = *next_chunk {
                 buffers.iter().for_each(|changes| changes.build_filter());
                 let mut layers = group.lock();
-                let (first, journaled) = (layers.journaled, layers.journaled + buffers.len());
+                let first = layers.journaled;
+                let journaled = layers.journaled + buffers.len();
                 // The original buffers are freed after the lock is released.
                 let _whole: Vec<_> = (layers.frozen.range_mut(first..).zip(buffers))
                     .map(|((whole, _), separated)| mem::replace(whole, separated.clone()))
@@ -164,7 +165,8 @@ impl Shared {
         if !changes.has_large_values() {
             return Ok(());
         }
-        let (mut rows, mut used) = (changes.iter().collect::<Vec<_>>(), BTreeSet::new());
+        let mut rows = changes.iter().collect::<Vec<_>>();
+        let mut used = BTreeSet::new();
         for (key, pointer) in shared_pointers(transaction, group, earlier, changes)? {
             if let Ok(at) = rows.binary_search_by_key(&key, |(key, _)| *key) {
                 rows[at].1 = Some(Stored::Pointer(pointer));
@@ -253,7 +255,8 @@ impl Shared {
             newest_first.enumerate().map(|(age, rows)| rows.map(move |(key, value)| ((key, age), value))),
             |one: &((&[u8], usize), _), other: &((&[u8], usize), _)| one.0 < other.0,
         );
-        let (mut rows, mut bytes) = (Vec::<Changed<'a>>::new(), 0);
+        let mut rows = Vec::<Changed<'a>>::new();
+        let mut bytes = 0;
         for ((key, _), value) in &mut merged {
             if rows.last().is_none_or(|(last, _)| *last != key) {
                 if rows.len() >= self.pacing.merge_rows || bytes >= self.pacing.merge_bytes {
@@ -323,7 +326,9 @@ impl Shared {
     /// Estimates the disk space that the changes in memory will need: their own size, and the pages that one
     /// transaction copies.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
-        let (mut buffered, mut pages, mut new_tables) = (0, 0, 0);
+        let mut buffered = 0;
+        let mut pages = 0;
+        let mut new_tables = 0;
         for group in self.dirty_groups() {
             let layers = group.lock();
             let rows = layers.buffers().map(Changes::rows).sum::<usize>();

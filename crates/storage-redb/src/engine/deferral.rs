@@ -31,7 +31,8 @@ impl Deferral {
 
     /// Returns whether the job should wait, and check again later.
     pub(crate) fn should_wait(&mut self, shared: &Shared) -> bool {
-        let (now, bytes) = (Instant::now(), stored_bytes(shared));
+        let now = Instant::now();
+        let bytes = stored_bytes(shared);
         if let Some((then, bytes_then)) = self.previous {
             self.time_left = self.time_left.saturating_sub(now - then);
             self.growth_left = (self.growth_left + bytes_then).saturating_sub(bytes);

@@ -44,7 +44,8 @@ impl Shared {
     fn delete_first_rows(&self, id: GroupId, part: Part) -> Result<bool> {
         let view = self.database.view().map_err(|error| self.fail(error))?;
         let keys = self.read("read the data", move || {
-            let (mut keys, mut bytes) = (Vec::new(), 0);
+            let mut keys = Vec::new();
+            let mut bytes = 0;
             let Some(table) = view.table(id, part)? else { return Ok(keys) };
             for row in table.iter()? {
                 let (key, row) = row?;

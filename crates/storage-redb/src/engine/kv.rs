@@ -106,7 +106,8 @@ impl RedbKv {
     /// disk space, and returns without an error if all data is replaced meanwhile.
     fn commit(&self, target: u64, is_background: bool) -> Result<Index> {
         let shared = &self.engine.shared;
-        let (mut layers, mut waiting_since) = (self.layers()?, None);
+        let mut layers = self.layers()?;
+        let mut waiting_since = None;
         while layers.committed < target && !layers.is_replacing {
             // Later changes stay in the active buffer, because writes need the room while the commit runs.
             if layers.is_unfrozen(target) && layers.has_room() {
@@ -213,8 +214,10 @@ impl RedbKv {
     }
 
     fn visit_rows(&self, range: &ScanRange, request: Request, visit: &mut VisitStart<'_>) -> Result<()> {
-        let (mut rest, mut tombstones_max) = (range.clone(), request.count_max.max(2 * GAP_ROWS));
-        let (mut start, mut skipped) = (None, 0);
+        let mut rest = range.clone();
+        let mut tombstones_max = request.count_max.max(2 * GAP_ROWS);
+        let mut start = None;
+        let mut skipped = 0;
         let first = loop {
             let layers = self.with_table(self.layers()?)?;
             layers.gaps.skip(&mut rest);
@@ -223,7 +226,8 @@ impl RedbKv {
                 break None;
             }
             let chunk = Chunk::copy(&layers.changed, &rest, request, tombstones_max);
-            let (frozen, table) = (layers.frozen.clone(), layers.table.clone());
+            let frozen = layers.frozen.clone();
+            let table = layers.table.clone();
             drop(layers);
             probes::SCAN.widen();
             let database = &self.engine.shared.database;
@@ -321,7 +325,8 @@ impl KvStore for RedbKv {
 
     fn inspect_start(&self, key: &[u8], see: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
         self.with_stored(key, |stored| {
-            let (values, mut buffer) = (&self.engine.shared.database.values, Vec::new());
+            let values = &self.engine.shared.database.values;
+            let mut buffer = Vec::new();
             see(match stored {
                 None => None,
                 Some(Stored::Inline(value)) => Some(ValueStart::whole(value)),
@@ -332,7 +337,8 @@ impl KvStore for RedbKv {
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
-        let (mut buffer, mut lengths) = (Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut lengths = Vec::new();
         self.visit(range, count_max, bytes_max, &mut |key, value| {
             buffer.extend_from_slice(key);
             buffer.extend_from_slice(value);
@@ -368,7 +374,8 @@ impl KvStore for RedbKv {
         if layers.is_staging {
             return Err(StorageError::Invalid("cannot flush an incomplete batch".into()));
         }
-        let (target, needs_commit) = (layers.written, layers.is_unfrozen(layers.written));
+        let target = layers.written;
+        let needs_commit = layers.is_unfrozen(layers.written);
         drop(layers);
         if needs_commit {
             self.engine.shared.take_companions();
@@ -379,7 +386,8 @@ impl KvStore for RedbKv {
     /// Starts the commit at once, so that groups share it even if their jobs run one after another.
     fn begin_flush(&self) -> Result<Option<FlushJob>> {
         let mut layers = self.group.lock();
-        let (kv, target) = (self.clone(), layers.written);
+        let kv = self.clone();
+        let target = layers.written;
         if layers.is_unfrozen(target) && layers.has_room() && !layers.is_staging && !layers.is_replacing {
             self.freeze(&mut layers);
         }
@@ -445,7 +453,8 @@ fn find<'a>(frozen: &'a Frozen, key: &[u8]) -> Option<Option<Stored<'a>>> {
 }
 
 pub(super) fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
-    let (bytes, max) = (key.len() + value.len(), Rows::ROW_BYTES_MAX - 1);
+    let bytes = key.len() + value.len();
+    let max = Rows::ROW_BYTES_MAX - 1;
     if bytes <= max {
         Ok(())
     } else {

@@ -157,9 +157,11 @@ struct Rewrites {
 impl Shared {
     /// Runs the maintenance thread, until the engine stops or closes.
     pub(crate) fn maintain(&self) {
-        let (mut rewrites, mut collections) = (Rewrites::default(), Backoff::default());
+        let mut rewrites = Rewrites::default();
+        let mut collections = Backoff::default();
         let now = || self.maintenance.now();
-        let (mut position, mut pass_start) = (Position::default(), now() + SCRUB_PAUSE_MIN);
+        let mut position = Position::default();
+        let mut pass_start = now() + SCRUB_PAUSE_MIN;
         let mut next_merge = Instant::now();
         while self.check().is_ok() {
             // A node that stops right after the format switch still migrates a small file.
@@ -234,7 +236,9 @@ impl Shared {
     /// complete. An error stops the engine.
     pub(crate) fn scrub(&self, position: &mut Position, bytes_max: u64) -> Result<bool> {
         let commit = self.last_commit(&self.database.writer())?;
-        let (reader, mut bytes, mut value) = (self.read_file(|| commit.open(false))?, 0, Vec::new());
+        let reader = self.read_file(|| commit.open(false))?;
+        let mut bytes = 0;
+        let mut value = Vec::new();
         while bytes < bytes_max {
             let Some(slice) = self.read_file(|| reader.next(position, bytes_max - bytes, |_| true))? else {
                 *position = Position::default();
@@ -316,7 +320,8 @@ mod tests {
 
     #[test]
     fn pauses_do_not_lengthen_a_backoff() {
-        let (maintenance, mut backoff) = (Maintenance::default(), Backoff::default());
+        let maintenance = Maintenance::default();
+        let mut backoff = Backoff::default();
         let begun = Instant::now();
         backoff.run(&maintenance, || {
             while maintenance.paused() * PAUSE_FACTOR < 2 * RETRY_MIN {

@@ -47,14 +47,17 @@ impl Shared {
     /// Rewrites the database, and leaves at least `reserve` bytes free.
     pub(crate) fn rewrite_leaving(&self, reserve: u64) -> Result<()> {
         let _one = self.maintenance.begin_job();
-        let (begun, bytes_before) = (Instant::now(), self.file_bytes());
+        let begun = Instant::now();
+        let bytes_before = self.file_bytes();
         let mut rewrite = Rewrite::begin(self, reserve)?;
         while !rewrite.step()? {
             probes::REWRITE_STEP.widen();
             self.check_open()?;
         }
-        let (bytes, has_checksums) = (self.file_bytes(), self.database.has_checksums());
-        let (place, took_ms) = (self.database.place(), begun.elapsed().as_millis());
+        let bytes = self.file_bytes();
+        let has_checksums = self.database.has_checksums();
+        let place = self.database.place();
+        let took_ms = begun.elapsed().as_millis();
         tracing::info!(place, bytes_before, bytes, has_checksums, took_ms, "rewrote the key-value data");
         Ok(())
     }
@@ -66,11 +69,13 @@ impl Shared {
         if let Some(live) = writer.usage.live_bytes().filter(|_| self.database.has_checksums()) {
             return Ok(live);
         }
-        let (commit, known) = (self.last_commit(&writer)?, writer.usage.live_bytes());
+        let commit = self.last_commit(&writer)?;
+        let known = writer.usage.live_bytes();
         drop(writer);
         self.read_file(|| {
             let reader = commit.open(true)?;
-            let (mut position, mut live) = (Position::default(), 0);
+            let mut position = Position::default();
+            let mut live = 0;
             while let Some(slice) =
                 reader.next(&mut position, self.pacing.copy_bytes, |_| false)?.filter(|_| known.is_none())
             {
@@ -109,7 +114,8 @@ impl<'a> Rewrite<'a> {
 
     /// Copies the next rows, and switches to the copy after the last ones. Returns whether it has switched.
     pub(crate) fn step(&mut self) -> Result<bool> {
-        let (shared, asked) = (self.shared, Instant::now());
+        let shared = self.shared;
+        let asked = Instant::now();
         let mut writer = shared.database.writer();
         // Hold the lock for half as long as it took to acquire, or long commits would starve the copy on a busy
         // database.

@@ -50,13 +50,15 @@ impl Chunk {
         Request { count_max, bytes_max, values: needed }: Request,
         tombstones_max: usize,
     ) -> Chunk {
-        let (from, to) = (slice(&range.from), slice(&range.to));
+        let from = slice(&range.from);
+        let to = slice(&range.to);
         let mut rows = changes.range(from, to);
         let mut next = || if range.reverse { rows.next_back() } else { rows.next() };
         let mut chunk = Chunk { buffer: Vec::new(), rows: Vec::new(), is_cut: false, is_reverse: range.reverse };
         let mut values = 0;
         while let Some((key, value)) = next() {
-            let (start, tombstones) = (chunk.buffer.len(), chunk.rows.len() - values);
+            let start = chunk.buffer.len();
+            let tombstones = chunk.rows.len() - values;
             let is_full = values >= count_max || tombstones >= tombstones_max || start >= bytes_max;
             chunk.is_cut = is_full && !chunk.rows.is_empty();
             if chunk.is_cut {
@@ -191,7 +193,8 @@ pub(crate) fn visit(
     skipped: &mut usize,
     visit: &mut VisitStart<'_>,
 ) -> Result<Option<Bytes>> {
-    let (from, to) = (slice(&range.from), slice(&range.to));
+    let from = slice(&range.from);
+    let to = slice(&range.to);
     let mut sources = Vec::with_capacity(frozen.len() + 2);
     sources.push(Source::Changed(Box::new(chunk.iter())));
     for (changes, _) in frozen.iter().rev() {
@@ -203,7 +206,10 @@ pub(crate) fn visit(
         sources.push(Source::Committed(Box::new(rows)));
     }
     let mut merge = Merge::new(database, sources, range.reverse)?;
-    let (mut first, mut count, mut bytes, mut buffer) = (None, 0, 0, Vec::new());
+    let mut first = None;
+    let mut count = 0;
+    let mut bytes = 0;
+    let mut buffer = Vec::new();
     while let Some(item) = merge.next()? {
         let stored = match &item {
             Item::Changed(_, None) => {

@@ -206,7 +206,8 @@ fn pages_in_layout(header: &[u8; LAYOUT_AT + 16]) -> u64 {
 /// Refuses a plain redb file that is shorter than its header says, since redb may panic. Unlike in
 /// [`Checksummed::restore_len`], nothing would stop redb from reading the added zeros.
 pub(crate) fn check_plain_len(file: &dyn DataFile) -> io::Result<()> {
-    let (mut header, len) = ([0; LAYOUT_AT + 16], file.len()?);
+    let mut header = [0; LAYOUT_AT + 16];
+    let len = file.len()?;
     if len < header.len() as u64 {
         return Ok(());
     }
@@ -236,7 +237,8 @@ fn runs(offset: u64, len: usize) -> io::Result<impl Iterator<Item = Run>> {
     let mut done = 0;
     Ok(std::iter::from_fn(move || {
         let page = (offset + done as u64) / PAGE_BYTES;
-        let (extent, slot) = ((page - 1) / EXTENT_PAGES, ((page - 1) % EXTENT_PAGES) as usize);
+        let extent = (page - 1) / EXTENT_PAGES;
+        let slot = ((page - 1) % EXTENT_PAGES) as usize;
         let bytes = done..len.min(done + (EXTENT_PAGES as usize - slot) * PAGE);
         done = bytes.end;
         (!bytes.is_empty()).then_some(Run { page, extent, slot, bytes })

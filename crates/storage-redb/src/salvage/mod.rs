@@ -121,7 +121,8 @@ impl StoredCommit {
             Some(row) => Index(u64::from_le_bytes(row::inline(&key, &row)?.try_into().ok()?)),
             None => Index::ZERO,
         };
-        let (mut journal, mut is_journal_complete) = (Page::new(), true);
+        let mut journal = Page::new();
+        let mut is_journal_complete = true;
         pages.walk(table(&Part::Journal.name(group))?, &mut |_, leaf| match leaf {
             Some((_, chunks)) => journal.extend(chunks),
             None => is_journal_complete = false,
@@ -143,7 +144,9 @@ impl StoredCommit {
 
     /// Verifies all rows and values.
     pub fn read(&self) -> IntactRows {
-        let (mut leaves, mut lost_ranges, mut lost) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut leaves = Vec::new();
+        let mut lost_ranges = Vec::new();
+        let mut lost = BTreeMap::new();
         let mut skipped = BTreeSet::new();
         self.files.pages.walk(self.rows, &mut |range, leaf| {
             let Some((link, rows)) = leaf else { return lost_ranges.push(range) };
@@ -167,7 +170,8 @@ impl StoredCommit {
         let changes = self.journal.iter().filter_map(|(number, chunk)| journal::decode(number, chunk)).flatten();
         let mut journal = KvBatch::new();
         for (key, stored) in changes.collect::<BTreeMap<_, _>>() {
-            let (value, key) = (stored.map(|stored| self.files.value(key, stored)), Bytes::copy_from_slice(key));
+            let value = stored.map(|stored| self.files.value(key, stored));
+            let key = Bytes::copy_from_slice(key);
             lost.remove(&key);
             lost.extend(value.clone().and_then(|value| value.err()).map(|pointer| (key.clone(), pointer)));
             journal.push(if let Some(Ok(value)) = value { KvOp::Put(key, value) } else { KvOp::Delete(key) });
@@ -219,7 +223,9 @@ impl KvStore for Rows {
         };
         let end = self.leaves.len().min(leaf_of(&range.to, self.leaves.len()) + 1);
         let mut leaves = self.leaves.get(leaf_of(&range.from, 0)..end).unwrap_or_default().iter();
-        let (mut page, mut bytes, bounds) = (Page::new(), 0, (range.from.as_ref(), range.to.as_ref()));
+        let mut page = Page::new();
+        let mut bytes = 0;
+        let bounds = (range.from.as_ref(), range.to.as_ref());
         while let Some((_, link)) = if range.reverse { leaves.next_back() } else { leaves.next() } {
             let Some(Node::Leaf(mut rows)) = self.files.pages.read(*link, None) else { return Err(self.spreading()) };
             rows.retain(|(key, _)| RangeBounds::<Bytes>::contains(&bounds, key) && !self.skipped.contains(key));

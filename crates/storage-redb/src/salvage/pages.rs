@@ -144,7 +144,8 @@ impl Pages {
 
     /// Returns `None` if the page is unreadable or does not match its checksum.
     pub(super) fn read(&self, link: Link, key_bytes: Option<usize>) -> Option<Node> {
-        let (order, mask) = (link.page >> 59, (1 << INDEX_BITS) - 1);
+        let order = link.page >> 59;
+        let mask = (1 << INDEX_BITS) - 1;
         let first = 1 + (link.page & (mask << INDEX_BITS)) + ((link.page & (mask >> order)) << order);
         let len = Some((PAGE as u64) << order).filter(|len| *len <= self.len)?;
         let mut bytes = vec![0; len as usize];
@@ -168,7 +169,8 @@ impl Pages {
                     for (at, child) in children.into_iter().enumerate().rev() {
                         let from = at.checked_sub(1).map(|before| Bound::Excluded(separators[before].clone()));
                         let to = separators.get(at).cloned().map(Bound::Included);
-                        let (from, to) = (from.unwrap_or(range.from.clone()), to.unwrap_or(range.to.clone()));
+                        let from = from.unwrap_or(range.from.clone());
+                        let to = to.unwrap_or(range.to.clone());
                         waiting.push((child, ScanRange { from, to, reverse: false }, depth + 1));
                     }
                 }
@@ -178,7 +180,8 @@ impl Pages {
 
     /// Looks up a key in a small table. The outer `None` means that damage hides the answer.
     pub(super) fn find(&self, tree: Tree, key: &[u8]) -> Option<Option<Bytes>> {
-        let (mut found, mut is_complete) = (None, true);
+        let mut found = None;
+        let mut is_complete = true;
         self.walk(tree, &mut |_, leaf| match leaf {
             Some((_, rows)) => found = found.take().or(rows.into_iter().find(|(other, _)| other == key)),
             None => is_complete = false,

@@ -49,11 +49,13 @@ fn c31_diverged_group_leaves_the_data_of_other_groups_alone() {
         store(&*engine.kv(GroupId(2)).unwrap(), "other");
         drop(engine);
         let engine = RedbEngine::open(&path, RedbOptions::default()).unwrap();
-        let (kv, other) = (engine.kv(GROUP).unwrap(), is_other_open.then(|| engine.kv(GroupId(2)).unwrap()));
+        let kv = engine.kv(GROUP).unwrap();
+        let other = is_other_open.then(|| engine.kv(GroupId(2)).unwrap());
         store(&*kv, "old");
         kv.write((0..3).map(|key| put(format!("{key}"), vec![1; 600_000])).collect(), Index(4)).unwrap();
         let rows = |kv: &dyn KvStore| kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap();
-        let (old, flush) = (rows(&*kv), kv.begin_flush().unwrap().unwrap());
+        let old = rows(&*kv);
+        let flush = kv.begin_flush().unwrap().unwrap();
         assert!(kv.set_aside("a test").unwrap());
         assert_eq!((kv.applied().unwrap(), rows(&*kv).len()), (Some(Index::ZERO), 0));
         store(&*kv, "new");

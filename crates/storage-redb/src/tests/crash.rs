@@ -40,7 +40,8 @@ struct History {
 impl History {
     fn at(&mut self, index: Index) -> &(Vec<KvOp>, Rows) {
         while self.batches.len() as u64 <= index.0 {
-            let (mut rows, mut batch) = (self.batches.last().unwrap().1.clone(), Vec::new());
+            let mut rows = self.batches.last().unwrap().1.clone();
+            let mut batch = Vec::new();
             for _ in 0..=self.dice.draw(16) {
                 let key = Bytes::from(format!("{:03}", self.dice.draw(150)));
                 if self.dice.draw(4) == 0 {
@@ -122,7 +123,9 @@ fn work(disk: &SimDisk, history: &mut History, is_migrating: bool) -> Outcome {
 /// Returns the phases in which the power was cut.
 fn run(seed: u64, ignores_syncs: bool) -> Outcome<BTreeSet<&'static str>> {
     let mut history = History { dice: Dice(seed), batches: vec![Default::default()] };
-    let (mut image, mut flushed, mut phases) = (Image::new(), Index::ZERO, BTreeSet::new());
+    let mut image = Image::new();
+    let mut flushed = Index::ZERO;
+    let mut phases = BTreeSet::new();
     for round in 0..ROUNDS {
         let disk = SimDisk::new(image);
         {

@@ -115,7 +115,8 @@ fn c30_collection_continues_when_the_files_have_grown() {
 fn defragmentation_neither_yields_nor_waits_for_a_deferred_collection() {
     for is_collecting in [false, true] {
         let (disk, engine, _kv) = with_garbage();
-        let (before, shared) = (segment_bytes(&disk), engine.shared.clone());
+        let before = segment_bytes(&disk);
+        let shared = engine.shared.clone();
         stall(&engine);
         let job = is_collecting.then(|| start_deferred(&engine, collect));
         finish(thread::spawn(move || shared.defragment().unwrap()));

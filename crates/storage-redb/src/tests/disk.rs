@@ -88,7 +88,8 @@ enum Operation {
 impl Content {
     /// Returns the durable content plus a random subset of unsynced sectors and length changes.
     fn after_cut(&self, dice: &mut Dice) -> Vec<u8> {
-        let (mut content, kept) = (self.durable.clone(), [1, 8, 8, 15][dice.draw(4) as usize]);
+        let mut content = self.durable.clone();
+        let kept = [1, 8, 8, 15][dice.draw(4) as usize];
         for operation in &self.unsynced {
             match operation {
                 Operation::SetLen(len) if dice.draw(2) == 0 => resize(&mut content, *len),
@@ -259,10 +260,13 @@ impl DataFile for SimFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.lock();
-        let (from, end, free) = (offset as usize, offset as usize + bytes.len(), state.free_pages());
+        let from = offset as usize;
+        let end = offset as usize + bytes.len();
+        let free = state.free_pages();
         let is_full =
             state.full_at == Some(from) || (state.full_segments && state.names[Path::new(PATH)] != self.number);
-        let (file, pages) = (&mut state.files[self.number], from / PAGE..end.div_ceil(PAGE));
+        let file = &mut state.files[self.number];
+        let pages = from / PAGE..end.div_ceil(PAGE);
         if is_full || pages.clone().filter(|page| !file.occupied.contains(page)).count() > free {
             return Err(io::ErrorKind::StorageFull.into());
         }

@@ -63,7 +63,8 @@ fn use_all(kv: &RedbKv, rows: &Rows) -> Result<()> {
     for (key, value) in rows.iter().step_by(10) {
         assert_eq!(kv.get(key)?.as_ref(), Some(value));
     }
-    let (mut range, mut expected) = (ScanRange::all(), rows.iter());
+    let mut range = ScanRange::all();
+    let mut expected = rows.iter();
     loop {
         let page = kv.scan(&range, 64, usize::MAX)?;
         assert!(page.iter().all(|(key, value)| expected.next() == Some((key, value))), "a scan returned a wrong row");
@@ -101,13 +102,16 @@ fn p07_flipped_bits_in_any_page_never_give_a_wrong_answer() {
         let pages = file(image).chunks(PAGE).enumerate();
         Vec::from_iter(pages.filter(|(_, page)| *page != [0; PAGE]).map(|(number, _)| number))
     });
-    let (mut dice, mut detected) = (Dice(1), BTreeMap::<_, u32>::new());
+    let mut dice = Dice(1);
+    let mut detected = BTreeMap::<_, u32>::new();
     for flip in 0..(FLIPS * test_factor()) as usize {
-        let (mut image, pages) = (images[flip % 2].clone(), &written[flip % 2]);
+        let mut image = images[flip % 2].clone();
+        let pages = &written[flip % 2];
         let page = if flip % 10 < 2 { dice.draw(2) as usize } else { pages[dice.draw(pages.len() as u64) as usize] };
         // A page's metadata is at its start.
         let end = [16, 512, PAGE as u64][dice.draw(3) as usize];
-        let (at, bit) = (page * PAGE + dice.draw(end) as usize, 1 << dice.draw(8));
+        let at = page * PAGE + dice.draw(end) as usize;
+        let bit = 1 << dice.draw(8);
         let kind = kind(file(&mut image), page);
         let is_found = if flip % 3 == 0 {
             let disk = SimDisk::new(image);
@@ -136,7 +140,8 @@ fn p07_zeroed_and_misplaced_pages_never_give_a_wrong_answer() {
     let mut detected = 0;
     for (page, is_zeroed) in (1..pages.min(80)).flat_map(|page| [(page, true), (page, false)]) {
         let mut image = closed.clone();
-        let (file, at) = (file(&mut image), page * PAGE);
+        let file = file(&mut image);
+        let at = page * PAGE;
         if is_zeroed {
             file[at..at + PAGE].fill(0)
         } else {
@@ -226,7 +231,8 @@ fn p07_damaged_plain_file_is_neither_opened_nor_migrated() {
     let mut state = disk.lock();
     let file = state.database();
     let leaf = |key: &[u8]| file.windows(7).position(|window| window == key).unwrap() / PAGE * PAGE;
-    let (first, last) = (leaf(b"key-000"), leaf(b"key-149"));
+    let first = leaf(b"key-000");
+    let last = leaf(b"key-149");
     file.copy_within(first..first + PAGE, last);
     let image = state.image();
     drop(state);

@@ -74,7 +74,8 @@ fn group_deleted_during_a_rewrite_or_scrub_does_not_return() {
         let (engine, kv) = SimDisk::default().start(Mode::Checksums, CACHE_BYTES).unwrap();
         fill(&open(&engine, OTHER), 3);
         fill(&kv, 100);
-        let (mut rewrite, mut scrubbed) = (Rewrite::begin(&engine.shared, 0).unwrap(), Position::default());
+        let mut rewrite = Rewrite::begin(&engine.shared, 0).unwrap();
+        let mut scrubbed = Position::default();
         assert!(!engine.shared.scrub(&mut scrubbed, 1).unwrap());
         let is_done = (0..steps).any(|_| rewrite.step().unwrap());
         engine.shared.delete_group(GROUP).unwrap();
@@ -99,7 +100,8 @@ fn deletion_removes_only_the_groups_own_diverged_copies() {
 #[test]
 fn only_groups_with_changes_share_the_write_buffer() {
     let (_directory, _, engine) = new_engine();
-    let (shared, whole) = (&engine.engines.current().shared, RedbOptions::default().buffer_bytes);
+    let shared = &engine.engines.current().shared;
+    let whole = RedbOptions::default().buffer_bytes;
     let groups: Vec<_> = (1..=20).map(|group| engine.kv(GroupId(group)).unwrap()).collect();
     assert_eq!((shared.buffer_bytes(), engine.unflushed_bytes()), (whole, 0));
     groups[..4].iter().for_each(|kv| kv.write(vec![put("a", "1")], Index(1)).unwrap());
@@ -111,7 +113,8 @@ fn flushing_groups_one_by_one_takes_few_commits() {
     let (_directory, _, engine) = new_engine();
     let groups: Vec<_> = (1..=300).map(|group| engine.kv(GroupId(group)).unwrap()).collect();
     groups.iter().for_each(|kv| kv.write(vec![put("a", "1")], Index(1)).unwrap());
-    let (shared, mut commits) = (&engine.engines.current().shared, 0);
+    let shared = &engine.engines.current().shared;
+    let mut commits = 0;
     for (id, kv) in (1..).map(GroupId).zip(&groups) {
         commits += usize::from(shared.open_group(id).unwrap().lock().is_unfrozen(1));
         assert_eq!(kv.flush().unwrap(), Index(1));

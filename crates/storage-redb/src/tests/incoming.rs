@@ -35,7 +35,8 @@ fn c08_incoming_rows_survive_a_restart_only_once_they_are_sealed() {
 #[test]
 fn c30_incoming_rows_leave_half_of_the_configured_reserve() {
     let (directory, _, engine) = new_engine();
-    let (kv, free) = (engine.kv(GROUP).unwrap(), files::disk_space(directory.path()).unwrap().free_bytes);
+    let kv = engine.kv(GROUP).unwrap();
+    let free = files::disk_space(directory.path()).unwrap().free_bytes;
     kv.incoming().unwrap().begin(1 << 20).unwrap();
     engine.set_reserve(4 * free);
     assert!(
@@ -60,7 +61,8 @@ fn c35_only_the_sole_group_deletes_damaged_data_and_never_diverged_data() {
 #[test]
 fn moved_value_is_not_written_again() {
     let (_directory, path, engine) = new_engine();
-    let (kv, shared) = (engine.kv(GROUP).unwrap(), &engine.engines.current().shared);
+    let kv = engine.kv(GROUP).unwrap();
+    let shared = &engine.engines.current().shared;
     kv.enable_checksums();
     shared.rewrite().unwrap();
     let [first, second] = [1, 2].map(|byte| Bytes::from(vec![byte; 1 << 20]));

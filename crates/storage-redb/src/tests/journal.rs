@@ -81,7 +81,8 @@ proptest! {
     #[test]
     fn reads_match_a_map_across_merges_and_restarts(actions in prop::collection::vec(action(), 100)) {
         let directory = tempfile::tempdir_in(conformance::temp_dir()).unwrap();
-        let (mut store, mut model) = (Store::open(directory.path()), BTreeMap::new());
+        let mut store = Store::open(directory.path());
+        let mut model = BTreeMap::new();
         for (index, action) in (1..).map(Index).zip(actions) {
             match action {
                 Action::Put(first, count) => {

@@ -220,7 +220,8 @@ fn file_that_is_no_database_is_damage() {
 #[test]
 fn idle_group_does_not_keep_old_pages_of_other_groups() {
     let (_directory, path, engine) = new_engine();
-    let (kv, idle) = (engine.kv(GROUP).unwrap(), engine.kv(GroupId(2)).unwrap());
+    let kv = engine.kv(GROUP).unwrap();
+    let idle = engine.kv(GroupId(2)).unwrap();
     idle.write(vec![put("idle", "1")], Index(1)).unwrap();
     idle.flush().unwrap();
     let mut sizes = Vec::new();

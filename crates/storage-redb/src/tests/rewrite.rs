@@ -76,7 +76,8 @@ fn c30_space_of_deleted_rows_is_reusable_until_it_is_filled_or_returned() {
 #[test]
 fn no_call_fails_while_the_file_is_replaced() {
     let (_directory, path, engine) = new_engine();
-    let (kv, other) = (engine.kv(GROUP).unwrap(), engine.kv(GroupId(2)).unwrap());
+    let kv = engine.kv(GROUP).unwrap();
+    let other = engine.kv(GroupId(2)).unwrap();
     let is_done = AtomicBool::new(false);
     fill(&*kv, 0..10, 1);
     let written = thread::scope(|scope| {

@@ -133,7 +133,8 @@ fn scattered_deletes_free_space_on_a_nearly_full_disk() {
     delete(&kv, (0..200).step_by(3));
     engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
     assert!(!engine.shared.collect(Pass::Automatic).unwrap());
-    let (before, used) = (segment_bytes(&disk), disk.lock().occupied_pages());
+    let before = segment_bytes(&disk);
+    let used = disk.lock().occupied_pages();
     let leave = |pages: usize| {
         disk.lock().capacity = Some(used + (MARGIN_BYTES + 2 * engine.shared.pacing.copy_bytes) as usize / PAGE + pages)
     };
@@ -357,7 +358,8 @@ fn start_of_a_large_value_is_verified_once_and_then_remembered() {
         fs::write(&segment, vec![0; fs::metadata(&segment).unwrap().len() as usize]).unwrap();
     }
     assert_eq!(["r", "s"].map(|key| start(key).unwrap()), [Some((b'r', 300_000)), Some((b's', 300_000))]);
-    let (range, mut starts) = (ScanRange { from: Bound::Included("r".into()), ..ScanRange::all() }, Vec::new());
+    let range = ScanRange { from: Bound::Included("r".into()), ..ScanRange::all() };
+    let mut starts = Vec::new();
     kv.visit_starts(&range, 3, usize::MAX, &mut |_, start| starts.push(start.bytes[0])).unwrap();
     assert_eq!(starts, b"rst");
     assert!(start("u").unwrap_err().is_damage());
@@ -382,7 +384,8 @@ fn new_database_leaves_the_values_of_a_damaged_one_alone() {
     let (_directory, path, engine) = filled_engine();
     engine.engines.current().shared.stop(&StorageError::damaged("the state", "a test"));
     drop(engine);
-    let (damaged, elsewhere) = (RedbEngine::damaged_path(&path), path.with_extension("elsewhere"));
+    let damaged = RedbEngine::damaged_path(&path);
+    let elsewhere = path.with_extension("elsewhere");
     fs::rename(&damaged, &elsewhere).unwrap();
     drop(RedbEngine::open(&path, RedbOptions::default()).unwrap());
     fs::rename(&elsewhere, &damaged).unwrap();
@@ -412,7 +415,8 @@ fn readers_never_close_a_deleted_segment() {
     let (engine, kv) = SimDisk::default().start(Mode::Checksums, CACHE_BYTES).unwrap();
     fill(&kv, 0..3, 1);
     let database = &engine.shared.database;
-    let (view, segment) = (database.view().unwrap(), Arc::downgrade(&database.values.segments()[0]));
+    let view = database.view().unwrap();
+    let segment = Arc::downgrade(&database.values.segments()[0]);
     kv.replace_begin().unwrap();
     kv.replace_end(Index(9)).unwrap();
     // The commit thread also closes deleted segments.
@@ -473,7 +477,8 @@ fn value_log_is_set_aside_with_its_database() {
 
 #[test]
 fn journal_chunks_without_pointers_keep_their_encoding() {
-    let (older, mut chunk) = (vec![(&b"a"[..], Some(&b"1"[..])), (b"b", None)], Vec::new());
+    let older = vec![(&b"a"[..], Some(&b"1"[..])), (b"b", None)];
+    let mut chunk = Vec::new();
     row::encode(b"0", Stored::Inline(&bincode::encode_to_vec(older, bincode::config::standard()).unwrap()), &mut chunk);
     let found: Vec<_> = journal::decode(b"0", &chunk).unwrap().collect();
     assert_eq!(found, [(&b"a"[..], Some(Stored::Inline(b"1"))), (b"b", None)]);

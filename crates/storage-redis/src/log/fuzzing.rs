@@ -17,7 +17,8 @@ use crate::fuzzing::{record, sealed};
 /// Panics if the bytes differ.
 pub fn rows(data: &[u8]) {
     let Some((at, rest)) = data.split_first() else { return };
-    let (group, index) = (GroupId(1), Index(u64::from(at >> 1)));
+    let group = GroupId(1);
+    let index = Index(u64::from(at >> 1));
     let mut row = rest.to_vec();
     if at & 1 == 1 && row.len() >= row::HEADER {
         let checksum = row::checksum(group, &row[5..]);

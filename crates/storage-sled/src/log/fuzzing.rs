@@ -119,7 +119,8 @@ impl LogTest<'_> {
         if let Some(from) = truncate_from {
             self.expected.entries.split_off(&from);
         }
-        let (shape, len) = (self.byte(), self.byte());
+        let shape = self.byte();
+        let len = self.byte();
         let term = Term(self.expected.last_term().0.max(1) + u64::from(shape >> 6));
         let entries: Vec<Entry> = (0..=shape % 8).map(|at| entry(shape >> 3 & 7, at, len)).collect();
         let run = EntryBatch::new(self.expected.last().next(), term, entries);
@@ -135,7 +136,8 @@ impl LogTest<'_> {
     }
 
     fn compact(&mut self) {
-        let (first, last) = (self.expected.base.index, self.expected.last());
+        let first = self.expected.base.index;
+        let last = self.expected.last();
         let index = Index(first.0 + u64::from(self.byte()) % (last.0 - first.0 + 1));
         let Some((term, _)) = self.expected.entries.get(&index) else { return };
         let membership = Membership::of_voters([NodeId(1)]);
@@ -165,7 +167,8 @@ impl LogTest<'_> {
 
     /// Flips one bit in a row.
     fn flip_bit(&mut self) {
-        let (at, bit) = (usize::from(self.byte()), self.byte() % 8);
+        let at = usize::from(self.byte());
+        let bit = self.byte() % 8;
         let Some((key, value)) = self.row(true) else { return };
         let mut value = value.to_vec();
         let Some(at) = at.checked_rem(value.len()) else { return };

@@ -192,7 +192,8 @@ impl<'a> LogReader<'a> {
         let other = self.valid.iter().skip(1).find(|it| !agrees(it.first, it.term) || !agrees(it.last, it.term));
         match other {
             Some(range) => {
-                let (found, expected) = (range.term, shape.term_at(range.first).unwrap_or_default());
+                let found = range.term;
+                let expected = shape.term_at(range.first).unwrap_or_default();
                 self.damaged(format!("entry {} has term {found}, but the outline has term {expected}", range.first))
             }
             None if shape.term_at(first).is_none() => {

@@ -43,7 +43,8 @@ pub(super) fn is_row(key: &[u8]) -> bool {
 
 /// Adds rows for `runs`. Returns the number of rows.
 pub(super) fn append(changes: &mut Batch, runs: &[EntryBatch]) -> usize {
-    let (mut buffer, mut count) = (Vec::new(), 0);
+    let mut buffer = Vec::new();
+    let mut count = 0;
     for run in runs {
         let mut rest = Some(run.clone());
         while let Some(run) = rest {

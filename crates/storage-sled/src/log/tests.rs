@@ -15,7 +15,8 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let (faulty, dir) = (FaultyEngine::new(), tempfile::tempdir().unwrap());
+        let faulty = FaultyEngine::new();
+        let dir = tempfile::tempdir().unwrap();
         let log = SledLog::new(faulty.engine.clone(), dir.path().join("marks"), Duration::ZERO).unwrap();
         Fixture { faulty, log, dir }
     }

@@ -143,7 +143,8 @@ fn update_writes_value_and_index_or_nothing<S: Subject>(subject: S) {
     let data = Data::open(&subject);
     let mut value = None;
     for (i, size) in [0, 5, 5, 200, 90_000, 3].into_iter().enumerate() {
-        let (applied, next) = (2 * i as u64 + 1, pattern(size));
+        let applied = 2 * i as u64 + 1;
+        let next = pattern(size);
         let declined = data.0.update(b"a", Index(applied), &mut |_, new| {
             new.extend_from_slice(b"declined");
             false
@@ -177,7 +178,8 @@ fn staged_put_is_visible_and_precedes_its_batch<S: Subject>(subject: S) {
         });
         staged.expect("KvStore::stage failed").then_some(&b"staged"[..])
     };
-    let (a, b) = (stage(b"a"), stage(b"b"));
+    let a = stage(b"a");
+    let b = stage(b"b");
     data.check_value(b"b", b);
     data.check_applied(0);
     data.write(vec![put("b", "1")], 1);
@@ -352,7 +354,8 @@ fn value_starts_match_whole_values<S: Subject>(subject: S) {
     let expected = sizes.map(|size| (size, ValueStart::of(&pattern(size)).bytes.to_vec()));
     let seen = |start: ValueStart<'_>| (start.len, ValueStart::of(start.bytes).bytes.to_vec());
     let check = |data: &Data| {
-        let (mut inspected, mut visited) = (Vec::new(), Vec::new());
+        let mut inspected = Vec::new();
+        let mut visited = Vec::new();
         for key in sizes.map(key).into_iter().chain(["missing".to_owned()]) {
             let mut inspect = |start: Option<ValueStart<'_>>| inspected.extend(start.map(seen));
             data.0.inspect_start(key.as_bytes(), &mut inspect).expect("inspect_start fails");
@@ -376,9 +379,11 @@ fn value_starts_match_whole_values<S: Subject>(subject: S) {
 fn oversized_batch_changes_nothing<S: Subject>(subject: S) {
     let data = Data::open(&subject);
     data.write(vec![put("a", "1")], 1);
-    let (mut rows, mut applied) = (rows([("a", "1")]), 1);
+    let mut rows = rows([("a", "1")]);
+    let mut applied = 1;
     for (key_len, value_len) in [(8 << 10, 1), (64 << 10, 1), (1 << 20, 1), (1, 17 << 20)] {
-        let (key, value) = (Bytes::from(vec![b'k'; key_len]), pattern(value_len));
+        let key = Bytes::from(vec![b'k'; key_len]);
+        let value = pattern(value_len);
         let batch = vec![put("b", format!("{key_len}")), put(key.clone(), value.clone()), delete("a")];
         let call = format!("KvStore::write with a {key_len}-byte key and a {value_len}-byte value");
         match data.0.write(batch, Index(applied + 1)) {

@@ -252,7 +252,8 @@ fn discarded_snapshot_is_not_returned<S: Subject>(subject: S) {
 }
 
 fn read_continues_after_reopen_and_newer_snapshot<S: Subject>(subject: S) {
-    let (data, newer) = (pattern(5_000), pattern(300));
+    let data = pattern(5_000);
+    let newer = pattern(300);
     let store = Snapshots::open(&subject);
     store.take(&meta(1, 10, &data), &data);
     let read = |store: &Snapshots, offset: usize| {
@@ -276,7 +277,8 @@ fn read_continues_after_reopen_and_newer_snapshot<S: Subject>(subject: S) {
 
 fn snapshots_can_be_taken_and_received_together<S: Subject>(subject: S) {
     let store = Snapshots::open(&subject);
-    let (own, received) = (pattern(2_000), pattern(3_000));
+    let own = pattern(2_000);
+    let received = pattern(3_000);
     let mut writers = [store.begin(), store.resume(&meta(2, 20, &received))];
     for (writer, data) in writers.iter_mut().zip([&own, &received]) {
         write(&mut **writer, &data[..1_500]);

@@ -77,7 +77,8 @@ pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
     {
         // Linux keeps pages that the range covers only in part.
         const PAGE: u64 = 4096;
-        let (start, end) = (offset - offset % PAGE, (offset + len).next_multiple_of(PAGE));
+        let start = offset - offset % PAGE;
+        let end = (offset + len).next_multiple_of(PAGE);
         let _ = rustix::fs::fadvise(file, start, (end - start).try_into().ok(), rustix::fs::Advice::DontNeed);
     }
     #[cfg(not(target_os = "linux"))]

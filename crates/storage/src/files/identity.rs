@@ -289,7 +289,8 @@ mod tests {
     /// Creates an identity with cluster `g` for each group `g` up to `groups`.
     fn with_groups(groups: u64) -> (tempfile::TempDir, IdentityFile, Identity) {
         let dir = tempfile::tempdir_in(crate::conformance::temp_dir()).unwrap();
-        let (file, mut expected) = (IdentityFile::new(dir.path().to_owned()), identity());
+        let file = IdentityFile::new(dir.path().to_owned());
+        let mut expected = identity();
         write(dir.path(), &expected).unwrap();
         for group in 2..=groups {
             file.set_cluster(GroupId(group), ClusterId(group)).unwrap();
@@ -321,7 +322,8 @@ mod tests {
     #[test]
     fn torn_append_loses_only_its_own_entry() {
         let (dir, _, mut expected) = with_groups(67);
-        let (stored, appended) = (fs::read(path(dir.path())).unwrap(), dir.path().join("clusters"));
+        let stored = fs::read(path(dir.path())).unwrap();
+        let appended = dir.path().join("clusters");
         let whole = fs::read(&appended).unwrap();
         expected.clusters.remove(&GroupId(67));
         for (kept, filler) in (64..92).flat_map(|kept| [(kept, &[][..]), (kept, &[0xa5; 40])]) {

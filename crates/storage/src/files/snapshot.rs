@@ -441,7 +441,8 @@ impl SnapshotWriter for Writer {
         }
         let mut record = Vec::new();
         codec::seal(META_NAME, meta, &mut record)?;
-        let (path, data) = (self.dir.file(meta.content, META), self.dir.file(meta.content, DATA));
+        let path = self.dir.file(meta.content, META);
+        let data = self.dir.file(meta.content, DATA);
         self.finish(&data)?;
         if let Err(error) = files::replace(&path, &record) {
             if !path.exists() {

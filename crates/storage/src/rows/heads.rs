@@ -59,7 +59,8 @@ impl Heads {
 
     /// Adds the head of the key that the caller has inserted at a position.
     pub(super) fn insert<'a>(&mut self, at: usize, key_at: impl Fn(usize) -> &'a [u8]) {
-        let (key, len) = (key_at(at), self.heads.len() + 1);
+        let key = key_at(at);
+        let len = self.heads.len() + 1;
         let neighbour = if at == 0 { 1 } else { at - 1 };
         if len == 1 || self.compare_prefix(key, key_at(neighbour)).is_ne() {
             *self = Heads::new(len, key_at);
@@ -85,7 +86,8 @@ impl Heads {
 
     /// Counts the leading heads for which `is_before` holds.
     fn count(&self, is_before: impl Fn(u32) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.heads.len());
+        let mut low = 0;
+        let mut high = self.heads.len();
         while high - low > SCANNED_MAX {
             let middle = (low + high) / 2;
             if is_before(self.heads[middle]) { low = middle } else { high = middle }
@@ -108,7 +110,8 @@ fn head(key: &[u8], prefix_len: usize) -> u32 {
 pub(super) fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
     while let (Some((left, one_rest)), Some((right, other_rest))) = (one.split_first_chunk(), other.split_first_chunk())
     {
-        let (left, right) = (u64::from_be_bytes(*left), u64::from_be_bytes(*right));
+        let left = u64::from_be_bytes(*left);
+        let right = u64::from_be_bytes(*right);
         if left != right {
             return left.cmp(&right);
         }
@@ -135,7 +138,8 @@ mod tests {
     proptest! {
         #[test]
         fn search_matches_a_binary_search(changes in prop::collection::vec((key(), key()), 0..250)) {
-            let (mut heads, mut keys) = (Heads::default(), Vec::<Vec<u8>>::new());
+            let mut heads = Heads::default();
+            let mut keys = Vec::<Vec<u8>>::new();
             for (changed, other) in changes {
                 for key in [&changed, &other] {
                     prop_assert_eq!(heads.find(key, |at| &keys[at]), keys.binary_search(key));

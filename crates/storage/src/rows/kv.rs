@@ -139,7 +139,8 @@ impl Data {
 }
 
 fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
-    let (bytes, max) = (key.len() + value.len(), Rows::ROW_BYTES_MAX);
+    let bytes = key.len() + value.len();
+    let max = Rows::ROW_BYTES_MAX;
     if bytes <= max {
         Ok(())
     } else {
@@ -153,7 +154,8 @@ fn bound(bound: &Bound<Bytes>) -> Bound<&[u8]> {
 
 /// Copies the first rows into one buffer that all keys and values share.
 fn page<'a>(rows: impl Iterator<Item = (&'a [u8], &'a [u8])>, count_max: usize, bytes_max: usize) -> Page {
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     for (key, value) in rows {
         bytes += key.len() + value.len();
         found.push((key, value));

@@ -147,7 +147,9 @@ impl Leaf {
 
     /// Changes the size of a row so that it ends `len` bytes after `from`, and moves the rows after it.
     fn resize(&mut self, at: usize, from: usize, len: usize) {
-        let (old_end, end, old_len) = (self.extents[at].end as usize, from + len, self.bytes.len());
+        let old_end = self.extents[at].end as usize;
+        let end = from + len;
+        let old_len = self.bytes.len();
         if end > old_end {
             let new_len = old_len + end - old_end;
             if new_len > self.bytes.capacity() {
@@ -168,7 +170,8 @@ impl Leaf {
     /// Returns the position of the row that starts near the middle of the bytes. If the leaf has two rows or more,
     /// neither part is empty.
     fn middle(&self) -> usize {
-        let (rows, half) = (self.extents.len(), self.bytes.len() / 2);
+        let rows = self.extents.len();
+        let half = self.bytes.len() / 2;
         self.extents.partition_point(|extent| extent.end as usize <= half).clamp(rows.min(2) - 1, rows - 1)
     }
 
@@ -205,7 +208,8 @@ impl Leaf {
     /// Panics if the leaf is too large, or reserves too much memory.
     #[cfg(test)]
     pub(super) fn check_size(&self) {
-        let (bytes, reserved) = (self.bytes.len(), self.bytes.capacity());
+        let bytes = self.bytes.len();
+        let reserved = self.bytes.capacity();
         let largest = (0..self.len()).map(|at| self.row(at)).map(|(key, value)| key.len() + value.len()).max();
         assert!(
             bytes <= LEAF_BYTES_MAX + 4 * largest.unwrap_or(0),

@@ -141,7 +141,8 @@ impl Rows {
     /// is the first leaf of the map.
     fn merge(&mut self, group: usize, leaf_at: usize) {
         let leaves = &mut self.groups[group];
-        let (is_empty, is_last) = (leaves[leaf_at].len() == 0, leaf_at + 1 == leaves.len());
+        let is_empty = leaves[leaf_at].len() == 0;
+        let is_last = leaf_at + 1 == leaves.len();
         if !is_last && leaves[leaf_at].has_room(leaves[leaf_at + 1].bytes_len()) {
             let next = leaves.remove(leaf_at + 1);
             leaves[leaf_at].append(&next);

@@ -41,7 +41,8 @@ fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
 proptest! {
     #[test]
     fn rows_match_btree_map(changes in prop::collection::vec((key(), value()), 0..300), from in bound(), to in bound()) {
-        let (mut rows, mut expected) = (Rows::default(), Map::new());
+        let mut rows = Rows::default();
+        let mut expected = Map::new();
         for (key, value) in changes {
             prop_assert_eq!(rows.get(&key), expected.get(&key).map(|value| &value[..]));
             match value {
@@ -65,7 +66,8 @@ proptest! {
         };
         if is_in_order {
             let slice = |bound: &'_ Bound<Vec<u8>>| -> Bound<Vec<u8>> { bound.clone() };
-            let (from, to) = (slice(&range.0), slice(&range.1));
+            let from = slice(&range.0);
+            let to = slice(&range.1);
             let found = rows.range(from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
             prop_assert!(found.eq(inside.iter().copied()));
             let found = rows.range(from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
@@ -77,7 +79,8 @@ proptest! {
 #[test]
 fn rows_are_correct_for_any_insertion_order() {
     for step in [1, 499, 7919] {
-        let (mut rows, mut expected) = (Rows::default(), Map::new());
+        let mut rows = Rows::default();
+        let mut expected = Map::new();
         let mut pushed = Rows::default();
         let keys: Vec<_> = (0..10_000_u32).map(|i| (i * step % 10_007).to_be_bytes()).collect();
         for key in &keys {
@@ -101,7 +104,8 @@ fn rows_are_correct_for_any_insertion_order() {
 #[test]
 fn leaves_are_merged_after_ordered_deletes() {
     for is_falling in [false, true] {
-        let (mut rows, mut expected) = (Rows::default(), Map::new());
+        let mut rows = Rows::default();
+        let mut expected = Map::new();
         for key in 0..20_000_u32 {
             rows.put(&key.to_be_bytes(), &[7; 100]);
         }
@@ -121,7 +125,8 @@ fn leaves_are_merged_after_ordered_deletes() {
 #[test]
 fn descending_inserts_fill_leaves() {
     for before in 30..45_u32 {
-        let (mut rows, mut expected) = (Rows::default(), Map::new());
+        let mut rows = Rows::default();
+        let mut expected = Map::new();
         for key in (0..before).chain((before..5_000).rev()) {
             rows.put(&key.to_be_bytes(), &[7; 100]);
             expected.insert(key.to_be_bytes().to_vec(), vec![7; 100]);
@@ -133,7 +138,8 @@ fn descending_inserts_fill_leaves() {
 
 #[test]
 fn descending_inserts_next_to_large_row_fill_leaves() {
-    let (mut rows, mut expected) = (Rows::default(), Map::new());
+    let mut rows = Rows::default();
+    let mut expected = Map::new();
     let before = [0, 5_000, 5_001, 5_002].map(|key| (key, 100));
     let falling = (2..5_000_u32).rev().map(|key| (key, 100));
     for (key, len) in before.into_iter().chain([(1, 2 * LEAF_BYTES_MAX)]).chain(falling) {

@@ -114,7 +114,8 @@ impl Comparer {
 
     /// Returns whether to start a comparison. An idle cluster starts none once all replicas have been compared.
     fn is_due(&self, now: Time, status: &Status, state: &State) -> bool {
-        let (table, waited) = (&state.table, now.since(self.finished.1));
+        let table = &state.table;
+        let waited = now.since(self.finished.1);
         if table.rebuilding == Some(status.id.0) {
             return waited >= self.options.interval.map_or(FOLLOW_UP, |interval| interval.min(FOLLOW_UP));
         }

@@ -284,8 +284,8 @@ impl Rounds {
             self.rebuilding = Some(replica.id);
             self.suspects.entry(replica.id).and_modify(|rebuilds| *rebuilds += 1);
         }
-        let (verdict, suspects) =
-            (choice.err().unwrap_or(Verdict::Rebuilding), self.suspects.keys().copied().collect());
+        let verdict = choice.err().unwrap_or(Verdict::Rebuilding);
+        let suspects = self.suspects.keys().copied().collect();
         self.last = Some(Comparison { revision: Revision(round.index), verdict, replicas, suspects });
         choice.ok()
     }
@@ -336,7 +336,8 @@ fn standings(members: &[Member], hash_of: impl Fn(u64) -> Option<StateHash>) -> 
     let mut hashes = members.iter().filter_map(|member| hash_of(member.id));
     let all = hashes.clone();
     let majority = hashes.find(|hash| {
-        let (incoming, outgoing) = (count(*hash, |it| it.is_incoming), count(*hash, |it| it.is_outgoing));
+        let incoming = count(*hash, |it| it.is_incoming);
+        let outgoing = count(*hash, |it| it.is_outgoing);
         2 * incoming.0 > incoming.1 && (outgoing.1 == 0 || 2 * outgoing.0 > outgoing.1)
     });
     let conflict = |a: StateHash, b: StateHash| a.version == b.version && a.digest != b.digest;

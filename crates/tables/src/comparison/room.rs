@@ -37,7 +37,8 @@ pub struct RoomRequest {
 impl RoomRequest {
     /// Creates the request for the node that is [attached](ComparisonFeed::attach) to `feed`.
     pub fn new(feed: ComparisonFeed) -> RoomRequest {
-        let (claim_pause, refusal_pause) = (CLAIM_PAUSE.0, REFUSAL_PAUSE.0);
+        let claim_pause = CLAIM_PAUSE.0;
+        let refusal_pause = REFUSAL_PAUSE.0;
         RoomRequest { feed, round: None, not_before: Time::ZERO, claim_pause, refusal_pause }
     }
 

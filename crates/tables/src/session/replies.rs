@@ -181,7 +181,9 @@ pub fn decode_shared(row: &[u8], value: &[u8]) -> Result<Vec<Kept>> {
         if rest.get(HEAD_BYTES - 1).is_none_or(|len| rest.len() < HEAD_BYTES + usize::from(*len)) {
             return Err(rows::damaged(row, "its last reply is truncated"));
         }
-        let (sequence, index, len) = (rest.get_u64(), rest.get_u64(), usize::from(rest.get_u8()));
+        let sequence = rest.get_u64();
+        let index = rest.get_u64();
+        let len = usize::from(rest.get_u8());
         replies.push(Kept::new(sequence, index, &rest[..len]));
         rest.advance(len);
     }

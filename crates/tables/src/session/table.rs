@@ -85,7 +85,8 @@ pub enum Rejection {
 impl Sessions {
     /// Loads the table. `scan` returns the rows of a kind.
     pub fn load<I: Iterator<Item = Result<(Bytes, Bytes)>>>(scan: impl Fn(u8) -> I) -> Result<Sessions> {
-        let (mut sessions, mut uses) = (Sessions::default(), BTreeSet::new());
+        let mut sessions = Sessions::default();
+        let mut uses = BTreeSet::new();
         for row in scan(rows::SESSION) {
             let (row, bytes) = row?;
             let id = rows::parse_session(&row)?;
@@ -446,7 +447,8 @@ mod tests {
     #[test]
     fn c22_h48_least_recently_used_session_is_closed_at_the_limit() {
         let mut table = Table::new();
-        let (first, second) = (table.open(limits(2, 9)), table.open(limits(2, 9)));
+        let first = table.open(limits(2, 9));
+        let second = table.open(limits(2, 9));
         assert_eq!(table.write(once(first, 1, 0)), "r3");
         let third = table.open(limits(2, 9));
         assert_eq!(table.write(once(second, 1, 0)), "expired");

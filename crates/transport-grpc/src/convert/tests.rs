@@ -103,8 +103,10 @@ fn the_addresses_of_a_hello_survive_encoding_unless_they_are_unknown() {
 
 #[test]
 fn every_refusal_survives_encoding() {
-    let (ours, theirs) = ("a".to_owned(), "b".to_owned());
-    let (expected, presented) = (vec!["a".to_owned()], vec!["b".to_owned(), "c".to_owned()]);
+    let ours = "a".to_owned();
+    let theirs = "b".to_owned();
+    let expected = vec!["a".to_owned()];
+    let presented = vec!["b".to_owned(), "c".to_owned()];
     for refusal in [
         Refusal::Version { ours: 1, theirs: 2 },
         Refusal::ClusterName { ours, theirs },

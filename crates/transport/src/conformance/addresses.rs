@@ -12,7 +12,8 @@ use crate::{Address, Route, Sent, TransportError};
 
 pub(super) async fn further_addresses_are_tried_after_a_failure(factory: &dyn Factory) -> Verdict {
     let (a, b) = pair(factory).await;
-    let (stopped, other) = (Process::start(factory, 4).await, Process::start(factory, 3).await);
+    let stopped = Process::start(factory, 4).await;
+    let other = Process::start(factory, 3).await;
     stopped.transport.shutdown().await;
     a.add_peer_at(&b, vec![unsupported(&b.address), stopped.address.clone(), other.address.clone(), b.address.clone()]);
     a.reaches(&b).await;

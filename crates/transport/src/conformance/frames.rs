@@ -16,7 +16,8 @@ pub(super) async fn frames_arrive_in_order_in_both_directions(factory: &dyn Fact
     let burst = |from: &Process, to: &Process| -> Vec<u64> {
         (0..1000).map(|_| from.send_next(factory, GROUP, from.node, to.node)).collect()
     };
-    let (from_a, from_b) = (burst(&a, &b), burst(&b, &a));
+    let from_a = burst(&a, &b);
+    let from_b = burst(&b, &a);
     a.ends_burst(factory, (GROUP, a.node, b.node), &b, &from_a).await;
     b.ends_burst(factory, (GROUP, b.node, a.node), &a, &from_b).await;
     assert!(!a.has_lost(&b) && !b.has_lost(&a), "a reachable peer was reported as unreachable");

@@ -60,7 +60,8 @@ pub(super) async fn a_closed_group_does_not_affect_others(factory: &dyn Factory)
     let a = Process::hosting(factory, 1, &bind, groups(1, 2)).await;
     let b = Process::hosting(factory, 2, &factory.bind(), groups(2, 2)).await;
     a.add_peer(&b);
-    let (first, second) = ((GroupId(1), NodeId(1001), NodeId(2001)), (GroupId(2), NodeId(1002), NodeId(2002)));
+    let first = (GroupId(1), NodeId(1001), NodeId(2001));
+    let second = (GroupId(2), NodeId(1002), NodeId(2002));
     for (group, from, to) in [first, second] {
         a.reaches_in(group, from, &b, to).await;
     }
@@ -86,7 +87,8 @@ pub(super) async fn an_absent_group_does_not_affect_others(factory: &dyn Factory
         .await;
     let b = Process::start(factory, 2).await;
     a.add_peer(&b);
-    let (id, incarnation) = (b.node, hosting(absent, b.node).incarnation);
+    let id = b.node;
+    let incarnation = hosting(absent, b.node).incarnation;
     a.transport.set_peer(crate::Peer { group: absent, id, incarnation, addresses: vec![b.address.clone()] });
     a.reaches(&b).await;
     eventually("the absent group is reported", || {

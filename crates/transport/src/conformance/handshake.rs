@@ -10,7 +10,8 @@ use crate::{GroupHello, PROTOCOL_VERSION, Peer, Refusal};
 
 /// Returns every refusal that a host can give.
 fn refusals(node: NodeId) -> Vec<Refusal> {
-    let (ours, theirs) = ("b".to_owned(), "a".to_owned());
+    let ours = "b".to_owned();
+    let theirs = "a".to_owned();
     vec![
         Refusal::ClusterName { ours, theirs },
         Refusal::Cluster { ours: ClusterId(u64::MAX), theirs: ClusterId(1) },

@@ -16,7 +16,8 @@ pub(super) fn every_kind() -> Vec<Body> {
 }
 
 fn elections() -> Vec<Body> {
-    let (last_log_index, last_log_term) = (Index(5), Term(3));
+    let last_log_index = Index(5);
+    let last_log_term = Term(3);
     let mut all = vec![
         Body::PreVote { next_term: Term(10), last_log_index, last_log_term },
         Body::PreVote { next_term: Term::MAX, last_log_index: Index::MAX, last_log_term: Term::MAX },
@@ -55,7 +56,8 @@ fn replication() -> Vec<Body> {
 }
 
 fn reads_and_proposals() -> Vec<Body> {
-    let (nonce, sequence) = (u64::MAX - 1, 4);
+    let nonce = u64::MAX - 1;
+    let sequence = 4;
     let applied = Forwarded::Applied { index: Index(6), reply: Bytes::from_static(b"reply") };
     let silent = Forwarded::Applied { index: Index(7), reply: Bytes::new() };
     let outcomes = vec![applied, Forwarded::NotLeader, Forwarded::Busy, Forwarded::Unknown, silent];

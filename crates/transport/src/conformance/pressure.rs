@@ -17,7 +17,9 @@ const BYTES_MAX: usize = 512 << 20;
 
 /// Sends frames until the queue is full. Runs on its own thread, so that a blocking transport cannot hang the suite.
 pub(super) async fn fill(factory: &dyn Factory, a: &Process, b: &Process) {
-    let (transport, from, to) = (a.transport.clone(), a.node, b.node);
+    let transport = a.transport.clone();
+    let from = a.node;
+    let to = b.node;
     let bytes = factory.frame_bytes_max().unwrap_or(1 << 20).min(2 << 20) / 2;
     let filled = tokio::task::spawn_blocking(move || {
         let body = Body::Propose { nonce: 1, sequence: 1, commands: vec![pattern(bytes)] };

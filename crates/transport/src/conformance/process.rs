@@ -170,7 +170,8 @@ impl Process {
     }
 
     pub(super) async fn hosting(factory: &dyn Factory, node: u64, bind: &Address, groups: Vec<GroupHello>) -> Process {
-        let (transport, host) = (factory.transport(), Arc::new(Recorder::new(groups)));
+        let transport = factory.transport();
+        let host = Arc::new(Recorder::new(groups));
         let address = match ends("listen", transport.listen(bind, host.clone())).await {
             Ok(address) => address,
             Err(error) => panic!("the transport cannot listen on {bind}: {error}"),
@@ -307,7 +308,8 @@ impl Process {
 
 /// Starts two processes that are peers.
 pub(super) async fn pair(factory: &dyn Factory) -> (Process, Process) {
-    let (a, b) = (Process::start(factory, 1).await, Process::start(factory, 2).await);
+    let a = Process::start(factory, 1).await;
+    let b = Process::start(factory, 2).await;
     a.add_peer(&b);
     b.add_peer(&a);
     (a, b)

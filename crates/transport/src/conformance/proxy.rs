@@ -55,7 +55,8 @@ impl Proxy {
     /// Starts a proxy in front of `to`. Returns `None` if that is not a TCP address.
     pub(super) async fn to(to: &Address) -> Option<Proxy> {
         let (Route::Tcp { host, port, .. } | Route::Grpc { host, port, .. }) = to.route() else { return None };
-        let (host, port) = (host.clone(), *port);
+        let host = host.clone();
+        let port = *port;
         let listener = TcpListener::bind((host.as_str(), 0))
             .await
             .unwrap_or_else(|error| panic!("the proxy of this suite cannot listen on {host}: {error}"));
@@ -105,7 +106,8 @@ async fn accept(listener: TcpListener, to: (String, u16), settings: watch::Recei
 
 async fn connect(from: TcpStream, to: (String, u16), mut settings: watch::Receiver<Settings>, counts: Arc<Counts>) {
     let bytes_max = settings.borrow().bytes_max;
-    let (there, back) = (settings.clone(), settings.clone());
+    let there = settings.clone();
+    let back = settings.clone();
     let conversation = async {
         let to = TcpStream::connect((to.0.as_str(), to.1)).await?;
         from.set_nodelay(true)?;

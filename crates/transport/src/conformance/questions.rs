@@ -33,7 +33,8 @@ async fn answered(mut attempts: u32, from: &dyn Transport, address: &Address, qu
 }
 
 pub(super) async fn questions_need_no_admission(factory: &dyn Factory) -> Verdict {
-    let (a, b) = (Process::start(factory, 1).await, Process::start(factory, 2).await);
+    let a = Process::start(factory, 1).await;
+    let b = Process::start(factory, 2).await;
     b.host.state().refuses.insert((GROUP, a.node), Refusal::Stranger { node: a.node });
     let answer = answered(attempts(factory), a.transport.as_ref(), &b.address, Bytes::from_static(b"who?")).await;
     assert_eq!(answer, "who?", "a refused process gets the host's answer");
@@ -42,10 +43,13 @@ pub(super) async fn questions_need_no_admission(factory: &dyn Factory) -> Verdic
 }
 
 pub(super) async fn concurrent_questions_get_their_own_answers(factory: &dyn Factory) -> Verdict {
-    let (a, b) = (Process::start(factory, 1).await, Process::start(factory, 2).await);
+    let a = Process::start(factory, 1).await;
+    let b = Process::start(factory, 2).await;
     let mut questions = tokio::task::JoinSet::new();
     for number in 0..20 {
-        let (transport, address, attempts) = (a.transport.clone(), b.address.clone(), attempts(factory));
+        let transport = a.transport.clone();
+        let address = b.address.clone();
+        let attempts = attempts(factory);
         questions.spawn(async move {
             let question = Bytes::from(format!("question {number}"));
             (answered(attempts, transport.as_ref(), &address, question.clone()).await, question)
@@ -59,8 +63,11 @@ pub(super) async fn concurrent_questions_get_their_own_answers(factory: &dyn Fac
 }
 
 pub(super) async fn questions_and_answers_have_at_most_1_mib(factory: &dyn Factory) -> Verdict {
-    let (a, b) = (Process::start(factory, 1).await, Process::start(factory, 2).await);
-    let (attempts, from, to) = (attempts(factory), a.transport.as_ref(), &b.address);
+    let a = Process::start(factory, 1).await;
+    let b = Process::start(factory, 2).await;
+    let attempts = attempts(factory);
+    let from = a.transport.as_ref();
+    let to = &b.address;
     assert_eq!(answered(attempts, from, to, Bytes::new()).await, "", "an empty question");
     let largest = pattern(BYTES_MAX);
     assert_eq!(answered(attempts, from, to, largest.clone()).await, largest, "a question of 1 MiB");
@@ -74,7 +81,8 @@ pub(super) async fn questions_and_answers_have_at_most_1_mib(factory: &dyn Facto
 }
 
 pub(super) async fn unanswered_questions_fail(factory: &dyn Factory) -> Verdict {
-    let (a, b) = (Process::start(factory, 1).await, Process::start(factory, 2).await);
+    let a = Process::start(factory, 1).await;
+    let b = Process::start(factory, 2).await;
     b.transport.shutdown().await;
     match ask(a.transport.as_ref(), &b.address, Bytes::from_static(b"?")).await {
         Err(TransportError::Unanswered { address, .. }) => {

@@ -13,7 +13,8 @@ const STEADY: GroupId = GroupId(u64::MAX);
 
 /// Starts two processes whose [`GROUP`] belongs to cluster 1, and waits until both groups reach `b`.
 async fn connected(factory: &dyn Factory) -> (Process, Process) {
-    let (a, b) = (Process::start(factory, 1).await, Process::start(factory, 2).await);
+    let a = Process::start(factory, 1).await;
+    let b = Process::start(factory, 2).await;
     for process in [&a, &b] {
         process.start_group(hosting(STEADY, process.node));
         join(process, Some(1));

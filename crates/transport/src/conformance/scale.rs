@@ -67,7 +67,9 @@ impl Meter<'_> {
     async fn step(&mut self, step: &'static str, listed_max: u64, work: impl Future<Output = ()>) {
         let proxy = self.line.and_then(Line::proxy);
         let listed = || self.processes.iter().map(|process| process.host.state().listed).sum::<u64>();
-        let (start, bytes, before) = (Instant::now(), proxy.map(Proxy::bytes), listed());
+        let start = Instant::now();
+        let bytes = proxy.map(Proxy::bytes);
+        let before = listed();
         work.await;
         let bytes = proxy.zip(bytes).map(|(proxy, before)| proxy.bytes() - before);
         let listed = listed() - before;
@@ -78,7 +80,8 @@ impl Meter<'_> {
 
 /// Starts `count` groups one by one, and takes them through a burst and a reconnect.
 pub(super) async fn costs(factory: &dyn Factory, count: u64) -> Vec<Cost> {
-    let (a, b) = (Process::start(factory, 1).await, Process::start(factory, 2).await);
+    let a = Process::start(factory, 1).await;
+    let b = Process::start(factory, 2).await;
     let line = Line::between(factory, &a, &b).await;
     let address = line.as_ref().and_then(Line::proxy).map_or(&b.address, |proxy| &proxy.address);
     set_peer(&a, GROUP, &b, address);
@@ -177,7 +180,8 @@ pub(super) async fn questions_share_connections(factory: &dyn Factory) -> Verdic
     let address = proxy.as_ref().map_or(&b.address, |proxy| &proxy.address);
     let mut questions = JoinSet::new();
     for number in 0..GROUPS {
-        let (transport, address) = (a.transport.clone(), address.clone());
+        let transport = a.transport.clone();
+        let address = address.clone();
         questions.spawn(async move {
             let question = Bytes::from(format!("question {number}"));
             // A bootstrap also retries until it receives an answer.

@@ -59,7 +59,8 @@ fn acknowledged(sender: &Process) -> usize {
 pub(super) async fn a_snapshot_resumes_after_a_cut(factory: &dyn Factory) -> Verdict {
     let (a, b) = pair(factory).await;
     let Some(line) = Line::between(factory, &a, &b).await else { return Verdict::Skipped };
-    let (meta, whole) = (meta(&a), pattern(SIZE));
+    let meta = meta(&a);
+    let whole = pattern(SIZE);
     // The last chunk's offset and send time.
     let last = Mutex::new(None::<(usize, Instant)>);
     let step = || {

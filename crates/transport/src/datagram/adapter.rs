@@ -133,7 +133,8 @@ impl<D: Datagrams> Adapter for DatagramAdapter<D> {
             let text = format!("the question is too large: {} bytes, maximum {OTHER_BYTES_MAX}", question.len());
             return Err(SessionError::Oversized(text));
         }
-        let (open, to) = (Arc::downgrade(&self.open), address.clone());
+        let open = Arc::downgrade(&self.open);
+        let to = address.clone();
         self.questions.ask(address, question, move || connect(open.clone(), to.clone())).await
     }
 }
@@ -147,7 +148,8 @@ async fn converse(
     options: DatagramOptions,
 ) -> Result<(), SessionError> {
     let Visitor { connection: _place, handshake, .. } = visitor;
-    let (host, limit) = (server.host(), options.session.handshake_timeout);
+    let host = server.host();
+    let limit = options.session.handshake_timeout;
     let Some(question) = within(limit, connection.question()).await? else {
         let session = within(limit, server.introduce(connection, host.clone())).await?;
         // The handshake is complete, so release its permit.

@@ -48,7 +48,8 @@ impl<'a> Datagram<'a> {
             rest = after;
         }
         let [to, from, missing, received, number] = numbers;
-        let (is_closed, is_full) = (flags & 1 != 0, flags & 2 != 0);
+        let is_closed = flags & 1 != 0;
+        let is_full = flags & 2 != 0;
         let is_valid = format == FORMAT && flags <= 3 && from != 0;
         is_valid.then_some(Datagram { to, from, is_closed, is_full, missing, received, number, data: rest })
     }

@@ -19,7 +19,9 @@ pub fn datagrams(data: &[u8]) {
     let mut end = End::new(NEAR, FAR, Duration::ZERO, Duration::from_secs(3600), 50);
     // The input may acknowledge these bytes.
     assert!(end.write(&[7; 1000]).is_ok());
-    let (mut packets, mut now, mut rest) = (PacketDecoder::default(), Duration::ZERO, data);
+    let mut packets = PacketDecoder::default();
+    let mut now = Duration::ZERO;
+    let mut rest = data;
     while let Some((len, after)) = rest.split_first_chunk::<2>() {
         let len = usize::from(u16::from_be_bytes(*len)).min(after.len());
         let (bytes, after) = after.split_at(len);
@@ -49,7 +51,10 @@ pub fn datagrams_of(packets: &[Packet], segment_len: usize) -> Vec<Vec<u8>> {
     let encoded = packets.iter().try_for_each(|packet| encode_packet(packet, PACKET_BYTES_MAX, &mut stream).map(drop));
     assert!(encoded.is_ok(), "{encoded:?}");
     let datagram = |(number, data): (usize, &[u8])| {
-        let (is_closed, is_full, missing, received) = (false, false, 0, 0);
+        let is_closed = false;
+        let is_full = false;
+        let missing = 0;
+        let received = 0;
         let datagram =
             Datagram { to: NEAR, from: FAR, is_closed, is_full, missing, received, number: number as u64, data };
         let bytes = datagram.encode();

@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn early_segments_have_a_limit_and_leave_room_for_the_missing_one() {
-        let (mut inbox, data) = (Inbox::default(), vec![7; BYTES_MAX / 8]);
+        let mut inbox = Inbox::default();
+        let data = vec![7; BYTES_MAX / 8];
         (1..IN_FLIGHT_MAX as u64).for_each(|number| inbox.insert(number, &data));
         assert_eq!(inbox.received(), (0, 0xff));
         inbox.insert(0, &data);

@@ -188,7 +188,9 @@ mod tests {
         const ROUND_TRIP: Duration = Duration::from_millis(300);
         let mut outbox = Outbox::new();
         assert_eq!(outbox.write(&vec![7; 200_000]), 200_000);
-        let (mut now, mut missing, mut acknowledgements) = (Duration::ZERO, 0, VecDeque::new());
+        let mut now = Duration::ZERO;
+        let mut missing = 0;
+        let mut acknowledgements = VecDeque::new();
         while !outbox.is_empty() {
             while let Some((number, _)) = outbox.next(now, 1000) {
                 acknowledgements.push_back((now + ROUND_TRIP, number));
@@ -208,7 +210,8 @@ mod tests {
 
     #[test]
     fn overtaken_segment_is_sent_again_soon_but_not_at_once() {
-        let (mut outbox, round_trip) = (Outbox::new(), Duration::from_millis(100));
+        let mut outbox = Outbox::new();
+        let round_trip = Duration::from_millis(100);
         assert_eq!(outbox.write(&[7; 10]), 10);
         while outbox.next(Duration::ZERO, 1).is_some() {}
         // All segments but the first have arrived.

@@ -140,7 +140,8 @@ impl<D: Datagrams> Socket<D> {
     /// Opens an end with the ID `number`. `other` is the remote end's ID, or 0 to request a connection.
     fn open(&self, address: String, number: u64, other: u64) -> DatagramConnection {
         let DatagramOptions { timeout, session, .. } = self.shared.options;
-        let (now, segment_bytes_max) = (self.shared.start.elapsed(), self.shared.options.segment_bytes_max());
+        let now = self.shared.start.elapsed();
+        let segment_bytes_max = self.shared.options.segment_bytes_max();
         let channel = Channel::new(address, other, End::new(number, other, now, timeout, segment_bytes_max));
         let channel = Arc::new(channel);
         self.shared.channels.lock().insert(number, channel.clone());

@@ -90,7 +90,8 @@ proptest! {
     ) {
         let stream: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let mut simulation = Simulation::new(seed, segment_bytes_max);
-        let (mut written, mut read) = (0, Vec::new());
+        let mut written = 0;
+        let mut read = Vec::new();
         for _ in 0..100_000 {
             written += simulation.ends[0].write(&stream[written..]).unwrap();
             simulation.step();
@@ -110,7 +111,8 @@ proptest! {
 fn end_without_answers_is_lost() {
     let timeout = Duration::from_secs(4);
     let mut end = End::new(1, 2, Duration::ZERO, timeout, 100);
-    let (mut now, mut sent) = (Duration::ZERO, 0);
+    let mut now = Duration::ZERO;
+    let mut sent = 0;
     loop {
         match end.poll(now) {
             Step::Send(_) => sent += 1,
@@ -124,7 +126,8 @@ fn end_without_answers_is_lost() {
 
 /// Creates a transport with limits that the suite can exceed or wait out.
 fn transport(datagrams: impl Datagrams) -> Arc<dyn Transport> {
-    let (backoff_max, handshake_timeout) = (Duration::from_millis(5), Duration::from_secs(15));
+    let backoff_max = Duration::from_millis(5);
+    let handshake_timeout = Duration::from_secs(15);
     let mut session = SessionOptions { backoff_max, handshake_timeout, ..SessionOptions::default() };
     session.queue.frame_bytes_max = FRAME_BYTES_MAX;
     let options = DatagramOptions { timeout: Duration::from_secs(1), session, ..DatagramOptions::default() };

@@ -60,7 +60,8 @@ impl Lanes {
 
     /// Queues a frame of about `size` bytes. Returns whether there was room.
     pub(super) fn push(&mut self, frame: Frame, member: Arc<Member>, size: usize, limits: &LinkLimits) -> bool {
-        let (small, backlog) = (&member.counters.small_bytes, &member.counters.backlog_bytes);
+        let small = &member.counters.small_bytes;
+        let backlog = &member.counters.backlog_bytes;
         let is_small = backlog.load(Ordering::Relaxed) == 0 && small.load(Ordering::Relaxed) + size <= SHARE_BYTES;
         let (lane, bytes) = if is_small { (&mut self.small, small) } else { (&mut self.backlog, backlog) };
         let kept_free = if size > SMALL_FRAME_BYTES && lane.bytes > 0 { limits.queue_bytes_max / 16 } else { 0 };
@@ -83,7 +84,8 @@ impl Lanes {
             next.member.counters.small_bytes.fetch_sub(next.size, Ordering::Relaxed);
             batch.push(next);
         }
-        let (small_bytes, is_drained) = (bytes, self.small.frames.is_empty());
+        let small_bytes = bytes;
+        let is_drained = self.small.frames.is_empty();
         let is_oldest = |next: &Queued| is_drained || next.member.counters.small_bytes.load(Ordering::Relaxed) == 0;
         while let Some(next) =
             self.backlog.pop_if(|next| (bytes == small_bytes || bytes + next.size <= bytes_max) && is_oldest(next))
@@ -142,7 +144,9 @@ mod tests {
 
     #[test]
     fn small_frames_overtake_the_backlog_of_another_group() {
-        let (mut lanes, busy, quiet) = (Lanes::default(), member(1), member(2));
+        let mut lanes = Lanes::default();
+        let busy = member(1);
+        let quiet = member(2);
         assert_eq!((0..5).map(|number| push(&mut lanes, &busy, number, 256 << 10)).filter(|fits| *fits).count(), 3);
         while push(&mut lanes, &busy, 5, 2048) {}
         assert!(!push(&mut lanes, &busy, 6, 128), "a frame never overtakes those of its own group");
@@ -152,7 +156,8 @@ mod tests {
 
     #[test]
     fn c34_large_frames_leave_room_for_small_ones_of_their_group() {
-        let (mut lanes, busy) = (Lanes::default(), member(1));
+        let mut lanes = Lanes::default();
+        let busy = member(1);
         while push(&mut lanes, &busy, 0, 64 << 10) {}
         assert!(push(&mut lanes, &busy, 1, 128));
         lanes.clear();
@@ -161,7 +166,8 @@ mod tests {
 
     #[test]
     fn small_frames_do_not_starve_a_backlog() {
-        let (mut lanes, busy) = (Lanes::default(), member(1));
+        let mut lanes = Lanes::default();
+        let busy = member(1);
         assert!(push(&mut lanes, &busy, 0, 256 << 10));
         (2..100).for_each(|group| assert!(push(&mut lanes, &member(group), 0, 128)));
         assert_eq!(take(&mut lanes, 128), [(2, 0), (1, 0)]);
@@ -172,8 +178,10 @@ mod tests {
         fn each_peer_keeps_its_order(
             steps in proptest::collection::vec((0..3_usize, 128..SHARE_BYTES, proptest::bool::weighted(0.2)), 0..200),
         ) {
-            let (mut lanes, members) = (Lanes::default(), [0, 1, 2].map(member));
-            let (mut queued, mut taken) = (Vec::new(), Vec::new());
+            let mut lanes = Lanes::default();
+            let members = [0, 1, 2].map(member);
+            let mut queued = Vec::new();
+            let mut taken = Vec::new();
             for (number, (group, size, takes)) in (0..).zip(steps) {
                 if takes {
                     taken.extend(take(&mut lanes, size));

@@ -126,7 +126,8 @@ where
         Ok(ip) => vec![SocketAddr::new(ip, port)],
         Err(_) => reachable_addresses(resolve_own_name(host, resolve).await),
     };
-    let (mut listeners, mut error) = (Vec::new(), no_address(address));
+    let mut listeners = Vec::new();
+    let mut error = no_address(address);
     let is_given = port != 0;
     // The system may return an address twice.
     let ips: BTreeSet<IpAddr> = resolved.iter().map(SocketAddr::ip).filter(|ip| address.accepts(*ip)).collect();

@@ -192,7 +192,8 @@ impl<A: Adapter> Transport for Endpoint<A> {
         }
         check_support::<A>(address)?;
         self.adapter.ask(address, question).await.map_err(|error| {
-            let (address, reason) = (address.to_string(), error.to_string());
+            let address = address.to_string();
+            let reason = error.to_string();
             TransportError::Unanswered { address, reason }
         })
     }

@@ -45,7 +45,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_time_counts_from_the_last_activity() {
-        let (start, mut timer) = (Instant::now(), IdleTimer::new(10 * SECOND));
+        let start = Instant::now();
+        let mut timer = IdleTimer::new(10 * SECOND);
         for _ in 0..3 {
             assert!(timeout(7 * SECOND, timer.expired()).await.is_err());
             timer.restart();

@@ -114,7 +114,8 @@ impl Server {
             Ok(admitted) => admitted,
             Err(refusal) => return Err(refuse(&mut connection, refusal).await),
         };
-        let (number, line) = (next_connection(), Line::of(&theirs.hello));
+        let number = next_connection();
+        let line = Line::of(&theirs.hello);
         let is_offered = self.shared.urgent.is_some() && matches!(remote, Remote::Current(_));
         connection.add_greeting(if is_offered { line::offer_urgent(ours) } else { ours })?;
         connection.write().await?;

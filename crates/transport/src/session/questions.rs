@@ -117,7 +117,9 @@ impl Questions {
         queues.insert(address.clone(), queue.clone());
         drop(queues);
         let worker = Worker { receiver, waiting: VecDeque::new(), timeout: self.timeout };
-        let (queues, address, dial) = (Arc::downgrade(&self.queues), address.clone(), dial.clone());
+        let queues = Arc::downgrade(&self.queues);
+        let address = address.clone();
+        let dial = dial.clone();
         self.runtime.spawn(async move {
             worker.run(dial).await;
             let Some(queues) = queues.upgrade() else { return };
@@ -155,7 +157,8 @@ impl Worker {
             // have started by then.
             let room = WAITING_MAX.saturating_sub(self.waiting.len());
             self.waiting.extend(std::iter::from_fn(|| self.receiver.try_recv().ok()).take(room));
-            let (mut attempts, limit) = (JoinSet::new(), self.timeout);
+            let mut attempts = JoinSet::new();
+            let limit = self.timeout;
             for question in std::iter::from_fn(|| self.next()).take(connections) {
                 attempts.spawn(ask_first(dial(), question, limit));
             }
@@ -202,7 +205,8 @@ impl Worker {
     ///
     /// The other process may have closed it or restarted since, so unanswered questions wait for a new connection.
     async fn ask_batch<L: QuestionLine>(&mut self, mut line: L) -> Option<L> {
-        let (mut batch, mut bytes) = (VecDeque::new(), 0);
+        let mut batch = VecDeque::new();
+        let mut bytes = 0;
         while let Some(question) = self.next() {
             bytes += HEADER_BYTES + question.bytes.len();
             if batch.len() == L::BATCH_MAX || (bytes > BATCH_BYTES_MAX && !batch.is_empty()) {
@@ -325,9 +329,12 @@ mod tests {
 
     /// Asks `count` questions at once, and waits until the connections are closed. Returns the errors.
     async fn ask_all(remote: &Arc<Remote>, count: usize) -> Vec<String> {
-        let (questions, mut asked) = (Arc::new(Questions::new(TIMEOUT)), JoinSet::new());
+        let questions = Arc::new(Questions::new(TIMEOUT));
+        let mut asked = JoinSet::new();
         for number in 0..count {
-            let (questions, remote, question) = (questions.clone(), remote.clone(), Bytes::from(number.to_string()));
+            let questions = questions.clone();
+            let remote = remote.clone();
+            let question = Bytes::from(number.to_string());
             asked.spawn(async move {
                 let answer = questions.ask(&Address::memory(1), question.clone(), move || dial(remote.clone())).await;
                 answer.map(|answer| assert_eq!(answer, question)).err().map(|error| error.to_string())

@@ -137,7 +137,8 @@ impl<'a> Routes<'a> {
         }
         let key = key(member);
         if !self.routes.get(&key).is_some_and(|route| Arc::ptr_eq(&route.member, member)) {
-            let (member, held) = (member.clone(), Vec::new());
+            let member = member.clone();
+            let held = Vec::new();
             let route = Route { member, state: State::Due, replica: None, held, is_reported: false };
             if let Some(mut former) = self.routes.insert(key, route) {
                 former.drop_held(&mut self.held_bytes);

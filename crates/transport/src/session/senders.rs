@@ -137,7 +137,8 @@ impl Senders {
 
     /// Checks a frame before it is passed to the host.
     pub(super) fn check(&mut self, frame: &Frame) -> Result<(), FrameError> {
-        let (group, message) = (frame.group, &frame.message);
+        let group = frame.group;
+        let message = &frame.message;
         let no_receiver = FrameError::Receiver { group, node: message.to };
         let sender = match self.senders.get_mut(&group) {
             Some(sender) if sender.theirs.node == message.from => sender,

@@ -82,7 +82,8 @@ pub(crate) fn is_for_servers(certificate: &CertificateDer<'_>) -> bool {
 pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Option<(u64, u64)> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let validity = certificate.validity();
-    let (not_before, not_after) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+    let not_before = validity.not_before.timestamp();
+    let not_after = validity.not_after.timestamp();
     Some((u64::try_from(not_before).ok()?, u64::try_from(not_after).ok()?))
 }
 
@@ -110,7 +111,8 @@ impl fmt::Display for Expiry {
 
 /// Formats a Unix timestamp as a date and time.
 pub(crate) fn date(seconds: u64) -> String {
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let days = seconds / 86_400;
+    let second = seconds % 86_400;
     let (year, month, day) = civil(days);
     format!("{year}-{month:02}-{day:02} {:02}:{:02} UTC", second / 3600, second % 3600 / 60)
 }
@@ -119,7 +121,8 @@ pub(crate) fn date(seconds: u64) -> String {
 /// last in its year. 400 years have 146,097 days.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days.saturating_add(719_468);
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
+    let era = shifted / 146_097;
+    let day_of_era = shifted % 146_097;
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;

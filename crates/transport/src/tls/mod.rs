@@ -92,7 +92,8 @@ impl Tls {
     }
 
     fn with_protocols(&self, protocols: &[Vec<u8>]) -> Tls {
-        let (mut server, mut client) = (ServerConfig::clone(&self.server), ClientConfig::clone(&self.client));
+        let mut server = ServerConfig::clone(&self.server);
+        let mut client = ClientConfig::clone(&self.client);
         let mut clients = ServerConfig::clone(&self.clients);
         for names in [&mut server.alpn_protocols, &mut client.alpn_protocols, &mut clients.alpn_protocols] {
             *names = protocols.to_vec();

@@ -84,7 +84,8 @@ impl Trust {
 
     fn check(&mut self) -> io::Result<()> {
         let renewed = self.tls.renewal.as_ref().and_then(|renewal| renewal.latest());
-        let (verifier, now) = (&renewed.as_ref().unwrap_or(&self.tls).verifier, UnixTime::now());
+        let verifier = &renewed.as_ref().unwrap_or(&self.tls).verifier;
+        let now = UnixTime::now();
         if self.verified.as_ref().is_some_and(|(by, until)| Arc::ptr_eq(by, verifier) && now.as_secs() <= *until) {
             return Ok(());
         }

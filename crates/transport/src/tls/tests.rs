@@ -152,8 +152,10 @@ fn missing_and_wrong_files_are_named_in_the_error() {
 
 #[test]
 fn files_that_do_not_belong_together_are_rejected() {
-    let (ca, other) = (Ca::new("a"), Ca::new("a"));
-    let (a, b) = (ca.issue("a.example", unchanged), ca.issue("b.example", unchanged));
+    let ca = Ca::new("a");
+    let other = Ca::new("a");
+    let a = ca.issue("a.example", unchanged);
+    let b = ca.issue("b.example", unchanged);
     let key = load_error(&TlsFiles { key: b.key, ..a.clone() });
     assert!(key.contains("b.example.key does not match the certificate in"), "{key}");
     let foreign = load_error(&TlsFiles { ca: other.issue("x", unchanged).ca, ..a });
@@ -174,7 +176,8 @@ fn certificates_that_are_not_valid_now_are_rejected_with_the_date() {
 
 #[test]
 fn an_expired_ca_next_to_a_valid_one_is_accepted() {
-    let (old, new) = (Ca::with("a", expired), Ca::new("a"));
+    let old = Ca::with("a", expired);
+    let new = Ca::new("a");
     let files = new.issue("a.example", unchanged);
     let pem = |ca: &Ca| fs::read_to_string(ca.folder.path().join("ca.pem")).unwrap();
     fs::write(&files.ca, pem(&old) + &pem(&new)).unwrap();
@@ -183,7 +186,8 @@ fn an_expired_ca_next_to_a_valid_one_is_accepted() {
 
 #[test]
 fn only_the_issuing_ca_in_a_bundle_is_reported_as_expiring() {
-    let (old, new) = (Ca::with("old", soon), Ca::new("new"));
+    let old = Ca::with("old", soon);
+    let new = Ca::new("new");
     let issued = [&old, &new].map(|ca| ca.issue("a.example", unchanged));
     let bundle: String = issued.iter().map(|files| fs::read_to_string(&files.ca).unwrap()).collect();
     let expiring = issued.map(|files| {
@@ -275,7 +279,8 @@ async fn certificates_of_one_ca_are_accepted_for_names_and_ip_addresses() {
 #[tokio::test]
 async fn another_ca_is_refused_on_both_sides_even_with_the_same_name() {
     for name in ["a", "b"] {
-        let (ours, theirs) = (Ca::new("a"), Ca::new(name));
+        let ours = Ca::new("a");
+        let theirs = Ca::new(name);
         let met = texts(shake_hands(&ours.load("a.example"), &theirs.load("b.example"), "a.example").await);
         both(&met, ("it is not signed by a CA that the peer trusts", "certificate is not signed by this node's CA"));
     }
@@ -283,7 +288,8 @@ async fn another_ca_is_refused_on_both_sides_even_with_the_same_name() {
 
 #[tokio::test]
 async fn a_client_of_another_ca_gets_the_reason() {
-    let (ours, theirs) = (Ca::new("a"), Ca::new("b"));
+    let ours = Ca::new("a");
+    let theirs = Ca::new("b");
     let intruder = Tls { server: theirs.load("x").server, ..theirs.load("x") };
     // It trusts the other side's CA, so that only its own certificate is refused.
     let trusting = Tls { client: trusting(&ours, &theirs), ..intruder };
@@ -293,7 +299,8 @@ async fn a_client_of_another_ca_gets_the_reason() {
 
 /// Returns a client configuration that trusts `ours` and presents a certificate signed by `theirs`.
 fn trusting(ours: &Ca, theirs: &Ca) -> Arc<ClientConfig> {
-    let (files, trusted) = (theirs.issue("x", unchanged), ours.issue("y", unchanged));
+    let files = theirs.issue("x", unchanged);
+    let trusted = ours.issue("y", unchanged);
     let pem = |file: &Path| fs::read(file).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&pem(&trusted.ca)).unwrap()).unwrap();
@@ -324,7 +331,8 @@ async fn connect_client(node: &Tls, client: &Tls) -> (Result<Option<PeerCertific
 
 #[tokio::test]
 async fn client_without_a_valid_certificate_is_connected_and_its_fault_is_known() {
-    let (ca, other) = (Ca::new("a"), Ca::new("b"));
+    let ca = Ca::new("a");
+    let other = Ca::new("b");
     let node = ca.load("a.example");
     let named: Change = |params| params.distinguished_name.push(DnType::CommonName, "alice");
     let valid = Tls::load(&ca.issue("b.example", named)).unwrap();
@@ -341,7 +349,8 @@ async fn client_without_a_valid_certificate_is_connected_and_its_fault_is_known(
 async fn certificate_of_a_user_is_only_for_clients() {
     let ca = Ca::new("a");
     let for_clients: Change = |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let (node, user) = (ca.load("a.example"), ca.load_unchecked("b.example", for_clients));
+    let node = ca.load("a.example");
+    let user = ca.load_unchecked("b.example", for_clients);
     assert!(connect_client(&node, &user).await.0.unwrap().is_some());
     let met = texts(shake_hands(&node, &user, "a.example").await);
     both(&met, ("extended key usage", "extended key usage"));
@@ -351,7 +360,8 @@ async fn certificate_of_a_user_is_only_for_clients() {
 async fn new_connections_use_the_changed_files_once_they_belong_together() {
     let ca = Ca::new("a");
     let files = ca.issue("a.example", unchanged);
-    let (node, client) = (Tls::load(&files).unwrap().speaking(b"x"), ca.load("b.example").speaking(b"x"));
+    let node = Tls::load(&files).unwrap().speaking(b"x");
+    let client = ca.load("b.example").speaking(b"x");
     let renewed: Change = |params| params.subject_alt_names.push(SanType::DnsName("new.example".try_into().unwrap()));
     ca.issue("a.example", renewed);
     let key = fs::read(&files.key).unwrap();
@@ -394,7 +404,8 @@ async fn a_certificate_for_another_host_is_refused_on_both_sides() {
 #[tokio::test]
 async fn different_protocols_inside_tls_fail() {
     let ca = Ca::new("a");
-    let (one, other) = (ca.load("a.example").speaking(b"one"), ca.load("b.example").speaking(b"other"));
+    let one = ca.load("a.example").speaking(b"one");
+    let other = ca.load("b.example").speaking(b"other");
     let met = texts(shake_hands(&one, &other, "a.example").await);
     both(&met, ("another protocol over TLS", "another protocol over TLS"));
     shake_hands(&one, &other.speaking(b"one"), "a.example").await.1.unwrap();
@@ -521,8 +532,10 @@ async fn waiting_reads_and_writes_fail_once_a_certificate_expires() {
 
 #[tokio::test]
 async fn removing_a_ca_closes_only_the_connections_that_rely_on_it() {
-    let (old, new) = (Ca::new("old"), Ca::new("new"));
-    let (files, outdated) = (new.issue("a.example", unchanged), old.issue("ada", unchanged));
+    let old = Ca::new("old");
+    let new = Ca::new("new");
+    let files = new.issue("a.example", unchanged);
+    let outdated = old.issue("ada", unchanged);
     let only_new = fs::read_to_string(&files.ca).unwrap();
     fs::write(&files.ca, fs::read_to_string(&outdated.ca).unwrap() + &only_new).unwrap();
     let node = Tls::load(&files).unwrap();

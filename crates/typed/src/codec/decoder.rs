@@ -57,7 +57,8 @@ fn decode_marked<'de, T>(
 where
     T: Serialize + DeserializeOwned,
 {
-    let (mut unmarked, mut first_error) = (Vec::new(), None);
+    let mut unmarked = Vec::new();
+    let mut first_error = None;
     let (decoded, marked) = loop {
         match latest {
             (Ok(decoded), decoder) => break (decoded, decoder.marked),
@@ -171,7 +172,8 @@ impl<'de> Decoder<'de> {
         let levels = usize::from(len > 0);
         self.levels_left = self.levels_left.checked_sub(levels).ok_or_else(|| Error::custom(super::too_deep()))?;
         let mut elements = Elements { decoder: self, left: len };
-        let (value, left) = (visit(&mut elements), elements.left);
+        let value = visit(&mut elements);
+        let left = elements.left;
         self.levels_left += levels;
         match value {
             Ok(_) if left > 0 => Err(Error::custom(format!("invalid length {len}, expected {}", len - left))),

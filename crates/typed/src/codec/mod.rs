@@ -125,7 +125,9 @@ fn check_depth(mut bytes: &[u8]) -> Result<(), String> {
         return Ok(());
     }
     // The number of values left at the current level, and at each enclosing level.
-    let (mut left, mut outer, mut depth) = (1, [0; DEPTH_MAX], 0);
+    let mut left = 1;
+    let mut outer = [0; DEPTH_MAX];
+    let mut depth = 0;
     loop {
         while left == 0 {
             if depth == 0 {

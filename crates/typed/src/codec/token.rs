@@ -64,7 +64,8 @@ impl<'a> Token<'a> {
 
 /// Consumes and returns the next value from `bytes`.
 pub(crate) fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (whole, mut left) = (*bytes, 1_u64);
+    let whole = *bytes;
+    let mut left = 1_u64;
     while left > 0 {
         left = (left - 1).saturating_add(Token::take(bytes)?.children());
     }

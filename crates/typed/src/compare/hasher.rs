@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn only_the_order_of_a_sequence_is_ignored() {
-        let (sorted, reversed) = (of(vec![1, 2]), of(vec![2, 1]));
+        let sorted = of(vec![1, 2]);
+        let reversed = of(vec![2, 1]);
         assert!(sorted.unordered == reversed.unordered && sorted.ordered != reversed.ordered);
         assert_ne!(of((1, 2)).unordered, of((2, 1)).unordered);
         assert_ne!(of(vec![vec![1, 2], vec![3]]).unordered, of(vec![vec![1, 3], vec![2]]).unordered);
@@ -143,7 +144,8 @@ mod tests {
             map in hash_map(any::<u8>(), vec(any::<(u8, Option<()>)>(), 0..20), 0..20),
             budget in 0..9usize,
         ) {
-            let (bytes, mut hasher) = (encode_comparable(&map).unwrap(), ValueHasher::default());
+            let bytes = encode_comparable(&map).unwrap();
+            let mut hasher = ValueHasher::default();
             let in_pieces = std::iter::repeat_with(|| hasher.advance(&bytes, budget)).flatten().next();
             prop_assert_eq!(in_pieces, Some(of(map.into_iter().collect::<HashMap<_, _>>())));
         }

@@ -41,7 +41,8 @@ pub(crate) fn in_pieces(copy: StateCopy, ledger: u64, is_exact: bool) -> impl Fn
             Box::new(move || Ok(hasher.advance(&bytes, PIECE_BYTES)))
         }
         StateCopy::Opaque(mut reader) => {
-            let (mut hasher, mut piece) = (Box::new(Xxh3::new()), vec![0; PIECE_BYTES]);
+            let mut hasher = Box::new(Xxh3::new());
+            let mut piece = vec![0; PIECE_BYTES];
             Box::new(move || {
                 let len = reader.read(&mut piece).map_err(|error| StorageError::io("read the state", error))?;
                 hasher.update(&piece[..len]);
@@ -129,8 +130,10 @@ impl Dump {
         if !self.is_value || !other.is_value {
             let at = self.bytes.iter().zip(&other.bytes).take_while(|(left, right)| left == right).count();
             let excerpt = |dump: &Dump| dump.bytes[at..].iter().take(32).copied().collect::<Vec<u8>>();
-            let (left, right) = (excerpt(self), excerpt(other));
-            let (left, right) = (left.escape_ascii(), right.escape_ascii());
+            let left = excerpt(self);
+            let right = excerpt(other);
+            let left = left.escape_ascii();
+            let right = right.escape_ascii();
             let description = format!("the snapshots differ from byte {at}: \"{left}\" versus \"{right}\"");
             return Some(Difference { is_warning: !self.is_exact, description });
         }

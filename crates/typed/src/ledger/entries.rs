@@ -316,7 +316,8 @@ impl Ledger {
     /// Records an executed command, and returns its encoded reply. Replies in a batch share `buffer`.
     #[inline]
     pub fn finish(&mut self, call: Call<'_>, reply: &impl Serialize, buffer: &mut BytesMut) -> Bytes {
-        let (index, bytes_max) = (self.context.index(), call.once.map_or(DIRECT_REPLY_BYTES_MAX, |_| REPLY_BYTES_MAX));
+        let index = self.context.index();
+        let bytes_max = call.once.map_or(DIRECT_REPLY_BYTES_MAX, |_| REPLY_BYTES_MAX);
         let reply = self.respond(call.encoding, reply, bytes_max, buffer);
         self.record(Cause::Command(call.encoding), call.payload, &reply);
         if let Some(once) = call.once {

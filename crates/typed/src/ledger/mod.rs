@@ -189,7 +189,8 @@ impl Ledger {
     /// Reports a field that serde has ignored in `what`. Removing a field is an ordinary change, and so is loading a
     /// newer release's snapshot, so only a field that looks renamed blocks compaction.
     pub(crate) fn note_ignored(&mut self, index: Index, what: &str, Ignored { field, is_renamed }: Ignored) {
-        let (name, was_held) = (self.link.type_name(), self.status.held.is_some());
+        let name = self.link.type_name();
+        let was_held = self.status.held.is_some();
         if is_renamed && self.hold(index) {
             if !was_held {
                 tracing::error!(%index, field, "{name} has lost a field in {what} that seems to have been renamed; the log is not compacted until you restore its name with #[serde(rename)], or accept the loss with accept_undecodable_up_to");

@@ -24,7 +24,8 @@ impl Ledger {
                 ends.retain(|start| *start != round);
             }
         }
-        let (whole, mut from) = (ends.is_empty().then_some(Cow::Borrowed(entries)), Index::ZERO);
+        let whole = ends.is_empty().then_some(Cow::Borrowed(entries));
+        let mut from = Index::ZERO;
         let last = whole.is_none().then_some(Index::MAX);
         let parts = ends.into_iter().chain(last).map(move |to| {
             let part: Vec<_> =
@@ -65,7 +66,8 @@ impl Ledger {
         if is_changed && self.link.history_changed.receiver_count() > 0 {
             self.link.history_changed.send_replace(());
         }
-        let (feed, is_exact) = (self.link.comparisons(), self.options.is_exact);
+        let feed = self.link.comparisons();
+        let is_exact = self.options.is_exact;
         match (std::mem::take(&mut self.has_new_comparisons), copy) {
             (_, Some(copy)) => {
                 let version = compare::hash_version(self.link.supported(), is_exact);

@@ -86,7 +86,9 @@ impl Board {
 
     /// Counts words while somebody watches the page.
     pub(super) fn count_words(&self, binary: &Path, folder: &Path) {
-        let (board, binary, folder) = (self.clone(), binary.to_owned(), folder.to_owned());
+        let board = self.clone();
+        let binary = binary.to_owned();
+        let folder = folder.to_owned();
         thread::spawn(move || words::count(&board, &binary, &folder));
     }
 

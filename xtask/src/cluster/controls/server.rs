@@ -75,7 +75,8 @@ impl Server {
         }
         let headers = request.headers().iter().map(|header| header.field.as_str().len() + header.value.len());
         let head_bytes = request.url().len() + headers.sum::<usize>();
-        let (method, target) = (request.method().clone(), request.url().to_owned());
+        let method = request.method().clone();
+        let target = request.url().to_owned();
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));
         let path = path.strip_prefix('/').and_then(|path| path.strip_prefix(self.secret.as_str())?.strip_prefix('/'));
         let out = request.into_writer();

@@ -51,7 +51,8 @@ pub(super) fn serve(mut socket: Box<dyn Write + Send>, board: &Board) -> io::Res
     while viewer.is_open() {
         let numbers: Vec<usize> = board.lock().nodes.iter().map(|node| node.number).collect();
         for number in numbers.into_iter().filter(|number| followed.insert(*number)) {
-            let (board, viewer) = (board.clone(), Arc::clone(&viewer));
+            let board = board.clone();
+            let viewer = Arc::clone(&viewer);
             let node = move || board.lock().nodes.iter().find(|node| node.number == number && node.responds()).cloned();
             thread::spawn(move || follow(&viewer, node));
         }
@@ -75,7 +76,8 @@ fn follow(viewer: &Viewer, node: impl Fn() -> Option<NodeState>) {
 
 fn forward_events(viewer: &Viewer, node: SocketAddr) -> io::Result<()> {
     let mut events = BufReader::new(request(node, "/events?messages")?);
-    let (mut event, mut is_head) = (Vec::new(), true);
+    let mut event = Vec::new();
+    let mut is_head = true;
     while viewer.is_open() && events.read_until(b'\n', &mut event)? > 0 {
         if is_head {
             is_head = event != b"\r\n";

@@ -33,7 +33,8 @@ fn received(watch: &mut SharedWatch) -> Option<Vec<u64>> {
 fn slow_watch_is_closed_and_others_continue() {
     const LEN: usize = QUEUE_BYTES_MAX / 4;
     let set = Arc::new(WatchSet::default());
-    let (mut slow, mut fast) = (add(&set), add(&set));
+    let mut slow = add(&set);
+    let mut fast = add(&set);
     assert_eq!(sent(&set), Some((vec![1, 2], vec![])));
     for revision in 1..10 {
         deliver(&set, &[1, 2], revision, LEN, false);
@@ -89,7 +90,8 @@ fn requests_are_split_into_messages() {
 #[test]
 fn watch_that_outlives_its_client_is_still_closed_on_the_node() {
     let set = Arc::new(WatchSet::default());
-    let (watch, mut requests) = (set.add(pb::WatchRequest::default()).unwrap(), Requests(Arc::clone(&set)));
+    let watch = set.add(pb::WatchRequest::default()).unwrap();
+    let mut requests = Requests(Arc::clone(&set));
     let mut next = || Pin::new(&mut requests).poll_next(&mut Context::from_waker(Waker::noop()));
     assert!(matches!(next(), Poll::Ready(Some(message)) if message.open.len() == 1));
     set.close();

@@ -45,7 +45,8 @@ impl Log {
 
     /// Returns the last entry that is committed, or that `newest` also has. Equal terms imply equal prefixes.
     fn agrees_until(&self, newest: &Log) -> Index {
-        let (own, other) = (&self.found, &newest.found);
+        let own = &self.found;
+        let other = &newest.found;
         let term_ends = own.terms.iter().chain(&other.terms).map(|(first, _)| Index(first.0.saturating_sub(1)));
         let shared = term_ends.chain([own.last_index.min(other.last_index)]);
         let shared = shared.filter(|index| self.term_at(*index).is_some_and(|it| Some(it) == newest.term_at(*index)));

@@ -77,7 +77,8 @@ impl Salvage {
         } = sources;
         copies.push(StateCopy { path: PathBuf::new(), applied: Index::ZERO, source: Source::Empty });
         copies.sort_by_key(|copy| Reverse(copy.applied));
-        let (logs, mut doubts) = (Logs::new(logs), Vec::new());
+        let logs = Logs::new(logs);
+        let mut doubts = Vec::new();
         let mut state = assemble(&copies, 0, None, &logs, &mut skipped)?.ok_or_else(|| nothing_intact(&skipped))?;
         logs.advance(&mut state, Index::MAX)?;
         if let Some(copy) = copies.iter().find(|copy| copy.is_outdated() && copy.applied > state.applied()) {

@@ -67,7 +67,8 @@ fn ranges_stay_behind_their_prefix() {
 fn serde_formats_are_those_of_other_programs() {
     type Map = std::collections::BTreeMap<String, u8>;
     let map = Map::from([("a".to_owned(), 1)]);
-    let (json, msgpack) = (encode::<Json<Map>>(&map), encode::<Msgpack<Map>>(&map));
+    let json = encode::<Json<Map>>(&map);
+    let msgpack = encode::<Msgpack<Map>>(&map);
     assert_eq!((&json[..], &msgpack[..]), (&br#"{"a":1}"#[..], &b"\x81\xa1a\x01"[..]));
     assert_eq!((Json::<Map>::decode(json), Msgpack::<Map>::decode(msgpack)), (Ok(map.clone()), Ok(map)));
     assert!(Json::<Map>::decode(Bytes::from_static(b"{")).unwrap_err().to_string().contains("JSON"));
@@ -85,8 +86,10 @@ proptest! {
     #[test]
     fn tuples_sort_by_their_elements(a in few_bytes(), b in few_bytes(), c in few_bytes(), d in few_bytes(), e: u8, f: u8) {
         type Tuple = (Bytes, u8, Bytes);
-        let (left, right) = ((&a[..], e, &b[..]), (&c[..], f, &d[..]));
-        let (encoded, other) = (encode::<Tuple>(left), encode::<Tuple>(right));
+        let left = (&a[..], e, &b[..]);
+        let right = (&c[..], f, &d[..]);
+        let encoded = encode::<Tuple>(left);
+        let other = encode::<Tuple>(right);
         prop_assert_eq!(left.cmp(&right), encoded.cmp(&other));
         let decoded = Tuple::decode(encoded).unwrap();
         prop_assert_eq!((&decoded.0[..], decoded.1, &decoded.2[..]), left);

@@ -146,7 +146,8 @@ impl Contender {
         mut then: Vec<Step>,
         mut otherwise: Vec<Step>,
     ) -> Result<Option<Revision>> {
-        let (key, ticket) = (self.queue.token_key(), hex(self.ticket.id()));
+        let key = self.queue.token_key();
+        let ticket = hex(self.ticket.id());
         let conditions = vec![Condition::absent(&key), Condition::unchanged(KeyRange::key(&key), revision)];
         then.extend(self.put(&key, ticket.as_bytes()));
         then.extend([Step::put_with(self.queue.holder_key(), &self.value, self.lease_id()), Step::get(&key)]);
@@ -237,8 +238,9 @@ impl Contender {
         if self.has_left.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (queue, ticket, shared) =
-            (self.queue.clone(), self.ticket.id(), self.shared.as_ref().map(Lease::downgrade));
+        let queue = self.queue.clone();
+        let ticket = self.ticket.id();
+        let shared = self.shared.as_ref().map(Lease::downgrade);
         self.runtime.spawn(async move {
             let mut backoff = queue.backoff();
             while let Err(error) = queue.remove(ticket, shared.is_some()).await {

@@ -184,7 +184,8 @@ impl LockGuard {
     fn new(contender: Contender, token: Revision, value: Bytes) -> LockGuard {
         let contender = Arc::new(contender);
         let current = Versioned { value: Some(Holder { token, value }), revision: token };
-        let (mut observer, monitored) = (Observer::new(contender.queue.clone(), current), contender.clone());
+        let mut observer = Observer::new(contender.queue.clone(), current);
+        let monitored = contender.clone();
         let monitor = contender.runtime.spawn(async move {
             // After a permanent error, the lease alone reports the loss.
             while let Ok(holder) = observer.changed().await {

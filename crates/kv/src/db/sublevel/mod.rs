@@ -210,7 +210,8 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
         expected: impl Encode<V>,
         new: impl Encode<V>,
     ) -> Result<Option<Revision>> {
-        let (expected, new) = (self.encode_value(expected)?, self.encode_value(new)?);
+        let expected = self.encode_value(expected)?;
+        let new = self.encode_value(new)?;
         self.level.compare_and_swap(self.encode_key(key)?, expected, new).await
     }
 

@@ -81,7 +81,8 @@ impl<K: KeyCodec, V: Codec> Typed<&mut WriteBatch, K, V> {
         value: impl Encode<V>,
         expiry: impl Into<Expiry>,
     ) -> Result<&mut Self> {
-        let (key, value) = (encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?);
+        let key = encode_after::<K>(&self.prefix, &key)?;
+        let value = encode_after::<V>(b"", &value)?;
         self.inner.push_hooked(Step::Put { key, value, expiry: expiry.into() }, &self.hooks)?;
         Ok(self)
     }
@@ -147,7 +148,8 @@ impl<K: KeyCodec, V: Codec> Typed<&TransactionAttempt, K, V> {
     /// # Errors
     /// Same as [`Typed::put`].
     pub fn put_with(&self, key: impl Encode<K>, value: impl Encode<V>, expiry: impl Into<Expiry>) -> Result<()> {
-        let (key, value) = (encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?);
+        let key = encode_after::<K>(&self.prefix, &key)?;
+        let value = encode_after::<V>(b"", &value)?;
         self.inner.set(key, value, expiry.into(), self.hooks.clone());
         Ok(())
     }

@@ -15,7 +15,8 @@ use crate::machine::unknown_variant;
 /// Checks every step in a transaction.
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn check<'a>(steps: impl Iterator<Item = &'a Step>, format: ClusterFormat) -> Result<()> {
-    let (mut writes_element, mut puts_head) = (false, false);
+    let mut writes_element = false;
+    let mut puts_head = false;
     for step in steps {
         match step {
             Step::Get(_) | Step::Expire { .. } | Step::Range(_) | Step::If { .. } => {}

@@ -185,7 +185,8 @@ impl Table for Garbage {
 
 /// Returns the row range for positions `first..end`.
 fn rows(first: u64, end: u64) -> ScanRange {
-    let (from, to) = (numbered_key(ENDED, first, &[]), numbered_key(ENDED, end, &[]));
+    let from = numbered_key(ENDED, first, &[]);
+    let to = numbered_key(ENDED, end, &[]);
     ScanRange { from: Bound::Included(from), to: Bound::Excluded(to), reverse: false }
 }
 
@@ -216,7 +217,9 @@ impl LevelMachine {
             return Ok(());
         }
         let step = owed.clamp(step_min(), STEP_MAX);
-        let (mut room, mut changes, mut next) = (step, Changes::default(), end);
+        let mut room = step;
+        let mut changes = Changes::default();
+        let mut next = end;
         for queued in RowScan::new(&*self.kv, rows(first, end)) {
             let (row, value) = queued?;
             let (position, version, key) = parse(&row, &value)?;
@@ -250,7 +253,8 @@ impl LevelMachine {
                 return Ok(true);
             }
         }
-        let (elements, mut found) = (KeyRange::prefix(elements_prefix(key, version)), Vec::new());
+        let elements = KeyRange::prefix(elements_prefix(key, version));
+        let mut found = Vec::new();
         let is_finished = self.values().visit((&elements, false), FIRST_SCAN_ROWS, false, |row, head, _| {
             let has_room = *room > 0;
             if has_room && self.batch.row(row).is_none() {
@@ -272,7 +276,8 @@ mod tests {
 
     #[test]
     fn rows_keep_their_encoding() {
-        let (mut garbage, mut batch) = (Garbage::default(), Batch::new(true));
+        let mut garbage = Garbage::default();
+        let mut batch = Batch::new(true);
         garbage.add(b"k", 258, &mut batch);
         garbage.write(&mut batch);
         let stored = |row: &[u8]| batch.row(row).cloned().flatten().unwrap();

@@ -104,7 +104,8 @@ impl Table for KeyCounts {
 
     fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
         let expires = |head: Option<ValueHead>| head.map(|head| head.expiry != KeyExpiry::Never);
-        let (before, after) = (expires(before), expires(after));
+        let before = expires(before);
+        let after = expires(after);
         if before == after || self.uncounted.as_ref().is_some_and(|first| row >= &first[..]) {
             return;
         }
@@ -145,7 +146,8 @@ impl LevelMachine {
     pub(crate) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let LevelMachine { kv, batch, key_counts: counts, .. } = self;
         let Some(first) = counts.uncounted.take_if(|_| self.format >= V0_1_2) else { return Ok(()) };
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         for range in client_ranges() {
             let range = range.data(false);
             let is_ahead = matches!(&range.from, Bound::Included(from) if *from > first);
@@ -179,7 +181,8 @@ mod tests {
 
     #[test]
     fn row_keeps_its_encoding() {
-        let (spaces, uncounted) = (vec![KeyCount { keys: 2, expiring: 1 }], Some(Bytes::from("dk")));
+        let spaces = vec![KeyCount { keys: 2, expiring: 1 }];
+        let uncounted = Some(Bytes::from("dk"));
         let (row, value) = KeyCounts { spaces, uncounted, is_dirty: false }.row();
         assert_eq!((&row[..], &value[..]), (&b"n"[..], &b"\x02\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01dk"[..]));
     }

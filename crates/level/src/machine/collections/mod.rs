@@ -55,7 +55,8 @@ pub(super) fn version(value: &[u8]) -> Option<u64> {
 /// A procedure that removes elements also rewrites their collection's head and some index rows. Storing a string, or
 /// writing without removing anything, is growth.
 pub(super) fn effects_may_grow(margin: Margin, writes: &[(Bytes, Effect)]) -> bool {
-    let (mut removals, mut puts) = (0, 0);
+    let mut removals = 0;
+    let mut puts = 0;
     for (key, effect) in writes {
         match effect {
             Effect::Expire(_) => {}

@@ -163,7 +163,10 @@ mod tests {
 
     #[test]
     fn borrowed_value_encodes_like_the_owned_answer() {
-        let (created, modified, version, revision) = (Revision(1), Revision(1 << 40), 3, Revision(9));
+        let created = Revision(1);
+        let modified = Revision(1 << 40);
+        let version = 3;
+        let revision = Revision(9);
         for bytes in [None, Some(&b""[..]), Some(&[b'v'; 50])] {
             let borrowed = bytes.map(|value| ValueRef { value, created, modified, version });
             let owned = bytes.map(|value| Value { value: Bytes::from(value), created, modified, version });

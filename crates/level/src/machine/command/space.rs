@@ -78,7 +78,8 @@ pub fn uses_margin(command: &[u8]) -> bool {
 /// Each removal may come with one short put, because that is how clients shrink a collection.
 #[deny(clippy::wildcard_enum_match_arm)]
 fn steps_may_grow(steps: &[Step]) -> bool {
-    let (mut removals, mut short_puts) = (0, 0);
+    let mut removals = 0;
+    let mut short_puts = 0;
     for step in steps {
         match step {
             Step::Get(_) | Step::Expire { .. } | Step::Range(_) | Step::If { .. } => {}

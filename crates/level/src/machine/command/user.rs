@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn command_of_a_user_is_the_same_command_after_its_id() {
-        let (user, command) = (Some(UserId(258)), Command::CloseSession { session: SessionId(5) });
+        let user = Some(UserId(258));
+        let command = Command::CloseSession { session: SessionId(5) };
         let bytes = encode_command_of(user, &command);
         assert_eq!(bytes[..HEAD_BYTES], *b"\x04\x02\x01\0\0\0\0\0\0");
         assert_eq!(split_user(&bytes), (user, &encode_command(&command)[..]));

@@ -96,7 +96,8 @@ fn small_entries_that_touch_many_keys_are_not_quick() {
 
 #[test]
 fn estimate_looks_inside_the_envelopes_for_users_and_order() {
-    let (machine, user) = (filled(), UserId(7));
+    let machine = filled();
+    let user = UserId(7);
     let count = command::encode_lookup_of(user, None, &ReadRequest::Count(KeyRange::all()));
     assert!(!machine.is_quick_query(&count));
     let revoke = command::encode_update_of(Some(user), &WriteRequest::Revoke(LEASE), None);

@@ -83,7 +83,9 @@ impl MemoryKv {
     /// Returns a handle to the same store that acts on a user's behalf.
     fn of_user(&self, user: UserId) -> MemoryKv {
         let MemoryKv { inner, limits, session_limits, users, user: _ } = self;
-        let (inner, limits, users) = (inner.clone(), limits.clone(), users.clone());
+        let inner = inner.clone();
+        let limits = limits.clone();
+        let users = users.clone();
         MemoryKv { inner, limits, session_limits: *session_limits, users, user }
     }
 }

@@ -140,7 +140,8 @@ async fn copy_of_a_key_expires_with_it() {
 #[tokio::test(start_paused = true)]
 async fn watch_reports_changes_and_expirations_in_order() {
     let kv = MemoryKv::new();
-    let (mut all, mut one) = (watch(&kv, KeyRange::all()), watch(&kv, KeyRange::key("b")));
+    let mut all = watch(&kv, KeyRange::all());
+    let mut one = watch(&kv, KeyRange::key("b"));
     let start = all.next().await.unwrap().unwrap();
     assert_eq!(start, Changes { revision: Revision(0), changes: vec![] });
     transact(&kv, vec![], vec![put("a", "1", Expiry::After(SECOND)), put("b", "1", Expiry::Never)], vec![])
@@ -214,7 +215,8 @@ fn each_pipelined_call_gets_one_answer_and_few_come_at_once() {
         pipeline.push(number, Call::ContainsMany { at: ReadAt::Linearizable, keys: vec![Bytes::from("k")] });
     }
     pipeline.submit();
-    let (mut answers, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
+    let mut answers = Vec::new();
+    let mut cx = Context::from_waker(Waker::noop());
     for expected in [16, 20] {
         assert!(pipeline.poll_answers(&mut cx, &mut answers).is_ready());
         assert_eq!(answers.len(), expected);

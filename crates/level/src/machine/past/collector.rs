@@ -55,7 +55,8 @@ impl Sweep {
     ///
     /// A long history is left to later steps, so that it does not delay startup.
     pub(crate) fn open(kv: &dyn KvStore, pins: &Pins, applied: Index) -> Result<Sweep> {
-        let (mut rows, mut from) = (0, layout::all(layout::HISTORY).from);
+        let mut rows = 0;
+        let mut from = layout::all(layout::HISTORY).from;
         for _ in 0..if pins.history().is_some() { 0 } else { OPEN_STEPS_MAX } {
             let mut deleted = Vec::new();
             let (kept, next) = check_rows(kv, pins, from, |row| deleted.push(KvOp::Delete(row)))?;
@@ -139,7 +140,8 @@ fn check_rows(
 ) -> Result<(usize, Option<Bound<Bytes>>)> {
     let rows = ScanRange { from, ..layout::all(layout::HISTORY) };
     let (page, _) = layout::scan_rows(kv, &rows, STEP_ROWS, STEP_BYTES, false)?;
-    let (mut kept, next) = (0, page.last().map(|(row, _)| Bound::Excluded(row.clone())));
+    let mut kept = 0;
+    let next = page.last().map(|(row, _)| Bound::Excluded(row.clone()));
     let floor = pins.history().map_or(u64::MAX, |(floor, _)| floor);
     for (row, bytes) in page {
         let ((_, replaced), (head, _)) = (layout::parse_history(&row)?, ValueHead::decode(&row, &bytes)?);
@@ -207,7 +209,8 @@ impl Past {
         if trim.is_empty {
             return Ok(false);
         }
-        let (added, retained) = (std::mem::take(&mut trim.added), self.pins.retained_from());
+        let added = std::mem::take(&mut trim.added);
+        let retained = self.pins.retained_from();
         let before = retained.into_iter().chain(trim.first_added.take()).fold(written + 1, u64::min);
         if before <= trim.done_before {
             return Ok(false);

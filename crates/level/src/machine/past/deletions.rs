@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn first_deletion_is_known_only_from_a_complete_record() {
-        let (mut deletions, mut batch) = (Deletions::default(), Batch::new(true));
+        let mut deletions = Deletions::default();
+        let mut batch = Batch::new(true);
         deletions.begin(FOUNDING_END + 1, &mut batch);
         assert_eq!(deletions.none_before(), 0);
         deletions.begin(FOUNDING_END, &mut batch);
@@ -218,7 +219,8 @@ mod tests {
         let mut batch = Batch::new(true);
         let mut deletions = Deletions::default();
         deletions.begin(5, &mut batch);
-        let (a, b) = (KeyRange::key("a"), KeyRange::key("b"));
+        let a = KeyRange::key("a");
+        let b = KeyRange::key("b");
         assert!(!deletions.is_none_after(4, &b) && deletions.is_none_after(5, &b));
         for revision in 10..10_010 {
             deletions.add(revision, Bytes::from_static(b"a"));

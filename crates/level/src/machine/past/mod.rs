@@ -191,7 +191,8 @@ impl Past {
     /// Publishes the changes up to `revision`, which are in the store now.
     pub(super) fn publish(&mut self, revision: u64) {
         self.history_bytes.store(self.history.status().map_or(0, |status| status.bytes), Ordering::Relaxed);
-        let (floor, clears) = (self.history.span().map_or(u64::MAX, |(floor, _)| floor), &self.hidden.clears);
+        let floor = self.history.span().map_or(u64::MAX, |(floor, _)| floor);
+        let clears = &self.hidden.clears;
         self.changes.publish(revision, &clears[clears.partition_point(|clear| clear.revision < floor)..]);
     }
 

@@ -430,7 +430,8 @@ mod tests {
 
     #[test]
     fn replicated_pins_end_by_the_time_of_the_log() {
-        let (pins, mut batch) = (Arc::new(Pins::default()), Batch::new(true));
+        let pins = Arc::new(Pins::default());
+        let mut batch = Batch::new(true);
         let at = LogTime::from_millis;
         pins.pin_until(5, at(100), Actor::Anyone, &mut batch).unwrap();
         pins.pin_until(7, at(50), Actor::Anyone, &mut batch).unwrap();

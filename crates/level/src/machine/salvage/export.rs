@@ -186,7 +186,8 @@ impl Export<'_> {
 
     fn add_keys(&mut self) -> Result<()> {
         let state = self.state;
-        let (hidden, doubtful_below) = (state.hidden()?, state.doubtful_below(self.format)?);
+        let hidden = state.hidden()?;
+        let doubtful_below = state.doubtful_below(self.format)?;
         let mut lost: Spans = state.unknown.clone();
         state.rewritten.iter().for_each(|row| lost.remove(&only(row)));
         for row in state.known_rows(DATA) {
@@ -218,7 +219,8 @@ impl Export<'_> {
     }
 
     fn add_users(&mut self) -> Result<()> {
-        let (state, mut has_admin) = (self.state, false);
+        let state = self.state;
+        let mut has_admin = false;
         for row in state.known_rows(USER) {
             let (row, value) = row?;
             has_admin |= users::parse_user(&row, &value)?.1.is_admin();
@@ -228,7 +230,8 @@ impl Export<'_> {
         if self.check_table(USER, "users") && !has_admin {
             self.losses.has_placeholder_admin = true;
             // A user's ID is the index of the command that created it, and the first entry is never a command.
-            let (id, roles) = (UserId(1), vec![UserRole::Admin]);
+            let id = UserId(1);
+            let roles = vec![UserRole::Admin];
             let admin = User { id, roles, password: None, token: None, has_certificate: false };
             let row = [&[USER], Losses::PLACEHOLDER_ADMIN.as_bytes()].concat();
             self.add((row.into(), users::encode_user(&admin)))?;
@@ -237,7 +240,8 @@ impl Export<'_> {
     }
 
     fn add_expiry(&mut self) -> Result<()> {
-        let (state, has_counts) = (self.state, self.format >= V0_1_2);
+        let state = self.state;
+        let has_counts = self.format >= V0_1_2;
         if !self.check_table(LEASE, "leases") && self.time.is_none() {
             self.losses.tables.push("leases");
         }

@@ -37,7 +37,10 @@ impl PartialState {
         let version = take(from, MAGIC.len() + 1 + 8).map_or(0, |head| head[MAGIC.len()]);
         let mut checksum = crc32fast::hash(&[&MAGIC[..], &[version], &index.0.to_be_bytes()].concat());
         // Current values come first and in order, so the lost ones lie between the intact frames.
-        let (mut unread, mut is_after_gap, mut has_tables, mut has_rows) = (kind(DATA), false, true, false);
+        let mut unread = kind(DATA);
+        let mut is_after_gap = false;
+        let mut has_tables = true;
+        let mut has_rows = false;
         loop {
             let frame = next_frame(from, &mut checksum);
             if matches!(frame, None | Some(Frame::Damaged)) {
@@ -81,7 +84,8 @@ impl PartialState {
 fn next_frame(from: &mut dyn Read, checksum: &mut u32) -> Option<Frame> {
     let head = take(from, 5)?;
     let len = Some((&head[1..]).get_u32()).filter(|len| *len <= PAYLOAD_BYTES_MAX as u32)?;
-    let (payload, stored) = (take(from, len as usize)?, take(from, 4)?);
+    let payload = take(from, len as usize)?;
+    let stored = take(from, 4)?;
     let extend = |checksum: u32, bytes: &[u8]| {
         let mut hasher = crc32fast::Hasher::new_with_initial(checksum);
         hasher.update(bytes);

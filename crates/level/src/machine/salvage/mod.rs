@@ -67,7 +67,8 @@ impl PartialState {
         let mut unknown = Spans::default();
         lost.iter().for_each(|range| unknown.insert(ranges::span(range)));
         known.iter().for_each(|row| unknown.remove(&only(row)));
-        let (applied, accuracy) = (kv.applied()?.unwrap_or_default(), Accuracy::Exact);
+        let applied = kv.applied()?.unwrap_or_default();
+        let accuracy = Accuracy::Exact;
         Ok(PartialState {
             kv,
             applied,

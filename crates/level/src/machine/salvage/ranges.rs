@@ -54,7 +54,8 @@ pub(super) fn scan_range(span: &Span) -> ScanRange {
 /// Returns the keys whose data rows are in a span, if any.
 pub(super) fn keys(span: &Span) -> Option<KeyRange> {
     let data = kind(DATA);
-    let (start, end) = (span.start.clone().max(data.start), span.end.clone().min(data.end));
+    let start = span.start.clone().max(data.start);
+    let end = span.end.clone().min(data.end);
     if start >= end {
         return None;
     }

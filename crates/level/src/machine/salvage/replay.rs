@@ -154,7 +154,8 @@ impl KvStore for Recorder {
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
-        let (page, mut read) = (self.kv.scan(range, count_max, bytes_max)?, range.clone());
+        let page = self.kv.scan(range, count_max, bytes_max)?;
+        let mut read = range.clone();
         if let Some((last, _)) = page.last() {
             *if range.reverse { &mut read.from } else { &mut read.to } = Bound::Included(last.clone());
         }

@@ -87,7 +87,8 @@ fn c29_only_a_majority_of_voters_with_equal_hash_versions_condemns_a_replica() {
 fn c29_disagreement_in_the_first_comparison_waits_for_the_operator() {
     // A replica that misses the first comparison may still be the only healthy one.
     for first in [[1, 1, 2], [1, 1, 0]] {
-        let (mut table, members) = (Rounds::default(), voters(3));
+        let mut table = Rounds::default();
+        let members = voters(3);
         assert_ne!(judge(&mut table, &members, 1, false, &first).verdict, Verdict::Rebuilding);
         assert_eq!(judge(&mut table, &members, 1, false, &[1, 1, 2]).verdict, Verdict::Unconfirmed);
         assert_eq!(judge(&mut table, &members, 1, false, &[1, 1, 0]).suspects, [3], "the alarm stays");
@@ -190,7 +191,8 @@ impl Group {
 
     fn status(&self, id: u64) -> Status {
         let raft = Raft::new(Config::new(NodeId(id), 0), Recovered::founded(voters(3)), Time::ZERO).unwrap();
-        let (match_index, next_index) = (Index::ZERO, Index::ZERO);
+        let match_index = Index::ZERO;
+        let next_index = Index::ZERO;
         let progress = |it: &Replica| Progress {
             id: NodeId(it.id),
             match_index,
@@ -293,7 +295,8 @@ fn c29_replica_that_is_down_restarts_or_installs_a_snapshot_is_only_missing() {
     group.verify();
     for case in 0..3 {
         group.append([encode_comparison_start(false)]);
-        let (index, snapshot) = (Index(group.log.len() as u64), group.replicas[0].snapshot());
+        let index = Index(group.log.len() as u64);
+        let snapshot = group.replicas[0].snapshot();
         match case {
             0 => group.restart(2, group.replicas[2].store.clone()),
             1 => group.replicas[2].machine.install(index, &mut &snapshot[..]).unwrap(),
@@ -371,7 +374,8 @@ fn c26_comparison_commands_need_format_9_and_no_client_envelope() {
 fn restored_cluster_starts_without_comparisons() {
     let mut group = Group::new();
     group.verify();
-    let (backup, mut restored) = (group.replicas[0].snapshot(), Vec::new());
+    let backup = group.replicas[0].snapshot();
+    let mut restored = Vec::new();
     let write = |piece: &[u8]| {
         restored.extend_from_slice(piece);
         Ok(())

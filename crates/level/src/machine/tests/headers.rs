@@ -193,7 +193,8 @@ fn read_within_its_cap_loads_each_value_once() {
         let store = Arc::new(Loads(MapStore::new(), AtomicUsize::new(0), loads_for_start));
         let (mut machine, _) = with_history(store.clone());
         transact(&mut machine, vec![Step::put("a", vec![1; VALUE_BYTES]), Step::put("b", "small")]).unwrap();
-        let (at, lookup) = (ReadAt::Stale, ReadRequest::Range(Box::new(RangeQuery::new(KeyRange::all()))));
+        let at = ReadAt::Stale;
+        let lookup = ReadRequest::Range(Box::new(RangeQuery::new(KeyRange::all())));
         for read in [Call::GetMany { at, keys: vec![key("a")] }, Call::Lookup { at, lookup }] {
             let expected = capped(&mut machine, &read, usize::MAX).unwrap();
             store.1.store(0, Relaxed);
@@ -205,7 +206,8 @@ fn read_within_its_cap_loads_each_value_once() {
 
 #[test]
 fn capped_read_of_a_lease_stops_listing_keys_at_its_cap() {
-    let (machine, lease) = (&mut machine(), LeaseId(7));
+    let machine = &mut machine();
+    let lease = LeaseId(7);
     apply(machine, vec![membership(9)]);
     update(machine, WriteRequest::GrantWithId(lease, Duration::from_secs(60))).unwrap();
     let put = |byte| Step::Put { key: vec![byte; 100].into(), value: Bytes::new(), expiry: Expiry::Lease(lease) };

@@ -56,7 +56,8 @@ fn reclaim_all(machine: &mut LevelMachine) {
 
 /// Returns the readable events from a revision on, sorted by revision and key, and the first revision after them.
 fn events(machine: &mut LevelMachine, range: &KeyRange, first: u64) -> crate::api::Result<(Vec<Event>, Revision)> {
-    let (mut all, mut from) = (Vec::new(), Position::before(Revision(first)));
+    let mut all = Vec::new();
+    let mut from = Position::before(Revision(first));
     loop {
         let query = EventQuery { range: range.clone(), from, values: true, previous: true };
         let page: EventPage = look_up(machine, ReadRequest::Events(query))?;
@@ -179,7 +180,8 @@ fn backup_lists_no_hidden_key_and_finishes_the_clear_after_a_restore() {
     transact(&mut machine, vec![Step::clear(..), Step::put("b", "1")]).unwrap();
     let mut source = machine.backup();
     reclaim_all(&mut machine);
-    let (backup, mut snapshot) = (read_all(&mut *source, 64), Vec::new());
+    let backup = read_all(&mut *source, 64);
+    let mut snapshot = Vec::new();
     let write = |piece: &[u8]| {
         snapshot.extend_from_slice(piece);
         Ok(())
@@ -221,7 +223,8 @@ fn only_watchers_of_a_hidden_range_wait_and_all_of_them_are_woken() {
         stream.next().now_or_never().unwrap();
         stream
     };
-    let (mut earlier, mut other) = (watch(&machine, "a"), watch(&machine, "b"));
+    let mut earlier = watch(&machine, "a");
+    let mut other = watch(&machine, "b");
     let cleared = transact(&mut machine, vec![Step::clear("a".."b")]).unwrap().revision;
     let mut later = watch(&machine, "a");
     transact(&mut machine, vec![Step::put("b", "")]).unwrap();
@@ -306,7 +309,8 @@ fn time_entry_expires_few_large_values_from_format_15_on() {
     for (format, left) in [(9, 0), (FORMAT, 2)] {
         let mut machine = in_format(format);
         for key in (0..5).map(|number| Bytes::from(vec![number])) {
-            let (value, expiry) = (vec![0; 7 << 20].into(), Expiry::After(Duration::from_secs(1)));
+            let value = vec![0; 7 << 20].into();
+            let expiry = Expiry::After(Duration::from_secs(1));
             transact(&mut machine, vec![Step::Put { key, value, expiry }]).unwrap();
         }
         pass(&mut machine, 2000);

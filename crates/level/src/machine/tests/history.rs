@@ -59,7 +59,8 @@ fn rows(machine: &LevelMachine, kind: u8) -> usize {
 }
 
 fn events(machine: &mut LevelMachine, range: &KeyRange, first: u64) -> crate::api::Result<Vec<Event>> {
-    let (mut all, mut from) = (Vec::new(), Position::before(Revision(first)));
+    let mut all = Vec::new();
+    let mut from = Position::before(Revision(first));
     loop {
         let query = EventQuery { range: range.clone(), from, values: true, previous: true };
         let page: EventPage = look_up(machine, ReadRequest::Events(query))?;
@@ -138,7 +139,8 @@ impl Model {
     }
 
     fn write(&mut self, revision: Revision, writes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
-        let (mut state, events) = (self.latest().1.clone(), self.events.len());
+        let mut state = self.latest().1.clone();
+        let events = self.events.len();
         for (key, value) in writes {
             let previous = state.remove(&key);
             let (created, version) =
@@ -159,7 +161,8 @@ impl Model {
     }
 
     fn read(&self, query: &RangeQuery) -> crate::api::Result<RangePage> {
-        let (latest, revision) = (Revision(self.latest().0), query.revision.map_or(u64::MAX, |it| it.0));
+        let latest = Revision(self.latest().0);
+        let revision = query.revision.map_or(u64::MAX, |it| it.0);
         if revision < self.floor {
             return Err(Error::Compacted { after: Revision(revision), oldest: Revision(self.floor) });
         }
@@ -176,7 +179,8 @@ impl Model {
 
     /// Checks a query, and a watch on its range, at the floor and nearby revisions.
     fn check(&self, machine: &mut LevelMachine, query: &RangeQuery) {
-        let (floor, latest) = (self.floor, self.latest().0);
+        let floor = self.floor;
+        let latest = self.latest().0;
         for revision in [None, Some(floor - 1), Some(floor), Some(floor.midpoint(latest)), Some(latest)] {
             let query = RangeQuery { revision: revision.map(Revision), ..query.clone() };
             assert_eq!(look_up(machine, ReadRequest::Range(Box::new(query.clone()))), self.read(&query), "{query:?}");
@@ -209,7 +213,8 @@ proptest! {
         let kv: Arc<dyn KvStore> = Arc::new(MapStore::new());
         let mut machine = with_history(kv.clone(), Retention::default());
         let mut model = Model { states: BTreeMap::from([(2, State::new())]), events: Vec::new(), floor: 2 };
-        let (mut pinned, mut snapshot) = (None, None);
+        let mut pinned = None;
+        let mut snapshot = None;
         for (action, read) in actions {
             let next = machine.applied.0 + 1;
             match action {
@@ -331,7 +336,8 @@ fn nested_conditions_see_the_state_before_the_transaction() {
 
 #[test]
 fn chosen_lease_ids_survive_a_snapshot_and_are_skipped_by_automatic_ones() {
-    let (mut machine, ttl) = (in_format_9(), Duration::from_secs(9));
+    let mut machine = in_format_9();
+    let ttl = Duration::from_secs(9);
     for id in [u64::MAX, 5] {
         assert_eq!(
             update(&mut machine, WriteRequest::GrantWithId(LeaseId(id), ttl)),
@@ -354,7 +360,8 @@ fn chosen_lease_ids_survive_a_snapshot_and_are_skipped_by_automatic_ones() {
 fn c26_format_3_rejects_the_new_requests() {
     let mut machine = machine();
     run(&mut machine, vec![membership(3)]);
-    let (hash, range) = (machine.state_hash(), Step::Range(Box::new(RangeQuery::new(..))));
+    let hash = machine.state_hash();
+    let range = Step::Range(Box::new(RangeQuery::new(..)));
     let enable = WriteRequest::History(HistoryCommand::Enable(Retention::default()));
     for request in
         [enable, WriteRequest::GrantWithId(LeaseId(1), Duration::MAX), steps(vec![Step::put("a", ""), range])]

@@ -81,7 +81,9 @@ fn steps_write_no_elements_of_a_key_with_another_value() {
     let mut machine = open(Arc::new(MapStore::new()), 1 << 20);
     let put = |name: &'static str| Step::put(name, "v");
     let create = |name: &'static str| {
-        let (key, value, elements) = (Bytes::from(name), Bytes::from("marker"), KeyRange::prefix(format!("{name}/")));
+        let key = Bytes::from(name);
+        let value = Bytes::from("marker");
+        let elements = KeyRange::prefix(format!("{name}/"));
         Step::Create { key, value, elements }
     };
     transact(&mut machine, vec![put("text")]).unwrap();

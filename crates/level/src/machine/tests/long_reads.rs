@@ -119,7 +119,8 @@ fn history_of_a_cleared_range_is_read_in_steps() {
 #[test]
 fn opened_scan_pins_the_revision_at_which_it_began() {
     let mut machine = filled();
-    let (before, job) = (scan_all(&mut machine, None), begin(&mut machine, &open(None)));
+    let before = scan_all(&mut machine, None);
+    let job = begin(&mut machine, &open(None));
     transact(&mut machine, clear(None)).unwrap();
     let opened = decode_found(&Queried::Job(job).finish().unwrap()).unwrap();
     assert_eq!(scan_all(&mut machine, Some(opened.revision)), before);
@@ -128,7 +129,8 @@ fn opened_scan_pins_the_revision_at_which_it_began() {
 #[test]
 fn installed_snapshot_fails_running_reads() {
     let mut machine = filled();
-    let (index, snapshot) = (machine.applied, read_all(&mut *machine.snapshot().unwrap(), 1 << 20));
+    let index = machine.applied;
+    let snapshot = read_all(&mut *machine.snapshot().unwrap(), 1 << 20);
     let pinned = pin(&mut machine);
     let jobs = [count(None), open(None), count(Some(pinned))].map(|read| begin(&mut machine, &read));
     install(&mut machine, index, &snapshot).unwrap();

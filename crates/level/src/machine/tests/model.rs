@@ -87,7 +87,8 @@ impl Model {
                 if let Some(reply) = session.replies.get(&once.sequence) {
                     return reply.clone();
                 }
-                let (max, got) = (session.pending_max as u64, session.replies.len() as u64 + 1);
+                let max = session.pending_max as u64;
+                let got = session.replies.len() as u64 + 1;
                 if got > max {
                     return Err(Error::LimitExceeded { limit: "session_pending_max".to_owned(), max, got });
                 }
@@ -351,7 +352,8 @@ impl World {
     }
 
     fn finish(mut self) {
-        let (begin, end) = (Bound::Unbounded, Bound::Unbounded);
+        let begin = Bound::Unbounded;
+        let end = Bound::Unbounded;
         for at in self.pinned.clone().into_iter().map(Some).chain([None]) {
             self.scan(at, begin.clone(), end.clone(), false, 4);
             self.scan(at, begin.clone(), end.clone(), true, 4);

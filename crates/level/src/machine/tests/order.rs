@@ -45,7 +45,8 @@ fn reply_rows(store: &MapStore) -> usize {
 #[test]
 fn c22_write_does_not_overtake_its_predecessor() {
     let mut machine = open_with(&Arc::new(MapStore::new()), 9, 9);
-    let (first, second) = (increment(1, 0), after(1, &increment(2, 0)));
+    let first = increment(1, 0);
+    let second = after(1, &increment(2, 0));
     let replies = sums(&mut machine, vec![second.clone(), first, second.clone(), second]);
     assert!(matches!(replies[..], [Err(Error::Unavailable(_)), Ok(1), Ok(2), Ok(2)]), "{replies:?}");
 }

@@ -163,8 +163,10 @@ fn c22_sessions_of_one_user_never_evict_those_of_another() {
 #[test]
 fn writer_of_all_keys_cannot_use_what_others_own() {
     let mut cluster = Cluster::new(9);
-    let (ada, wes) = (cluster.admin, cluster.set("wes", writes(&[""])));
-    let (lease, pin) = (LeaseId(cluster.create(ada, &WriteRequest::Grant(HOUR))), Revision(cluster.create(ada, &PIN)));
+    let ada = cluster.admin;
+    let wes = cluster.set("wes", writes(&[""]));
+    let lease = LeaseId(cluster.create(ada, &WriteRequest::Grant(HOUR)));
+    let pin = Revision(cluster.create(ada, &PIN));
     let shorten = WriteRequest::Pin { hold: Duration::from_millis(1), revision: Some(pin) };
     for update in [
         attach("k", lease),
@@ -211,7 +213,8 @@ fn removed_user_loses_sessions_and_pins_and_its_leases_run_out() {
     for prefix in ["", "b/"] {
         let mut cluster = Cluster::new(9);
         let bob = cluster.set("bob", writes(&[prefix]));
-        let (session, pin) = (cluster.open_session(bob), Revision(cluster.create(bob, &PIN)));
+        let session = cluster.open_session(bob);
+        let pin = Revision(cluster.create(bob, &PIN));
         let lease = LeaseId(cluster.create(bob, &WriteRequest::Grant(HOUR)));
         cluster.update(bob, &attach("b/lock", lease)).unwrap();
         let deadline = cluster.machine.next_deadline().unwrap();
@@ -242,7 +245,8 @@ impl Cluster {
     }
 
     fn write(&mut self, user: UserId, session: SessionId, sequence: u64, floor: u64) {
-        let (txn, once) = (Txn { ops: vec![put("b/k", "v")] }, Some(IdempotencyKey { session, sequence, floor }));
+        let txn = Txn { ops: vec![put("b/k", "v")] };
+        let once = Some(IdempotencyKey { session, sequence, floor });
         decode_reply(&self.reply(encode_command_of(Some(user), &Command::Txn { txn, once }))).unwrap();
     }
 }
@@ -254,7 +258,8 @@ fn c22_user_over_its_reply_budget_loses_its_least_recently_used_sessions() {
         [(9, writes(&["b/"]), 2), (9, writes(&[""]), 2), (9, vec![UserRole::Admin], 0), (3, writes(&["b/"]), 0)];
     for (format, roles, evicted) in cases {
         let mut cluster = Cluster::new(format);
-        let (bob, eve) = (cluster.set("bob", roles), cluster.set("eve", writes(&["b/"])));
+        let bob = cluster.set("bob", roles);
+        let eve = cluster.set("eve", writes(&["b/"]));
         let foreign = cluster.open_session_with(eve, &reply);
         // The budget holds 17 of these replies. The oldest session is in use, so the next two go.
         let sessions: Vec<SessionId> = (0..19).map(|_| cluster.open_session_with(bob, &reply)).collect();

@@ -48,7 +48,9 @@ fn steps(then: Vec<Step>) -> WriteRequest {
 }
 
 fn effects_with(writes: Vec<(Bytes, Effect)>, change: impl FnOnce(&mut Effects)) -> WriteRequest {
-    let (author, expected, conditions) = (UserId::PROGRAM, Vec::new(), Vec::new());
+    let author = UserId::PROGRAM;
+    let expected = Vec::new();
+    let conditions = Vec::new();
     let mut effects =
         Effects { author, writes, conditions, expected, patches: Vec::new(), reply: Bytes::new(), is_announced: false };
     change(&mut effects);
@@ -121,7 +123,8 @@ fn c26_format_3_has_no_procedures_and_no_rules_for_collections() {
 #[test]
 fn c23_effects_are_applied_at_one_revision_or_not_at_all() {
     let mut machine = in_format(9);
-    let (state, mut notices) = (machine.procedures(), machine.procedures().subscribe());
+    let state = machine.procedures();
+    let mut notices = machine.procedures().subscribe();
     transact(&mut machine, vec![Step::put_with("a", "1", SECOND)]).unwrap();
     let writes = || vec![set("b", "2"), (key("a"), Effect::Put(key("2"), Expiry::Keep))];
     let expecting = |value: Option<&str>, expiry| {
@@ -189,7 +192,8 @@ fn effects_cannot_attach_a_key_to_a_lease() {
 #[test]
 fn effects_need_their_authors_roles_and_signals_name_it() {
     let mut machine = in_format(9);
-    let (eve, mut notices) = (add_writer(&mut machine, "e"), machine.procedures().subscribe());
+    let eve = add_writer(&mut machine, "e");
+    let mut notices = machine.procedures().subscribe();
     let reads =
         effects_with(Vec::new(), |it| it.expected = vec![Expected { key: key("a"), value: None, expiry: None }]);
     for denied in [effects(collection("a", 1, 1)), effects(vec![set("!redis!d1:e", "")]), reads] {
@@ -204,7 +208,9 @@ fn effects_need_their_authors_roles_and_signals_name_it() {
 
 #[test]
 fn c26_first_layout_writes_are_rejected_from_format_9_on() {
-    let (row, list, elements) = ("!redis!h1:af", key("!redis!l1:a"), KeyRange::prefix("!redis!h1:a"));
+    let row = "!redis!h1:af";
+    let list = key("!redis!l1:a");
+    let elements = KeyRange::prefix("!redis!h1:a");
     let collection_steps = [
         Step::Create { key: key("a"), value: key("marker"), elements: elements.clone() },
         Step::DeleteEmpty { key: key("a"), value: key("marker"), elements: elements.clone() },
@@ -214,12 +220,14 @@ fn c26_first_layout_writes_are_rejected_from_format_9_on() {
         Step::Unrank { ranking: key("!redis!z1:a"), members: Ranked::Ranks(0, 0), values: false },
     ];
     let row_steps = [Step::put(row, "1"), Step::del(row), Step::increment(row, 1), Step::clear(elements)];
-    let (mut old, mut machine) = (in_format(3), in_format(9));
+    let mut old = in_format(3);
+    let mut machine = in_format(9);
     let hash = machine.state_hash();
     let is_rejected = |error: Option<Error>| matches!(error, Some(Error::Rejected(why)) if why.contains("format 7"));
     for step in collection_steps.iter().chain(&row_steps) {
         transact(&mut old, vec![step.clone()]).unwrap();
-        let (then, otherwise) = (vec![Step::put("b", "1")], vec![step.clone()]);
+        let then = vec![Step::put("b", "1")];
+        let otherwise = vec![step.clone()];
         let unused_branch = WriteRequest::Transaction(Transaction { conditions: Vec::new(), then, otherwise });
         assert!(is_rejected(update(&mut machine, unused_branch).err()), "{step:?}");
     }
@@ -244,7 +252,8 @@ fn c26_first_layout_writes_are_rejected_from_format_9_on() {
 
 #[test]
 fn c30_effects_that_shrink_a_collection_do_not_count_as_growing() {
-    let (pop, rewrite) = (|| (element("a", 1, 0), Effect::Delete), || set("a", head(1)));
+    let pop = || (element("a", 1, 0), Effect::Delete);
+    let rewrite = || set("a", head(1));
     let rows = |count: usize, len: usize| (1..=count).map(move |at| set(element("a", 1, at), vec![0; len]));
     let grows = |writes| may_grow(&encode_update(&effects(writes), None));
     assert!(!grows(vec![pop(), rewrite()]) && !grows(vec![pop(), (key("a"), Effect::Release)]));
@@ -305,7 +314,8 @@ fn existing_keys_are_counted_in_steps_that_skip_elements() {
 fn reader_pages_skip_expired_keys_and_respect_pins() {
     let mut machine = in_format(9);
     transact(&mut machine, [puts("a", 1500, SECOND.into()), puts("b", 3, Expiry::Never)].concat()).unwrap();
-    let (state, pinned) = (machine.procedures(), pin(&mut machine));
+    let state = machine.procedures();
+    let pinned = pin(&mut machine);
     pass(&mut machine, 2000);
     let page = |reverse, limit, at| {
         let page = state.page(&KeyRange::all(), reverse, limit, at).unwrap();
@@ -322,7 +332,8 @@ fn reader_pages_skip_expired_keys_and_respect_pins() {
 #[test]
 fn c23_reader_never_sees_an_entry_before_the_earlier_ones() {
     let mut machine = in_format(9);
-    let (state, _notices) = (machine.procedures(), machine.procedures().subscribe());
+    let state = machine.procedures();
+    let _notices = machine.procedures().subscribe();
     let plain = |name| encode_command(&txn(vec![put(name, "1")]));
     for command in [plain("a"), encode_update(&effects(vec![set("b", "1"), set("c", "1")]), None), plain("d")] {
         machine.applied = machine.applied.next();
@@ -339,7 +350,8 @@ fn c31_epoch_changes_with_an_installation_and_is_absent_during_a_rebuild() {
     let mut machine = open(Arc::new(Recording::volatile(MapStore::new())));
     let log = vec![membership(9), entry(&effects(vec![set("a", "1")]))];
     run(&mut machine, log.clone());
-    let (state, snapshot) = (machine.procedures(), read_all(&mut *machine.snapshot().unwrap(), 100));
+    let state = machine.procedures();
+    let snapshot = read_all(&mut *machine.snapshot().unwrap(), 100);
     let mut epochs = vec![state.epoch()];
     assert!(install(&mut machine, Index(2), &snapshot[..snapshot.len() - 1]).is_err());
     assert_eq!(state.epoch(), None);

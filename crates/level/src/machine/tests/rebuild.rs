@@ -40,7 +40,9 @@ fn backup(machine: &mut LevelMachine) -> Box<dyn SnapshotSource> {
 #[tokio::test]
 async fn c31_users_and_watches_never_see_the_incomplete_state() {
     let mut machine = filled();
-    let (users, changes, hash) = (machine.users(), machine.changes(), machine.state_hash());
+    let users = machine.users();
+    let changes = machine.changes();
+    let hash = machine.state_hash();
     let watch = || changes.watch(WatchSpec { range: KeyRange::all(), after: Some(Revision(4)), values: true });
     let is_redirected = |next| matches!(next, Some(Some(Err(Error::Unavailable(_)))));
     let mut open = watch();
@@ -63,7 +65,8 @@ async fn c31_users_and_watches_never_see_the_incomplete_state() {
 fn c31_backup_that_meets_damage_is_never_complete_and_reports_it() {
     let mut machine = filled();
     machine.kv.write(vec![KvOp::Put(layout::data_key(b"b"), key("\x7f"))], Index(4)).unwrap();
-    let (mut source, mut bytes) = (backup(&mut machine), Vec::new());
+    let mut source = backup(&mut machine);
+    let mut bytes = Vec::new();
     while let Ok(piece) = source.read(1) {
         bytes.extend(piece.expect("the backup ended as if it were complete"));
     }

@@ -121,7 +121,8 @@ fn c30_existing_data_is_counted_in_steps_that_survive_crashes_and_snapshots() {
     assert!(machine.next_deadline().is_some(), "an idle leader writes the time entries that continue the count");
 
     let mut snapshots = vec![(machine.applied, read_all(&mut *machine.snapshot().unwrap(), 1 << 20))];
-    let (mut rng, mut now) = (Rng::new(7), 0);
+    let mut rng = Rng::new(7);
+    let mut now = 0;
     for round in 0..20 {
         let entries: Vec<Entry> = (0..4).map(|_| random_entry(&mut rng, &mut now)).collect();
         log.extend(entries.clone());

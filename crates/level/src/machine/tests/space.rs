@@ -111,7 +111,8 @@ fn c08_every_pass_over_a_pinned_state_yields_the_same_bytes() {
 
 /// Runs a round among five voters, led by node 1, in which node N reports the Nth hash unless that is 0.
 fn round(table: &mut Rounds, trigger: Trigger, hashes: [u128; 5]) -> u64 {
-    let (round, now) = (table.newest_round() + 10, LogTime::ZERO);
+    let round = table.newest_round() + 10;
+    let now = LogTime::ZERO;
     table.apply(round, now, Message::Start(trigger));
     assert_eq!(table.claim(round, 5, now), CLAIM_PENDING);
     for (node, digest) in (1..).zip(hashes).filter(|(_, digest)| *digest > 0) {
@@ -143,7 +144,8 @@ fn c35_state_is_given_up_only_after_a_majority_with_the_leader_has_agreed() {
 
 #[test]
 fn c35_nodes_give_up_their_states_one_at_a_time() {
-    let (table, verify) = (&mut Rounds::default(), Trigger::Operator { trusts_majority: false });
+    let table = &mut Rounds::default();
+    let verify = Trigger::Operator { trusts_majority: false };
     assert_eq!([5, 4, 5].map(|node| ask(table, node, [7, 7, 7, 0, 0])), [CLAIM_GRANTED, CLAIM_REFUSED, CLAIM_GRANTED]);
     round(table, verify, [7, 7, 7, 0, 7]);
     assert_eq!(ask(table, 4, [7, 7, 7, 0, 7]), CLAIM_GRANTED);

@@ -105,7 +105,8 @@ impl World {
             Action::PollWatches => self.poll_watches(),
             Action::BeginSnapshot => {
                 let source = self.machine.snapshot().unwrap();
-                let (index, hash) = (self.machine.applied, self.machine.state_hash());
+                let index = self.machine.applied;
+                let hash = self.machine.state_hash();
                 self.snapshot = Some(PartialSnapshot { source, bytes: Vec::new(), index, hash });
             }
             Action::ReadSnapshot(piece) => self.read_snapshot(piece),
@@ -318,7 +319,8 @@ fn transactions() -> impl Strategy<Value = Transaction> {
         (score(), score()).prop_map(|(from, to)| Ranked::Scores(Bound::Included(from), Bound::Excluded(to))),
     ];
     // Collections with few names have many changes.
-    let (list, ranking) = (|| prop::sample::select(vec!["a", "ab"]).prop_map(key), || Just(key("b")));
+    let list = || prop::sample::select(vec!["a", "ab"]).prop_map(key);
+    let ranking = || Just(key("b"));
     let collection_step = prop_oneof![
         3 => (list(), value(), any::<bool>()).prop_map(|(list, value, front)| Step::Push { list, value, front }),
         1 => (list(), index(), index(), any::<bool>())

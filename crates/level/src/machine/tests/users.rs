@@ -82,7 +82,8 @@ fn first_user_is_an_admin_and_ends_access_without_a_user() {
     assert_ne!(machine.users().version(), version);
     assert!(matches!(put_as(&mut machine, UserId::ANYONE, "a", None), Err(Error::Unauthenticated(_))));
     set(&mut machine, "bob", read("")).unwrap();
-    let (ada, bob) = (id(&machine, "ada"), id(&machine, "bob"));
+    let ada = id(&machine, "ada");
+    let bob = id(&machine, "bob");
     put_as(&mut machine, ada, "b", None).unwrap();
     assert!(matches!(put_as(&mut machine, bob, "b", None), Err(Error::PermissionDenied(_))));
     let remove = |name: &str| UserCommand::Remove { name: name.to_owned() };
@@ -241,7 +242,8 @@ fn invalid_users_are_rejected_with_the_reason() {
 
 #[test]
 fn debug_output_omits_password_and_token_hashes() {
-    let (password, token) = (Some("secret-1".to_owned()), Some("secret-2".to_owned()));
+    let password = Some("secret-1".to_owned());
+    let token = Some("secret-2".to_owned());
     let change = UserChange { password: password.clone(), token: token.clone(), ..UserChange::default() };
     let user =
         crate::api::User { id: UserId(7), roles: vec![UserRole::Admin], password, token, has_certificate: false };

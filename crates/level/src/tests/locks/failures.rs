@@ -28,7 +28,8 @@ async fn holder_notices_a_forced_release() {
     let lease = db.grant(TTL).await.unwrap().with_keep_alive();
     let lock = Lock::new(&db, "a");
     let first = lock.clone().with_lease(&lease).lock().await.unwrap();
-    let (second, third) = (enqueue(lock.clone()).await, enqueue(lock.clone()).await);
+    let second = enqueue(lock.clone()).await;
+    let third = enqueue(lock.clone()).await;
     db.lease(lease.id()).await.unwrap().unwrap().revoke().await.unwrap();
     let second = acquired(second, MOMENT).await;
     timeout(MOMENT, first.lost()).await.unwrap();
@@ -43,7 +44,8 @@ async fn waiter_whose_ticket_expires_rejoins_at_the_back() {
     let db = store();
     let (link, remote) = Link::to(&db);
     let guard = Lock::new(&db, "a").lock().await.unwrap();
-    let (expired, next) = (enqueue(Lock::new(&remote, "a")).await, enqueue(Lock::new(&db, "a")).await);
+    let expired = enqueue(Lock::new(&remote, "a")).await;
+    let next = enqueue(Lock::new(&db, "a")).await;
     link.set_cut(true);
     guard.unlock().await.unwrap();
     let guard = acquired(next, 2 * TTL).await;
@@ -88,7 +90,8 @@ async fn writes_with_unknown_outcomes_keep_the_place_in_the_queue() {
         let (link, remote) = Link::to(&db);
         let guard = Lock::new(&db, "a").lock().await.unwrap();
         link.troubles.lock().push_back(trouble);
-        let (troubled, next) = (enqueue(Lock::new(&remote, "a")).await, enqueue(Lock::new(&db, "a")).await);
+        let troubled = enqueue(Lock::new(&remote, "a")).await;
+        let next = enqueue(Lock::new(&db, "a")).await;
         sleep(3 * TTL).await;
         link.troubles.lock().push_back(trouble);
         guard.unlock().await.unwrap();

@@ -45,7 +45,8 @@ impl Point {
 
     /// Returns the great-circle distance in meters, by the haversine formula.
     pub(super) fn distance(self, other: Point) -> f64 {
-        let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
+        let from = self.latitude.to_radians();
+        let to = other.latitude.to_radians();
         let across = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
         if across == 0.0 {
             return EARTH_RADIUS_METERS * (to - from).abs();

@@ -36,7 +36,8 @@ pub(super) const COMMANDS: &[Spec] = &[
 const POINT_COST: usize = 5 * cpu::ITEM;
 
 fn geoadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, options) = (args.word()?, AddOptions::parse(&mut args));
+    let key = args.word()?;
+    let options = AddOptions::parse(&mut args);
     let (triples @ [_, ..], []) = args.rest().as_chunks() else { return Err(error::syntax().into()) };
     if options.nx && options.xx {
         return Err(error::syntax().into());
@@ -61,7 +62,9 @@ fn describe(db: &mut Db<'_>, args: Arguments<'_>, absent: Reply, reply: fn(Point
 }
 
 fn geodist(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, from, to) = (args.word()?, args.word()?, args.word()?);
+    let key = args.word()?;
+    let from = args.word()?;
+    let to = args.word()?;
     let unit = match args.rest() {
         [] => 1.0,
         [word] => unit(word)?,
@@ -77,7 +80,8 @@ fn position(db: &mut Db<'_>, set: &SortedSet, name: &Bytes) -> Result<Option<Poi
 }
 
 fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point> {
-    let (longitude, latitude) = (score::parse(longitude)?, score::parse(latitude)?);
+    let longitude = score::parse(longitude)?;
+    let latitude = score::parse(latitude)?;
     let invalid = || Reply::error(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}")).into();
     Some(Point { longitude, latitude }).filter(|point| point.is_valid()).ok_or_else(invalid)
 }

@@ -25,7 +25,8 @@ use crate::{
 
 /// Returns the source and target key positions in a `GEORADIUS` or `GEORADIUSBYMEMBER` request.
 pub(super) fn key_positions(request: &[Bytes]) -> Vec<usize> {
-    let (mut at, mut target) = (5, None);
+    let mut at = 5;
+    let mut target = None;
     while at + 1 < request.len() {
         if request[at].eq_ignore_ascii_case(b"STORE") || request[at].eq_ignore_ascii_case(b"STOREDIST") {
             at += 1;
@@ -131,7 +132,8 @@ impl<'a> Search<'a> {
     }
 
     fn run(&self, db: &mut Db<'_>, set: &SortedSet, center: Point, shape: Shape) -> Result<Vec<Match>> {
-        let (mut matches, count) = (Vec::new(), self.count.unwrap_or(usize::MAX));
+        let mut matches = Vec::new();
+        let count = self.count.unwrap_or(usize::MAX);
         let enough = if self.is_any { count } else { usize::MAX };
         for scores in shape.score_ranges(center) {
             let [min, max] = [scores.start, scores.end].map(|score| Score::new(score as f64));
@@ -188,7 +190,8 @@ fn circle(words: &[Bytes]) -> Result<(Shape, f64)> {
 
 /// Parses a width, a height and a unit.
 fn rectangle(words: &[Bytes]) -> Result<(Shape, f64)> {
-    let (width, height) = (length(&words[0], "width")?, length(&words[1], "height")?);
+    let width = length(&words[0], "width")?;
+    let height = length(&words[1], "height")?;
     if width < 0.0 || height < 0.0 {
         return Err(Reply::error("ERR height or width cannot be negative").into());
     }

@@ -38,7 +38,8 @@ impl Change {
         if time < 0 {
             return Err(Reply::error("ERR invalid expire time, must be >= 0").into());
         }
-        let (now, millis) = (data::unix_millis(), unit.millis(time));
+        let now = data::unix_millis();
+        let millis = unit.millis(time);
         let start = if is_absolute { 0 } else { now };
         let millis = millis.filter(|millis| *millis <= UNIX_MILLIS_MAX - start);
         let millis = millis.ok_or_else(|| error::invalid_expiry(args.command))?;
@@ -105,7 +106,8 @@ fn change_each(
     mut visit: impl FnMut(&mut Db<'_>, &mut Hash, &Bytes, Bytes) -> Result<(Reply, bool)>,
 ) -> Outcome {
     let Some(mut hash) = hash else { return Ok(Reply::Array(vec![absent; fields.len()])) };
-    let (mut replies, mut has_changed) = (Vec::with_capacity(fields.len()), false);
+    let mut replies = Vec::with_capacity(fields.len());
+    let mut has_changed = false;
     for field in fields {
         let (reply, is_changed) = match hash.get(db, field)? {
             Some(value) => visit(db, &mut hash, field, value)?,
@@ -122,7 +124,8 @@ fn change_each(
 
 /// `HEXPIRE`, `HPEXPIRE`, `HEXPIREAT` and `HPEXPIREAT`.
 pub(super) fn hexpire(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (hash, command) = (Hash::open(db, args.word()?)?, args.command);
+    let hash = Hash::open(db, args.word()?)?;
+    let command = args.command;
     let change = Change::parse(db, &mut args, named_unit(command), command.ends_with("at"))?;
     let condition = ["nx", "xx", "gt", "lt"].into_iter().find(|condition| args.accept(condition));
     let fields = parse_fields(args, "ERR Parameter `numFields` should be greater than 0")?;
@@ -141,7 +144,8 @@ pub(super) fn hexpire(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 pub(super) fn hpersist(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (hash, fields) = (Hash::open(db, args.word()?)?, parse_fields(args, INVALID_COUNT)?);
+    let hash = Hash::open(db, args.word()?)?;
+    let fields = parse_fields(args, INVALID_COUNT)?;
     change_each(db, hash, fields, (Change::Persist, NO_FIELD), |db, hash, field, _| {
         let is_changed = Change::Persist.apply(db, hash, field)?;
         Ok((if is_changed { Reply::Integer(1) } else { NO_DEADLINE }, is_changed))
@@ -150,7 +154,8 @@ pub(super) fn hpersist(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// `HTTL`, `HPTTL`, `HEXPIRETIME` and `HPEXPIRETIME`.
 pub(super) fn httl(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (hash, fields) = (Hash::open(db, args.word()?)?, parse_fields(args, INVALID_COUNT)?);
+    let hash = Hash::open(db, args.word()?)?;
+    let fields = parse_fields(args, INVALID_COUNT)?;
     let start = if args.command.ends_with("time") { db.probable_unix_millis()?.unsigned_abs() } else { 0 };
     let unit_millis = if named_unit(args.command) == Unit::Seconds { 1000 } else { 1 };
     change_each(db, hash, fields, (Change::Keep, NO_FIELD), |db, hash, field, _| {
@@ -184,7 +189,8 @@ pub(super) fn hgetex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 /// Parses the `HSETEX` options up to and including `FIELDS`. Returns the existence condition (all fields or none), and
 /// the change.
 fn parse_hsetex_options(db: &Db<'_>, args: &mut Arguments<'_>) -> Result<(Option<bool>, Change)> {
-    let (mut must_exist, mut change) = (None, None);
+    let mut must_exist = None;
+    let mut change = None;
     let only_one = |options: &str| Reply::error(format!("ERR Only one of {options} arguments can be specified"));
     while !args.accept("fields") {
         let word = args.next().ok_or_else(|| Reply::error(NO_FIELDS_ARGUMENT))?;
@@ -208,7 +214,8 @@ fn parse_hsetex_options(db: &Db<'_>, args: &mut Arguments<'_>) -> Result<(Option
 pub(super) fn hsetex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let key = args.word()?;
     let (must_exist, change) = parse_hsetex_options(db, &mut args)?;
-    let (count, pairs) = (args.at_least(1, INVALID_COUNT_EX)?, args.pairs()?);
+    let count = args.at_least(1, INVALID_COUNT_EX)?;
+    let pairs = args.pairs()?;
     if count != pairs.len() as u64 {
         return Err(error::wrong_number(args.command).into());
     }

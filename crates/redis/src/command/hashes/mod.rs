@@ -48,8 +48,10 @@ fn save(db: &mut Db<'_>, hash: Hash, event: &'static str) -> Result<()> {
 
 /// `HSET` and `HMSET`.
 fn hset(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, pairs) = (args.word()?, args.pairs()?);
-    let (mut hash, mut added) = (Hash::open_or_create(db, key)?, 0);
+    let key = args.word()?;
+    let pairs = args.pairs()?;
+    let mut hash = Hash::open_or_create(db, key)?;
+    let mut added = 0;
     for [field, value] in pairs {
         added += i64::from(hash.set(db, field, value.clone())?);
     }
@@ -58,7 +60,8 @@ fn hset(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn hsetnx(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (mut hash, field) = (Hash::open_or_create(db, args.word()?)?, args.word()?);
+    let mut hash = Hash::open_or_create(db, args.word()?)?;
+    let field = args.word()?;
     let is_new = hash.get(db, field)?.is_none();
     if is_new {
         hash.set(db, field, args.word()?.clone())?;
@@ -80,7 +83,9 @@ fn hdel(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn hincrby(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, field, by) = (args.word()?, args.word()?, args.integer()?);
+    let key = args.word()?;
+    let field = args.word()?;
+    let by = args.integer()?;
     let mut hash = Hash::open_or_create(db, key)?;
     let old = hash.get(db, field)?.map_or(Some(0), |old| number::integer(&old));
     let old = old.ok_or_else(|| Reply::error("ERR hash value is not an integer"))?;
@@ -91,7 +96,9 @@ fn hincrby(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn hincrbyfloat(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, field, by) = (args.word()?, args.word()?, args.word()?);
+    let key = args.word()?;
+    let field = args.word()?;
+    let by = args.word()?;
     if number::float(by).ok_or_else(|| Reply::error(error::NOT_A_FLOAT))?.is_infinite() {
         return Err(Reply::error("ERR value is NaN or Infinity").into());
     }
@@ -110,7 +117,8 @@ fn hincrbyfloat(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// Reads the field that follows the key.
 fn value(db: &mut Db<'_>, mut args: Arguments<'_>) -> Result<Option<Bytes>> {
-    let (key, field) = (args.word()?, args.word()?);
+    let key = args.word()?;
+    let field = args.word()?;
     Hash::open(db, key)?.map_or(Ok(None), |hash| hash.get(db, field))
 }
 
@@ -174,7 +182,8 @@ fn hrandfield(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// Returns random fields with their values, as [`random::sample`] does.
 fn sample(db: &mut Db<'_>, mut hash: Hash, count: i64) -> Result<Vec<(Bytes, Bytes)>> {
-    let (len, collection) = (hash.len(db)?, hash.collection());
+    let len = hash.len(db)?;
+    let collection = hash.collection();
     let rows = if hash.has_due_fields() {
         let mut scan = collection.elements().scan(.., false);
         random::sample_uniformly(db, |db| hash.next(db, &mut scan), len, count)?

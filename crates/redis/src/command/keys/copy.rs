@@ -60,7 +60,8 @@ fn relocate(db: &mut Db<'_>, from: Place<'_>, to: Place<'_>) -> Result<()> {
 }
 
 pub(super) fn rename(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (from, to) = ((db.database(), args.word()?), (db.database(), args.word()?));
+    let from = (db.database(), args.word()?);
+    let to = (db.database(), args.word()?);
     let replaces = args.command == "rename";
     if !exists(db, from)? {
         return Err(Reply::error("ERR no such key").into());
@@ -77,7 +78,9 @@ pub(super) fn rename(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 pub(super) fn copy(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (from, mut to, mut replaces) = ((db.database(), args.word()?), (db.database(), args.word()?), false);
+    let from = (db.database(), args.word()?);
+    let mut to = (db.database(), args.word()?);
+    let mut replaces = false;
     while let Some(option) = args.option() {
         match &*option {
             "REPLACE" => replaces = true,
@@ -98,7 +101,8 @@ pub(super) fn copy(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 pub(super) fn move_key(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let key = args.word()?;
-    let (from, to) = ((db.database(), key), (args.database()?, key));
+    let from = (db.database(), key);
+    let to = (args.database()?, key);
     if from == to {
         return Err(Reply::error(SAME_KEY).into());
     }
@@ -115,7 +119,8 @@ pub(super) fn swapdb(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let mut numbers = args;
     numbers.integer_or("ERR invalid first DB index")?;
     numbers.integer_or("ERR invalid second DB index")?;
-    let (one, other) = (args.database()?, args.database()?);
+    let one = args.database()?;
+    let other = args.database()?;
     if one == other {
         return Ok(Reply::OK);
     }

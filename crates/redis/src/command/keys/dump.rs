@@ -81,7 +81,8 @@ fn stream(db: &mut Db<'_>, key: &Bytes) -> Result<Option<Value>> {
 }
 
 fn group(db: &mut Db<'_>, group: &Group) -> Result<rdb::Group> {
-    let (consumers, mut pending) = (group.consumers(db)?, Vec::new());
+    let consumers = group.consumers(db)?;
+    let mut pending = Vec::new();
     let mut scan = group.scan_pending(None, Id::MIN..=Id::MAX, false, u64::MAX);
     while let Some(entry) = scan.next(db)? {
         db.keep(size_of::<rdb::Pending>())?;

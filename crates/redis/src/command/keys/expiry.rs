@@ -83,9 +83,13 @@ pub(super) fn ttl(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 pub(super) fn expire(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, mut time) = (args.word()?, args);
+    let key = args.word()?;
+    let mut time = args;
     args.word()?;
-    let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
+    let mut nx = false;
+    let mut xx = false;
+    let mut gt = false;
+    let mut lt = false;
     for word in args.rest() {
         match &*word.to_ascii_uppercase() {
             b"NX" => nx = true,
@@ -116,7 +120,8 @@ pub(super) fn expire(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     }
     if nx || xx || gt || lt {
         // The new TTL comes first, because reading the leader's clock can advance the time that both refer to.
-        let (new, old) = (deadline.ttl(db)?, db.time_to_live(key)?.flatten().map(millis));
+        let new = deadline.ttl(db)?;
+        let old = db.time_to_live(key)?.flatten().map(millis);
         // A key without an expiry counts as the last to expire.
         if old.map_or(xx || gt, |old| nx || gt && new <= old || lt && new >= old) {
             return Ok(false.into());

@@ -96,7 +96,8 @@ fn outermost(db: &mut Db<'_>, range: KeyRange, reverse: bool) -> Result<Option<B
 
 /// Returns the first keys in a range.
 fn first_keys(db: &mut Db<'_>, range: KeyRange, limit: usize) -> Result<Vec<Bytes>> {
-    let (mut scan, mut keys) = (db.keys(range, false)?.expecting(limit), Vec::new());
+    let mut scan = db.keys(range, false)?.expecting(limit);
+    let mut keys = Vec::new();
     while keys.len() < limit
         && let Some((key, _)) = scan.next(db)?
     {
@@ -120,7 +121,8 @@ fn type_of(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 fn keys(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let pattern = Pattern::new(args.word()?)?;
-    let (mut scan, mut keys) = (db.keys(KeyRange::prefix(pattern.prefix()), false)?, Vec::new());
+    let mut scan = db.keys(KeyRange::prefix(pattern.prefix()), false)?;
+    let mut keys = Vec::new();
     while let Some((key, _)) = scan.next(db)? {
         db.spend(pattern.cost().of(&key))?;
         if pattern.matches(&key) {
@@ -133,7 +135,8 @@ fn keys(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// Follows random branches through the key trie until few keys remain.
 fn randomkey(db: &mut Db<'_>, _: Arguments<'_>) -> Outcome {
-    let (mut range, mut choices) = (KeyRange::all(), Vec::new());
+    let mut range = KeyRange::all();
+    let mut choices = Vec::new();
     for _ in 0..RANDOM_STEPS_MAX {
         let keys = first_keys(db, range.clone(), RANDOM_CHOICES + 1)?;
         if keys.is_empty() {
@@ -146,7 +149,8 @@ fn randomkey(db: &mut Db<'_>, _: Arguments<'_>) -> Outcome {
         if choices[0].len() == fork && fastrand::usize(..RANDOM_CHOICES) == 0 {
             return Ok(Reply::Bulk(choices.swap_remove(0)));
         }
-        let (low, high) = (choices.iter().find_map(|key| key.get(fork)), last.get(fork));
+        let low = choices.iter().find_map(|key| key.get(fork));
+        let high = last.get(fork);
         let Some((low, high)) = low.zip(high).filter(|(low, high)| low <= high) else { break };
         range.from = KeyRange::prefix([&last[..fork], &[fastrand::u8(*low..=*high)]].concat()).from;
         let Some(found) = outermost(db, range, false)? else { break };

@@ -40,7 +40,8 @@ pub(super) fn key_position(request: &[Bytes]) -> Vec<usize> {
 }
 
 pub(super) fn object(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (name, key) = (subcommand::parse(&mut args, OBJECT)?, args.word()?);
+    let name = subcommand::parse(&mut args, OBJECT)?;
+    let key = args.word()?;
     let Some(object) = db.object(key)? else { return Ok(Reply::Null) };
     Ok(match (name, object) {
         ("ENCODING", Object::String(value)) if number::integer(&value).is_some() => Reply::copy("int"),
@@ -87,7 +88,8 @@ pub(super) fn memory(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn usage(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, mut samples) = (args.word()?, 5);
+    let key = args.word()?;
+    let mut samples = 5;
     while args.accept("SAMPLES") {
         samples = u64::try_from(args.integer()?).map_err(|_| error::syntax())?;
     }
@@ -100,7 +102,9 @@ fn usage(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     };
     // A sorted set stores each member twice: by name and by score.
     let rows = collection.len(db)?.saturating_mul(if collection.kind() == Kind::SortedSet { 2 } else { 1 });
-    let (mut scan, mut sampled, mut bytes) = (collection.elements().scan(.., false), 0, 0);
+    let mut scan = collection.elements().scan(.., false);
+    let mut sampled = 0;
+    let mut bytes = 0;
     while (samples == 0 || sampled < samples)
         && let Some((row, value)) = scan.next(db)?
     {

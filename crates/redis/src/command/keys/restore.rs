@@ -41,7 +41,10 @@ fn bad_format<T>() -> Result<T> {
 
 /// Returns whether the options include `REPLACE` and `ABSTTL`. `IDLETIME` and `FREQ` matter only for eviction.
 fn parse_options(mut args: Arguments<'_>) -> Result<(bool, bool)> {
-    let (mut replaces, mut is_absolute, mut has_idle_time, mut has_frequency) = (false, false, false, false);
+    let mut replaces = false;
+    let mut is_absolute = false;
+    let mut has_idle_time = false;
+    let mut has_frequency = false;
     while let Some(option) = args.option() {
         match &*option {
             "REPLACE" => replaces = true,
@@ -61,7 +64,8 @@ fn parse_options(mut args: Arguments<'_>) -> Result<(bool, bool)> {
 }
 
 pub(super) fn restore(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, mut ttl) = (args.word()?, args);
+    let key = args.word()?;
+    let mut ttl = args;
     let (payload, (replaces, is_absolute)) = (&args.take(2)?[1], parse_options(args)?);
     if !replaces && db.exists(key)? {
         return Err(Reply::error("BUSYKEY Target key name already exists.").into());
@@ -71,7 +75,8 @@ pub(super) fn restore(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         0 => Some(Expiry::Never),
         time => if is_absolute { Deadline::At(time) } else { Deadline::After(time) }.expiry(db)?,
     };
-    let (payload, existed) = (Payload::open(payload, LIMITS)?, db.delete(key)?);
+    let payload = Payload::open(payload, LIMITS)?;
+    let existed = db.delete(key)?;
     db.without_events(|db| create(db, key, payload))?;
     match expiry {
         Some(expiry) if db.exists(key)? => {
@@ -148,7 +153,8 @@ fn create(db: &mut Db<'_>, key: &Bytes, payload: Payload<'_>) -> Result<()> {
 }
 
 fn create_hash(db: &mut Db<'_>, key: &Bytes, payload: Payload<'_>) -> Result<()> {
-    let (mut hash, now) = (Hash::open_or_create(db, key)?, data::unix_millis());
+    let mut hash = Hash::open_or_create(db, key)?;
+    let now = data::unix_millis();
     each(db, payload, |db, item| {
         let Item::Field(rdb::Field { name, value, expires_at }) = item else { return bad_format() };
         if expires_at.is_some_and(|end| end <= now) {
@@ -164,7 +170,8 @@ fn create_hash(db: &mut Db<'_>, key: &Bytes, payload: Payload<'_>) -> Result<()>
 }
 
 fn create_stream(db: &mut Db<'_>, key: &Bytes, payload: Payload<'_>) -> Result<()> {
-    let (mut stream, mut state) = (Stream::create(db, key)?, rdb::StreamState::default());
+    let mut stream = Stream::create(db, key)?;
+    let mut state = rdb::StreamState::default();
     each(db, payload, |db, item| {
         match item {
             Item::Entry(entry) => stream.append(db, id(entry.id), &entry.words)?,

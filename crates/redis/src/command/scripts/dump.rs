@@ -28,7 +28,8 @@ impl From<Error> for Rejection {
 
 /// Returns the source code of each library.
 pub(super) fn decode(db: &mut Db<'_>, payload: &[u8]) -> Result<Vec<Bytes>> {
-    let (mut sources, limits) = (Vec::new(), Limits { string_bytes_max: SOURCE_BYTES_MAX, groups_bytes_max: 0 });
+    let mut sources = Vec::new();
+    let limits = Limits { string_bytes_max: SOURCE_BYTES_MAX, groups_bytes_max: 0 };
     let read = coracle_rdb::read_functions(payload, limits, |source| {
         db.keep(size_of_val(&source) + source.len()).map_err(Rejection)?;
         sources.push(source);

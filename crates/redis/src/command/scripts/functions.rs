@@ -50,7 +50,8 @@ pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_
 }
 
 pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    let (all, limits) = (args, services.scripts.admit(db)?);
+    let all = args;
+    let limits = services.scripts.admit(db)?;
     let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
     // A function runs with its caller's permissions, so anyone who can modify it could escalate privileges. Its code
     // may contain secrets.
@@ -124,7 +125,8 @@ fn restore(db: &mut Db<'_>, payload: &[u8], policy: &[u8], limits: Limits) -> Ou
         let problem = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
         return Err(Reply::error(problem).into());
     }
-    let (sources, started) = (dump::decode(db, payload)?, Instant::now());
+    let sources = dump::decode(db, payload)?;
+    let started = Instant::now();
     if policy == b"flush" {
         flush(db)?;
     }
@@ -151,7 +153,8 @@ fn restore(db: &mut Db<'_>, payload: &[u8], policy: &[u8], limits: Limits) -> Ou
 }
 
 fn list(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (mut has_code, mut pattern) = (false, None);
+    let mut has_code = false;
+    let mut pattern = None;
     while let Some(word) = args.next() {
         if !has_code && word.eq_ignore_ascii_case(b"withcode") {
             check_author(db)?;

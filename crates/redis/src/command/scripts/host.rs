@@ -37,7 +37,8 @@ pub(super) fn run(
         return Err(Reply::error("ERR Can not execute a script with write flag using *_ro command.").into());
     }
     let is_read_only = is_read_only(command) || flags.is_some_and(ScriptFlags::is_read_only);
-    let (database, was_nested) = (db.database(), mem::replace(&mut db.is_nested, true));
+    let database = db.database();
+    let was_nested = mem::replace(&mut db.is_nested, true);
     db.allows_oom = flags.is_some_and(ScriptFlags::allows_oom);
     let outcome = script(&mut Commands { db, services, is_read_only, has_flags: flags.is_some() });
     db.select(database);

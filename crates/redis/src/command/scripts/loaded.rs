@@ -128,7 +128,8 @@ pub(super) fn add(
     queue: Option<Queue>,
 ) -> Result<()> {
     let fits = |queue: &Queue| source.len() as u64 + SPARE_BYTES <= (db.settings().room)(queue.margin());
-    let (sender, queue) = (Owner::of(db.settings().user), queue.filter(|it| !db.settings().is_read_only && fits(it)));
+    let sender = Owner::of(db.settings().user);
+    let queue = queue.filter(|it| !db.settings().is_read_only && fits(it));
     let is_covered =
         |known: Entry| queue.is_none_or(|queue| queue <= known.queue && known.owner.shared_with(sender) == known.owner);
     if entry(db, digest)?.is_some_and(is_covered) {

@@ -77,7 +77,8 @@ fn remove(db: &mut Db<'_>, set: &mut Collection, member: &Bytes) -> Result<bool>
 }
 
 fn sadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (mut set, mut added) = (Collection::open_or_create(db, Kind::Set, args.word()?)?, 0);
+    let mut set = Collection::open_or_create(db, Kind::Set, args.word()?)?;
+    let mut added = 0;
     for member in args.rest() {
         added += i64::from(add(db, &mut set, member)?);
     }
@@ -100,7 +101,9 @@ fn srem(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn smove(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (from, to, member) = (args.word()?, args.word()?, args.word()?);
+    let from = args.word()?;
+    let to = args.word()?;
+    let member = args.word()?;
     let Some(mut source) = open(db, from)? else { return Ok(false.into()) };
     if from == to {
         return is_member(db, Some(&source), member);
@@ -164,8 +167,10 @@ fn spop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
             && db.settings().layout == Layout::Versioned
             && members.iter().map(|member| 8 + member.len()).sum::<usize>() > POPPED_BYTES_MAX
         {
-            let (expiry, popped) = (db.expiry(key)?, HashSet::<&Bytes>::from_iter(&members));
-            let (rest, mut set) = (self::members(db, &set, (&[], false))?, Collection::create(db, Kind::Set, key)?);
+            let expiry = db.expiry(key)?;
+            let popped = HashSet::<&Bytes>::from_iter(&members);
+            let rest = self::members(db, &set, (&[], false))?;
+            let mut set = Collection::create(db, Kind::Set, key)?;
             rest.iter().filter(|it| !popped.contains(it)).try_for_each(|it| add(db, &mut set, it).map(drop))?;
             save(db, set, "spop")?;
             expiry.filter(|it| *it != Expiry::Never).map_or(Ok(()), |expiry| db.set_expiry(key, expiry))?;
@@ -235,7 +240,8 @@ fn members(db: &mut Db<'_>, set: &Collection, test: (&[Collection], bool)) -> Re
 fn combined(db: &mut Db<'_>, mut args: Arguments<'_>) -> Result<Vec<Bytes>> {
     let sets = open_all(db, args.rest())?;
     if args.command.starts_with("sunion") {
-        let (mut union, mut seen) = (Vec::new(), HashSet::new());
+        let mut union = Vec::new();
+        let mut seen = HashSet::new();
         for set in sets.iter().flatten() {
             union.extend(members(db, set, (&[], false))?.into_iter().filter(|member| seen.insert(member.clone())));
         }
@@ -271,7 +277,8 @@ fn store(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 fn sintercard(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let count = usize::try_from(args.at_least(1, "ERR numkeys should be greater than 0")?).unwrap_or(usize::MAX);
     let keys = args.take(count).map_err(|_| Reply::error("ERR Number of keys can't be greater than number of args"))?;
-    let (mut limit, mut common) = (0, 0);
+    let mut limit = 0;
+    let mut common = 0;
     while !args.is_empty() {
         if !args.accept("limit") {
             return Err(error::syntax().into());

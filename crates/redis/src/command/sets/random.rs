@@ -33,7 +33,8 @@ type Row = (Bytes, Bytes);
 
 /// Parses the count of `SRANDMEMBER` or `HRANDFIELD`.
 pub(in crate::command) fn parse_count(args: &mut Arguments<'_>) -> Result<i64> {
-    let (count, max) = (args.integer()?, i64::MAX);
+    let count = args.integer()?;
+    let max = i64::MAX;
     if count == i64::MIN {
         return Err(Reply::error(format!("ERR value is out of range, value must between -{max} and {max}")).into());
     }
@@ -87,7 +88,8 @@ pub(in crate::command) fn sample_uniformly(
 
 /// Chooses distinct rows near random names. Returns `None` if it keeps finding the same rows.
 fn sample_sparsely(db: &mut Db<'_>, rows: &Rows, count: u64) -> Result<Option<Vec<Row>>> {
-    let (per_place, mut chosen) = (count.div_ceil(PLACES) as usize, BTreeMap::new());
+    let per_place = count.div_ceil(PLACES) as usize;
+    let mut chosen = BTreeMap::new();
     let window_len = WINDOW_LEN + 4 * per_place;
     for _ in 0..4 * PLACES {
         let missing = count as usize - chosen.len();
@@ -109,7 +111,8 @@ fn random_name(db: &mut Db<'_>, rows: &Rows) -> Result<Bytes> {
     let edge = |db: &mut Db<'_>, range: KeyRange, reverse| {
         Ok::<_, Failure>(rows.scan(range, reverse).expecting(1).next(db)?.ok_or_else(Failure::inconsistent)?.0)
     };
-    let (mut low, mut high) = (edge(db, KeyRange::all(), false)?, edge(db, KeyRange::all(), true)?);
+    let mut low = edge(db, KeyRange::all(), false)?;
+    let mut high = edge(db, KeyRange::all(), true)?;
     for _ in 0..DEPTH_MAX {
         let shared = low.iter().zip(&high).take_while(|(one, other)| one == other).count();
         let (Some(&last), true) = (high.get(shared), low < high) else { break };

@@ -118,7 +118,8 @@ struct Operation {
 
 impl Operation {
     fn parse(db: &mut Db<'_>, mut args: Arguments<'_>) -> Result<Operation> {
-        let (command, is_count) = (args.command, args.command == "zintercard");
+        let command = args.command;
+        let is_count = args.command == "zintercard";
         let operator = match command {
             "zunion" | "zunionstore" => Operator::Union,
             "zdiff" | "zdiffstore" => Operator::Difference,
@@ -172,7 +173,8 @@ impl Operation {
 
     /// Returns the result in order.
     fn members(&self, db: &mut Db<'_>) -> Result<Vec<Member>> {
-        let (is_union, mut scores) = (self.operator == Operator::Union, HashMap::new());
+        let is_union = self.operator == Operator::Union;
+        let mut scores = HashMap::new();
         for input in if is_union { &self.inputs[..] } else { &self.inputs[..1] } {
             input.each(db, |db, name, score| {
                 let score = if is_union { Some(score) } else { self.filter(db, &name, score)? };
@@ -208,7 +210,8 @@ pub(super) fn combine_and_store(db: &mut Db<'_>, mut args: Arguments<'_>) -> Out
 }
 
 pub(super) fn zintercard(db: &mut Db<'_>, args: Arguments<'_>) -> Outcome {
-    let (operation, mut count) = (Operation::parse(db, args)?, 0);
+    let operation = Operation::parse(db, args)?;
+    let mut count = 0;
     operation.inputs[0].each(db, |db, name, score| {
         count += u64::from(operation.filter(db, &name, score)?.is_some());
         Ok(operation.limit == 0 || count < operation.limit)

@@ -118,7 +118,8 @@ impl AddOptions {
 
 /// Executes `ZADD` and `ZINCRBY`.
 fn zadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, options) = (args.word()?, AddOptions::parse(&mut args));
+    let key = args.word()?;
+    let options = AddOptions::parse(&mut args);
     let (pairs @ [_, ..], []) = args.rest().as_chunks() else { return Err(error::syntax().into()) };
     options.check(pairs.len())?;
     let members = pairs.iter().map(|[score, name]| Ok((name, score::parse(score)?))).collect::<Result<Vec<_>>>()?;
@@ -128,7 +129,9 @@ fn zadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 /// Adds or updates members, and returns the reply of `ZADD`.
 pub(super) fn add(db: &mut Db<'_>, key: &Bytes, options: AddOptions, members: &[(&Bytes, f64)]) -> Outcome {
     let mut set = SortedSet::open(db, key)?.map_or_else(|| SortedSet::create(db, key), Ok)?;
-    let (mut added, mut changed, mut last) = (0, 0, None);
+    let mut added = 0;
+    let mut changed = 0;
+    let mut last = None;
     for (name, score) in members {
         let old = set.score(db, name)?;
         last = options.apply(old.map(Score::get), *score)?;
@@ -188,7 +191,9 @@ fn zrank(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     if args.len() > 3 {
         return Err(error::wrong_number(args.command).into());
     }
-    let (key, name, with_score) = (args.word()?, args.word()?, args.accept("WITHSCORE"));
+    let key = args.word()?;
+    let name = args.word()?;
+    let with_score = args.accept("WITHSCORE");
     args.end()?;
     let absent = if with_score { Reply::NullArray } else { Reply::Null };
     let Some(set) = SortedSet::open(db, key)? else { return Ok(absent) };

@@ -66,7 +66,8 @@ struct MultiPop<'a> {
 
 impl<'a> MultiPop<'a> {
     fn parse(mut args: Arguments<'a>) -> Result<MultiPop<'a>> {
-        let (keys, is_max) = (args.counted_keys()?, args.accept("MAX"));
+        let keys = args.counted_keys()?;
+        let is_max = args.accept("MAX");
         if !is_max && !args.accept("MIN") {
             return Err(error::syntax().into());
         }

@@ -89,10 +89,16 @@ struct Query<'a> {
 
 impl<'a> Query<'a> {
     fn parse(mut args: Arguments<'a>) -> Result<Query<'a>> {
-        let (mut by, mut reverse) = (By::of(args.command), args.command.starts_with("zrev"));
-        let (is_store, is_general) = (args.command == "zrangestore", matches!(args.command, "zrange" | "zrangestore"));
-        let (key, first, second) = (args.word()?, args.word()?, args.word()?);
-        let (mut offset, mut count, mut with_scores) = (0, -1, false);
+        let mut by = By::of(args.command);
+        let mut reverse = args.command.starts_with("zrev");
+        let is_store = args.command == "zrangestore";
+        let is_general = matches!(args.command, "zrange" | "zrangestore");
+        let key = args.word()?;
+        let first = args.word()?;
+        let second = args.word()?;
+        let mut offset = 0;
+        let mut count = -1;
+        let mut with_scores = false;
         while let Some(option) = args.option() {
             match &*option {
                 "WITHSCORES" if !is_store => with_scores = true,
@@ -140,13 +146,15 @@ pub(super) fn zrangestore(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// Executes `ZCOUNT` and `ZLEXCOUNT`.
 pub(super) fn zcount(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, span) = (args.word()?, span(By::of(args.command), args.word()?, args.word()?)?);
+    let key = args.word()?;
+    let span = span(By::of(args.command), args.word()?, args.word()?)?;
     Ok(Reply::count(SortedSet::open(db, key)?.map_or(Ok(0), |set| set.count(db, &span))?))
 }
 
 /// Executes `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
 pub(super) fn zremrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, selection) = (args.word()?, Selection::parse(By::of(args.command), args.word()?, args.word()?)?);
+    let key = args.word()?;
+    let selection = Selection::parse(By::of(args.command), args.word()?, args.word()?)?;
     let Some(mut set) = SortedSet::open(db, key)? else { return Ok(Reply::Integer(0)) };
     let removed = match selection {
         Selection::Ranks(first, last) => set.remove_ranks(db, ranks(&set, first, last))?,

@@ -56,7 +56,9 @@ pub(super) fn xgroup(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let all = args;
     let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
     // The third word is an ID or a consumer.
-    let (key, name, word) = (args.word()?, args.word()?, &args.next().cloned().unwrap_or_default());
+    let key = args.word()?;
+    let name = args.word()?;
+    let word = &args.next().cloned().unwrap_or_default();
     let Options { mkstream, entries_read } = Options::parse(args, subcommand == "CREATE", all)?;
     let mut stream = match Stream::open(db, key)? {
         Some(stream) => stream,

@@ -93,7 +93,8 @@ fn groups(db: &mut Db<'_>, stream: &Stream) -> Outcome {
 }
 
 fn consumers(db: &mut Db<'_>, stream: &Stream, name: &Bytes) -> Outcome {
-    let (group, now) = (stream.group(db, name)?.ok_or_else(|| no_group(stream.key(), name))?, unix_millis());
+    let group = stream.group(db, name)?.ok_or_else(|| no_group(stream.key(), name))?;
+    let now = unix_millis();
     let describe = |(name, Consumer { seen_at, active_at, pending })| {
         let since = |time: i64| Reply::Integer(if time < 0 { -1 } else { now.saturating_sub(time).max(0) });
         let times = [("idle", since(seen_at)), ("inactive", since(active_at))];
@@ -134,7 +135,8 @@ fn full(db: &mut Db<'_>, stream: &Stream, count: u64) -> Outcome {
 
 /// Lists a consumer's first pending entries, or a group's together with their consumers.
 fn pending(db: &mut Db<'_>, group: &Group, consumer: Option<&Bytes>, count: u64) -> Outcome {
-    let (mut scan, mut found) = (group.scan_pending(consumer, Id::MIN..=Id::MAX, false, count), Vec::new());
+    let mut scan = group.scan_pending(consumer, Id::MIN..=Id::MAX, false, count);
+    let mut found = Vec::new();
     while (found.len() as u64) < count
         && let Some(pending) = scan.next(db)?
     {

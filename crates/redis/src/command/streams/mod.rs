@@ -58,7 +58,8 @@ impl TrimOptions {
     fn parse(args: &mut Arguments<'_>) -> Result<TrimOptions> {
         let mut options = TrimOptions::default();
         loop {
-            let (has_value, by_len) = (args.len() > 1, args.len() > 1 && args.accept("MAXLEN"));
+            let has_value = args.len() > 1;
+            let by_len = args.len() > 1 && args.accept("MAXLEN");
             if by_len || has_value && args.accept("MINID") {
                 if options.retention.is_some() {
                     return fail("ERR syntax error, MAXLEN and MINID options at the same time are not compatible");
@@ -132,7 +133,8 @@ impl NewId {
 }
 
 fn xadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, options) = (args.word()?, TrimOptions::parse(&mut args)?);
+    let key = args.word()?;
+    let options = TrimOptions::parse(&mut args)?;
     let id = args.next().map(|word| NewId::parse(word)).transpose()?;
     options.check(false)?;
     let (Some(id), pairs @ [_, ..]) = (id, args.pairs()?) else { return Err(error::wrong_number("xadd").into()) };
@@ -153,7 +155,8 @@ fn xadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn xtrim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, options) = (args.word()?, TrimOptions::parse(&mut args)?);
+    let key = args.word()?;
+    let options = TrimOptions::parse(&mut args)?;
     args.end()?;
     options.check(true)?;
     let Some(mut stream) = Stream::open(db, key)? else { return Ok(Reply::Integer(0)) };
@@ -178,8 +181,10 @@ fn xdel(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn xsetid(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, id) = (args.word()?, strict_id(args.word()?)?);
-    let (mut entries_added, mut max_deleted_id) = (None, Id::MIN);
+    let key = args.word()?;
+    let id = strict_id(args.word()?)?;
+    let mut entries_added = None;
+    let mut max_deleted_id = Id::MIN;
     while let Some(option) = args.option() {
         match &*option {
             "ENTRIESADDED" => entries_added = Some(unsigned(&mut args, "ERR entries_added must be positive")?),
@@ -213,8 +218,12 @@ fn xlen(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 /// Executes `XRANGE` and `XREVRANGE`.
 fn xrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, first, second, reverse) = (args.word()?, args.word()?, args.word()?, args.command == "xrevrange");
-    let (ids, mut count) = (if reverse { interval(second, first) } else { interval(first, second) }?, u64::MAX);
+    let key = args.word()?;
+    let first = args.word()?;
+    let second = args.word()?;
+    let reverse = args.command == "xrevrange";
+    let ids = if reverse { interval(second, first) } else { interval(first, second) }?;
+    let mut count = u64::MAX;
     while args.accept("COUNT") {
         count = clamped(args.integer()?);
     }

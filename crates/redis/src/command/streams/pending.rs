@@ -42,17 +42,23 @@ pub(super) fn xack(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 pub(super) fn xpending(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, name) = (args.word()?, args.word()?);
+    let key = args.word()?;
+    let name = args.word()?;
     match args.len() {
         0 => return require(db, key, name).and_then(|(_, group)| summary(db, &group)),
         3..=6 => {}
         _ => return Err(error::syntax().into()),
     }
     let min_idle = if args.accept("IDLE") { args.integer()? } else { 0 };
-    let (start, end, count) = (args.word()?, args.word()?, clamped(args.integer()?));
-    let (ids, consumer) = (interval(start, end)?, args.next());
+    let start = args.word()?;
+    let end = args.word()?;
+    let count = clamped(args.integer()?);
+    let ids = interval(start, end)?;
+    let consumer = args.next();
     let (_, group) = require(db, key, name)?;
-    let (mut scan, now, mut found) = (group.scan_pending(consumer, ids, false, count), unix_millis(), Vec::new());
+    let mut scan = group.scan_pending(consumer, ids, false, count);
+    let now = unix_millis();
+    let mut found = Vec::new();
     while (found.len() as u64) < count
         && let Some(pending) = scan.next(db)?
     {
@@ -75,7 +81,8 @@ fn summary(db: &mut Db<'_>, group: &Group) -> Outcome {
         let pending = group.scan_pending(None, Id::MIN..=Id::MAX, reverse, 1).next(db)?;
         Ok(pending.map_or(Reply::Null, |pending| id_reply(pending.id)))
     };
-    let (first, last) = (end(false)?, end(true)?);
+    let first = end(false)?;
+    let last = end(true)?;
     let consumers = group.consumers(db)?.into_iter().filter(|(_, consumer)| consumer.pending > 0);
     let consumers = consumers.map(|(name, consumer)| Reply::values([name, consumer.pending.to_string().into()]));
     Ok(Reply::Array(vec![Reply::count(group.state.pending), first, last, Reply::Array(consumers.collect())]))
@@ -104,7 +111,9 @@ enum Claimed {
 impl<'a> Claim<'a> {
     /// Consumes the consumer and the minimum idle time.
     fn parse(args: &mut Arguments<'a>, invalid_time: &'static str) -> Result<Claim<'a>> {
-        let (consumer, min_idle, now) = (args.word()?, args.integer_or(invalid_time)?, unix_millis());
+        let consumer = args.word()?;
+        let min_idle = args.integer_or(invalid_time)?;
+        let now = unix_millis();
         Ok(Claim { consumer, now, min_idle, delivered_at: now, deliveries: None, just_id: false })
     }
 
@@ -129,7 +138,8 @@ impl<'a> Claim<'a> {
             return Ok(Claimed::Busy);
         }
         let deliveries = old.as_ref().map_or(1, |old| old.deliveries).saturating_add((!self.just_id).into());
-        let (consumer, deliveries) = (self.consumer.clone(), self.deliveries.unwrap_or(deliveries));
+        let consumer = self.consumer.clone();
+        let deliveries = self.deliveries.unwrap_or(deliveries);
         let pending = Pending { id, consumer, delivered_at: self.delivered_at, deliveries };
         group.see(db, stream, self.consumer, self.now)?;
         group.set_active(self.consumer, self.now);
@@ -143,7 +153,9 @@ pub(super) fn xclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let mut claim = Claim::parse(&mut args, "ERR Invalid min-idle-time argument for XCLAIM")?;
     let ids: Vec<Id> = args.peek().iter().map_while(|word| Id::parse(word, 0)).collect();
     args.take(ids.len())?;
-    let (mut is_forced, mut last_id, mut time) = (false, Id::MIN, claim.now);
+    let mut is_forced = false;
+    let mut last_id = Id::MIN;
+    let mut time = claim.now;
     while let Some(option) = args.next() {
         match (&*option.to_ascii_uppercase(), args.is_empty()) {
             (b"FORCE", _) => is_forced = true,
@@ -179,9 +191,11 @@ pub(super) fn xclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 pub(super) fn xautoclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, name) = (args.word()?, args.word()?);
+    let key = args.word()?;
+    let name = args.word()?;
     let mut claim = Claim::parse(&mut args, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
-    let (ids, mut count) = (interval(args.word()?, b"+")?, 100);
+    let ids = interval(args.word()?, b"+")?;
+    let mut count = 100;
     while let Some(option) = args.option() {
         match &*option {
             "COUNT" => match number::integer(args.word()?) {
@@ -194,7 +208,9 @@ pub(super) fn xautoclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     }
     let (stream, mut group) = require(db, key, name)?;
     let mut scan = group.scan_pending(None, ids, false, count + 1);
-    let (mut claimed, mut deleted, mut attempts) = (Vec::new(), Vec::new(), count * ATTEMPTS_PER_CLAIM);
+    let mut claimed = Vec::new();
+    let mut deleted = Vec::new();
+    let mut attempts = count * ATTEMPTS_PER_CLAIM;
     let cursor = loop {
         let Some(pending) = scan.next(db)? else { break Id::MIN };
         let id = pending.id;

@@ -160,7 +160,8 @@ impl<'a> Read<'a> {
         if entries.is_empty() {
             return Ok(None);
         }
-        let (now, has_pending) = (unix_millis(), group.state.pending > 0);
+        let now = unix_millis();
+        let has_pending = group.state.pending > 0;
         group.see(db, stream, consumer, now)?;
         group.set_active(consumer, now);
         for id in entries.iter().map(|entry| entry.id) {
@@ -177,7 +178,8 @@ impl<'a> Read<'a> {
 
     /// Delivers a consumer's pending entries again.
     fn redeliver(&self, db: &mut Db<'_>, stream: &Stream, group: &mut Group, consumer: &Bytes, start: Id) -> Outcome {
-        let (now, mut entries) = (unix_millis(), Vec::new());
+        let now = unix_millis();
+        let mut entries = Vec::new();
         group.see(db, stream, consumer, now)?;
         let mut scan = group.scan_pending(Some(consumer), start..=Id::MAX, false, self.count);
         while (entries.len() as u64) < self.count
@@ -202,7 +204,8 @@ impl<'a> Read<'a> {
 /// Executes `XREAD` and `XREADGROUP`.
 pub(super) fn xread(db: &mut Db<'_>, args: Arguments<'_>) -> Outcome {
     let read = Read::parse(args)?;
-    let (mut ids, mut found) = (read.ids.to_vec(), Vec::new());
+    let mut ids = read.ids.to_vec();
+    let mut found = Vec::new();
     for (key, id) in read.keys.iter().zip(&mut ids) {
         let entries = match read.reader {
             Some(names) => read.read_in_group(db, key, id, names)?,

@@ -24,7 +24,10 @@ pub(super) fn lcs(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     if Kind::of(&one).or(Kind::of(&other)).is_some() {
         return Err(Reply::error("ERR The specified keys must contain string values").into());
     }
-    let (mut wants_len, mut wants_runs, mut wants_run_lens, mut run_len_min) = (false, false, false, 0);
+    let mut wants_len = false;
+    let mut wants_runs = false;
+    let mut wants_run_lens = false;
+    let mut run_len_min = 0;
     while let Some(option) = args.option() {
         match &*option {
             "LEN" => wants_len = true,
@@ -67,7 +70,9 @@ fn runs(one: &[u8], other: &[u8]) -> Vec<Run> {
             cells[column + 1] = if byte == other { above[column] + 1 } else { above[column + 1].max(cells[column]) };
         }
     }
-    let (mut row, mut column, mut runs) = (one.len(), other.len(), Vec::<Run>::new());
+    let mut row = one.len();
+    let mut column = other.len();
+    let mut runs = Vec::<Run>::new();
     while row > 0 && column > 0 {
         if one[row - 1] == other[column - 1] {
             let adjacent = runs.pop_if(|run| run.starts == [row, column]);

@@ -84,7 +84,9 @@ fn strlen(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn getrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, first, last) = (args.word()?, args.integer()?, args.integer()?);
+    let key = args.word()?;
+    let first = args.integer()?;
+    let last = args.integer()?;
     let value = db.string(key)?.unwrap_or_default();
     // Two positions before the start of the string yield an empty range only in this order.
     let is_reversed = last < first && first < 0;
@@ -153,8 +155,11 @@ fn put(db: &mut Db<'_>, key: &Bytes, value: &Bytes, deadline: Option<Deadline>, 
 }
 
 fn set(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, value) = (args.word()?, args.word()?);
-    let (mut condition, mut expiry, mut returns_old) = (None, ExpiryOption::default(), false);
+    let key = args.word()?;
+    let value = args.word()?;
+    let mut condition = None;
+    let mut expiry = ExpiryOption::default();
+    let mut returns_old = false;
     while let Some(option) = args.option() {
         match (&*option, condition) {
             ("NX", None | Some(Condition::Absent)) => condition = Some(Condition::Absent),
@@ -175,7 +180,9 @@ fn set(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn setex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, time, value) = (args.word()?, args.word()?, args.word()?);
+    let key = args.word()?;
+    let time = args.word()?;
+    let value = args.word()?;
     let deadline = positive_deadline(args.command, if args.command == "setex" { "EX" } else { "PX" }, time)?;
     put(db, key, value, Some(deadline), Expiry::Never)?;
     Ok(Reply::OK)
@@ -196,7 +203,8 @@ fn getdel(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn getex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, mut option) = (args.word()?, ExpiryOption::default());
+    let key = args.word()?;
+    let mut option = ExpiryOption::default();
     while let Some(name) = args.option() {
         option.set(name, "PERSIST", &mut args)?;
     }
@@ -244,13 +252,16 @@ fn delex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn append(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, bytes) = (args.word()?, args.word()?);
+    let key = args.word()?;
+    let bytes = args.word()?;
     let old = db.string(key)?.unwrap_or_default();
     overwrite(db, "append", key, &old, old.len(), bytes)
 }
 
 fn setrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let (key, offset, bytes) = (args.word()?, args.integer()?, args.word()?);
+    let key = args.word()?;
+    let offset = args.integer()?;
+    let bytes = args.word()?;
     let offset = usize::try_from(offset).map_err(|_| Reply::error("ERR offset is out of range"))?;
     let old = db.string(key)?.unwrap_or_default();
     if bytes.is_empty() { Ok(Reply::count(old.len())) } else { overwrite(db, "setrange", key, &old, offset, bytes) }

@@ -111,7 +111,8 @@ impl Entry {
     }
 
     pub(super) fn flags(self) -> Vec<&'static str> {
-        let (spec, listed) = (self.spec, FLAGS.of(&self.name()));
+        let spec = self.spec;
+        let listed = FLAGS.of(&self.name());
         if self.is_help() {
             return vec!["loading", "stale"];
         }
@@ -134,7 +135,8 @@ impl Entry {
 
     /// Returns the ACL categories, without their `@`.
     pub(super) fn categories(self) -> Vec<&'static str> {
-        let (flags, listed) = (self.flags(), CATEGORIES.of(&self.name()));
+        let flags = self.flags();
+        let listed = CATEGORIES.of(&self.name());
         let has = |flag| flags.contains(&flag);
         let family = match self.spec.family() {
             _ if self.is_container() || matches!(self.spec.name, "memory" | "sort" | "sort_ro") => None,

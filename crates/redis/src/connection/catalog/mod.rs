@@ -83,7 +83,8 @@ async fn list(kind: PortKind, mut args: Arguments<'_>) -> Result<Reply, Reply> {
     let mut entries: Vec<Entry> = public(kind).flat_map(|entry| [entry].into_iter().chain(entry.children())).collect();
     cpu::spend(DESCRIPTION_COST * entries.len()).await;
     if args.accept("FILTERBY") {
-        let (filter, value) = (args.option(), args.word()?);
+        let filter = args.option();
+        let value = args.word()?;
         match filter.as_deref() {
             Some("MODULE") => entries.clear(),
             Some("ACLCAT") => {

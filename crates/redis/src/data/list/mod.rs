@@ -77,7 +77,8 @@ impl List {
     }
 
     pub(crate) fn new(db: &mut Db<'_>, mut collection: Collection) -> Result<List> {
-        let (first, last) = (first_position(collection.extra()), last_position(collection.extra()));
+        let first = first_position(collection.extra());
+        let last = last_position(collection.extra());
         Ok(List { len: collection.len(db)?, collection, first, last, changes: Vec::new(), expiry: None })
     }
 
@@ -140,7 +141,8 @@ impl List {
 
     /// Scans the elements with these indexes, starting at one end. The scan may continue beyond them.
     pub(crate) fn scan(&self, db: &mut Db<'_>, indexes: Range<u64>, from: End) -> Result<Scan> {
-        let (elements, reverse) = (self.collection.elements(), from == End::Right);
+        let elements = self.collection.elements();
+        let reverse = from == End::Right;
         if self.last.is_none() {
             return Ok(elements.scan(bound(self.position(indexes.start))..bound(self.position(indexes.end)), reverse));
         }
@@ -214,7 +216,8 @@ impl List {
 
     /// Removes up to `count` elements, and returns them starting at that end.
     pub(crate) fn pop_many(&mut self, db: &mut Db<'_>, end: End, count: u64) -> Result<Vec<Bytes>> {
-        let (len, count) = (self.len, count.min(self.len));
+        let len = self.len;
+        let count = count.min(self.len);
         let (taken, kept) = if end == End::Left { (0..count, count..len) } else { (len - count..len, 0..len - count) };
         let elements = self.range(db, taken, end)?;
         self.trim(db, kept)?;
@@ -293,7 +296,8 @@ impl List {
             return self.push(db, if index == 0 { End::Left } else { End::Right }, element);
         }
         let pieces = [Piece::Kept(0..index), Piece::New(element.clone()), Piece::Kept(index..self.len)];
-        let (low, high) = (self.suffix(db, index - 1)?, self.suffix(db, index)?);
+        let low = self.suffix(db, index - 1)?;
+        let high = self.suffix(db, index)?;
         match position::between(&low, &high) {
             Some(row) if self.allow_gaps(db)? => self.put_row(db, &row, element),
             Some(_) => self.shift(db, &pieces),

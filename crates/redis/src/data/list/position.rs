@@ -24,7 +24,8 @@ pub(crate) fn number(suffix: &[u8], depth: usize) -> Option<i64> {
 pub(super) fn between(low: &[u8], mut high: &[u8]) -> Option<Bytes> {
     let mut out = Vec::new();
     for depth in 0..DEPTH_MAX {
-        let (lower, upper) = (number(low, depth), number(high, depth));
+        let lower = number(low, depth);
+        let upper = number(high, depth);
         let free = match (lower, upper) {
             (Some(lower), Some(upper)) => Some(lower.midpoint(upper)).filter(|it| lower < *it && *it < upper),
             (Some(lower), None) => lower.checked_add(STEP),
@@ -48,7 +49,8 @@ mod tests {
 
     /// Inserts repeatedly between the newest suffix and one of its neighbors. Returns the suffix lengths.
     fn lengths(goes_up: impl Fn(usize) -> bool) -> Vec<usize> {
-        let (mut low, mut high) = (Bytes::copy_from_slice(&suffix(-1)), Bytes::copy_from_slice(&suffix(0)));
+        let mut low = Bytes::copy_from_slice(&suffix(-1));
+        let mut high = Bytes::copy_from_slice(&suffix(0));
         let insert = |step| {
             let middle = between(&low, &high)?;
             assert!(low < middle && middle < high);

@@ -29,7 +29,8 @@ impl List {
         if List::should_rebuild(db, writes, len) {
             return self.rebuild(db, pieces);
         }
-        let (mut moved, mut bytes) = (Vec::new(), writes.saturating_mul(WRITE_BYTES));
+        let mut moved = Vec::new();
+        let mut bytes = writes.saturating_mul(WRITE_BYTES);
         for piece in before.iter().chain(after) {
             let mut scan = match piece {
                 Piece::Kept(run) => self.scan(db, run.clone(), End::Left)?.expecting(usize::MAX),

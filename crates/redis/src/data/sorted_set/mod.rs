@@ -154,7 +154,8 @@ impl SortedSet {
         let mut score = |reverse| -> Result<Score> {
             Ok(self.members(Span::ALL.0, reverse, 1).next(db)?.ok_or_else(Failure::inconsistent)?.1)
         };
-        let (min, max) = (score(false)?, score(true)?);
+        let min = score(false)?;
+        let max = score(true)?;
         let entry = |row: &Bytes| row.strip_prefix(&NAMES_START[..]).map_or(SCORES_END, |name| KEYS.entry(min, name));
         Ok((min == max).then(|| entry(&rows.start)..entry(&rows.end)))
     }
@@ -187,7 +188,8 @@ impl SortedSet {
 
     /// Returns the members with these ranks, which count from the highest score if `reverse`.
     pub(crate) fn slice(&self, db: &mut Db<'_>, ranks: Range<u64>, reverse: bool) -> Result<Vec<Member>> {
-        let (count, after) = (ranks.end.min(self.len).saturating_sub(ranks.start), self.len.saturating_sub(ranks.end));
+        let count = ranks.end.min(self.len).saturating_sub(ranks.start);
+        let after = self.len.saturating_sub(ranks.end);
         if count == 0 {
             return Ok(Vec::new());
         }
@@ -224,7 +226,8 @@ impl SortedSet {
             Some(old) => self.delete_entry(db, KEYS.entry(old, &encoded))?,
             None => self.collection.add_name(db, name, &encoded)?,
         }
-        let (elements, entry) = (self.collection.elements(), KEYS.entry(new, &encoded));
+        let elements = self.collection.elements();
+        let entry = KEYS.entry(new, &encoded);
         elements.put(db, &KEYS.member(&encoded), new.encode())?;
         elements.put(db, &entry, Bytes::new())?;
         self.changes.push((entry, 1));
@@ -377,7 +380,8 @@ pub(super) fn forget(db: &mut Db<'_>, set: &Collection, entry: &Bytes) -> Result
     let Some((name, score)) = KEYS.parse_entry(entry).filter(|_| entry.starts_with(&SCORES_START)) else {
         return Ok(());
     };
-    let (elements, row) = (set.elements(), KEYS.member(&name));
+    let elements = set.elements();
+    let row = KEYS.member(&name);
     let has_score = elements.get(db, &row)?.is_some_and(|value| Score::decode(&value) == Some(score));
     if has_score && elements.get(db, entry)?.is_none() {
         elements.delete(db, &row)?;

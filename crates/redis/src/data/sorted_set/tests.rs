@@ -14,7 +14,8 @@ type Model = BTreeMap<Bytes, Score>;
 
 fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
     let kv = MemoryKv::new();
-    let (state, clock) = (kv.replica().unwrap().state(), Clock::default());
+    let state = kv.replica().unwrap().state();
+    let clock = Clock::default();
     let source = LocalSource { state: &*state, at: None, remote: None };
     let settings = Settings::new(&source, &clock, layout);
     test(&mut Db::new(settings, 0));
@@ -43,7 +44,8 @@ fn check(db: &mut Db<'_>, model: &Model, random: &mut fastrand::Rng) -> u64 {
         return 0;
     };
     let by_name: Vec<Member> = model.clone().into_iter().collect();
-    let (mut sorted, len) = (by_name.clone(), model.len());
+    let mut sorted = by_name.clone();
+    let len = model.len();
     sorted.sort_by_key(|(_, score)| *score);
     assert_eq!(set.len(), len as u64);
     for reverse in [false, true] {
@@ -89,7 +91,8 @@ fn numbered(numbers: Range<u32>, score: impl Fn(u32) -> Option<u32>) -> Vec<(Byt
 #[test]
 fn first_write_after_the_upgrade_builds_the_index() {
     with_db(Layout::First, |db| {
-        let (mut model, mut random) = (Model::new(), fastrand::Rng::with_seed(1));
+        let mut model = Model::new();
+        let mut random = fastrand::Rng::with_seed(1);
         write(db, &mut model, numbered(0..100, |number| Some(number % 7)));
         assert_eq!(check(db, &model, &mut random), 0);
         db.settings.layout = Layout::Versioned;
@@ -107,7 +110,8 @@ fn cost_of_ranks_and_writes_grows_with_the_logarithm() {
         with_db(Layout::Versioned, |db| {
             let mut model = Model::new();
             write(db, &mut model, numbered(0..len, Some));
-            let (before, middle) = (db.spent(), u64::from(len / 2));
+            let before = db.spent();
+            let middle = u64::from(len / 2);
             let set = SortedSet::open(db, &KEY).unwrap().unwrap();
             let (name, score) = set.slice(db, middle..middle + 1, false).unwrap().remove(0);
             assert_eq!(set.rank(db, &name, score, false).unwrap(), middle);
@@ -122,7 +126,8 @@ fn cost_of_ranks_and_writes_grows_with_the_logarithm() {
 #[test]
 fn long_common_prefixes_fit_into_nodes() {
     with_db(Layout::Versioned, |db| {
-        let (mut model, mut random) = (Model::new(), fastrand::Rng::with_seed(1));
+        let mut model = Model::new();
+        let mut random = fastrand::Rng::with_seed(1);
         for number in 0..40 {
             write(db, &mut model, [(format!("{number:09000}").into(), Some(Score::new(0.0)))]);
         }
@@ -145,7 +150,8 @@ proptest! {
         seed: u64,
     ) {
         with_db(Layout::Versioned, |db| {
-            let (mut model, mut random) = (Model::new(), fastrand::Rng::with_seed(seed));
+            let mut model = Model::new();
+            let mut random = fastrand::Rng::with_seed(seed);
             for (first, count, is_put) in commands {
                 let step = random.u32(..1000);
                 let score = |number| is_put.then_some(number * step % scores);

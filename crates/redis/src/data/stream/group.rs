@@ -62,7 +62,8 @@ pub(crate) struct Consumer {
 
 impl Consumer {
     pub(crate) fn decode(mut value: Bytes) -> Option<Consumer> {
-        let (seen_at, pending) = (value.try_get_i64().ok()?, value.try_get_u64().ok()?);
+        let seen_at = value.try_get_i64().ok()?;
+        let pending = value.try_get_u64().ok()?;
         Some(Consumer { seen_at, active_at: value.try_get_i64().unwrap_or(seen_at), pending })
     }
 
@@ -87,7 +88,8 @@ impl Pending {
     }
 
     pub(crate) fn decode(id: Id, mut value: Bytes) -> Option<Pending> {
-        let (delivered_at, deliveries) = (value.try_get_i64().ok()?, value.try_get_u64().ok()?);
+        let delivered_at = value.try_get_i64().ok()?;
+        let deliveries = value.try_get_u64().ok()?;
         Some(Pending { id, consumer: value, delivered_at, deliveries })
     }
 
@@ -204,7 +206,8 @@ impl Group {
 
     /// Removes an existing consumer, and its pending entries.
     pub(crate) fn remove_consumer(&mut self, db: &mut Db<'_>, name: &Bytes) -> Result<()> {
-        let (by_id, owned) = (self.rows(b'p'), self.owned_rows(name));
+        let by_id = self.rows(b'p');
+        let owned = self.owned_rows(name);
         let mut scan = owned.scan(.., false);
         while let Some((id, _)) = scan.next(db)? {
             by_id.delete(db, &id)?;

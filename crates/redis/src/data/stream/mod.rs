@@ -185,10 +185,12 @@ impl Stream {
                 return Ok(expected);
             }
         }
-        let (mut scan, mut ids) = (self.scan(Id::MIN..=Id::MAX, false, expected), Vec::new());
+        let mut scan = self.scan(Id::MIN..=Id::MAX, false, expected);
+        let mut ids = Vec::new();
         let mut is_heavy = false;
         loop {
-            let (removed, rest) = (ids.len(), self.len - ids.len() as u64);
+            let removed = ids.len();
+            let rest = self.len - ids.len() as u64;
             let len = step.min(rest);
             if len == 0 || rest - len < max_len || removed as u64 + len > limit {
                 break;
@@ -243,7 +245,8 @@ impl Stream {
         if entries_added == 0 || id == last_id || self.len == 0 && id < last_id {
             return Ok(Some(entries_added));
         }
-        let (first, removed) = (self.end_id(db, false)?, entries_added.saturating_sub(self.len));
+        let first = self.end_id(db, false)?;
+        let removed = entries_added.saturating_sub(self.len);
         Ok((id <= first && max_deleted_id < first).then(|| removed + u64::from(id == first)))
     }
 }

@@ -30,7 +30,8 @@ pub(super) fn open(module: Module<'_>) -> Result<Table> {
         module.add(name, move |args| Ok(apply(bits(args, 0)?, bits(args, 1)?).cast_signed()))?;
     }
     module.add("tohex", |args| {
-        let (value, digits) = (bits(args, 0)?, if args.values.len() > 1 { bits(args, 1)?.cast_signed() } else { 8 });
+        let value = bits(args, 0)?;
+        let digits = if args.values.len() > 1 { bits(args, 1)?.cast_signed() } else { 8 };
         let mut text = if digits < 0 { format!("{value:08X}") } else { format!("{value:08x}") };
         Ok(text.split_off(8 - digits.unsigned_abs().min(8) as usize))
     })?;

@@ -50,7 +50,8 @@ enum Origin {
 /// Returns the running function's frame, followed by its callers' frames.
 fn frames(lua: &Lua) -> impl Iterator<Item = Frame> {
     let describe = |frame: &Debug<'_>| {
-        let (source, names) = (frame.source(), frame.names());
+        let source = frame.source();
+        let names = frame.names();
         let origin = match (source.short_src, frame.current_line()) {
             (Some(file), Some(line)) if file.starts_with("user_") => Origin::Script(file.into_owned(), line),
             (Some(file), _) if file == PRELUDE => Origin::Prelude,
@@ -65,7 +66,8 @@ fn frames(lua: &Lua) -> impl Iterator<Item = Frame> {
 /// Rewords an error as if the first frame and the prelude's frames around it were one C function.
 fn locate(mut frames: impl Iterator<Item = Frame>, message: &[u8]) -> Vec<u8> {
     let mut name = frames.next().and_then(|frame| frame.name);
-    let (mut place, mut lost) = (String::new(), 0);
+    let mut place = String::new();
+    let mut lost = 0;
     for frame in frames {
         match frame.origin {
             Origin::Lost => lost += 1,

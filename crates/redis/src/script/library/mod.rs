@@ -206,7 +206,8 @@ fn type_name(value: &Value) -> &'static str {
 
 /// Returns a table's entry count and highest key, if all keys are positive integers.
 fn array_shape(table: &Table) -> Result<Option<(usize, usize)>> {
-    let (mut count, mut max) = (0, 0);
+    let mut count = 0;
+    let mut max = 0;
     for entry in table.pairs::<Value, Value>() {
         let Some(index) = as_number(&entry?.0).filter(|key| *key >= 1.0 && key.fract() == 0.0) else { return Ok(None) };
         (count, max) = (count + 1, max.max(index as usize));

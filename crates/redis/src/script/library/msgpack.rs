@@ -65,7 +65,8 @@ fn unpack(args: &Args<'_>, limit: i32, offset: i32) -> Result<MultiValue> {
     }
     let beyond = || Error::runtime(format!("Start offset {offset} greater than input length {}.", input.len()));
     let mut reader = Reader { args, rest: input.get(offset as usize..).ok_or_else(beyond)?, depth: 0 };
-    let (mut values, is_all) = (MultiValue::new(), limit == 0 && offset == 0);
+    let mut values = MultiValue::new();
+    let is_all = limit == 0 && offset == 0;
     while !reader.rest.is_empty() && (is_all || (values.len() as i32) < limit) {
         if values.len() == RESULTS_MAX {
             return Err(Error::runtime("too many return values at once; use unpack_one or unpack_limit instead."));

@@ -11,7 +11,8 @@ pub(super) fn open(module: Module<'_>) -> Result<Table> {
     module.add("pack", pack)?;
     module.add("unpack", unpack)?;
     module.add("size", |args| {
-        let (text, mut len) = (args.string(0)?.as_bytes(), 0);
+        let text = args.string(0)?.as_bytes();
+        let mut len = 0;
         let mut format = Format { is_lenient: true, ..Format::new(args, &text) };
         while let Some(field) = format.next(len)? {
             match (field.kind, field.size) {
@@ -116,7 +117,9 @@ impl<'a> Format<'a> {
 }
 
 fn pack(args: &Args<'_>) -> Result<LuaString> {
-    let (text, mut out, mut at) = (args.string(0)?.as_bytes(), Vec::new(), 0);
+    let text = args.string(0)?.as_bytes();
+    let mut out = Vec::new();
+    let mut at = 0;
     let mut format = Format::new(args, &text);
     // Redis reports the first missing value as `nil`.
     let args = &Args { values: args.values.iter().cloned().chain([Value::Nil]).collect(), ..*args };
@@ -154,10 +157,12 @@ fn unsigned(number: f64) -> u64 {
 
 /// Returns the values, followed by the position after them.
 fn unpack(args: &Args<'_>) -> Result<MultiValue> {
-    let (text, data) = (args.string(0)?.as_bytes(), args.string(1)?.as_bytes());
+    let text = args.string(0)?.as_bytes();
+    let data = args.string(1)?.as_bytes();
     let offset = (args.integer_or(2, 1)? as usize).checked_sub(1);
     let mut offset = offset.ok_or_else(|| args.invalid(2, "offset must be 1 or greater"))?;
-    let (mut format, mut values) = (Format::new(args, &text), MultiValue::new());
+    let mut format = Format::new(args, &text);
+    let mut values = MultiValue::new();
     let too_short = || args.invalid(1, "data string too short");
     if offset > data.len() && !format.rest.is_empty() {
         return Err(too_short());

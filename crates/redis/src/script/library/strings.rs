@@ -18,7 +18,8 @@ pub(super) fn open(module: Module<'_>) -> Result<Table> {
     module.add("match", |args| search(args, false))?;
     module.add("gsub", substitute)?;
     module.add("rep", |args| {
-        let (text, count) = (args.string(0)?.as_bytes(), args.int(1)?.max(0) as usize);
+        let text = args.string(0)?.as_bytes();
+        let count = args.int(1)?.max(0) as usize;
         args.state.budget.check_size(text.len().saturating_mul(count))?;
         args.lua.create_string(text.repeat(count))
     })?;
@@ -29,8 +30,10 @@ pub(super) fn open(module: Module<'_>) -> Result<Table> {
 
 /// Implements `find`, which also returns the match's position, and `match`.
 fn search(args: &Args<'_>, is_find: bool) -> Result<MultiValue> {
-    let (subject, pattern) = (args.string(0)?.as_bytes(), args.string(1)?.as_bytes());
-    let (first, len) = (args.integer_or(2, 1)?, subject.len() as i64);
+    let subject = args.string(0)?.as_bytes();
+    let pattern = args.string(1)?.as_bytes();
+    let first = args.integer_or(2, 1)?;
+    let len = subject.len() as i64;
     let from = (if first < 0 { first + len } else { first - 1 }).clamp(0, len) as usize;
     let bounds = |found: &Range<usize>| MultiValue::from_iter([found.start + 1, found.end].map(position));
     let missing = || MultiValue::from_iter([Value::Nil]);
@@ -48,7 +51,8 @@ fn search(args: &Args<'_>, is_find: bool) -> Result<MultiValue> {
 /// Takes a subject, a pattern, an offset, and the type of `gsub`'s replacement or `nil` for `gmatch`. Returns the
 /// offsets of the next match's start and end, and its captures.
 fn scan(args: &Args<'_>) -> Result<MultiValue> {
-    let (subject, pattern) = (args.string(0)?.as_bytes(), args.string(1)?.as_bytes());
+    let subject = args.string(0)?.as_bytes();
+    let pattern = args.string(1)?.as_bytes();
     let mut matcher = Matcher::new(&args.state.budget, &subject, &pattern, args.is_true(3));
     let Some(found) = matcher.search(args.integer(2)? as usize, 0)? else { return Ok(MultiValue::new()) };
     let is_key = args.get(3).as_string().is_some_and(|kind| *kind == "table");
@@ -79,14 +83,18 @@ fn with_captures(
 
 /// Implements `gsub` for a replacement that runs no Lua code.
 fn substitute(args: &Args<'_>) -> Result<(LuaString, i32)> {
-    let (subject, pattern) = (args.string(0)?.as_bytes(), args.string(1)?.as_bytes());
+    let subject = args.string(0)?.as_bytes();
+    let pattern = args.string(1)?.as_bytes();
     let max = args.int_or(3, i32::MAX)?;
     if !args.get(2).is_string() && as_number(args.get(2)).is_none() {
         return Err(args.invalid(2, "string/function/table expected"));
     }
     let replacement = args.string(2)?.as_bytes();
     let mut matcher = Matcher::new(&args.state.budget, &subject, &pattern, true);
-    let (mut out, mut count, mut copied, mut from) = (Vec::new(), 0, 0, 0);
+    let mut out = Vec::new();
+    let mut count = 0;
+    let mut copied = 0;
+    let mut from = 0;
     while count < max
         && let Some(found) = matcher.search(from, 0)?
     {

@@ -309,14 +309,16 @@ fn c02_two_sets_of_founders_with_a_common_node_never_both_bootstrap() {
     let mut bootstrapped = 0;
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
-        let (count, founders) = (4 + rng.below(4), 2 + rng.below(3) as usize);
+        let count = 4 + rng.below(4);
+        let founders = 2 + rng.below(3) as usize;
         let all: Vec<u64> = (0..count).map(|n| 1 + n + 100 * rng.below(100)).collect();
         let mut world = World::new(&all, founders);
         world.processes.iter_mut().for_each(|process| process.known.clear());
         world.delay_max = Duration::from_secs(1 + rng.below(3));
         for _ in 0..100 {
             let mut any = || rng.below(count) as usize;
-            let (from, to) = (any(), any());
+            let from = any();
+            let to = any();
             world.processes[from].known.insert(address(to));
             if !world.cuts.remove(&(to, from)) {
                 world.cuts.insert((from, to));

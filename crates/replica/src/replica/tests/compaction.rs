@@ -51,7 +51,9 @@ fn log_and_snapshot_shrink_after_the_state_does() {
 fn snapshots_write_at_most_twice_the_bytes_of_the_log() {
     let mut cluster = Cluster::new(1, false, 21, small_log);
     let id = cluster.elect();
-    let (mut last, mut taken, mut written) = (None, 0, 0);
+    let mut last = None;
+    let mut taken = 0;
+    let mut written = 0;
     for _ in 0..1000 {
         write_one_by_one(&mut cluster, id, 1);
         let newest = cluster.replica(id).compaction.newest.as_ref().map(|meta| (meta.content, meta.size));

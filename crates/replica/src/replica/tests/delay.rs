@@ -23,8 +23,10 @@ fn succeed_within(cluster: &mut Cluster, limit: Duration, requests: &[RequestId]
 #[test]
 fn delayed_commands_are_proposed_at_the_time_limit() {
     let (mut cluster, leader) = delaying(defaults);
-    let (before, follower) = (cluster.replica(leader).raft().last_index(), cluster.other_than(leader));
-    let (own, forwarded) = (cluster.propose(leader), cluster.propose(follower));
+    let before = cluster.replica(leader).raft().last_index();
+    let follower = cluster.other_than(leader);
+    let own = cluster.propose(leader);
+    let forwarded = cluster.propose(follower);
     cluster.run_for(DELAY_MAX / 2);
     assert_eq!(cluster.replica(leader).raft().last_index(), before);
     assert!(succeed_within(&mut cluster, DELAY_MAX / 2, &[own]));
@@ -90,7 +92,8 @@ fn delay_does_not_let_a_command_time_out() {
 #[test]
 fn delayed_command_does_not_wait_for_a_leadership_transfer() {
     let (mut cluster, leader) = delaying(defaults);
-    let (write, absent) = (cluster.propose(leader), cluster.other_than(leader));
+    let write = cluster.propose(leader);
+    let absent = cluster.other_than(leader);
     assert!(!succeed_within(&mut cluster, Duration::ZERO, &[write]));
     cluster.isolate(absent);
     cluster.input(leader, Input::Transfer { to: Some(absent) });

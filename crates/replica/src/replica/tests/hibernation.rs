@@ -42,7 +42,8 @@ fn asleep() -> (Cluster, NodeId) {
 fn c17_local_work_does_not_wake_the_group() {
     let (mut cluster, leader) = asleep();
     for id in NODES {
-        let (now, peer) = (cluster.now, cluster.other_than(id));
+        let now = cluster.now;
+        let peer = cluster.other_than(id);
         cluster.call(id, |replica| replica.set_disk_room(now, 1 << 30, Index(1)));
         cluster.call(id, Replica::check_state);
         cluster.input(id, Input::Unreachable { peer });

@@ -271,7 +271,8 @@ fn c17_group_stays_awake_until_its_last_deadline() {
     let leader = cluster.elect();
     cluster.run_for(3600 * SECOND);
     assert!(cluster.is_hibernating());
-    let (number, begun) = (20u64 << 32, cluster.now);
+    let number = 20u64 << 32;
+    let begun = cluster.now;
     let command = Bytes::copy_from_slice(&number.to_be_bytes());
     cluster.input(leader, crate::Input::Propose { request: crate::RequestId(number), command });
     assert!(cluster.run_until(21 * SECOND, |cluster| {

@@ -13,7 +13,8 @@ fn requests_wait_for_a_leader_only_until_the_limit() {
     cluster.stop(NodeId(2));
     cluster.stop(NodeId(3));
     cluster.run_for(3 * SECOND);
-    let (write, read) = (cluster.propose(NodeId(1)), cluster.query(NodeId(1), Consistency::Linearizable));
+    let write = cluster.propose(NodeId(1));
+    let read = cluster.query(NodeId(1), Consistency::Linearizable);
     let begun = cluster.now;
     cluster.wait_for(&[write, read]);
     assert!(cluster.now.since(begun) < 3 * SECOND);
@@ -103,7 +104,8 @@ fn c12_bounded_query_needs_a_recent_confirmation() {
     assert!(cluster.run_until(SECOND / 10, |cluster| cluster.reply(second).is_some()), "the state is recent enough");
     assert!(cluster.reply(second).is_some_and(Result::is_ok));
     cluster.run_for(2 * SECOND);
-    let (third, stale) = (cluster.query(follower, bounded), cluster.query(follower, Consistency::Stale));
+    let third = cluster.query(follower, bounded);
+    let stale = cluster.query(follower, Consistency::Stale);
     cluster.wait_for(&[third, stale]);
     assert!(cluster.reply(third).is_some_and(Result::is_err), "the age of the state is unknown");
     assert!(cluster.reply(stale).is_some_and(Result::is_ok));

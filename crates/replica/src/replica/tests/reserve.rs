@@ -23,7 +23,8 @@ fn cluster(format: u32) -> (Cluster, [NodeId; 3]) {
 impl Cluster {
     fn set_rooms(&mut self, rooms: &[(NodeId, u64)]) {
         for &(id, bytes) in rooms {
-            let (now, applied) = (self.now, self.replica(id).status().applied_index);
+            let now = self.now;
+            let applied = self.replica(id).status().applied_index;
             self.call(id, |replica| replica.set_disk_room(now, bytes, applied));
         }
         self.run_for(SECOND / 10);
@@ -121,7 +122,8 @@ fn c26_reserve_sends_nothing_that_an_older_version_would_misread() {
 #[test]
 fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
     let mut cluster = Cluster::new(1, true, 1, small_log);
-    let (id, request) = (cluster.elect(), RequestId(1));
+    let id = cluster.elect();
+    let request = RequestId(1);
     (0..10).for_each(|_| drop(cluster.write(id, 8).unwrap()));
     cluster.call(id, |replica| replica.reclaim_with(request));
     cluster.input(id, Input::TakeSnapshot { request });

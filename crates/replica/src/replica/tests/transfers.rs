@@ -42,7 +42,8 @@ fn c08_snapshot_that_is_released_before_its_completion_is_not_mistaken_for_a_fil
         }
     }
     let mut cluster = Cluster::new(3, true, 19, small_log);
-    let (leader, streams) = (cluster.elect(), crate::SnapshotStreams::default());
+    let leader = cluster.elect();
+    let streams = crate::SnapshotStreams::default();
     cluster.call(leader, |replica| {
         replica.set_streams(streams.clone());
         replica.begin_snapshot(true);

@@ -243,7 +243,8 @@ fn as_json(args: &CertsArgs, is_new: bool) -> Json {
 
 /// Lists the new files, and the commands that use them.
 fn summary(args: &CertsArgs, is_new: bool) -> String {
-    let (folder, days) = (args.dir.display(), args.days);
+    let folder = args.dir.display();
+    let days = args.days;
     let mut lines = Vec::new();
     if is_new {
         lines.push(format!("created {folder}/{}: CA certificate; copy it to every node and client", ca::CERTIFICATE));
@@ -258,7 +259,9 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
     let mut commands = Vec::new();
     for subject in subjects(args) {
         let TlsFiles { ca, certificate, key } = files_of(&args.dir, &subject.file_name());
-        let (ca, certificate, key) = (ca.display(), certificate.display(), key.display());
+        let ca = ca.display();
+        let certificate = certificate.display();
+        let key = key.display();
         let (owner, command) = match subject {
             Subject::Node(hosts) => (hosts.0.join(" and "), format!("coracle serve {}{peers}", hosts.address())),
             Subject::User(name) => {

@@ -47,7 +47,9 @@ async fn new_certificates_connect_nodes() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("new");
     certs(&path, "--host 10.0.0.1 --host A.example,10.0.0.2 --host ::1").unwrap();
-    let (one, two, three) = (load(&path, &["10.0.0.1"]), load(&path, &["a.example"]), load(&path, &["::1"]));
+    let one = load(&path, &["10.0.0.1"]);
+    let two = load(&path, &["a.example"]);
+    let three = load(&path, &["::1"]);
     assert!(can_connect(&one, &two, "10.0.0.1").await && can_connect(&two, &three, "a.example").await);
     assert!(can_connect(&two, &three, "10.0.0.2").await && can_connect(&three, &one, "::1").await);
     assert!(!can_connect(&one, &two, "10.0.0.2").await, "the certificate is not for this host");
@@ -90,13 +92,15 @@ fn printed_commands_are_valid() {
 
 #[tokio::test]
 async fn later_certificates_are_from_the_same_ca() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let here = tempfile::tempdir().unwrap();
+    let there = tempfile::tempdir().unwrap();
     certs(here.path(), "--host a.example").unwrap();
     let before = contents(here.path());
     certs(here.path(), "--host b.example --days 10").unwrap();
     let after = contents(here.path());
     assert!(before.iter().all(|file| after.contains(file)), "existing files are unchanged");
-    let (a, b) = (load(here.path(), &["a.example"]), load(here.path(), &["b.example"]));
+    let a = load(here.path(), &["a.example"]);
+    let b = load(here.path(), &["b.example"]);
     assert!(can_connect(&a, &b, "a.example").await);
     assert_eq!((a.expiring(std::time::Duration::from_secs(11 * 86_400)).len()), 0);
     assert_eq!((b.expiring(std::time::Duration::from_secs(11 * 86_400)).len()), 1);
@@ -125,7 +129,8 @@ fn invalid_ca_is_rejected_before_files_are_created() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     certs(folder.path(), "--host a.example").unwrap();
-    let (certificate, key) = (fs::read(path("ca.pem")).unwrap(), fs::read(path("ca.key")).unwrap());
+    let certificate = fs::read(path("ca.pem")).unwrap();
+    let key = fs::read(path("ca.key")).unwrap();
     let invalid = |name: &str| format!("invalid CA file {}", path(name).display());
     for (certificate, key, part) in [
         (Some(certificate.as_slice()), None, "contains ca.pem but not ca.key"),

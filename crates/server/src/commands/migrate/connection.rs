@@ -329,7 +329,8 @@ impl Connection {
     }
 
     pub(super) fn unexpected(&self, command: &[u8]) -> Failure {
-        let (name, command) = (&self.server.name, command.escape_ascii());
+        let name = &self.server.name;
+        let command = command.escape_ascii();
         Failure::new(Code::Internal, format!("{name} sent an unexpected reply to {command}"))
     }
 

@@ -52,7 +52,8 @@ impl Deadlines {
     }
 
     fn map(&self, at: i64) -> (i64, bool) {
-        let (at, latest) = (at.saturating_add(self.delay), unix_millis() + TTL_MILLIS_MAX);
+        let at = at.saturating_add(self.delay);
+        let latest = unix_millis() + TTL_MILLIS_MAX;
         if self.is_limited && at > latest { (latest, true) } else { (at, false) }
     }
 
@@ -63,7 +64,8 @@ impl Deadlines {
         }
         let mut reader = target.connection.duplicate()?;
         let databases = reader.databases()?;
-        let (mut done, total) = (0, databases.iter().map(|(_, keys)| keys).sum());
+        let mut done = 0;
+        let total = databases.iter().map(|(_, keys)| keys).sum();
         for (database, _) in databases {
             reader.scan_keys(database, |reader, keys| {
                 target.report.keys("restoring TTLs", done, Some((done, total)))?;

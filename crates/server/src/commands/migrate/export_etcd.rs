@@ -91,7 +91,8 @@ pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome
     view.release(&level).await;
     connect::close(level).await;
     copied.map_err(report::incomplete)?;
-    let (keys, leases) = (export.keys, leases.len() as u64);
+    let keys = export.keys;
+    let leases = leases.len() as u64;
     let counts = format!("{} and {}", text::count(keys, "key", "keys"), text::count(leases, "lease", "leases"));
     let json = json!({ "keys": keys, "leases": leases, "revision": revision });
     export.report.finish(cluster, json, format_args!("exported {counts} at revision {revision}"))
@@ -106,7 +107,8 @@ fn failed(status: Status) -> Failure {
 }
 
 fn open(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome<Etcd> {
-    let (usage, timeout) = (|problem| Failure::new(Code::Usage, problem), cluster.timeout_or(REQUEST_TIMEOUT));
+    let usage = |problem| Failure::new(Code::Usage, problem);
+    let timeout = cluster.timeout_or(REQUEST_TIMEOUT);
     let mut options = connect::anonymous_options(cluster, timeout)?;
     options.tls = match args.remote.tls_files()? {
         [Some(ca), Some(certificate), Some(key)] => Some(ClientTls::new(ca).with_certificate(certificate, key)),
@@ -128,7 +130,8 @@ async fn leases(level: &Level) -> Outcome<Vec<(LeaseId, LeaseStatus)>> {
         let Some(lease) = level.lease(id).await? else { return Ok(None) };
         Ok(lease.status().await?.map(|status| (id, status)))
     };
-    let (mut reads, mut leases) = (stream::iter(level.leases().await?).map(read).buffered(READS_AHEAD), Vec::new());
+    let mut reads = stream::iter(level.leases().await?).map(read).buffered(READS_AHEAD);
+    let mut leases = Vec::new();
     while let Some(lease) = reads.next().await {
         leases.extend(lease?);
     }
@@ -153,7 +156,9 @@ impl Export {
     /// Copies the leases last, because nobody renews them until the applications have switched over.
     async fn copy(&mut self, snapshot: &Snapshot, leases: &[(LeaseId, LeaseStatus)]) -> Outcome {
         let leased: HashSet<&Bytes> = leases.iter().flat_map(|(_, status)| &status.keys).collect();
-        let (mut scan, mut page, mut bytes) = (snapshot.scan(KeyRange::all()), Vec::new(), 0);
+        let mut scan = snapshot.scan(KeyRange::all());
+        let mut page = Vec::new();
+        let mut bytes = 0;
         let mut has_functions = false;
         while let Some(entry) = Scan::next(&mut scan).await {
             let (key, value) = entry?;
@@ -211,7 +216,8 @@ impl Export {
     }
 
     async fn copy_page(&mut self, snapshot: &Snapshot, page: Vec<(Bytes, Bytes)>) -> Outcome {
-        let (ttls, elapsed) = (snapshot.times_to_live(page.iter().map(|(key, _)| key)).await?, self.started.elapsed());
+        let ttls = snapshot.times_to_live(page.iter().map(|(key, _)| key)).await?;
+        let elapsed = self.started.elapsed();
         for ((key, value), ttl) in page.into_iter().zip(ttls) {
             let lease = match ttl.flatten() {
                 None => 0,

@@ -63,7 +63,8 @@ pub(crate) struct ImportRedisArgs {
 }
 
 pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Outcome {
-    let (source, path) = (&args.source, Path::new(&args.source));
+    let source = &args.source;
+    let path = Path::new(&args.source);
     let is_server = source.contains("://") || !path.exists() && parse::endpoint(source).is_ok();
     if args.follow && !is_server {
         return Err(Failure::new(Code::Usage, "--follow requires a running server, such as redis://10.0.0.9:6379"));
@@ -163,7 +164,8 @@ fn open<R: Read>(input: R) -> Outcome<Reader<R>> {
 
 /// Reads a whole file, so that damage is found before the first write.
 fn check(input: impl Read, report: &mut Report, share: impl Fn(u64) -> Option<(u64, u64)>) -> Outcome {
-    let (mut reader, mut keys) = (open(input)?, 0);
+    let mut reader = open(input)?;
+    let mut keys = 0;
     while let Some(part) = reader.part()? {
         report.keys("checking", keys, share(keys))?;
         keys += u64::from(matches!(part, Part::Key(..)));

@@ -123,7 +123,8 @@ impl Loader {
 
     /// Waits until all keys have been written, and returns a summary.
     pub(super) fn finish(&mut self, verb: &str) -> Outcome<(Json, String)> {
-        let (keys, expired) = (self.keys.saturating_sub(self.target.delete_failed()?), self.expired);
+        let keys = self.keys.saturating_sub(self.target.delete_failed()?);
+        let expired = self.expired;
         self.target.confirm()?;
         let libraries = self.target.libraries;
         let mut summary = format!("{verb} {}", text::count(keys, "key", "keys"));
@@ -174,7 +175,8 @@ impl Loader {
         };
         self.push(key, request![command, key.name.clone()].into_iter().chain(words).collect())?;
         for fields in mem::take(&mut writing.field_deadlines).chunk_by(|one, other| one.1 == other.1) {
-            let (at, count) = (fields[0].1.to_string(), fields.len().to_string());
+            let at = fields[0].1.to_string();
+            let count = fields.len().to_string();
             let start = request!["HPEXPIREAT", key.name.clone(), at, "FIELDS", count];
             self.push(key, start.into_iter().chain(fields.iter().map(|(name, _)| name.clone())).collect())?;
         }
@@ -184,10 +186,13 @@ impl Loader {
     /// Restores an empty stream with the groups, and then adds the entries. No other command can set a consumer's idle
     /// time, or make an ID pending whose entry has been deleted.
     fn push_stream(&mut self, writing: &mut Writing<'_>, mut state: StreamState) -> Outcome {
-        let (key, name, mut room) = (writing.key, || writing.key.name.clone(), RESTORED_PENDING_MAX);
+        let key = writing.key;
+        let name = || writing.key.name.clone();
+        let mut room = RESTORED_PENDING_MAX;
         let mut set_id = request!["XSETID", name(), mem::take(&mut state.last_id).to_string()];
         if self.target.major_version >= 7 {
-            let (added, deleted) = (state.entries_added, mem::take(&mut state.max_deleted_id));
+            let added = state.entries_added;
+            let deleted = mem::take(&mut state.max_deleted_id);
             set_id.extend(request!["ENTRIESADDED", added.to_string(), "MAXDELETEDID", deleted.to_string()]);
         } else {
             state.assume_counters(0, Id::default());
@@ -201,8 +206,8 @@ impl Loader {
         self.push(key, request!["RESTORE", name(), "0", Value::Stream(Vec::new(), state.clone()).dump()])?;
         if let Some((file, count)) = writing.entries.take() {
             let mut file = file.into_inner().map_err(|error| temporary_file_failure(error.into_error()))?;
-            let (mut parser, unreadable) =
-                (Parser::new(), || temporary_file_failure(io::ErrorKind::InvalidData.into()));
+            let mut parser = Parser::new();
+            let unreadable = || temporary_file_failure(io::ErrorKind::InvalidData.into());
             file.rewind().map_err(temporary_file_failure)?;
             (0..count)
                 .try_for_each(|_| self.push(key, read_request(&mut parser, &mut file).ok_or_else(unreadable)?))?;
@@ -210,7 +215,8 @@ impl Loader {
         self.push(key, set_id)?;
         for (group, pending) in state.groups.iter().zip(claimed) {
             for rdb::Pending { id, consumer, delivered_at, deliveries } in pending {
-                let (consumer, id) = (group.consumers[consumer].name.clone(), id.to_string());
+                let consumer = group.consumers[consumer].name.clone();
+                let id = id.to_string();
                 let mut claim = request!["XCLAIM", name(), group.name.clone(), consumer, "0", id, "FORCE", "JUSTID"];
                 claim.extend(request!["TIME", delivered_at.to_string(), "RETRYCOUNT", deliveries.to_string()]);
                 self.push(key, claim)?;

@@ -61,7 +61,8 @@ pub(super) struct Replica {
 impl Replica {
     /// Requests a snapshot and, if `follows`, the changes after it. Returns the snapshot's bytes as well.
     pub(super) fn start(mut connection: Connection, follows: bool) -> Outcome<(Replica, spool::Reader)> {
-        let (reply, source) = (request_sync(&mut connection, "?", "-1")?, connection.server.clone());
+        let reply = request_sync(&mut connection, "?", "-1")?;
+        let source = connection.server.clone();
         let position = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split_once(' '));
         let position = position.and_then(|(id, offset)| Some((id.to_owned(), offset.parse().ok()?)));
         let (history, start) = position.ok_or_else(|| connection.unexpected(b"PSYNC"))?;
@@ -158,7 +159,8 @@ fn request_sync(connection: &mut Connection, id: &str, offset: &str) -> Outcome<
 
 /// Reads a line without reading beyond it. The source sends empty lines while it prepares a snapshot.
 fn read_line(connection: &mut Connection) -> Outcome<String> {
-    let (mut line, mut byte) = (Vec::new(), [0]);
+    let mut line = Vec::new();
+    let mut byte = [0];
     while line.len() < LINE_BYTES_MAX {
         connection.stream.read_exact(&mut byte).map_err(|error| connection.server.lost(error))?;
         match byte {
@@ -186,7 +188,8 @@ impl Link {
         let mark = header.strip_prefix("$EOF:").map(str::as_bytes);
         let len = mark.map_or_else(|| header.strip_prefix('$')?.parse().ok(), |_| Some(u64::MAX));
         let mut left: u64 = len.ok_or_else(|| self.connection.server.refused(b"PSYNC", &header))?;
-        let (mut buffer, mut tail) = (vec![0; 256 << 10], Vec::new());
+        let mut buffer = vec![0; 256 << 10];
+        let mut tail = Vec::new();
         while left > 0 && mark.is_none_or(|mark| tail != mark) {
             let room = left.min(buffer.len() as u64) as usize;
             let bytes = match self.connection.stream.read(&mut buffer[..room]) {
@@ -213,8 +216,11 @@ impl Link {
 
     /// Returns the reason why the connection has ended.
     fn receive_changes(&mut self, spool: &mut spool::Writer) -> Outcome<Failure> {
-        let (connection, mut buffer) = (&mut self.connection, vec![0; 256 << 10]);
-        let (mut heard, mut flushed, mut next_ack) = (Instant::now(), Instant::now(), Instant::now());
+        let connection = &mut self.connection;
+        let mut buffer = vec![0; 256 << 10];
+        let mut heard = Instant::now();
+        let mut flushed = Instant::now();
+        let mut next_ack = Instant::now();
         connection.socket.set_read_timeout(Some(TICK)).map_err(|error| connection.server.lost(error))?;
         let mut probed = Instant::now();
         while heard.elapsed() < SILENCE_MAX {
@@ -253,7 +259,8 @@ impl Link {
 
     /// Reconnects, and continues with the next byte.
     fn resume(&mut self, lost: Failure) -> Outcome {
-        let (server, started) = (self.connection.server.clone(), Instant::now());
+        let server = self.connection.server.clone();
+        let started = Instant::now();
         // A source that is shutting down waits for the old connection, which may also be closed already.
         let _ = self.connection.socket.shutdown(Shutdown::Both);
         let received = self.offsets.received.lock().clone();

@@ -124,8 +124,8 @@ impl Report {
 
 /// Names a key in a message.
 pub(super) fn key_name(database: u64, key: &[u8]) -> String {
-    let (shown, more) =
-        (text::line(&key[..key.len().min(SHOWN_BYTES)]), if key.len() > SHOWN_BYTES { "…" } else { "" });
+    let shown = text::line(&key[..key.len().min(SHOWN_BYTES)]);
+    let more = if key.len() > SHOWN_BYTES { "…" } else { "" };
     let place = if database == 0 { String::new() } else { format!(" in database {database}") };
     format!("key \"{shown}{more}\"{place}")
 }

@@ -66,7 +66,8 @@ impl Rewriter<'_> {
 
     /// Returns only the options that concern the TTL.
     fn options(&mut self, options: &[Bytes], is_field: bool) -> Option<Request> {
-        let (mut options, mut kept) = (options.iter(), Vec::new());
+        let mut options = options.iter();
+        let mut kept = Vec::new();
         while let Some(option) = options.next() {
             match &*String::from_utf8_lossy(option).to_ascii_lowercase() {
                 name @ ("ex" | "px" | "exat" | "pxat") => {
@@ -125,7 +126,9 @@ fn split(name: &str, request: Request) -> Vec<Request> {
         _ => return vec![request],
     };
     let Some((start, elements)) = request.split_at_checked(fixed) else { return vec![request] };
-    let (key, mut pieces, mut piece_weight) = (start.get(1).map_or(&[][..], |key| key), vec![start.to_vec()], 0);
+    let key = start.get(1).map_or(&[][..], |key| key);
+    let mut pieces = vec![start.to_vec()];
+    let mut piece_weight = 0;
     for element in elements.chunks(step) {
         let weight = weight(key, element);
         if piece_weight > 0 && piece_weight + weight > PIECE_WEIGHT {

@@ -149,7 +149,8 @@ impl Target {
 
     /// Queues a command.
     pub(super) fn push(&mut self, database: u64, purpose: Purpose, request: Request) -> Outcome {
-        let (bytes, command) = (encoded_len(&request), Command { database, purpose, request });
+        let bytes = encoded_len(&request);
+        let command = Command { database, purpose, request };
         if !self.has_database(database)? {
             return Ok(());
         }
@@ -344,8 +345,10 @@ impl Target {
     /// Reports the keys that a change has derived from a key that differs.
     fn name_derived_keys(&mut self, Command { database, request, .. }: &Command) -> Outcome {
         let Some(source) = self.differences.source(request) else { return Ok(()) };
-        let (command, source) = (text::line(&request[0]).to_uppercase(), key_name(*database, source));
-        let (other, keys) = (differences::other_database(request), differences::written(request));
+        let command = text::line(&request[0]).to_uppercase();
+        let source = key_name(*database, source);
+        let other = differences::other_database(request);
+        let keys = differences::written(request);
         let mut keys = keys.into_iter().filter(|key| self.differences.insert(key) || other.is_some());
         let problem = format!("may differ: {command} has derived it from {source}");
         keys.try_for_each(|key| self.report.problem(key_name(other.unwrap_or(*database), key), &problem))

@@ -126,7 +126,8 @@ impl<'a> CollectionWriter<'a> {
         let batch = self.read_batch().await?;
         let Some(last) = batch.last() else {
             if let Some((count, first)) = self.empty.take() {
-                let (count, first) = (text::count(count, "collection", "collections"), text::line(&first));
+                let count = text::count(count, "collection", "collections");
+                let first = text::line(&first);
                 out::message(format_args!("warning: skipped {count} with no elements, starting with \"{first}\""));
             }
             return Ok(None);
@@ -153,8 +154,11 @@ impl<'a> CollectionWriter<'a> {
 
     /// Reads collections that fit into one transaction together, or the first part of a single large one.
     async fn read_batch(&mut self) -> Outcome<Vec<Transfer>> {
-        let (mut batch, mut rows, mut bytes) = (Vec::new(), 0, 0);
-        let (mut known, mut now) = (self.destination, None);
+        let mut batch = Vec::new();
+        let mut rows = 0;
+        let mut bytes = 0;
+        let mut known = self.destination;
+        let mut now = None;
         while let Some(marker) = self.spool.marker_after(self.last.as_deref())? {
             let key = marker.collection.key().clone();
             let mut destination = match known {
@@ -266,7 +270,8 @@ impl<'a> CollectionWriter<'a> {
         if let Some(failure) = transfer.failure {
             return Ok(Err(failure));
         }
-        let (key, is_atomic) = (text::line(transfer.copier.key()), transfer.copier.is_atomic());
+        let key = text::line(transfer.copier.key());
+        let is_atomic = transfer.copier.is_atomic();
         let (mut previous, mut count_max): (Option<Revision>, _) = (None, PART_ROWS);
         loop {
             let count = transfer.rows.len().min(count_max);

@@ -72,7 +72,9 @@ impl<R: BufRead> Rows<R> {
             return Ok(None);
         }
         let mut row = Row { line: self.line, last_line: self.line, cells: Vec::new(), fault: None };
-        let (mut cell, mut place, mut size) = (Cell::default(), Place::Start, 0);
+        let mut cell = Cell::default();
+        let mut place = Place::Start;
+        let mut size = 0;
         loop {
             let line = self.line;
             let byte = self.next_byte()?;

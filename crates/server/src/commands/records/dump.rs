@@ -191,7 +191,8 @@ impl Dump {
             scan = scan.after(text::bytes(last));
         }
         loop {
-            let (mut entries, mut bytes) = (Vec::new(), 0);
+            let mut entries = Vec::new();
+            let mut bytes = 0;
             while entries.len() < CHUNK_RECORDS && bytes < CHUNK_BYTES {
                 let Some(entry) = Scan::next(&mut scan).await else { break };
                 let (key, value) = entry?;
@@ -217,7 +218,9 @@ impl Dump {
     /// Writes records, each Redis collection followed by its elements.
     async fn write_records(&mut self, level: &Level, snapshot: &Snapshot, records: Vec<Record>) -> Outcome {
         let opened = stream::iter(records).map(|record| open_rows(snapshot, record));
-        let (mut opened, mut lines, mut now) = (opened.buffered(COLLECTIONS_AHEAD), String::new(), None);
+        let mut opened = opened.buffered(COLLECTIONS_AHEAD);
+        let mut lines = String::new();
+        let mut now = None;
         while let Some((record, rows)) = opened.next().await {
             if let Some((collection, _)) = &rows
                 && !has_claims(snapshot, collection).await?

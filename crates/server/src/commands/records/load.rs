@@ -203,7 +203,8 @@ impl Load {
     async fn store_all(&mut self, records: &mut Records<impl Read>, name: &str) -> Outcome {
         let failed = |error| Failure::io(format_args!("could not read {name}"), &error);
         self.skip_stored(records, name)?;
-        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         while let Some(Line { number, record }) = records.next().map_err(failed)? {
             match record {
                 Ok(record) => {
@@ -226,7 +227,8 @@ impl Load {
     }
 
     async fn store_collections(&mut self) -> Outcome {
-        let (level, spool) = (self.level.clone(), mem::take(&mut self.spool));
+        let level = self.level.clone();
+        let spool = mem::take(&mut self.spool);
         let mut writer = CollectionWriter::new(
             &level,
             &spool,
@@ -292,7 +294,8 @@ impl Load {
     /// Stores records. A record that exceeds a limit is rejected without affecting the others.
     async fn store(&mut self, records: Vec<(u64, Record)>) -> Outcome {
         let Some((line, last)) = records.last() else { return Ok(()) };
-        let (line, key) = (*line, text::json(&last.key));
+        let line = *line;
+        let key = text::json(&last.key);
         records.iter().for_each(|(_, record)| record.hash(&mut self.hasher));
         let mut waiting = vec![records];
         while let Some(mut records) = waiting.pop() {

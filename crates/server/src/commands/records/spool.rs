@@ -62,7 +62,8 @@ impl Spool {
         if self.0.is_none() && matches!(row, Row::Head(_) | Row::Element(_)) {
             self.0 = Some(Tables::create().map_err(failure)?);
         }
-        let (key, value) = (&record.key[..], &record.value[..]);
+        let key = &record.key[..];
+        let value = &record.value[..];
         let ttl = record.ttl.map(|ttl| u64::try_from(ttl.as_millis().max(1)).unwrap_or(u64::MAX));
         self.with(|txn| {
             match row {
@@ -101,7 +102,8 @@ impl Spool {
     /// Returns the first element rows in `range`: at most `count_max`, and about `bytes_max` in total.
     pub(super) fn rows(&self, range: &KeyRange, count_max: usize, bytes_max: usize) -> Outcome<Vec<(Bytes, Bytes)>> {
         self.with(|txn| {
-            let (mut rows, mut bytes) = (Vec::new(), 0);
+            let mut rows = Vec::new();
+            let mut bytes = 0;
             let bounds = (range.from.as_ref().map(|key| &key[..]), range.to.as_ref().map(|key| &key[..]));
             for row in txn.open_table(ELEMENTS)?.range(bounds)?.take(count_max) {
                 let (key, value) = row?;
@@ -138,7 +140,8 @@ impl Spool {
             }
             Ok(renamed)
         })?;
-        let (mut count, mut rest) = (0, KeyRange::all());
+        let mut count = 0;
+        let mut rest = KeyRange::all();
         while let Some((key, value)) = self.rows(&rest, 1, 0)?.pop()
             && let Row::Element(owner) = Row::of(&key, &value)
         {

@@ -186,7 +186,8 @@ async fn receive(mut backup: Backup, file: Option<&Path>) -> Outcome<Summary> {
 
 /// Returns the endpoint whose node has applied the most entries.
 async fn most_recent(client: &Client) -> Outcome<String> {
-    let (mut nodes, mut failure) = (Vec::new(), Failure::new(Code::Unavailable, "no reachable node has any data"));
+    let mut nodes = Vec::new();
+    let mut failure = Failure::new(Code::Unavailable, "no reachable node has any data");
     for view in client.statuses().await {
         match view.status {
             Ok(status) if status.applied_index > 0 => nodes.push((status, view.endpoint)),

@@ -143,7 +143,8 @@ impl Known<'_> {
             address.parse::<Address>().is_ok_and(|address| !address.is_loopback() && !address.is_tls())
         };
         let insecure = if addresses.iter().any(is_open) { " --insecure" } else { "" };
-        let (cluster, storage) = (quote(&identity.cluster_name), quote(&self.url.to_string()));
+        let cluster = quote(&identity.cluster_name);
+        let storage = quote(&self.url.to_string());
         format!("coracle serve {} --storage {storage} --cluster {cluster}{insecure}{further}", addresses.join(" "))
     }
 
@@ -156,7 +157,8 @@ impl Known<'_> {
 }
 
 fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Problem> {
-    let (log, is_alone) = (known.node.log(), known.others().is_empty());
+    let log = known.node.log();
+    let is_alone = known.others().is_empty();
     let place = quote(&known.path.display().to_string());
     let mut problems = Vec::new();
     if let Some(error) = unreadable {

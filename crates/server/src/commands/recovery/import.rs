@@ -126,9 +126,10 @@ async fn copy(etcd: &mut Etcd) -> Outcome<NamedTempFile> {
     let mut response = etcd.range(page(Bytes::from_static(b"\0"), 0)).await.map_err(failed)?;
     let cannot_write = |error| Failure::io("cannot write a temporary file", &error);
     let revision = response.header.map_or(0, |header| header.revision);
-    let (mut file, mut leases) = (NamedTempFile::new().map_err(cannot_write)?, BTreeSet::new());
-    let (mut backup, bar) =
-        (BackupWriter::new(Revision(revision.unsigned_abs())), progress::bar("{bar:30} {pos}/{len} keys, {eta} left"));
+    let mut file = NamedTempFile::new().map_err(cannot_write)?;
+    let mut leases = BTreeSet::new();
+    let mut backup = BackupWriter::new(Revision(revision.unsigned_abs()));
+    let bar = progress::bar("{bar:30} {pos}/{len} keys, {eta} left");
     bar.set_length(response.count.unsigned_abs());
     loop {
         let next =

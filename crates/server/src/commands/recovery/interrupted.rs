@@ -30,7 +30,8 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
 /// Rejects a mount point whose old files were partly moved aside. Without the new data, recovery cannot resume.
 pub(super) fn check_not_split(directory: &Path) -> Outcome {
     let Some(part) = DirectorySwap::partly_moved(directory) else { return Ok(()) };
-    let (place, part) = (directory.display(), part.display());
+    let place = directory.display();
+    let part = part.display();
     Err(interrupted("recover", directory)
         .hint(format!("Move the contents of {part} back to {place}, then remove the empty directory.")))
 }

@@ -37,7 +37,8 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String, 
     let level = connect::level(cluster)?;
     let (sender, batches) = mpsc::channel(1);
     let read = {
-        let (backup, prefix) = (backup.clone(), prefix.clone());
+        let backup = backup.clone();
+        let prefix = prefix.clone();
         blocking(move || read_keys(&backup, prefix.as_bytes(), loss, sender))
     };
     let (collections, stored) = tokio::join!(read, store(&level, batches));
@@ -124,7 +125,9 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
             .blocking_send(batch)
             .map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
     };
-    let (mut batch, mut spool, mut failure) = (Batch::default(), Spool::default(), None);
+    let mut batch = Batch::default();
+    let mut spool = Spool::default();
+    let mut failure = None;
     let mut skipped = 0;
     let read = Source::open(backup, loss)?.read_keys(|key| {
         let ttl = time_to_live(&key, &summary);

@@ -14,7 +14,8 @@ pub(crate) const FILE: &str = Salvage::LOST_WRITES_FILE;
 /// Saves the failure, with its next steps, for later starts.
 pub(crate) fn record(directory: &Path, failure: &Failure) {
     // Written in place, because even an empty file on a full disk must keep the node from starting.
-    let (path, text) = (directory.join(FILE), failure.to_string());
+    let path = directory.join(FILE);
+    let text = failure.to_string();
     let file = files::private_file().truncate(true).open(&path);
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     if let Err(error) = written.map_err(files::io("write", &path)).and_then(|()| files::sync_dir(directory)) {

@@ -83,7 +83,8 @@ impl LossArgs {
         if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
             && lost_writes::recorded(path)?.is_some()
         {
-            let (marker, last) = (path.join(lost_writes::FILE), node.log().last_index);
+            let marker = path.join(lost_writes::FILE);
+            let last = node.log().last_index;
             losses.push(format!(
                 "this node has lost writes that it acknowledged after entry {last}, as recorded in {}",
                 marker.display()

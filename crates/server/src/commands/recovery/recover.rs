@@ -226,7 +226,8 @@ impl Survey {
                 None => ("no response", None),
             };
             let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
-            let (term, index) = (end.map(|(term, _)| term.0), end.map(|(_, index)| index.0));
+            let term = end.map(|(term, _)| term.0);
+            let index = end.map(|(_, index)| index.0);
             [id.to_string(), addresses.join(","), number(term), number(index), state.to_owned()]
         };
         let mut rows = vec![["ID", "PEERS", "LAST TERM", "LAST INDEX", "STATE"].map(str::to_owned)];

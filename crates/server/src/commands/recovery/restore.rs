@@ -85,7 +85,8 @@ fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&St
     if name != "coracle" {
         start.push_str(&format!(" --cluster {}", quote(name)));
     }
-    let (new, node) = (id(restored.cluster.0), id(restored.node.0));
+    let new = id(restored.cluster.0);
+    let node = id(restored.node.0);
     let text = format!(
         "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address.",
         describe(backup),
@@ -97,7 +98,8 @@ fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&St
 /// Describes a restored custom state machine, which only its application can start.
 fn custom_summary(restored: &RestoredGroup, storage: &StorageUrl) -> Summary {
     let RestoredGroup { machine, index, .. } = restored;
-    let (cluster, node) = (id(restored.cluster.0), id(restored.node.0));
+    let cluster = id(restored.cluster.0);
+    let node = id(restored.node.0);
     let text = format!(
         "created cluster {cluster} with {machine} at index {index}\nStart the application on {storage}, and with an empty database if it has its own.\nDo not restore on the other nodes: start them with empty storage, and let them join."
     );

@@ -119,7 +119,8 @@ fn write(salvage: &Salvage, output: &mut Output, file: &Path) -> Outcome<(Summar
         unwritten.as_ref().map_or(Ok(()), |_| Err(StorageError::io("write the backup", io::ErrorKind::Other.into())))
     });
     let losses = unwritten.map_or(written.map_err(failure), Err)?;
-    let (part, name) = (part_of(file), file.display().to_string());
+    let part = part_of(file);
+    let name = file.display().to_string();
     let written =
         File::open(&part).map_err(|error| Failure::io(format_args!("could not read {}", part.display()), &error))?;
     let summary = check(&name, written, None).map_err(|failure| Failure::new(Code::Io, failure.message))?;

@@ -61,7 +61,8 @@ const NEXT_STEPS: [(Verdict, &str); 6] = [
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
     let comparison = connect::client(cluster)?.verify(args.trust_majority).await?;
-    let (mut json, alarm) = (as_json(&comparison), alarm(&comparison));
+    let mut json = as_json(&comparison);
+    let alarm = alarm(&comparison);
     if !cluster.json {
         out::line(table(&comparison))?;
     }

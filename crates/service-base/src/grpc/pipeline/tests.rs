@@ -368,7 +368,8 @@ async fn c34_stream_with_unread_answers_gives_way_to_the_calls_of_others() {
 #[tokio::test]
 async fn connection_carries_thousands_of_streams() {
     let served = start_with(Arc::new(MemoryKv::new()), ApiLimits::default()).await;
-    let (kv, mut streams) = (channel(&served).await, Vec::new());
+    let kv = channel(&served).await;
+    let mut streams = Vec::new();
     for _ in 0..2000 {
         streams.push(open(&kv).await.unwrap());
     }
@@ -495,7 +496,8 @@ impl KillableServer {
         let address = listener.local_addr().unwrap();
         runtime.spawn(async move {
             let access = AccessControl::new(kv, None).unwrap();
-            let (security, node) = (PortSecurity::plaintext(false), Arc::new(FakeNode::default()));
+            let security = PortSecurity::plaintext(false);
+            let node = Arc::new(FakeNode::default());
             crate::grpc::serve(listener, &security, access, node, None, ApiLimits::default(), std::future::pending())
                 .await;
         });
@@ -516,7 +518,8 @@ fn c22_writes_take_effect_once_when_servers_are_killed() {
     let done = Arc::new(AtomicUsize::new(0));
     let writers: Vec<_> = (0..16)
         .map(|_| {
-            let (level, done) = (level.clone(), done.clone());
+            let level = level.clone();
+            let done = done.clone();
             runtime.spawn(async move {
                 for _ in 0..100 {
                     level.increment("n", 1).await.unwrap();

@@ -198,7 +198,8 @@ async fn watch_that_catches_up_does_not_delay_others() {
 #[tokio::test]
 async fn closed_watches_return_their_bytes() {
     let (served, _, mut client) = start(Budget::BYTES_DEFAULT).await;
-    let (long, idle) = ("k".repeat(4000), served.budget.bytes());
+    let long = "k".repeat(4000);
+    let idle = served.budget.bytes();
     for number in 1..100 {
         client.send(&[number - 1], vec![watch(number, &long, None)]).await;
         client.began(&[number]).await;

@@ -47,8 +47,8 @@ async fn filled() -> (Arc<Counted>, CatchUp, Revision) {
 
 /// Reads to the end of the history. Returns each change's key, version and value length.
 async fn read_all(catch_up: &CatchUp, range: KeyRange, after: Revision, values: bool) -> Vec<(Bytes, u64, usize)> {
-    let (mut query, mut all) =
-        (EventQuery { range, from: Position::after(after), values, previous: false }, Vec::new());
+    let mut query = EventQuery { range, from: Position::after(after), values, previous: false };
+    let mut all = Vec::new();
     loop {
         let (page, _memory) = catch_up.clone().read(query.clone()).await.unwrap();
         assert!(page.events.iter().map(|event| size(&event.change)).sum::<usize>() < PAGE_BYTES + PAGE_BYTES / 4);

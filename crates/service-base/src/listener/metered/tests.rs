@@ -24,7 +24,8 @@ impl store::Backend for Pipelined {
 
 /// Returns a store with a small and a large value, and a reservation that leaves no room for large reads.
 async fn short_of_memory() -> (Arc<dyn Kv>, Reservation) {
-    let (kv, account) = (Arc::new(Pipelined(Arc::new(MemoryKv::new()))), Budget::new(64 * MIB).account("test", None));
+    let kv = Arc::new(Pipelined(Arc::new(MemoryKv::new())));
+    let account = Budget::new(64 * MIB).account("test", None);
     let kv: Arc<dyn Kv> = Arc::new(MeteredKv::new(kv.clone(), SharedHistory::new(kv), account.clone()));
     kv.call(Call::write(vec![Step::put("small", "1"), Step::put("large", vec![0; MIB])], None)).await.unwrap();
     (kv, account.try_reserve(Purpose::Read, 16 * MIB).unwrap())
@@ -48,7 +49,8 @@ async fn next(pipeline: &mut dyn Pipeline) -> Vec<(u64, Result<Answer>)> {
 #[tokio::test(start_paused = true)]
 async fn c34_large_read_waits_for_memory_while_small_ones_pass() {
     let (kv, held) = short_of_memory().await;
-    let (budget, mut large) = (held.account().budget().clone(), kv.call(get("large")));
+    let budget = held.account().budget().clone();
+    let mut large = kv.call(get("large"));
     assert!(large.as_mut().now_or_never().is_none());
     assert_eq!(len(kv.call(get("small")).now_or_never().unwrap()), 1);
     drop(held);
@@ -58,7 +60,8 @@ async fn c34_large_read_waits_for_memory_while_small_ones_pass() {
 #[tokio::test(start_paused = true)]
 async fn c34_pipelined_large_read_waits_without_blocking_later_calls() {
     let (kv, held) = short_of_memory().await;
-    let (budget, mut pipeline) = (held.account().budget().clone(), kv.pipeline().unwrap());
+    let budget = held.account().budget().clone();
+    let mut pipeline = kv.pipeline().unwrap();
     pipeline.push(7, get("large"));
     pipeline.push(8, get("small"));
     let lengths = |answers: Vec<_>| Vec::from_iter(answers.into_iter().map(|(number, it)| (number, len(it))));
@@ -70,8 +73,8 @@ async fn c34_pipelined_large_read_waits_without_blocking_later_calls() {
 #[tokio::test(start_paused = true)]
 async fn c34_writes_wait_in_order_for_their_share_of_the_queue() {
     let (kv, held) = short_of_memory().await;
-    let (queued, mut pipeline) =
-        (held.account().try_reserve(Purpose::LargeCall, 20 * MIB).unwrap(), kv.pipeline().unwrap());
+    let queued = held.account().try_reserve(Purpose::LargeCall, 20 * MIB).unwrap();
+    let mut pipeline = kv.pipeline().unwrap();
     pipeline.push(1, Call::write(vec![Step::put("key", vec![0; MIB])], None));
     pipeline.push(2, Call::write(vec![Step::put("key", "1")], None));
     assert!(next(&mut *pipeline).now_or_never().is_none());
@@ -108,7 +111,8 @@ impl store::Backend for Slow {
 }
 
 fn slow_store() -> (Arc<dyn Kv>, Arc<Semaphore>, Budget) {
-    let (answers, budget) = (Arc::new(Semaphore::new(0)), Budget::new(1024 * MIB));
+    let answers = Arc::new(Semaphore::new(0));
+    let budget = Budget::new(1024 * MIB);
     let kv = Arc::new(Pipelined(Arc::new(Slow(answers.clone()))));
     (Arc::new(MeteredKv::new(kv.clone(), SharedHistory::new(kv), budget.account("test", None))), answers, budget)
 }

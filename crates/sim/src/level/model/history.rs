@@ -109,7 +109,8 @@ impl Model {
     pub(in crate::level) fn events(&self, range: &KeyRange, first: u64, last: u64) -> Vec<Event> {
         let event = |revision: u64, change: &Change| {
             let record = |revision| self.stored_at(revision, change.key()).map(|stored| stored.record(change.key()));
-            let (lease, previous) = (record(revision).and_then(|record| record.lease), record(revision - 1));
+            let lease = record(revision).and_then(|record| record.lease);
+            let previous = record(revision - 1);
             Event { revision: Revision(revision), change: change.clone(), lease, previous }
         };
         let revisions = self.changes.range(first..).take_while(|(revision, _)| **revision <= last);

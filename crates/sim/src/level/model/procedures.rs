@@ -38,7 +38,8 @@ impl Model {
                 return Ok(WriteResponse::Conflict(None));
             }
         }
-        let (mut draft, mut released) = (Draft::new(), Vec::new());
+        let mut draft = Draft::new();
+        let mut released = Vec::new();
         for (key, effect) in effects.writes {
             released.extend((effect == Effect::Release).then(|| key.clone()));
             let step = match effect {

@@ -21,8 +21,11 @@ pub(crate) fn encode(records: &[Record], out: &mut Vec<u8>) {
     put_count(out, records.len());
     for record in records {
         let Record { group, deletes, truncate_from, hard_state, base, outline, runs } = record;
-        let (deletes, truncate_from, hard_state) = (*deletes, *truncate_from, *hard_state);
-        let (base, outline) = (base.as_ref(), outline.as_ref());
+        let deletes = *deletes;
+        let truncate_from = *truncate_from;
+        let hard_state = *hard_state;
+        let base = base.as_ref();
+        let outline = outline.as_ref();
         encode_head(&RecordRef { deletes, truncate_from, hard_state, base, outline, ..RecordRef::new(*group) }, out);
         put_count(out, runs.len());
         runs.iter().for_each(|run| encode_run(run.meta(), out));
@@ -33,7 +36,8 @@ pub(crate) fn encode(records: &[Record], out: &mut Vec<u8>) {
 pub(crate) fn put_data(record: &Record, is_whole: bool, out: &mut Vec<u8>) {
     for run in &record.runs {
         for (index, entry) in (run.first.0..).zip(&run.entries) {
-            let (kind, data) = ((entry.0 >> super::KIND_SHIFT) as u8, vec![0; entry.len()]);
+            let kind = (entry.0 >> super::KIND_SHIFT) as u8;
+            let data = vec![0; entry.len()];
             let checksum = entry_checksum(record.group, coracle_core::Index(index), run.term, kind, &data);
             let header: [&[u8]; 3] = [&checksum.to_le_bytes(), &[kind], &(data.len() as u32).to_le_bytes()];
             let header = if is_whole { header.concat() } else { vec![0; ENTRY_HEADER] };

@@ -96,7 +96,8 @@ fn decode(record: &[u8; RECORD_BYTES]) -> Option<(Entry, u32)> {
 
 /// Parses the file. Records of zeros, and invalid bytes at the end, are the remains of a torn write.
 pub(super) fn parse(content: &[u8], stamp: u32) -> std::result::Result<Vec<Entry>, String> {
-    let (mut entries, mut invalid) = (Vec::new(), None);
+    let mut entries = Vec::new();
+    let mut invalid = None;
     for (number, record) in content.as_chunks().0.iter().enumerate() {
         match (decode(record), invalid) {
             (Some(_), Some(invalid)) => {

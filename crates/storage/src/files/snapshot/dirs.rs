@@ -41,7 +41,8 @@ impl SnapshotDirs {
         if open.is_empty() {
             files::ensure_dir(&self.path)?;
         }
-        let (dir, lock) = (self.path.join(group.to_string()), self.lock.clone());
+        let dir = self.path.join(group.to_string());
+        let lock = self.lock.clone();
         let opened =
             if files::exists(&dir)? { FileSnapshots::open_locked(dir, lock)? } else { FileSnapshots::empty(dir, lock) };
         Ok(open.entry(group).or_insert(Arc::new(opened)).clone())

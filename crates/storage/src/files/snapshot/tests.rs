@@ -67,7 +67,8 @@ fn damaged_snapshot_is_reported_and_skipped() {
     let mut writer = store.begin().unwrap();
     writer.write(b"abc").unwrap();
     writer.commit(&meta(b"abc")).unwrap();
-    let (meta_path, data_path) = (store.dir.file(0xc0, META), store.dir.file(0xc0, DATA));
+    let meta_path = store.dir.file(0xc0, META);
+    let data_path = store.dir.file(0xc0, DATA);
     let valid = fs::read(&meta_path).unwrap();
     for at in 0..valid.len() {
         let mut damaged = valid.clone();

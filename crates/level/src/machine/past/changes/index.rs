@@ -86,7 +86,9 @@ impl WatcherIndex {
 
     /// Adds a watcher, and returns its group's wake-up counter. A new group's hits are complete after `newest`.
     pub(super) fn add(&mut self, place: &Place, newest: u64) -> Arc<AtomicU64> {
-        let (waiting, wakeups, hits) = (HashMap::new(), Arc::default(), VecDeque::new());
+        let waiting = HashMap::new();
+        let wakeups = Arc::default();
+        let hits = VecDeque::new();
         let group = Group { watchers: 0, waiting, wakeups, hits, complete_after: newest };
         let group = match place {
             Place::Key(key) => self.keys.entry(key.clone()).or_insert(group),

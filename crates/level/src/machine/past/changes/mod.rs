@@ -198,7 +198,9 @@ impl ChangeRecorder {
         let condition = Condition::Unsupported;
         let state = State { recent, watchers, watchers_added: 0, newest: revision, condition, gaps: Vec::new() };
         let feed = ChangeFeed { state: Arc::new(Mutex::new(state)), ticker: Arc::default() };
-        let (blocks, removed, woken) = (Vec::new(), Vec::new(), Vec::new());
+        let blocks = Vec::new();
+        let removed = Vec::new();
+        let woken = Vec::new();
         ChangeRecorder { feed, is_on: false, effects: Effects::default(), blocks, gaps: Vec::new(), removed, woken }
     }
 
@@ -215,7 +217,9 @@ impl ChangeRecorder {
     /// watcher.
     pub(crate) fn last_keys(&self, bytes_max: usize) -> Option<Tail> {
         let state = Some(self.feed.state.lock()).filter(|state| self.is_on && state.watchers_added > 0)?;
-        let (mut after, mut keys, mut bytes) = (state.complete_after(), Vec::new(), 0);
+        let mut after = state.complete_after();
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         for block in state.recent.newest_first() {
             block.for_each_key(|revision, key| {
                 bytes += 16 + key.len();

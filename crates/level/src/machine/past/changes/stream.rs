@@ -172,7 +172,8 @@ impl Watch {
             None => (self.position, false),
         };
         if after < recent.start() {
-            let (after, oldest) = (Revision(self.position), Revision(recent.start()));
+            let after = Revision(self.position);
+            let oldest = Revision(recent.start());
             return Next::End(Error::Compacted { after, oldest });
         }
         if let Some(end) = gap.map(|gap| gap.clear.revision - 1) {

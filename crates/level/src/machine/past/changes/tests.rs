@@ -79,7 +79,8 @@ fn large_batch_reaches_exactly_the_affected_of_many_range_watchers() {
 #[test]
 fn watcher_that_is_too_slow_ends_and_others_continue() {
     let mut source = Source::new();
-    let (mut slow, mut quiet) = (source.watch(KeyRange::all(), None), source.watch(KeyRange::key("quiet"), None));
+    let mut slow = source.watch(KeyRange::all(), None);
+    let mut quiet = source.watch(KeyRange::key("quiet"), None);
     let start = Changes { revision: Revision(0), changes: vec![] };
     assert_eq!((next(&mut slow), next(&mut quiet)), (Some(Ok(start.clone())), Some(Ok(start))));
     for _ in 0..40 {
@@ -175,7 +176,8 @@ fn put_wakes_only_the_watcher_of_its_key() {
 #[test]
 fn replaced_state_ends_watches_that_missed_changes() {
     let mut source = Source::new();
-    let (mut old, mut new) = (source.watch(KeyRange::all(), None), source.watch(KeyRange::all(), Some(9)));
+    let mut old = source.watch(KeyRange::all(), None);
+    let mut new = source.watch(KeyRange::all(), Some(9));
     let begins = |item: Option<Result<Changes>>| item.unwrap().unwrap().changes.is_empty();
     assert!(begins(next(&mut old)) && begins(next(&mut new)));
     source.recorder.start(9);

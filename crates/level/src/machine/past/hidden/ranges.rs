@@ -36,7 +36,8 @@ fn opposite(bound: &Bound<Bytes>) -> Option<Bound<Bytes>> {
 }
 
 fn intersection(one: &KeyRange, other: &KeyRange) -> Option<KeyRange> {
-    let (from, to) = (stricter(&one.from, &other.from, true), stricter(&one.to, &other.to, false));
+    let from = stricter(&one.from, &other.from, true);
+    let to = stricter(&one.to, &other.to, false);
     Some(KeyRange { from: from.clone(), to: to.clone() }).filter(|both| !both.is_empty())
 }
 
@@ -80,7 +81,8 @@ mod tests {
     proptest! {
         #[test]
         fn each_key_is_in_one_piece_in_order(range in range(), covers in prop::collection::vec(range(), 0..4)) {
-            let (pieces, mut last) = (pieces(&range, &covers, false), 0);
+            let pieces = pieces(&range, &covers, false);
+            let mut last = 0;
             for key in 0..9_u8 {
                 let found: Vec<_> = pieces.iter().enumerate().filter(|(_, (it, _))| it.contains(&[key])).collect();
                 prop_assert_eq!(found.len(), usize::from(range.contains(&[key])));

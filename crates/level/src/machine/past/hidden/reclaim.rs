@@ -62,7 +62,8 @@ impl LevelMachine {
         hidden.owed -= catch_up;
         let mut room = hidden.pace.step + catch_up;
         while let Some(clear) = self.past.hidden.clears.first().filter(|_| room > 0) {
-            let (mut found, mut next) = (Vec::new(), None);
+            let mut found = Vec::new();
+            let mut next = None;
             layout::visit(&*self.kv, clear.ranges[0].data(false), room as usize + 1, |row, bytes| {
                 if room == 0 {
                     next = Some(Bytes::copy_from_slice(layout::user_key(row)));
@@ -86,7 +87,8 @@ impl LevelMachine {
     /// Does for a hidden row what a commit does for a deletion, except for telling watchers and the deletion ring.
     fn reclaim_row(&mut self, row: Bytes, bytes: Bytes) -> Result<()> {
         let (key, (head, _)) = (layout::user_key(&row), ValueHead::decode(&row, &bytes)?);
-        let (past, batch) = (&mut self.past, &mut self.batch);
+        let past = &mut self.past;
+        let batch = &mut self.batch;
         let revision = past.hidden.deleted_at(key, head);
         let Some(clear) = past.hidden.clears_mut().iter_mut().find(|clear| Some(clear.revision) == revision) else {
             return Ok(());

@@ -27,10 +27,12 @@ impl LevelMachine {
         limit: Option<u32>,
         totals: &mut Totals,
     ) -> Fallible<StepResult> {
-        let (most, room) = (limit.map_or(usize::MAX, |limit| limit as usize), totals.clear_room());
+        let most = limit.map_or(usize::MAX, |limit| limit as usize);
+        let room = totals.clear_room();
         let mut stored = None;
         if let Some((keys_max, bytes_max)) = self.hiding_threshold(transaction) {
-            let (keys_max, bytes_end) = (keys_max.min(room), self.meter.used() + bytes_max);
+            let keys_max = keys_max.min(room);
+            let bytes_end = self.meter.used() + bytes_max;
             let rows = transaction.stored_rows((range, reverse), most.min(keys_max + 1), bytes_end)?;
             if rows.len() <= keys_max && self.meter.used() <= bytes_end {
                 stored = Some(rows);
@@ -54,7 +56,8 @@ impl LevelMachine {
 
     /// Returns the number of keys and bytes above which a clear hides its range, or `None` if it cannot.
     fn hiding_threshold(&self, transaction: &Transaction<'_>) -> Option<(usize, usize)> {
-        let (hidden, own) = (&self.past.hidden, transaction.hidden().count());
+        let hidden = &self.past.hidden;
+        let own = transaction.hidden().count();
         if self.format < V0_1_3 || hidden.ranges().count() + own >= RANGES_MAX {
             return None;
         }

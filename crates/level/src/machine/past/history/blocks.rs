@@ -95,7 +95,9 @@ impl Blocks {
             let Some(count) = self.counts.get(&first).copied().filter(|count| *count > 2 * KEYS) else { continue };
             let next = self.counts.range::<Bytes, _>((Bound::Excluded(&first), Bound::Unbounded)).next();
             let to = next.map_or(Bound::Unbounded, |(next, _)| Bound::Excluded(next.clone()));
-            let (block, mut seen, mut middle) = (KeyRange { from: Bound::Included(first.clone()), to }, 0, None);
+            let block = KeyRange { from: Bound::Included(first.clone()), to };
+            let mut seen = 0;
+            let mut middle = None;
             layout::visit_keys(kv, block.data(false), KEYS as usize + 1, |row| {
                 if seen == KEYS {
                     middle = Some(Bytes::copy_from_slice(layout::user_key(row)));

@@ -82,8 +82,10 @@ pub(crate) struct EventRead {
 
 impl LevelMachine {
     pub(crate) fn event_read(&self, query: EventQuery, bytes_max: usize) -> Fallible<EventRead> {
-        let (current, from) = (Revision(self.applied.0), query.from);
-        let (next, latest) = (Position::after(current).max(from), self.past.history.latest(current.0));
+        let current = Revision(self.applied.0);
+        let from = query.from;
+        let next = Position::after(current).max(from);
+        let latest = self.past.history.latest(current.0);
         let mut page = EventPage { events: Vec::new(), next, more: false, latest };
         let after = Revision(from.revision.0.saturating_sub(1));
         let Some((floor, mut last)) = self.past.history.span() else {
@@ -121,7 +123,8 @@ impl LevelMachine {
 impl EventRead {
     fn new(query: EventQuery, last: u64, page: EventPage, bytes_max: usize) -> EventRead {
         let listable = Budget { rows: LISTED_PER_LOAD * (bytes_max / EVENT_BYTES), bytes: 2 * bytes_max };
-        let (unlisted, round) = (Some(query.from), Round::default());
+        let unlisted = Some(query.from);
+        let round = Round::default();
         EventRead { query, last, unlisted, listable, wanted: 1, round, overflows: 0, page, bytes: 0, bytes_max }
     }
 
@@ -144,7 +147,8 @@ impl EventRead {
             if self.round.loaded < self.round.changes.len() && !self.is_overfull() {
                 self.load_run(kv, pins, &mut budget)?;
             } else if !self.finish_round() {
-                let (next, more) = (self.unlisted.unwrap_or(self.page.next), self.unlisted.is_some() || self.page.more);
+                let next = self.unlisted.unwrap_or(self.page.next);
+                let more = self.unlisted.is_some() || self.page.more;
                 return Ok(Some(EventPage { events: mem::take(&mut self.page.events), next, more, ..self.page }));
             }
         }
@@ -157,7 +161,8 @@ impl EventRead {
 
     /// Lists the round's next changes. Returns whether the list is complete.
     fn list(&mut self, kv: &dyn KvStore, budget: &mut Budget) -> Result<bool> {
-        let (listed, mut is_complete) = (&mut self.round.changes, true);
+        let listed = &mut self.round.changes;
+        let mut is_complete = true;
         if let Some(from) = self.unlisted.take() {
             layout::visit(
                 kv,
@@ -260,7 +265,8 @@ impl<'a> Versions<'a> {
 
     /// Returns an event, and the number of bytes that it took to read.
     fn event(&mut self, change: &Listed) -> Result<(Event, usize)> {
-        let (key, revision) = (change.key.clone(), change.position.revision);
+        let key = change.key.clone();
+        let revision = change.position.revision;
         let missing = || damaged(&layout::history_key(&change.key, revision.0), "a value in the history is missing");
         let previous = match self.query.previous && change.kind != Kind::Created {
             true => Some(self.replaced_from(revision.0)?.filter(|it| it.0 == revision.0).ok_or_else(missing)?.1),

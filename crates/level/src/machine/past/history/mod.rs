@@ -341,7 +341,8 @@ impl Past {
 
     /// Adds a change by the entry at `index` to the history, which must be enabled.
     pub(super) fn journal(&mut self, index: u64, time: LogTime, change: &KeyChange<'_>, batch: &mut Batch) {
-        let (key, before) = (user_key(change.row), change.before);
+        let key = user_key(change.row);
+        let before = change.before;
         let kind = match (before, change.after.is_some(), change.cause) {
             (None, ..) => Kind::Created,
             (_, true, _) => Kind::Updated,

@@ -70,8 +70,10 @@ impl Selection {
         {
             return Ok(true);
         }
-        let (mut record, len) = (record(key, stored, self.needs_values()), self.page.records.len() as u64);
-        let (is_sorted, bytes) = (self.query.sort_by == SortBy::Key, self.bytes + size(&record));
+        let mut record = record(key, stored, self.needs_values());
+        let len = self.page.records.len() as u64;
+        let is_sorted = self.query.sort_by == SortBy::Key;
+        let bytes = self.bytes + size(&record);
         if is_sorted && (len >= self.query.limit || len > 0 && bytes > self.bytes_max) {
             self.page.more = true;
             return Ok(false);
@@ -143,7 +145,8 @@ impl RangeRead {
             return Ok(Some(selection.finish(count)?));
         }
         if let Some(pager) = &mut self.pager {
-            let (more, is_plain) = (pager.advance(view, budget)?, is_plain(&selection.query));
+            let more = pager.advance(view, budget)?;
+            let is_plain = is_plain(&selection.query);
             // The pager applies the limit only while it keeps its entries.
             if is_plain && more.is_none() {
                 return Ok(None);
@@ -203,8 +206,10 @@ fn keys_of(range: &KeyRange) -> Pager {
 impl LevelMachine {
     /// Prepares a query at a readable revision, or at the latest state.
     pub(crate) fn range_read(&self, query: RangeQuery) -> Result<RangeRead> {
-        let (range, latest) = (query.range.clone(), self.past.history.latest(self.applied.0));
-        let (mut count, mut counting) = (0, Counting::Done);
+        let range = query.range.clone();
+        let latest = self.past.history.latest(self.applied.0);
+        let mut count = 0;
+        let mut counting = Counting::Done;
         if query.count && range.single_key().is_none() {
             let revision = query.revision.unwrap_or(latest).0;
             let span = self.past.history.span().filter(|(floor, _)| *floor <= revision);
@@ -245,7 +250,9 @@ impl LevelMachine {
         if selection.is_reversed() {
             keys.reverse();
         }
-        let (mut count, mut is_selecting, expired_at) = (0, true, self.expiry.expired_at());
+        let mut count = 0;
+        let mut is_selecting = true;
+        let expired_at = self.expiry.expired_at();
         for (key, head) in keys {
             let values = is_selecting && selection.needs_values();
             let found = match head {
@@ -293,7 +300,8 @@ impl LevelMachine {
                 totals.add_checked(transaction.rows(range, room, false)?.len())?;
                 self.values().meter_skipped(range, transaction.hidden())?;
                 self.meter.check()?;
-                let (mut pager, mut keys) = (keys_of(range), Vec::new());
+                let mut pager = keys_of(range);
+                let mut keys = Vec::new();
                 let mut more = None;
                 while more != Some(false) && keys.len() < room {
                     more = pager.advance(view, Budget { rows: room, bytes: usize::MAX })?;

@@ -102,7 +102,8 @@ impl Watcher {
 impl World {
     fn new(has_history: bool) -> World {
         let store = Arc::new(Recording::new(MapStore::new()));
-        let (hiding, eager) = (open(store.clone()), machine());
+        let hiding = open(store.clone());
+        let eager = machine();
         let mut world = World {
             hiding,
             store,
@@ -172,7 +173,8 @@ impl World {
                 if self.held.is_some() {
                     self.act(Action::ToggleHold);
                 }
-                let (hash, mut maps) = (self.hiding.state_hash(), self.store.boundaries());
+                let hash = self.hiding.state_hash();
+                let mut maps = self.store.boundaries();
                 self.store = Arc::new(Recording::new(MapStore::from(maps.swap_remove(pick.index(maps.len())))));
                 (self.hiding, self.snapshot) = (open(self.store.clone()), None);
                 catch_up(&mut self.hiding, &self.log);
@@ -200,7 +202,8 @@ impl World {
     /// Checks that no read can tell the machines apart.
     fn check(&mut self, range: &KeyRange, pick: Pick) {
         let World { hiding, eager, held, .. } = self;
-        let (span, applied) = (eager.past.history.span(), eager.applied.0);
+        let span = eager.past.history.span();
+        let applied = eager.applied.0;
         let past = span.map(|(floor, last)| Revision(floor + pick.index((last - floor + 1) as usize) as u64));
         let pinned = (0..=applied).filter(|revision| eager.past.pins.is_replicated(*revision)).map(Revision);
         for at in [None, *held, past].into_iter().chain(pinned.map(Some).collect::<Vec<_>>()) {
@@ -308,7 +311,8 @@ fn transactions() -> impl Strategy<Value = WriteRequest> {
         1 => (keys(), expiry.clone()).prop_map(|(key, expiry)| Step::Expire { key, expiry }),
         1 => condition.clone().prop_map(|it| Step::If { conditions: vec![it], then: 0, otherwise: 0 }),
         2 => read.prop_map(|(range, [values, descending], limit, revision)| {
-            let (revision, all) = (revision.map(Revision), RangeQuery::new(range));
+            let revision = revision.map(Revision);
+            let all = RangeQuery::new(range);
             Step::Range(Box::new(RangeQuery { values, descending, limit, revision, count: true, ..all }))
         }),
     ];

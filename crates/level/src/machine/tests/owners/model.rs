@@ -154,7 +154,8 @@ impl Model {
 
     fn create(&mut self, sender: Sender, kind: Kind) {
         let owner = (self.is_switched || !sender.may_write("")).then_some(sender.id);
-        let (ttl, user) = (Duration::from_millis(TTL), Some(sender.id));
+        let ttl = Duration::from_millis(TTL);
+        let user = Some(sender.id);
         let (command, mark) = match kind {
             Kind::Lease => (encode_update_of(user, &WriteRequest::Grant(ttl), None), self.deadline()),
             Kind::Pin => {
@@ -195,7 +196,8 @@ impl Model {
     }
 
     fn use_session(&mut self, sender: Sender, id: u64, ends: bool) {
-        let (session, sequence) = (SessionId(id), self.index());
+        let session = SessionId(id);
+        let sequence = self.index();
         let once = Some(IdempotencyKey { session, sequence, floor: sequence - 1 });
         let command = if ends { Command::CloseSession { session } } else { Command::Txn { txn: Txn::default(), once } };
         let expected = match self.finish(id, self.access(sender, id), ends, sequence) {
@@ -280,7 +282,8 @@ fn apply_with_restarts(log: &[Entry], len: usize, replies: &mut Vec<Bytes>) -> L
     let mut machine = open(&store);
     for (number, entries) in log.chunks(len).enumerate() {
         apply_run(&mut machine, entries, replies);
-        let (hash, applied) = (machine.state_hash(), machine.applied);
+        let hash = machine.state_hash();
+        let applied = machine.applied;
         if number % 2 == 0 {
             machine = open(&store);
         } else {
@@ -310,7 +313,8 @@ proptest! {
         len in 1..30usize,
     ) {
         let model = Model::run(&draws, switch_at);
-        let (mut machine, mut replies) = (machine(), Vec::new());
+        let mut machine = machine();
+        let mut replies = Vec::new();
         apply_run(&mut machine, &model.log, &mut replies);
         model.check(&mut machine, &replies);
         let mut other_replies = Vec::new();
@@ -324,7 +328,8 @@ fn c26_format_3_keeps_the_replies_and_the_state_of_its_release() {
     let mut rng = coracle_core::Rng::new(1);
     let draws: Vec<Draw> = (0..20_000).map(|_| [(); 4].map(|()| rng.next_u64() as u8)).collect();
     let model = Model::run(&draws, usize::MAX);
-    let (mut machine, mut replies) = (machine(), Vec::new());
+    let mut machine = machine();
+    let mut replies = Vec::new();
     apply_run(&mut machine, &model.log, &mut replies);
     model.check(&mut machine, &replies);
     // Commit 62e287fd produced these numbers.

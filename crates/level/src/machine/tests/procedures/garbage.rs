@@ -105,7 +105,8 @@ async fn collected_elements_stay_pinned_and_are_no_changes() {
     settle(&mut machine);
     assert_eq!((elements(&mut machine, None), elements(&mut machine, Some(pinned))), (0, 3));
     assert!(machine.past.deletions.is_none_after(pinned.0, &KeyRange::prefix(ELEMENTS)));
-    let (mut watch, mut seen) = (machine.changes().watch(spec), Vec::new());
+    let mut watch = machine.changes().watch(spec);
+    let mut seen = Vec::new();
     while let Some(changes) = watch.next().now_or_never() {
         seen.extend(changes.unwrap().unwrap().changes);
     }
@@ -148,7 +149,8 @@ fn backup_keeps_the_queue_that_is_drained_while_it_is_read() {
     let mut machine = open(store.clone());
     run(&mut machine, vec![membership(9), entry(&effects([collection("a", 1, 3), collection("b", 1, 3)].concat()))]);
     transact(&mut machine, vec![Step::clear("a"..)]).unwrap();
-    let (mut source, hash) = (machine.snapshot().unwrap(), machine.state_hash());
+    let mut source = machine.snapshot().unwrap();
+    let hash = machine.state_hash();
     settle(&mut machine);
     machine.maintain().unwrap();
     let backup = read_all(&mut *source, 100);

@@ -31,7 +31,8 @@ impl Workload {
     fn create(&mut self, name: &str, holder: Bytes) -> Vec<(Bytes, Effect)> {
         self.version += 1;
         // With large values, a few rows fill a step.
-        let (len, value) = (self.below(8) as usize, Bytes::from(vec![0; [1, 200_000][self.below(2) as usize]]));
+        let len = self.below(8) as usize;
+        let value = Bytes::from(vec![0; [1, 200_000][self.below(2) as usize]]);
         self.lens.insert(elements_prefix(name.as_bytes(), self.version), len);
         let mut writes: Vec<_> = (0..len).map(|at| set(element(name, self.version, at), value.clone())).collect();
         writes.push((holder, Effect::Put(head(self.version), self.expiry())));
@@ -65,7 +66,8 @@ impl Workload {
 }
 
 fn check_key_counts(machine: &LevelMachine) {
-    let (state, mut counts) = (machine.procedures(), [KeyCount::default(); 3]);
+    let state = machine.procedures();
+    let mut counts = [KeyCount::default(); 3];
     for row in layout::RowScan::new(&*machine.kv, layout::all(layout::DATA)) {
         let key = row.unwrap().0.slice(1..);
         if let Some(space) = space(&key) {
@@ -92,7 +94,9 @@ fn c7_collections_survive_crashes_snapshots_and_any_batching() {
 
         // Snapshots are read late, so that the queue moves on meanwhile.
         let store = Arc::new(Recording::new(MapStore::new()));
-        let (mut machine, mut snapshots, mut replies) = (open(store.clone()), Vec::new(), Vec::new());
+        let mut machine = open(store.clone());
+        let mut snapshots = Vec::new();
+        let mut replies = Vec::new();
         for entries in log.chunks(3 + seed as usize) {
             replies.extend(run(&mut machine, entries.to_vec()));
             check_key_counts(&machine);

@@ -84,7 +84,8 @@ impl Model {
         let index = self.newest() + 1;
         let before = self.states[index as usize - 1].clone();
         let mut state = before.clone();
-        let (mut is_expiry, mut reply) = (false, None);
+        let mut is_expiry = false;
+        let mut reply = None;
         if let Some(time) = entry.log_time() {
             is_expiry = true;
             self.pass(time.as_millis(), &mut state);
@@ -190,7 +191,8 @@ impl Model {
         let before = state.clone();
         let held = transaction.conditions.iter().all(|condition| self.holds(condition, &before));
         let steps = if held { transaction.then } else { transaction.otherwise };
-        let (mut results, mut protected) = (Vec::new(), None::<KeyRange>);
+        let mut results = Vec::new();
+        let mut protected = None::<KeyRange>;
         for step in steps {
             let is_protected = |elements: &KeyRange| step.written_key().is_some_and(|key| elements.contains(key));
             if protected.as_ref().is_some_and(is_protected) {

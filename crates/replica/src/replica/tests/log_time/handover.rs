@@ -46,7 +46,8 @@ impl Idle {
     }
 
     fn run(&mut self, duration: Duration) {
-        let (end, step) = (self.cluster.now.plus(duration), Duration::from_millis(10));
+        let end = self.cluster.now.plus(duration);
+        let step = Duration::from_millis(10);
         while self.cluster.now < end {
             self.cluster.run_for(step);
             if self.cluster.leader().is_none() {
